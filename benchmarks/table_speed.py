@@ -122,8 +122,8 @@ def main() -> None:
         f"{platform.machine()}, {os.cpu_count()} cores, Python "
         f"{platform.python_version()}, pyarrow {pa.__version__}, NumPy {np.__version__}"
     )
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
         size = write_tables(folder, arguments.gigabytes)
         print(f"{size:.1f} GB in {len(list(folder.iterdir()))} files")
         print(f"{measure_rate(folder) / 1e6:.2f} M rows a second of processor time")
@@ -131,7 +131,8 @@ def main() -> None:
         for name, (wall, busy) in zip(names, measure_resume(folder), strict=True):
             print(f"{wall:.2f} s {name}, {busy:.2f} s of processor time")
         print(f"{measure_waiting(folder):.2%} of steps of 10 ms is waiting for data")
-        command = [sys.executable, "-m", "benchmarks.table_speed", "--memory-of", name]
+        command = [sys.executable, "-m", "benchmarks.table_speed"]
+        command += ["--memory-of", temporary]
         memory = subprocess.run(command, capture_output=True, text=True, check=True)
         before, after = memory.stdout.split()
         print(f"{after} MB of memory at most, {before} MB before the table is opened")

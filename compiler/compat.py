@@ -1,7 +1,7 @@
 """Names of jax that move between the versions we accept: 0.10.2 up to 0.12."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -27,6 +27,34 @@ def make_abstract_mesh(axes: dict[str, int]) -> AbstractMesh:
     """Returns a mesh of axes without devices, to trace with."""
     kinds = (AxisType.Auto,) * len(axes)
     return AbstractMesh(tuple(axes.values()), tuple(axes), axis_types=kinds)
+
+
+def inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
+    """Yields the jaxprs that an equation runs, but not its differentiation rules."""
+    for value in equation.params.values():
+        for item in value if isinstance(value, tuple | list) else (value,):
+            if isinstance(item, JAXPR_TYPES):
+                jaxpr: Any = item
+                yield getattr(jaxpr, "jaxpr", jaxpr)
+
+
+def run_jaxpr(jaxpr: core.Jaxpr, arguments: Sequence[Any]) -> Sequence[Any]:
+    """Runs a jaxpr without constants, on whatever mesh there is now.
+
+    That of `jax.extend.core` would go back to the mesh on which it was traced.
+    """
+    values = dict(zip(jaxpr.invars, arguments, strict=True))
+
+    def read(atom: Any) -> Any:
+        return atom.val if isinstance(atom, core.Literal) else values[atom]
+
+    for equation in jaxpr.eqns:
+        params = equation.primitive.get_bind_params(equation.params)
+        results = equation.primitive.bind(*map(read, equation.invars), **params)
+        if not equation.primitive.multiple_results:
+            results = [results]
+        values.update(zip(equation.outvars, results, strict=True))
+    return [read(atom) for atom in jaxpr.outvars]
 
 
 def scan_counts(params: Mapping[str, Any]) -> tuple[int, int]:

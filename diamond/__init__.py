@@ -10,12 +10,10 @@ if TYPE_CHECKING:
 
     from diamond import exchange as exchange
     from diamond.api import compile as compile
-    from diamond.api import export as export
     from diamond.api import load as load
     from diamond.api import open_data as open_data
     from diamond.api import restore as restore
     from diamond.api import run as run
-    from diamond.api import sample as sample
     from diamond.compiler.program.certify import Certificate as Certificate
     from diamond.compiler.program.certify import CertificateError as CertificateError
     from diamond.compiler.program.program import Program as Program
@@ -52,6 +50,9 @@ if TYPE_CHECKING:
     from diamond.dsl.vocabulary.training import *
     from diamond.runtime.data.own_data import dataset as dataset
     from diamond.runtime.training.tensorboard import tensorboard as tensorboard
+    from diamond.trained import export as export
+    from diamond.trained import predict as predict
+    from diamond.trained import sample as sample
 
 _VOCABULARY = """
     AUTO Axis Call Distill Epochs Link Parallel Policy Replicas Scheduled Scheme Shard
@@ -62,12 +63,13 @@ _HOMES = {
     "Diagnostic": "diamond.dsl.diagnostics.diagnostic",
     "SchemeError": "diamond.dsl.diagnostics.diagnostic",
     "compile": "diamond.api",
-    "export": "diamond.api",
+    "export": "diamond.trained",
     "load": "diamond.api",
     "open_data": "diamond.api",
+    "predict": "diamond.trained",
     "restore": "diamond.api",
     "run": "diamond.api",
-    "sample": "diamond.api",
+    "sample": "diamond.trained",
     "Certificate": "diamond.compiler.program.certify",
     "CertificateError": "diamond.compiler.program.certify",
     "Program": "diamond.compiler.program.program",

@@ -25,8 +25,7 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.epochs import convert_epochs
 from diamond.runtime.data.open_sites import open_scheme_data
 from diamond.runtime.data.own_data import measure_batch
-from diamond.runtime.failures import Interrupted
-from diamond.runtime.inference.sample import sample_text
+from diamond.runtime.failures import Failure, Interrupted
 from diamond.runtime.processes.join import find_peers
 from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.progress import NoProgress
@@ -36,7 +35,6 @@ from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.run_folder import RunFolder
 from diamond.runtime.training.session import open_session
-from diamond.runtime.weights.export import export_weights
 from diamond.runtime.weights.start import start_from_weights
 
 
@@ -253,6 +251,11 @@ def run(
         if interruption.exit_code == 128 + signal.SIGINT:
             raise KeyboardInterrupt(str(interruption)) from None
         raise
+    except Failure as failure:
+        # Advice names the options of the command.
+        advice = str(failure).replace("--change", "`change=True`")
+        failure.args = (advice.replace("--out", "`out`"),)
+        raise
 
 
 def restore(program: Program, out: str | Path, step: int | None = None) -> State:
@@ -292,79 +295,6 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
     if state is None:
         raise ValueError(f"{out} holds no complete checkpoint")
     return state
-
-
-def export(out: str | Path, to: str | Path, *, adapter: bool = False) -> int:
-    """Writes the newest weights of a run to a file, as `diamondc export` does.
-
-    Start another training from them with `pretrained` of `train`.
-
-    Args:
-        out: The run folder.
-        to: A .safetensors file; or a folder for Hugging Face's `transformers`, where
-            the model is a `transformer`.
-        adapter: Whether to write what `adapt` has trained alone; a folder is then for
-            the library `peft`.
-
-    Returns:
-        The step of the weights.
-
-    Raises:
-        diamond.runtime.failures.Failure: If the folder holds no run, or the file cannot
-            be written.
-
-    Example:
-        >>> import tempfile, diamond
-        >>> scheme = diamond.Scheme(
-        ...     "tiny", diamond.Mlp(width=8), diamond.Digits(), diamond.Train(steps=2)
-        ... )
-        >>> out = tempfile.mkdtemp()
-        >>> _ = diamond.run(scheme, out + "/run")
-        >>> diamond.export(out + "/run", out + "/weights.safetensors")
-        2
-    """
-    return export_weights(RunFolder(Path(out)).checkpoints, Path(to), adapter=adapter)
-
-
-def sample(
-    out: str | Path,
-    prompt: str = "\n",
-    tokens: int = 200,
-    *,
-    temperature: float = 1.0,
-    seed: int = 0,
-) -> str:
-    """Returns a prompt, and how the transformer of a run goes on from it.
-
-    Args:
-        out: The run folder, of a `transformer` that was trained on `text`.
-        prompt: The text before.
-        tokens: Tokens to draw, which are bytes.
-        temperature: Divisor of the logits; with 0 the most likely token is taken.
-        seed: Seed of the draws.
-
-    Raises:
-        diamond.runtime.failures.Failure: If the folder holds no such run.
-
-    Example:
-        >>> import tempfile, diamond
-        >>> model = diamond.Transformer(layers=1, width=8, heads=2, context=8)
-        >>> scheme = diamond.Scheme(
-        ...     "tiny", model, diamond.Text(batch=2), diamond.Train(steps=1)
-        ... )
-        >>> out = tempfile.mkdtemp() + "/run"
-        >>> _ = diamond.run(scheme, out)
-        >>> diamond.sample(out, "def ", tokens=4)[:4]
-        'def '
-    """
-    parts = sample_text(
-        RunFolder(Path(out)).checkpoints,
-        prompt,
-        tokens,
-        temperature=temperature,
-        seed=seed,
-    )
-    return "".join(parts)
 
 
 def _warn(diagnostics: Sequence[Diagnostic]) -> None:

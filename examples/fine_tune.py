@@ -3,8 +3,9 @@
 The sites train for ten steps alone, and then average their adapters in 4-bit integers:
 the model itself never crosses the wire. `transformers` loads the result.
 
-Run it with `python examples/fine_tune.py FOLDER`, where `transformers` has saved a
-Llama, Mistral, Qwen or GPT-2 in the folder.
+Run it with `python examples/fine_tune.py FOLDER`, where `FOLDER/model` has a Llama,
+Mistral, Qwen or GPT-2 with its tokenizer, as `transformers` saves them, and
+`FOLDER/texts` has text files. It needs `pip install 'diamondc[data]'`.
 """
 
 import sys
@@ -13,14 +14,14 @@ from pathlib import Path
 import diamond
 
 
-def main(folder: Path, out: Path = Path("runs/fine_tune"), steps: int = 100) -> str:
-    """Trains, writes the model to `out / "tuned"`, and returns some text of it."""
+def main(folder: Path, steps: int = 100) -> str:
+    """Trains, writes the model to `folder / "tuned"`, and returns some text of it."""
     scheme = diamond.Scheme(
         "fine_tune",
-        diamond.read_transformer(folder, context=64),
-        diamond.Text(batch=16),
+        diamond.read_transformer(folder / "model", context=64),
+        diamond.Text(files="texts/*", tokenizer="model/tokenizer.json", batch=16),
         diamond.Train(
-            pretrained=folder.name,
+            pretrained="model",
             adapt=diamond.Lora(rank=8),
             optimizer=diamond.Call("adamw", (("lr", 3e-3),)),
             steps=steps,
@@ -33,9 +34,9 @@ def main(folder: Path, out: Path = Path("runs/fine_tune"), steps: int = 100) -> 
             diamond.Replicas("chip"),
         ),
     )
-    diamond.run(scheme, out / "run", root=folder.parent)
-    diamond.export(out / "run", out / "tuned")
-    return diamond.sample(out / "run", "def ", tokens=100, temperature=0.5)
+    diamond.run(scheme, folder / "run", root=folder)
+    diamond.export(folder / "run", folder / "tuned")
+    return diamond.sample(folder / "run", "def ", tokens=100, temperature=0.5)
 
 
 if __name__ == "__main__":

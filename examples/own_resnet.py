@@ -1,11 +1,15 @@
-"""A residual network of your own, trained at two sites with four devices each.
+"""A residual network of your own on a folder of photos, from files to predictions.
 
-The devices of a site normalize over all of their examples, as one device would. Every
-fifth step, the sites average their models. The run stops halfway and resumes from its
-checkpoint, as it would after an interruption.
+Four devices train as one: they normalize over all of their photos. Rare classes count
+as much as frequent ones. The run keeps the model with the best F1 score, draws its
+curves in TensorBoard, writes its weights, and says what new photos show.
 
-Run it with `python examples/own_resnet.py`.
+Run it with `python examples/own_resnet.py PHOTOS NEW`, where PHOTOS has a folder for
+each class. It needs `pip install 'diamondc[data,tensorboard]'`.
 """
+
+import sys
+from pathlib import Path
 
 import jax
 import optax
@@ -33,8 +37,10 @@ class Block(nnx.Module):
 class ResidualNet(nnx.Module):
     """A convolution, residual blocks, and a linear layer on the mean over pixels."""
 
-    def __init__(self, channels: int = 16, depth: int = 2, *, rngs: nnx.Rngs) -> None:
-        self.stem = nnx.Conv(1, channels, (3, 3), rngs=rngs)
+    def __init__(
+        self, colours: int = 3, channels: int = 16, depth: int = 2, *, rngs: nnx.Rngs
+    ) -> None:
+        self.stem = nnx.Conv(colours, channels, (5, 5), strides=4, rngs=rngs)
         self.blocks = nnx.List(Block(channels, rngs=rngs) for _ in range(depth))
         self.dropout = nnx.Dropout(0.2, rngs=rngs)
         self.head = nnx.Linear(channels, 10, rngs=rngs)
@@ -47,26 +53,34 @@ class ResidualNet(nnx.Module):
         return self.head(self.dropout(x.mean((1, 2))))
 
 
-def main(out: str = "runs/own_resnet", steps: int = 300) -> dict[str, float]:
-    """Trains in two parts, and returns the metrics on held-out digits."""
-    for stop in (steps // 2, steps):
-        scheme = diamond.Scheme(
-            "own_resnet",
-            data=diamond.Digits(batch=256),
-            train=diamond.Train(
-                steps=stop,
-                loss=diamond.CrossEntropy(weights=(1, 1, 1, 1, 1, 2, 2, 2, 2, 2)),
-                metrics=(diamond.F1(),),
-            ),
-            mesh=(diamond.Axis("site", 2), diamond.Axis("chip", 4)),
-            replicas=(
-                diamond.Replicas("site", consistency=diamond.Local(every=5)),
-                diamond.Replicas("chip"),
-            ),
-        )
-        result = diamond.run(scheme, out, model=ResidualNet, optimizer=optax.adam(3e-3))
-    return result.metrics
+def main(photos: Path, new: Path, out: Path, steps: int = 300) -> dict[str, str]:
+    """Trains in the folder `out`, and returns the class of each new photo."""
+    scheme = diamond.Scheme(
+        "photos",
+        data=diamond.Images(photos.name, batch=64, augment=(diamond.Crop(),)),
+        train=diamond.Train(
+            steps=steps,
+            loss=diamond.CrossEntropy(weights="balanced"),
+            metrics=(diamond.F1(),),
+            evaluate=steps // 10,
+            keep=diamond.Best(metric="f1"),
+        ),
+        mesh=(diamond.Axis("chip", 4),),
+        replicas=(diamond.Replicas("chip"),),
+    )
+    result = diamond.run(
+        scheme,
+        out,
+        root=photos.parent,
+        model=ResidualNet,
+        optimizer=optax.adam(optax.cosine_decay_schedule(3e-3, steps)),
+        log=diamond.tensorboard(out / "tensorboard"),
+    )
+    print(result.metrics)
+    diamond.export(out, out / "weights.safetensors")
+    predicted = diamond.predict(out, new, model=ResidualNet)
+    return dict(zip(predicted["files"], predicted["classes"], strict=True))
 
 
 if __name__ == "__main__":
-    print(main())
+    print(main(Path(sys.argv[1]), Path(sys.argv[2]), Path("runs/photos")))

@@ -7,9 +7,11 @@ itself may be reached over links.
 
 import contextlib
 import errno
+import fcntl
 import json
 import os
 import stat
+from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Any, TypeVar
 
@@ -98,6 +100,17 @@ def replace_plain(folder: Path, name: str, data: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
     partial.rename(folder / name)
+
+
+@contextlib.contextmanager
+def lock_folder(folder: Path) -> Iterator[None]:
+    """Lets one of several threads or processes write in a folder, while others wait."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def make_folder(path: Path) -> None:

@@ -24,6 +24,8 @@ from diamond.runtime.failures import EnvironmentProblem
 from diamond.runtime.files import open_plain, parse_json, replace_plain
 
 NAME = "run.lock"
+# Held by `diamondc launch` from the first restart on, while no process may train.
+RESTARTS = "restarts.lock"
 MAX_BYTES = 4096
 # Seconds between two renewals of the file's time, and after which it is stale.
 HEARTBEAT = 15.0
@@ -44,8 +46,8 @@ class RunLock:
         True
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path, name: str = NAME) -> None:
+        self._folder, self._name = folder, name
         self._is_released = threading.Event()
 
     def __enter__(self) -> "RunLock":
@@ -62,7 +64,7 @@ class RunLock:
     def _try_acquire(self) -> bool:
         """Acquires the lock; returns False if it must be tried again on a new file."""
         flags = os.O_RDWR | os.O_CREAT
-        descriptor = open_plain(self._folder, NAME, flags, may_share=True)
+        descriptor = open_plain(self._folder, self._name, flags, may_share=True)
         with contextlib.ExitStack() as stack:
             stack.callback(os.close, descriptor)
             try:
@@ -78,14 +80,14 @@ class RunLock:
             # This kernel may know nothing of locks of another host.
             if owner.get("host", host) != host and abs(age) < STALE:
                 raise EnvironmentProblem(self._describe_owner(owner))
-            locked, current = os.fstat(descriptor), (self._folder / NAME).lstat()
+            locked, current = os.fstat(descriptor), (self._folder / self._name).lstat()
             if not os.path.samestat(locked, current):
                 return False
             if locked.st_nlink > 1:
                 # A backup by hard links shares the file and must not change, so the
                 # folder gets a new one. Only the holder of the lock on the old file may
                 # replace it: else a run that goes on under that lock would lose it.
-                replace_plain(self._folder, NAME, b"")
+                replace_plain(self._folder, self._name, b"")
                 return False
             started = time.strftime("%Y-%m-%d %H:%M:%S %z")
             owner = {"host": host, "pid": os.getpid(), "started": started}
@@ -99,7 +101,7 @@ class RunLock:
     def _renew(self) -> None:
         while not self._is_released.wait(HEARTBEAT):
             with contextlib.suppress(OSError):
-                os.utime(self._folder / NAME, follow_symlinks=False)
+                os.utime(self._folder / self._name, follow_symlinks=False)
 
     def _describe_owner(self, owner: dict[str, Any]) -> str:
         return (
@@ -110,7 +112,7 @@ class RunLock:
         )
 
 
-def find_owner(folder: Path) -> dict[str, Any] | None:
+def find_owner(folder: Path, name: str = NAME) -> dict[str, Any] | None:
     """Returns host, process and start of the run that holds a folder, or None.
 
     It takes no lock itself, since a run that starts meanwhile would find it.
@@ -125,7 +127,7 @@ def find_owner(folder: Path) -> dict[str, Any] | None:
         True
     """
     try:
-        descriptor = open_plain(folder, NAME)
+        descriptor = open_plain(folder, name)
     except FileNotFoundError:
         return None
     with os.fdopen(descriptor):

@@ -1,13 +1,16 @@
 """What every test shares: eight virtual devices, golden files, and the quick loop."""
 
 import atexit
+import gc
 import os
 import platform
 import shutil
 import signal
+import sys
 import tempfile
 import time
 from collections.abc import Callable
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -28,9 +31,17 @@ if platform.machine() == "x86_64":
     # they also agree on which side of a rounding boundary a value lies.
     flags.append("--xla_cpu_max_isa=AVX")
 # Most of a test's time is compiling, and what is compiled runs a few times on little
-# arrays: code that is not optimized halves the time of all tests.
-flags += ["--xla_cpu_use_fusion_emitters=false", "--xla_backend_optimization_level=0"]
+# arrays: code that is not optimized, and is not split among threads first, takes less
+# than half of the time.
+flags += ["--xla_backend_optimization_level=0"]
+flags += ["--xla_cpu_parallel_codegen_split_count=1"]
+if metadata.version("jaxlib").startswith("0.10."):  # later ones do not know it
+    flags.append("--xla_cpu_use_fusion_emitters=false")
 os.environ.setdefault("XLA_FLAGS", " ".join(flags))
+
+# Tracing makes many small objects that live on: looking for garbage among them as often
+# as Python does by default takes a tenth of all tests' time.
+gc.set_threshold(20_000)
 
 # What one test compiled the others read: in this process, in another worker, and in
 # commands that tests start, all of which inherit these. A folder that is named outside
@@ -51,6 +62,19 @@ for number, usual in (
 ):
     if signal.getsignal(number) == signal.SIG_IGN:
         signal.signal(number, usual)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """Forgets what the tests of a file compiled, which would grow to gigabytes.
+
+    Nothing that is left then is looked at in later searches for garbage.
+    """
+    if nextitem is None or nextitem.path != item.path:
+        if "jax" in sys.modules:
+            sys.modules["jax"].clear_caches()
+        gc.collect()
+        gc.freeze()
 
 
 @pytest.fixture(autouse=True)
@@ -89,7 +113,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> None:
-    """Keeps the examples of changed modules, where only what changed is tested."""
+    """Takes all tests, the longest first, or those that are about a change."""
     if config.getoption("--changed"):
         modules = {f"[{module}]" for module in changed_modules()}
         items[:] = [
@@ -98,6 +122,10 @@ def pytest_collection_modifyitems(
             if "test_doctests.py::test_examples" not in item.nodeid
             or any(item.nodeid.endswith(module) for module in modules)
         ]
+    else:
+        # Whole runs, which take longest, stand beside this file: were they last, one
+        # worker would wait for the other.
+        items.sort(key=lambda item: item.path.parent != Path(__file__).parent)
 
 
 STARTED = time.monotonic()

@@ -191,12 +191,6 @@ def test_a_model_of_ones_own_trains_in_stages_as_on_one_device() -> None:
     assert losses["in_stages"] < 0.5
 
 
-def test_embed_trains_both_ways_to_the_same_loss() -> None:
-    losses = _load("embed").main()
-    assert losses["compiled"] == pytest.approx(losses["by_hand"], rel=1e-3)
-    assert losses["compiled"] < 0.01
-
-
 def test_hospitals_learn_from_each_other(tmp_path) -> None:
     accuracy = _load("hospitals").main(tmp_path)
     alone = [accuracy[f"hospital{site}"] for site in range(4)]

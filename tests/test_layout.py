@@ -36,6 +36,7 @@ ROOMS = {
         "step",
         "passes",
         "program",
+        "islands",
     ),
     "runtime": (
         "failures",
@@ -51,9 +52,10 @@ ROOMS = {
         "processes",
         "checkpoints",
         "weights",
-        "inference",
         "supervisor",
         "training",
+        "inference",
+        "islands",
         "cli",
     ),
 }
@@ -129,10 +131,9 @@ def _module_of(path):
 
 
 def test_files_are_short():
-    for name in ORDER:
-        for path in (ROOT / name).rglob("*.py"):
-            lines = path.read_text().count("\n")
-            assert lines <= MOST_LINES, path
+    files = [path for name in ORDER for path in (ROOT / name).rglob("*.py")]
+    for path in (*files, *(ROOT / "diamond").glob("*.py")):
+        assert path.read_text().count("\n") <= MOST_LINES, path
 
 
 def test_exchanges_know_nothing_of_how_a_copy_is_cut_up():

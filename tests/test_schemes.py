@@ -1,5 +1,7 @@
 """The strategies draw what the checker accepts, and all of it."""
 
+import random
+
 import numpy as np
 from hypothesis import Phase, find, given, settings
 
@@ -44,7 +46,8 @@ def test_every_kind_of_scheme_can_be_drawn():
     )
     first = settings(max_examples=2000, database=None, phases=[Phase.generate])
     for kind in kinds:
-        find(schemes(), kind, settings=first)
+        # The same search each time: others take up to twenty times as long.
+        find(schemes(), kind, settings=first, random=random.Random(2))
 
 
 def test_a_batch_is_a_function_of_its_step():

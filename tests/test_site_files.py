@@ -13,7 +13,7 @@ import pytest
 import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.data import DataError
-from tests.helpers.launching import distance, environment
+from tests.helpers.launching import distance, environment, same_bits
 
 SITES = 4
 TEXT = """
@@ -27,10 +27,21 @@ replicas over site {
   consistency = local(every = 4, correction = scaffold)
 }
 """
+PARTIES = """
+scheme tiny
+model mlp { width = 8; layers = 1 }
+data table {
+  files = "site{party}/*.csv"; key = patient; target = sick
+  scale = standard; batch = 32
+}
+train { steps = 8 }
+mesh { party = 2 }
+parallelism { features over party }
+"""
 # An empty folder is laid over that of each other site, for this process alone.
 ALONE = """
-for site in 0 1 2 3; do
-  [ $site = "$1" ] || mount -t tmpfs none "site$site" || exit 9
+for folder in site*; do
+  [ $folder = "site$1" ] || mount -t tmpfs none $folder || exit 9
 done
 shift
 exec "$@"
@@ -51,15 +62,18 @@ def folder(tmp_path):
     return tmp_path
 
 
-def run_at_sites(folder):
+def run_at_sites(folder, sites=SITES):
     """Runs a process for each site, and returns the result of the first."""
+    unshare = shutil.which("unshare")
+    if unshare is None or subprocess.run([unshare, "-m", "true"]).returncode:
+        pytest.skip("this machine allows no mount namespaces")
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     processes = []
-    for site in range(SITES):
+    for site in range(sites):
         command = [sys.executable, "-m", "diamond.runtime.cli", "run", "tiny.diamond"]
-        command += ["--out", "apart", "--format", "json", "--num-processes", str(SITES)]
+        command += ["--out", "apart", "--format", "json", "--num-processes", str(sites)]
         command += ["--coordinator", f"127.0.0.1:{port}", "--process-id", str(site)]
         command += ["--policy", "policy.diamond"] if site == 2 else []
         processes.append(
@@ -78,9 +92,6 @@ def run_at_sites(folder):
 
 
 def test_sites_that_see_their_own_files_alone(folder):
-    unshare = shutil.which("unshare")
-    if unshare is None or subprocess.run([unshare, "-m", "true"]).returncode:
-        pytest.skip("this machine allows no mount namespaces")
     apart = run_at_sites(folder)
     scheme = diamond.load(folder / "tiny.diamond")
     together = diamond.run(scheme, folder / "together", folder)
@@ -89,11 +100,37 @@ def test_sites_that_see_their_own_files_alone(folder):
         program.params(diamond.restore(program, folder / out))
         for out in ("apart", "together")
     ]
+    # Over more than two processes, a ring begins the sum of each piece of an array at
+    # another site.
     assert distance(*params) < 1e-6
     assert apart["metrics"] == pytest.approx(together.metrics, rel=1e-5)
     assert [site["accuracy"] for site in apart["sites"]] == pytest.approx(
         [site["accuracy"] for site in together.sites]
     )
+
+
+@pytest.mark.slow
+def test_parties_that_see_their_own_columns_alone(tmp_path):
+    pytest.importorskip("pyarrow")
+    draw = np.random.default_rng(0)
+    a, b = draw.normal(size=(2, 200)).round(3)
+    columns = {"a": a, "b": b, "sick": (a + b > 0).astype(int)}
+    for site, names in enumerate([["a"], ["b", "sick"]]):
+        header = ",".join(["patient", *names])
+        rows = [
+            ",".join(map(str, [i, *(columns[name][i] for name in names)]))
+            for i in draw.permutation(200)
+        ]
+        (tmp_path / f"site{site}").mkdir()
+        (tmp_path / f"site{site}/a.csv").write_text("\n".join([header, *rows]))
+    (tmp_path / "tiny.diamond").write_text(PARTIES)
+    apart = run_at_sites(tmp_path, sites=2)
+    scheme = diamond.load(tmp_path / "tiny.diamond")
+    together = diamond.run(scheme, tmp_path / "together", tmp_path)
+    assert apart["metrics"] == together.metrics
+    program = diamond.compile(scheme, root=tmp_path)
+    states = [diamond.restore(program, tmp_path / o) for o in ("apart", "together")]
+    assert same_bits(*states)
 
 
 def test_one_process_opens_the_files_of_all_sites(folder):

@@ -21,7 +21,6 @@ class TaskShapes(NamedTuple):
         optimizer_bytes: Bytes of the optimizer's state on one device.
         batch: Examples a step, over all members.
         batch_bytes: Bytes of one device's share of a batch.
-        flops: Operations of one share's loss and gradient, or None.
         variables: What the model carries beside its parameters, such as batch
             statistics.
         site_examples: The number of examples of each site; empty without sites.
@@ -34,7 +33,6 @@ class TaskShapes(NamedTuple):
     optimizer_bytes: int
     batch: int
     batch_bytes: int
-    flops: float | None
     variables: tuple[TensorSpec, ...] = ()
     site_examples: tuple[int, ...] = ()
 
@@ -57,7 +55,6 @@ def begin_plan(scheme: Scheme, shapes: TaskShapes) -> Plan:
         optimizer_tensors=shapes.optimizer_tensors,
         optimizer_bytes=shapes.optimizer_bytes,
         batch_bytes=shapes.batch_bytes,
-        flops=shapes.flops,
         axes=make_mesh_axes(scheme, shapes.site_examples),
         tensors=shapes.tensors,
         variables=shapes.variables,

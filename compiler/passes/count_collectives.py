@@ -13,7 +13,7 @@ import jax
 from jax.extend import core
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.compat import JAXPR_TYPES, dce_jaxpr, make_abstract_mesh
+from diamond.compiler.compat import dce_jaxpr, inner_jaxprs, make_abstract_mesh
 from diamond.compiler.exchange.wire import hlo_dtype
 from diamond.compiler.plan import (
     Kind,
@@ -199,7 +199,7 @@ def _find_collectives(
         if kind is not None:
             yield from _read_collective(equation, kind, path, count)
         inner_count = equation.params.get("length", 1) * count
-        for inner in _inner_jaxprs(equation):
+        for inner in inner_jaxprs(equation):
             yield from _find_collectives(inner, path, inner_count)
 
 
@@ -218,12 +218,3 @@ def _read_collective(
         # Stages take a branch at different ticks, and thus not equally often.
         by_stage = tuple(int(count * share) for share in branch_shares(scope))
         yield _Collective(name, " x ".join(axes), message, by_stage or (count,))
-
-
-def _inner_jaxprs(equation: Any) -> Iterator[core.Jaxpr]:
-    """Yields the jaxprs that an equation runs, but not its differentiation rules."""
-    for value in equation.params.values():
-        for item in value if isinstance(value, tuple | list) else (value,):
-            if isinstance(item, JAXPR_TYPES):
-                jaxpr: Any = item
-                yield getattr(jaxpr, "jaxpr", jaxpr)

@@ -199,9 +199,6 @@ def _trace_shapes(
         optimizer_bytes=count_bytes(optimizer),
         batch=batch,
         batch_bytes=count_bytes(batch_share),
-        flops=_count_flops(
-            task, params, share, count_bytes(tokens) / count_bytes(share)
-        ),
         variables=_list_arrays(variables, {}),
         site_examples=task.site_examples,
     )
@@ -274,17 +271,3 @@ def _list_arrays(params: Any, dims: Any) -> tuple[TensorSpec, ...]:
         )
         for (path, leaf), dim in zip(named, dims_by_leaf, strict=True)
     )
-
-
-def _count_flops(task: Task, params: Any, share: Any, part: float) -> float | None:
-    """Counts the operations of one device's loss and gradient, before optimization.
-
-    Args:
-        task: What is trained.
-        params: The shapes of the parameters.
-        share: The shapes of one member's share of a batch.
-        part: The part of the share's tokens that the device has.
-    """
-    lowered = jax.jit(jax.value_and_grad(task.loss)).lower(params, share)
-    cost = lowered.cost_analysis()
-    return None if cost is None else float(cost["flops"]) * part

@@ -39,7 +39,8 @@ class Plan:
         clip: The global norm to which gradients are clipped, or None.
         optimizer: The scheme's optimizer; None where it is the caller's own.
         batch_bytes: Bytes of one device's share of a batch.
-        flops: Floating-point operations of the loss and gradient of one share.
+        flops: Floating-point operations of the loss and gradient of one share, where
+            they were counted; see `add_flops`.
         axes: The mesh, outermost first.
         tensors: The parameters, in the tree's order.
         optimizer_tensors: The arrays of the optimizer's state, in the tree's order.

@@ -50,9 +50,9 @@ class Executables:
         specs = self._context.specs
         self._shardings = make_shardings(mesh, specs.state)
         self.batch_shardings = make_shardings(mesh, specs.for_batch(batch_shapes))
-        self.examples_shardings = {
-            name: NamedSharding(mesh, specs.evaluated) for name in batch_shapes
-        }
+        self.examples_shardings = make_shardings(
+            mesh, specs.for_evaluation(batch_shapes)
+        )
         copy = make_shardings(mesh, specs.one_copy)
         variables = make_shardings(mesh, specs.one_copy_variables)
         self._draw = jax.jit(self._lowering.init_params, out_shardings=copy)

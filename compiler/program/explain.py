@@ -5,6 +5,7 @@ from dataclasses import replace
 from itertools import groupby
 
 from diamond.compiler.parallelism.ensemble import ensemble_axis
+from diamond.compiler.parallelism.features import COLUMNS
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.plan import (
@@ -35,6 +36,7 @@ _SUMS = {
     EXAMPLES: "gathers what the loss compares, and sums its gradients",
     STATISTICS: "computes batch statistics over the examples of all devices",
     VARIABLES: "averages the model's variables that are not parameters",
+    COLUMNS: "sums the products of each party's columns and the first layer",
 }
 # `needs_gradient` and `is_updated` of parameters that are not trained like the others.
 _FROZEN = {
@@ -63,7 +65,7 @@ def explain(plan: Plan) -> str:
         *(
             (f"all that leaves a member of `{axis.name}`", _list_leaving(plan, axis))
             for axis in plan.axes
-            if axis.examples
+            if axis.examples or isinstance(axis.strategy, vocabulary.Features)
         ),
         ("memory that a device holds", format_table(_memory(plan))),
         ("with overlap, its twin holds", format_table(twin)),

@@ -26,6 +26,7 @@ from diamond.compiler.program.executables import (
     put_global_array,
 )
 from diamond.compiler.program.explain import explain
+from diamond.compiler.program.flops import add_flops
 from diamond.compiler.step.state import Arrays, State
 from diamond.compiler.step.task import PREDICTED, Params, Task
 from diamond.dsl import vocabulary
@@ -290,7 +291,8 @@ class Program:
     def explain(self) -> str:
         """Returns a readable description of the plan."""
         shapes = self.executables.batch_shapes
-        return explain(add_activation_memory(self.plan, self.task, shapes))
+        plan = add_flops(self.plan, self.task, shapes)
+        return explain(add_activation_memory(plan, self.task, shapes))
 
     def certify(self) -> Certificate:
         """Compiles every step of the run and compares it with the plan.

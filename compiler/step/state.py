@@ -151,6 +151,7 @@ class ArraySpecs(NamedTuple):
         inputs: The array of a batch that models take, whose columns may be sharded.
         losses: The losses, one a share of the batch and of its tokens.
         evaluated: The arrays of an evaluation, which all members of an ensemble see.
+        evaluated_inputs: The inputs among them, whose columns may be sharded.
     """
 
     state: Arrays
@@ -162,10 +163,18 @@ class ArraySpecs(NamedTuple):
     inputs: PartitionSpec
     losses: PartitionSpec
     evaluated: PartitionSpec
+    evaluated_inputs: PartitionSpec
 
     def for_batch(self, names: Iterable[str]) -> dict[str, PartitionSpec]:
         """Returns the spec of each array of a batch, by its name."""
         return {name: self.inputs if name == INPUTS else self.batch for name in names}
+
+    def for_evaluation(self, names: Iterable[str]) -> dict[str, PartitionSpec]:
+        """Returns the spec of each array of an evaluation, by its name."""
+        return {
+            name: self.evaluated_inputs if name == INPUTS else self.evaluated
+            for name in names
+        }
 
 
 def make_specs(
@@ -202,6 +211,8 @@ def make_specs(
     batch = PartitionSpec(splitting or None, *([tokens] if tokens else []))
     columns, ensemble = columns_axis(plan.axes), ensemble_axis(plan.axes)
     models = (ensemble.name,) if ensemble else ()
+    evaluating = tuple(name for name in splitting if name not in models) or None
+    parties = (columns.name,) if columns else ()
     return ArraySpecs(
         state=Arrays(
             like_params(replica_dims.params, kept_tensors),
@@ -217,7 +228,7 @@ def make_specs(
         batch=batch,
         inputs=PartitionSpec(splitting or None, columns.name) if columns else batch,
         losses=PartitionSpec(*_in_order(plan, {*splitting, *tokens})),
-        evaluated=PartitionSpec(
-            tuple(name for name in splitting if name not in models) or None
-        ),
+        evaluated=PartitionSpec(evaluating),
+        # Here too, nobody gets the columns of another party.
+        evaluated_inputs=PartitionSpec(evaluating, *parties),
     )

@@ -95,8 +95,15 @@ def misnamed_files(term: Data | None) -> Iterator[tuple[str, str, str]]:
         help = "name the .npy file of the targets with `targets = "
         help += f'"FILE.npy"`, not "{term.targets}"'
         yield "targets", f"`{term.file}` only holds the inputs", help
+    elif isinstance(term.held_out, str) and {kind, PurePath(term.held_out).suffix} != {
+        ".npz"
+    }:
+        message = f"`{term.held_out}` cannot be held out of `{term.file}`"
+        yield "held_out", message, "use two .npz files, or a share such as 10 %"
     else:
         yield from _check_folder("file", term.file)
+        if isinstance(term.held_out, str):
+            yield from _check_folder("held_out", term.held_out)
         if kind == ".npy":
             yield from _check_folder("targets", term.targets)
 

@@ -60,14 +60,26 @@ def check_partition(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_column(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a column that divides the examples is one of a table."""
-    partition = getattr(scheme.data, "partition", None)
-    if isinstance(partition, ByColumn) and not isinstance(scheme.data, Table):
+    """Checks that a column can divide the examples, and leaves each site some."""
+    term, partition = scheme.data, getattr(scheme.data, "partition", None)
+    if not isinstance(partition, ByColumn):
+        return
+    if not isinstance(term, Table):
         yield Finding(
             "D154",
-            f"`{term_name(scheme.data)}` has no columns that could divide the examples",
+            f"`{term_name(term)}` has no columns that could divide the examples",
             ("data", "partition"),
             expected="`data table`, or another partition such as `even`",
+        )
+    elif term.group == partition.name:
+        yield Finding(
+            "D166",
+            f"`group = {partition.name}` holds out whole sites: each has the rows with "
+            f"one `{partition.name}`",
+            ("data", "group"),
+            expected="a column whose values differ within a site, such as `patient`",
+            help="leave `group` out to hold out rows of every site",
+            labels=((("data", "partition"), "sites by the same column"),),
         )
 
 

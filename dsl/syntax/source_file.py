@@ -14,13 +14,18 @@ KINDS = (
     (stat.S_ISCHR, "a device"),
     (stat.S_ISBLK, "a device"),
 )
+SCRIPT_HELP = (
+    "give a `.diamond` file, and models of your own with `--plugin`; "
+    "only `diamondc launch` takes scripts"
+)
 
 
 def read_source(path: str | os.PathLike[str]) -> Source:
     """Reads a scheme's file, without the byte order mark that some editors add.
 
     Raises:
-        SchemeError: If it is missing, not a regular file, too large, or not UTF-8.
+        SchemeError: If it is missing, not a regular file, too large, not UTF-8, or a
+            Python script.
 
     Example:
         >>> read_source("nowhere.diamond")
@@ -28,6 +33,8 @@ def read_source(path: str | os.PathLike[str]) -> Source:
         diamond.SchemeError: nowhere.diamond: D001 cannot read ...
     """
     name = os.fspath(path)
+    if name.endswith(".py"):  # which would be an error at each of its lines
+        raise _unreadable(name, "it is a Python script, not a scheme", SCRIPT_HELP)
     try:
         data = _read_bytes(name)
         check_size(len(data))
@@ -59,8 +66,8 @@ def _check_kind(mode: int) -> None:
         raise ValueError(f"it is {next(kinds, 'not a regular file')}")
 
 
-def _unreadable(name: str, reason: str) -> SchemeError:
-    diagnostic = Diagnostic("D001", f"cannot read `{name}`: {reason}")
+def _unreadable(name: str, reason: str, advice: str | None = None) -> SchemeError:
+    diagnostic = Diagnostic("D001", f"cannot read `{name}`: {reason}", help=advice)
     return SchemeError((diagnostic,), Source(name, ""))
 
 

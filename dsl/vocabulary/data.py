@@ -59,6 +59,12 @@ class Table(Term):
         may_be_word=True,
     )
     partition: Partition | None = partition_argument()
+    key: str | None = arg(
+        "column whose values name the examples, by which the rows of several parties "
+        "are joined",
+        default=None,
+        may_be_word=True,
+    )
 
 
 @dataclass(frozen=True, slots=True)

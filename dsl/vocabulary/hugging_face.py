@@ -75,21 +75,42 @@ def read_settings(folder: Path) -> dict[str, Any]:
         ) from error
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{folder / CONFIG} is damaged: {error}") from error
+    return parse_settings(config, str(folder / CONFIG))
+
+
+def parse_settings(config: Config, name: str = CONFIG) -> dict[str, Any]:
+    """Returns the settings of `transformer` that a `config.json` gives.
+
+    Args:
+        config: Its content.
+        name: What messages call it.
+
+    Raises:
+        ValueError: If its architecture or a setting of it is not supported.
+
+    Example:
+        >>> parse_settings(write_config(Transformer(layers=2, vocabulary=256)))[
+        ...     "layers"
+        ... ]
+        2
+    """
     kind = config.get("model_type")
-    if kind not in REQUIRED:
+    if not isinstance(kind, str) or kind not in REQUIRED:
         raise ValueError(
             f"`model_type = {kind}` is not supported, only {', '.join(REQUIRED)}"
         )
-    for name, values in REQUIRED[kind].items():
-        if config.get(name, values[0]) not in values:
+    for setting, values in REQUIRED[kind].items():
+        if config.get(setting, values[0]) not in values:
             raise ValueError(
-                f"`{name} = {config[name]}` of {kind} is not supported, only "
+                f"`{setting} = {config[setting]}` of {kind} is not supported, only "
                 f"`{values[0]}`"
             )
     try:
         return _read_gpt2(config) if kind == "gpt2" else _read_llama(kind, config)
     except KeyError as error:
-        raise ValueError(f"{folder / CONFIG} has no {error}") from error
+        raise ValueError(f"{name} has no {error}") from error
+    except (TypeError, AttributeError, ArithmeticError) as error:
+        raise ValueError(f"{name} has a setting of a wrong kind: {error}") from error
 
 
 def _read_llama(kind: str, config: Config) -> dict[str, Any]:

@@ -87,8 +87,30 @@ class Ensemble(Term):
     )
 
 
+class Redundancy(Term):
+    """Against members that are late: what `redundancy` takes."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
-class Coded(Term):
+class Quorum(Redundancy):
+    """Members meet without the late, whose work counts when it comes.
+
+    It needs members with processes of their own: `diamondc launch --engine actors`.
+    """
+
+    members: int = arg("members that are enough for a meeting", minimum=1)
+    grace: float = arg(
+        "how long these wait for the others at most",
+        default=2.0,
+        unit="seconds",
+        minimum=0.0,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Coded(Redundancy):
     """Gradient coding: some members may be late without loss."""
 
     stragglers: int = arg("members that may be late", default=1, minimum=0)

@@ -32,3 +32,9 @@ class Policy(Term):
         unit="bytes",
         minimum=0.0,
     )
+    daily: float | None = arg(
+        "most bytes that may leave in 24 hours, over all runs with this policy",
+        default=None,
+        unit="bytes",
+        minimum=0.0,
+    )

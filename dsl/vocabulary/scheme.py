@@ -16,11 +16,11 @@ from diamond.dsl.vocabulary.data import Images, Table
 from diamond.dsl.vocabulary.evaluation import Best, Ema, Patience
 from diamond.dsl.vocabulary.metrics import Metric
 from diamond.dsl.vocabulary.parallelism import (
-    Coded,
     Ensemble,
     Expert,
     Features,
     Pipeline,
+    Redundancy,
     Sequence,
     Tensor,
     Zero,
@@ -239,8 +239,8 @@ class Replicas(Term):
         family="compression",
         schedulable=True,
     )
-    redundancy: Coded | None = arg(
-        "work done twice against stragglers", default=None, family="redundancy"
+    redundancy: Redundancy | None = arg(
+        "what helps against members that are late", default=None, family="redundancy"
     )
 
 

@@ -235,7 +235,13 @@ class Arrays(Term):
     targets: str = arg(
         "name of the targets in the .npz file, or a .npy file", default="y"
     )
-    held_out: float = held_out_argument(0.1)
+    held_out: float | str = arg(
+        "share held out for evaluation, or a .npz file that is",
+        default=0.1,
+        unit="ratio",
+        minimum=0.0,
+        maximum=0.9,
+    )
     partition: Partition | None = partition_argument()
 
 

@@ -33,7 +33,7 @@ def check(
     Reports every error of every file, with its place and how to fix it.
     """
     from diamond.dsl.diagnostics.render import to_json
-    from diamond.dsl.load import diagnose, load_source
+    from diamond.dsl.load import load_source
     from diamond.dsl.syntax.source_file import read_source
 
     site_policy = load_policy(policy)
@@ -41,14 +41,12 @@ def check(
     for file in files:
         try:
             text = read_source(file)
+            scheme, warnings, places = load_source(text, overrides)
         except SchemeError as error:
             results.append((error.diagnostics, error.source))
         else:
-            scheme, diagnostics = diagnose(text, overrides)
-            if scheme is not None and site_policy is not None:
-                places = load_source(text, overrides)[2]
-                diagnostics += find_refusals(scheme, places, site_policy)
-            results.append((diagnostics, text))
+            refusals = find_refusals(scheme, places, site_policy)
+            results.append((warnings + refusals, text))
     exit_code = max(exit_code_of(diagnostics) for diagnostics, _ in results)
     if output_format == "json":
         print_json(

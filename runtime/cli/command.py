@@ -53,11 +53,15 @@ class Subcommands(click.Group):
         "launch",
         "plot",
         "predict",
+        "replay",
         "run",
         "sample",
         "status",
     )
-    INTERNAL = ("script",)  # started by other subcommands, and not shown in the help
+    INTERNAL = (
+        "member",
+        "script",
+    )  # started by other subcommands, and not shown in the help
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Returns the names for the help."""

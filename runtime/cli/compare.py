@@ -1,7 +1,6 @@
 """`diamondc compare`."""
 
 import itertools
-import math
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -11,7 +10,12 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from diamond.runtime.cli import options
-from diamond.runtime.cli.output import print_diagnostics, print_error, print_json
+from diamond.runtime.cli.output import (
+    print_diagnostics,
+    print_error,
+    print_json,
+    print_note,
+)
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme
 
@@ -34,6 +38,7 @@ class Row(NamedTuple):
         dense_bytes: What an uncompressed all-reduce at each step would send there.
         wire_seconds: How long the links are busy, mean a step, over all axes whose link
             is known; None where that of `axis` is not.
+        latency: Seconds of a message over `axis`; None where its link is not known.
         memory_bytes: What a device holds, with an estimate of the activations.
         wire_bytes_per_step: What a device sends over each axis, mean a step.
     """
@@ -44,6 +49,7 @@ class Row(NamedTuple):
     sent_bytes: float | None
     dense_bytes: float
     wire_seconds: float | None
+    latency: float | None
     memory_bytes: int
     wire_bytes_per_step: dict[str, float]
 
@@ -67,6 +73,7 @@ def _read_tries(
         "diamondc compare my.diamond --try replicas.host.compression=int8,powersgd",
         'diamondc compare my.diamond --link "50 Mbit/s, 20 ms" \\',
         '    --try "replicas.host.consistency=local(every=10),local(every=100)"',
+        "diamondc compare *.diamond --plot costs.png",
         "diamondc compare *.diamond --format json | jq .[0].file",
     )
 )
@@ -85,6 +92,12 @@ def _read_tries(
     metavar="LINK",
     help='The network between the outermost replicas, such as "50 Mbit/s, 20 ms".',
 )
+@click.option(
+    "--plot",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Also draw what decides the order: .png, .pdf or .svg.",
+)
 @options.overrides
 @plugins
 @options.output_format
@@ -92,6 +105,7 @@ def compare(
     files: tuple[str, ...],
     tries: list[list[str]],
     link: str | None,
+    plot: Path | None,
     overrides: tuple[str, ...],
     output_format: str,
 ) -> int:
@@ -120,10 +134,17 @@ def compare(
             print_error(f"{' '.join((file, *tried))}: {error}")
             exit_code = 1
     rows = _rank(rows)
+    if any(row.latency == 0 for row in rows):
+        print_note(
+            f"the link of {_name_axis(rows)} counts with a latency of 0, which favours "
+            'many small messages: add its own, as in --link "50 Mbit/s, 20 ms"'
+        )
     if rows and output_format == "json":
         print_json([row._asdict() for row in rows])
     elif rows:
         click.echo("\n".join(_format_rows(rows)))
+    if rows and plot:
+        _draw_rows(rows, plot)
     return exit_code
 
 
@@ -187,6 +208,7 @@ def _plan_row(
         sent_bytes=None if axis in unknown else sent.get(axis or "", 0.0),
         dense_bytes=count_dense_bytes(plan, plan.axis(axis)) if axis else 0.0,
         wire_seconds=seconds if any(sent.values()) or unknown else 0.0,
+        latency=plan.axis(axis).latency if axis else None,
         memory_bytes=sum(item.bytes for item in plan.memory),
         wire_bytes_per_step=sent,
     )
@@ -200,33 +222,65 @@ def _find_axis(scheme: "Scheme") -> str | None:
 
 
 def _rank(rows: Sequence[Row]) -> list[Row]:
-    """Sorts rows by time if all have one, and else by bytes; unknown ones come last."""
-    has_times = all(row.wire_seconds is not None for row in rows)
+    """Sorts rows by their costs; unknown ones come last."""
+    _, costs = _read_costs(rows)
+    order = sorted(range(len(rows)), key=lambda i: (costs[i] is None, costs[i] or 0))
+    return [rows[i] for i in order]
 
-    def cost(row: Row) -> float:
-        value = row.wire_seconds if has_times else row.sent_bytes
-        return math.inf if value is None else value
 
-    return sorted(rows, key=cost)
+def _read_costs(rows: Sequence[Row]) -> tuple[str, list[float | None]]:
+    """Returns the unit of the costs and each one: times if all are known, or bytes."""
+    seconds = [row.wire_seconds for row in rows]
+    return (
+        ("B", [row.sent_bytes for row in rows]) if None in seconds else ("s", seconds)
+    )
+
+
+def _draw_rows(rows: Sequence[Row], to: Path) -> None:
+    from diamond.runtime.cli.plot import explain_missing_matplotlib
+
+    with explain_missing_matplotlib():
+        from diamond.runtime.training.plot import plot_bars
+    unit, costs = _read_costs(rows)
+    labels = {"s": "time on the wire", "B": f"sent over {_name_axis(rows)}"}
+    pairs = zip(_name_rows(rows), costs, strict=True)
+    known = {name: cost for name, cost in pairs if cost is not None}
+    plot_bars(known, f"{labels[unit]}, mean of a step", unit, to)
+
+
+def _name_axis(rows: Sequence[Row]) -> str:
+    axes = {row.axis for row in rows if row.axis}
+    return axes.pop() if len(axes) == 1 else "outermost axis"
+
+
+def _name_rows(rows: Sequence[Row]) -> list[str]:
+    """Returns what tells the schemes apart: their files, or the values tried."""
+    has_files = len({row.file for row in rows}) > 1
+    has_tries = any(row.tried for row in rows)
+    names = []
+    for row in rows:
+        tried = " ".join(row.tried) or (AS_WRITTEN if has_tries else "")
+        file = row.file if has_files or not has_tries else ""
+        names.append(" ".join(filter(None, (file, tried))))
+    return names
 
 
 def _format_rows(rows: Sequence[Row]) -> list[str]:
     from diamond.compiler.program.explain import format_quantity, format_share
     from diamond.dsl.diagnostics.wording import format_table
 
-    axes = {row.axis for row in rows if row.axis}
-    over = axes.pop() if len(axes) == 1 else "outermost axis"
-    has_files = len({row.file for row in rows}) > 1
-    has_tries = any(row.tried for row in rows)
-    titles = [f"sent over {over}", "of a dense all-reduce", "on the wire", "memory"]
+    titles = [
+        f"sent over {_name_axis(rows)}",
+        "of a dense all-reduce",
+        "on the wire",
+        "memory",
+    ]
     table = [["", *titles]]
-    for row in rows:
-        tried = " ".join(row.tried) or (AS_WRITTEN if has_tries else "")
-        names = [row.file if has_files or not has_tries else "", tried]
+    for name, row in zip(_name_rows(rows), rows, strict=True):
         sent, seconds = row.sent_bytes, row.wire_seconds
         table.append(
             [
-                " ".join(filter(None, names)),
+                name,
                 "?" if sent is None else format_quantity(sent, "B"),
                 "" if sent is None else format_share(sent, row.dense_bytes),
                 "" if seconds is None else f"{seconds * 1e3:.3g} ms",

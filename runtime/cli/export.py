@@ -31,16 +31,16 @@ from diamond.runtime.cli.plugin import plugins
 @plugins
 @options.output_format
 def export(run: Path, to: Path, adapter: bool, output_format: str) -> int:
-    """Write the newest weights of a run to a file.
+    """Write the weights of a run to a file.
 
-    Where copies of the model differ, their mean is written. Neither the data nor the
-    devices of the run are needed. To start another training from the file, name it as
+    They are the best ones if train.keep keeps these, and else the newest. Where copies
+    of the model differ, their mean is written. Neither the data nor the devices of the
+    run are needed. To start another training from the file, name it as
     train.pretrained.
     """
-    from diamond.runtime.training.run_folder import RunFolder
-    from diamond.runtime.weights.export import export_weights
+    from diamond.runtime.inference.export import export_weights
 
-    step = export_weights(RunFolder(run).checkpoints, to, adapter=adapter)
+    step = export_weights(run, to, adapter=adapter)
     if output_format == "json":
         print_json({"step": step, "file": str(to)})
     else:

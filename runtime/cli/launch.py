@@ -1,15 +1,18 @@
 """`diamondc launch`."""
 
 import json
+import math
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import click
 from click.core import ParameterSource
 
+from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.cli import options
+from diamond.runtime.cli.output import print_json
 from diamond.runtime.cli.plugin import FILES, plugins
 from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.failures import EnvironmentProblem
@@ -93,6 +96,22 @@ def _parse_hosts(
     f"again; by default, {REJOIN:.0f}.",
 )
 @click.option(
+    "--engine",
+    type=click.Choice(["mesh", "actors"]),
+    default="mesh",
+    show_default=True,
+    help="mesh runs one program over all processes, which are started again together; "
+    "with actors each copy of the outermost axis trains by itself between exchanges, "
+    "and goes on if others are lost.",
+)
+@click.option(
+    "--spares",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="With --engine actors, processes that have compiled already and take the "
+    "place of one that is lost.",
+)
+@click.option(
     "--print",
     "scheduler",
     type=click.Choice(SCHEDULERS),
@@ -116,6 +135,8 @@ def launch(
     patience: float | None,
     restarts: int,
     rejoin: float | None,
+    engine: str,
+    spares: int | None,
     scheduler: str | None,
 ) -> int:
     """Train in several supervised processes on this machine.
@@ -135,6 +156,8 @@ def launch(
             "--rejoin needs a variable number of hosts: add --hosts MIN:MAX, or leave "
             "it out"
         )
+    if spares is not None and engine == "mesh":
+        raise EnvironmentProblem("--spares needs --engine actors")
     elastic = None
     if Path(file).suffix == ".py":
         _refuse_for_scripts(
@@ -147,6 +170,7 @@ def launch(
                 "--resize": resize,
                 "--change": change,
                 "--tensorboard": tensorboard,
+                "--engine": engine != "mesh",
                 "--print": scheduler,
             }
         )
@@ -156,7 +180,30 @@ def launch(
     else:
         if script_arguments:
             raise EnvironmentProblem(f"{file} is a scheme, which takes no arguments")
-        scheme, _ = load_scheme(file, overrides, policy=load_policy(policy))
+        site_policy = load_policy(policy)
+        scheme, _ = load_scheme(file, overrides, policy=site_policy)
+        if engine == "actors":
+            for name, value in {
+                "--devices": devices,
+                "--interface": interface,
+                "--overlap": overlap is not None,
+                "--policy": policy,
+                "--resize": resize,
+                "--change": change,
+                "--tensorboard": tensorboard,
+                "--patience": patience,
+                "--rejoin": rejoin,
+                "--print": scheduler,
+            }.items():
+                if value:
+                    raise EnvironmentProblem(f"{name} needs the mesh engine")
+            folder = Path("runs") / scheme.name if out is None else out
+            command = ["member", file, "--out", str(folder)]
+            command += _pass_on(overrides, None)
+            numbers = spares or 0, heartbeat, restarts
+            return _launch_members(
+                scheme, command, folder, hosts, numbers, output_format
+            )
         devices_per_host = devices_per_process(scheme.mesh, max_hosts)
         if min_hosts < max_hosts:
             # These options only work with one size of the mesh.
@@ -173,12 +220,7 @@ def launch(
         command = ["run", file, "--out", str(folder)]
         if devices is not None:
             command += ["--devices", str(devices)]
-        for override in overrides:
-            command += ["--set", override]
-        if policy is not None:
-            command += ["--policy", policy]
-        for plugin in click.get_current_context().meta[FILES]:
-            command += ["--plugin", plugin]
+        command += _pass_on(overrides, policy)
         if output_format != "text":
             command += ["--format", output_format]
         if overlap is not None:
@@ -221,6 +263,75 @@ def launch(
             membership=Membership(elastic, rejoin or REJOIN) if elastic else None,
         )
     )
+    return 0
+
+
+def _pass_on(overrides: Sequence[str], policy: str | None) -> list[str]:
+    """Returns the options about the scheme, for the processes that are started."""
+    passed = [part for override in overrides for part in ("--set", override)]
+    if policy is not None:
+        passed += ["--policy", policy]
+    for plugin in click.get_current_context().meta[FILES]:
+        passed += ["--plugin", plugin]
+    return passed
+
+
+def _launch_members(
+    scheme: Scheme,
+    command: Sequence[str],
+    folder: Path,
+    hosts: tuple[int, int],
+    numbers: tuple[int, int, int],
+    output_format: str,
+) -> int:
+    """Runs each copy of the outermost axis as a member of its own.
+
+    Args:
+        scheme: The scheme.
+        command: What a member runs.
+        folder: The run folder.
+        hosts: The fewest members that go on, and all.
+        numbers: Spares, seconds of a heartbeat, and restarts.
+        output_format: `text` or `json`.
+    """
+    from diamond.runtime.bar import open_progress
+    from diamond.runtime.islands.launch import IslandLaunch, launch_islands
+    from diamond.runtime.training.metrics import format_metrics
+
+    (min_hosts, max_hosts), (spares, heartbeat, restarts) = hosts, numbers
+    outermost, *inner = scheme.mesh or (None,)
+    if outermost is None or outermost.size != max_hosts:
+        size = (
+            "no axis" if outermost is None else f"{outermost.name} = {outermost.size}"
+        )
+        raise EnvironmentProblem(
+            f"--hosts {max_hosts}, but the mesh has {size}: with --engine actors each "
+            "copy of the outermost axis is a host"
+        )
+    result = launch_islands(
+        IslandLaunch(
+            command=[sys.executable, "-m", "diamond.runtime.cli", *command],
+            scheme=scheme,
+            folder=folder,
+            least=min_hosts if min_hosts < max_hosts else 1,
+            spares=spares,
+            devices_each=math.prod(axis.size for axis in inner),
+            heartbeat=heartbeat,
+            restarts=restarts,
+        ),
+        open_progress(sys.stderr),
+    )
+    if output_format == "json":
+        print_json(result)
+        return 0
+    rows = {
+        "steps": f"{result['steps']:,}",
+        "held-out": format_metrics(result["metrics"]),
+        "checkpoint": result["checkpoint"],
+    }
+    click.echo(scheme.name)
+    for label, text in rows.items():
+        click.echo(f"  {label:<10}  {text}")
     return 0
 
 

@@ -1,10 +1,24 @@
 """`diamondc plot`."""
 
+import contextlib
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
 
 from diamond.runtime.cli import options
+from diamond.runtime.failures import EnvironmentProblem
+
+
+@contextlib.contextmanager
+def explain_missing_matplotlib() -> Iterator[None]:
+    """Says how to install what pictures need."""
+    try:
+        yield
+    except ImportError as error:
+        raise EnvironmentProblem(
+            "pictures need matplotlib: install it with `pip install 'diamondc[plot]'`"
+        ) from error
 
 
 @click.command(
@@ -36,15 +50,10 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> int:
     install 'diamondc[plot]'`.
     """
     from diamond.dsl.diagnostics.wording import format_count
-    from diamond.runtime.failures import EnvironmentProblem
     from diamond.runtime.training.run_folder import list_runs
 
-    try:
+    with explain_missing_matplotlib():
         from diamond.runtime.training.plot import plot_runs
-    except ImportError as error:
-        raise EnvironmentProblem(
-            "`plot` needs matplotlib: install it with `pip install 'diamondc[plot]'`"
-        ) from error
     folders = runs or list_runs(Path("runs"))
     plot_runs(folders, to, axis)
     click.echo(f"drew {format_count(len(folders), 'run')} in {to}")

@@ -117,9 +117,12 @@ def run(
         )
         log = open_tensorboard(folder / "tensorboard") if tensorboard else None
         with places.locate_refusals():
-            if site_policy is not None and engine == "mesh":
-                session.enforce(site_policy)
-            result = run_session(session, folder, engine, progress, resize, change, log)
+            limits = []
+            if policy is not None and site_policy is not None and engine == "mesh":
+                limits = session.enforce(site_policy, Path(f"{policy}.sent"))
+            result = run_session(
+                session, folder, engine, progress, resize, change, log, limits
+            )
         if peers.rank == 0:
             wire_bytes = session.plan.wire_bytes()
             if output_format == "json":
@@ -148,7 +151,8 @@ def _format_result(
 ) -> str:
     """Returns the result as a table with one row per value."""
     from diamond.compiler.program.explain import format_quantity
-    from diamond.runtime.training.site_metrics import find_worst_site, format_metrics
+    from diamond.runtime.training.metrics import format_metrics
+    from diamond.runtime.training.site_metrics import find_worst_site
 
     rows = [("steps", f"{result.steps:,}")]
     if result.loss is not None:
@@ -168,7 +172,8 @@ def _format_result(
     ]
     rows.append(("checkpoint", str(result.checkpoint)))
     if result.best_step is not None:
-        rows.append(("best checkpoint", f"step {result.best_step:,}"))
+        text = f"step {result.best_step:,}: {format_metrics(result.best_metrics)}"
+        rows.append(("best checkpoint", text))
     student = result.student
     if student is not None:
         rows.append(("student's steps", f"{student.steps:,}"))

@@ -36,14 +36,12 @@ from diamond.runtime.cli import options
 def sample(run: Path, prompt: str, tokens: int, temperature: float, seed: int) -> int:
     """Write text with the transformer of a run.
 
-    The run was trained on `data text`, whose tokens are bytes. The text is written to
-    stdout as it is drawn, after the prompt.
+    The run was trained on `data text`. The text is written to stdout as it is drawn,
+    after the prompt, up to the end of a document if the data has a `separator`.
     """
     from diamond.runtime.inference.sample import sample_text
-    from diamond.runtime.training.run_folder import RunFolder
 
-    checkpoints = RunFolder(run).checkpoints
-    parts = sample_text(checkpoints, prompt, tokens, temperature=temperature, seed=seed)
+    parts = sample_text(run, prompt, tokens, temperature=temperature, seed=seed)
     for part in parts:
         click.echo(part, nl=False)
     click.echo()

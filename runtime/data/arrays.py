@@ -7,6 +7,7 @@ import math
 import zipfile
 import zlib
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
@@ -22,7 +23,7 @@ from diamond.dsl.vocabulary.training import (
 )
 from diamond.dsl.vocabulary.traits import predicts_numbers
 from diamond.runtime.data.blocks import BlockRows
-from diamond.runtime.data.dataset import Fingerprint
+from diamond.runtime.data.dataset import Fingerprint, Note, ignore
 from diamond.runtime.data.examples import ArrayDataset
 from diamond.runtime.data.paths import (
     MAX_READ_WHOLE,
@@ -37,6 +38,8 @@ Array = NDArray[Any]
 Rows = Array | BlockRows
 # Rows that are searched for NaN at once, so that the copy in fp32 stays small.
 ROWS_AT_ONCE = 4096
+# Inputs up to here may have been scaled on purpose.
+USUAL_SCALE = 10
 DEFAULT_LOSS = CrossEntropy()
 READ_ERRORS = (
     OSError,
@@ -49,13 +52,24 @@ READ_ERRORS = (
 
 
 def open_arrays(
-    term: Arrays, root: Path, seed: int, loss: Loss = DEFAULT_LOSS
+    term: Arrays,
+    root: Path,
+    seed: int,
+    loss: Loss = DEFAULT_LOSS,
+    note: Note = ignore,
 ) -> ArrayDataset:
     """Opens two arrays of a .npz file, or two .npy files.
 
     Integers become int32 and other numbers float32, batch by batch. For a cross
     entropy, targets are classes if they are whole numbers, starting at 0, or one-hot. A
     .npy file above `MAX_READ_WHOLE` is read in blocks when they are needed.
+
+    Args:
+        term: The files.
+        root: The scheme's folder.
+        seed: Seed of the order of examples.
+        loss: The scheme's loss, which decides whether targets are classes.
+        note: Reports in which scale inputs are, where they are large.
 
     Raises:
         DataError: If a file or a key is missing, a file holds Python objects, the
@@ -68,16 +82,19 @@ def open_arrays(
     names = (term.file, term.targets) if suffix == ".npy" else (term.file,)
     paths = [find_file(root, name) for name in names]
     inputs, targets = READERS[suffix](term, paths)
-    for column in (inputs, targets):
-        _check_numbers(column.name, column.rows)
-
-    num_rows = len(inputs.rows)
-    if num_rows != len(targets.rows):
-        raise DataError(
-            f"inputs and targets of `{term.file}` must have as many rows: inputs have "
-            f"shape {inputs.rows.shape}, targets {targets.rows.shape}"
+    _check_columns(term.file, inputs, targets)
+    num_rows, digested = len(inputs.rows), [inputs, targets]
+    if isinstance(term.held_out, str):
+        paths.append(find_file(root, term.held_out))
+        others = _read_npz(replace(term, file=term.held_out), paths[1:])
+        _check_columns(term.held_out, *others)
+        digested = [inputs, others[0]]  # each archive has one digest
+        inputs, targets = (
+            _join_rows(*pair) for pair in zip((inputs, targets), others, strict=True)
         )
-    train_rows, held_out_rows = split_held_out(num_rows, term.held_out)
+        train_rows, held_out_rows = np.split(np.arange(len(inputs.rows)), [num_rows])
+    else:
+        train_rows, held_out_rows = split_held_out(num_rows, term.held_out)
     if not len(train_rows):
         raise DataError(
             f"`{term.file}` has {num_rows} examples: none is left to train on"
@@ -87,6 +104,14 @@ def open_arrays(
             f"`{term.file}` has {num_rows} example: none is left to hold out; add "
             "more, or set `held_out = 0`"
         )
+    are_tokens = (
+        inputs.rows.dtype.kind in "iu" and inputs.rows.shape == targets.rows.shape
+    )
+    if not are_tokens and not isinstance(inputs.rows, BlockRows):
+        low, high = _find_range(inputs.rows)
+        if max(-low, high) > USUAL_SCALE:
+            # Whoever divides new pixels by 255 gets predictions that mean nothing.
+            note(f"{inputs.name} runs from {low:g} to {high:g}: so must new inputs")
     return ArrayDataset(
         {"x": inputs.rows, "y": targets.rows},
         train_rows,
@@ -94,7 +119,7 @@ def open_arrays(
         term.batch,
         seed,
         _count_classes(term, loss, inputs.rows, targets),
-        _make_fingerprint(root, paths, (inputs, targets)),
+        _make_fingerprint(root, paths, digested),
     )
 
 
@@ -110,6 +135,27 @@ class Column(NamedTuple):
     name: str
     rows: Rows
     digest: str
+
+
+def _check_columns(file: str, inputs: Column, targets: Column) -> None:
+    for column in (inputs, targets):
+        _check_numbers(column.name, column.rows)
+    if len(inputs.rows) != len(targets.rows):
+        raise DataError(
+            f"inputs and targets of `{file}` must have as many rows: inputs have "
+            f"shape {inputs.rows.shape}, targets {targets.rows.shape}"
+        )
+
+
+def _join_rows(one: Column, other: Column) -> Column:
+    """Returns the rows of a file and those held out of another."""
+    if one.rows.shape[1:] != other.rows.shape[1:]:
+        raise DataError(
+            f"{other.name} has rows of shape {list(other.rows.shape[1:])}, and "
+            f"{one.name} of {list(one.rows.shape[1:])}"
+        )
+    rows = np.concatenate([np.asarray(one.rows), np.asarray(other.rows)])
+    return one._replace(rows=rows)
 
 
 def _read_npz(term: Arrays, paths: Sequence[Path]) -> tuple[Column, Column]:
@@ -230,7 +276,7 @@ def _find_range(array: Rows, ignore: int | None = None) -> tuple[float, float]:
     parts = array.blocks() if isinstance(array, BlockRows) else [array]
     if ignore is not None:
         parts = (part[part != ignore] for part in parts)
-    ranges = [(part.min().item(), part.max().item()) for part in parts if part.size]
+    ranges = [(np.min(part).item(), np.max(part).item()) for part in parts if part.size]
     lows, highs = zip(*ranges, strict=True) if ranges else ([0], [0])
     return min(lows), max(highs)
 

@@ -9,7 +9,7 @@ import functools
 import math
 import os
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -84,10 +84,14 @@ class BlockChecksums:
 
     def _changed(self, block: int) -> DataError:
         return DataError(
-            f"{self.path} has changed since this run first read it, in "
-            f"{self.place(block)}: bring it back as it was, or begin anew in another "
-            "folder with --out"
+            f"{self.describe_change(block)}: bring it back as it was, or begin anew in "
+            "another folder with --out"
         )
+
+    def describe_change(self, block: int) -> str:
+        """Says that a block has changed."""
+        place = self.place(block)
+        return f"{self.path} has changed since this run first read it, in {place}"
 
 
 class BlockFile(BlockChecksums):
@@ -96,6 +100,7 @@ class BlockFile(BlockChecksums):
     Attributes:
         start: The byte at which the first block begins.
         size: Bytes in a block; the last one may be shorter.
+        sources: Where the file was made of others, the first of them for each block.
 
     Example:
         >>> import tempfile
@@ -106,12 +111,20 @@ class BlockFile(BlockChecksums):
         (b'e', array([False, False,  True]))
     """
 
-    def __init__(self, path: Path, start: int = 0, size: int = BLOCK_SIZE) -> None:
+    def __init__(
+        self,
+        path: Path,
+        start: int = 0,
+        size: int = BLOCK_SIZE,
+        sources: Sequence[Path] = (),
+    ) -> None:
         self.start = start
         self.size = size
+        self.sources = sources
         # Kept open, so that the data stay readable when another file takes the name.
         self._file = path.open("rb", buffering=0)
-        self._end = os.fstat(self._file.fileno()).st_size
+        status = os.fstat(self._file.fileno())
+        self._end, self._changed_at = status.st_size, status.st_mtime_ns
         super().__init__(path, math.ceil((self._end - start) / size))
 
     def read(self, block: int) -> bytes:
@@ -137,7 +150,13 @@ class BlockFile(BlockChecksums):
             raise DataError(
                 f"{self.path} cannot be read at byte {start:,}: {reason_of(error)}"
             ) from error
+        # A block that is read for the first time has no checksum yet that would tell.
+        # One before the place where a file was cut short is as it was.
+        status, is_new = os.fstat(descriptor), not self.checksums[block]
         self.check(block, data)
+        has_changed = status.st_mtime_ns != self._changed_at
+        if is_new and has_changed and status.st_size >= self._end:
+            raise self._changed(block)
         return data
 
     def probe(self) -> dict[int, int]:
@@ -151,6 +170,15 @@ class BlockFile(BlockChecksums):
     def place(self, block: int) -> str:
         """Returns where a block is, for messages."""
         return f"the {self.size:,} bytes from {self.start + block * self.size:,} on"
+
+    def describe_change(self, block: int) -> str:
+        """Says that a block has changed, or what it was made of."""
+        if not self.sources:
+            return super().describe_change(block)
+        return (
+            f"{self.sources[block]}, or a file soon after it, has changed since this "
+            "run first read it"
+        )
 
 
 class BlockRows:
@@ -170,17 +198,25 @@ class BlockRows:
         ([[4, 5], [0, 1]], 3)
     """
 
-    def __init__(self, path: Path, header: np.memmap[Any, Any]) -> None:
+    def __init__(
+        self, path: Path, header: np.memmap[Any, Any], sources: Sequence[Path] = ()
+    ) -> None:
         """Opens the file.
 
         Args:
             path: The file.
             header: The same file, mapped; only its type, shape and offset are used.
+            sources: The file that each row was made of, if they were made of files.
         """
         self.shape, self.dtype = header.shape, header.dtype
         row_size = self.dtype.itemsize * math.prod(self.shape[1:])
         self._rows_per_block = max(1, BLOCK_SIZE // row_size)
-        self.file = BlockFile(path, header.offset, self._rows_per_block * row_size)
+        self.file = BlockFile(
+            path,
+            header.offset,
+            self._rows_per_block * row_size,
+            sources[:: self._rows_per_block],
+        )
         num_cached = max(1, CACHE_SIZE // self.file.size)
         self._read_block = functools.lru_cache(num_cached)(self._read_uncached)
 

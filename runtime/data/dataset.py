@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
 import jax
 import numpy as np
@@ -13,6 +13,9 @@ from diamond.runtime.data.blocks import BlockChecksums
 Batch = dict[str, NDArray[np.generic]]
 # Reports in a line what takes long, such as converting files.
 Note = Callable[[str], None]
+# Calls a function in each process, and returns the results of all, which are JSON.
+# If one raises, all do.
+GatherResults = Callable[[Callable[[], Any]], list[Any]]
 ALL_ROWS = slice(None)
 MAX_NAMES = 20  # of classes that are listed
 # The name of the examples' weights in a batch, where they have some; their mean is 1.
@@ -39,7 +42,7 @@ def list_classes(names: Sequence[object]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """Identifies data, so that a run is not resumed on other data by mistake.
+    """What a run records of its data, so that it is not resumed on other data.
 
     Attributes:
         digests: Digests that stand in checkpoints, by name: the SHA-256 of files that
@@ -48,12 +51,15 @@ class Fingerprint:
             together compare as well.
         files: Files that are read in blocks, whose checksums a run records.
         legacy_digest: Computes the single digest that older checkpoints have.
+        preprocessing: What predictions need to treat new files as the data were, as
+            JSON: a tokenizer, the names of classes, the means of columns.
     """
 
     digests: Mapping[str, str]
     checksums: Mapping[str, str] = field(default_factory=dict)
     files: Mapping[str, BlockChecksums] = field(default_factory=dict)
     legacy_digest: Callable[[], str] | None = None
+    preprocessing: Mapping[str, Any] = field(default_factory=dict)
 
 
 class Dataset(Protocol):

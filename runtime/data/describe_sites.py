@@ -1,8 +1,10 @@
-"""Describes the examples of each site."""
+"""Describes the examples of each site, and what parties tell each other of theirs."""
 
 from collections.abc import Sequence
 
-from diamond.dsl.diagnostics.wording import format_table
+from diamond.dsl.diagnostics.wording import format_table, join_words
+from diamond.dsl.legality.parallelism.features import list_shared_columns
+from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.sites import SiteCounts
 
 MAX_CLASSES = 4  # in a row of the table
@@ -27,3 +29,23 @@ def describe_sites(counts: Sequence[SiteCounts], axis: str) -> str:
         rows.append([str(index), *numbers, ", ".join(most_common)])
     title = f"examples of each member of `{axis}`"
     return "\n".join([title, *(f"  {line}" for line in format_table(rows))])
+
+
+def describe_parties(term: Table) -> str:
+    """Returns what parties tell each other of their tables, before the first step.
+
+    Example:
+        >>> print(describe_parties(Table("party{party}.csv", "sick", key="patient")))
+        what each party tells the others of its table, before the first step
+          names of its columns, and a digest of each file
+          a digest of each `patient`: who can guess one can look it up
+          all of `sick`, if it has this column
+    """
+    shared = join_words(dict.fromkeys(list_shared_columns(term).values()), "and")
+    lines = [
+        "what each party tells the others of its table, before the first step",
+        "names of its columns, and a digest of each file",
+        f"a digest of each `{term.key}`: who can guess one can look it up",
+        f"all of {shared}, if it has this column",
+    ]
+    return "\n  ".join(lines)

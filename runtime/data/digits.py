@@ -1,6 +1,7 @@
 """The handwritten digits of scikit-learn, which need no download."""
 
 import hashlib
+from importlib.metadata import distribution
 
 import numpy as np
 
@@ -10,6 +11,7 @@ from diamond.runtime.data.examples import ArrayDataset
 from diamond.runtime.data.sampling import split_held_out
 
 CLASSES = 10
+FILE = "sklearn/datasets/data/digits.csv.gz"
 
 
 def open_digits(term: Digits, seed: int) -> ArrayDataset:
@@ -22,11 +24,11 @@ def open_digits(term: Digits, seed: int) -> ArrayDataset:
         >>> data.batch_at(0)["x"].shape, len(data.held_out()["y"])
         ((4, 8, 8, 1), 359)
     """
-    from sklearn.datasets import load_digits  # takes a second; only digits need it
-
-    bunch = load_digits()
-    images = (bunch.images[..., None] / 16.0).astype(np.float32)
-    labels = bunch.target.astype(np.int32)
+    # Importing scikit-learn for this one file would take a second.
+    path = distribution("scikit-learn").locate_file(FILE)
+    table = np.loadtxt(str(path), delimiter=",", dtype=np.float32)
+    images = table[:, :-1].reshape(-1, 8, 8, 1) / 16
+    labels = table[:, -1].astype(np.int32)
     train_rows, held_out_rows = [], []
     for label in range(CLASSES):
         rows = np.flatnonzero(labels == label)

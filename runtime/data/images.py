@@ -40,6 +40,8 @@ from diamond.runtime.failures import DataError, reason_of
 CHANNELS = 3
 # Images that are decoded between two writes.
 IMAGES_AT_ONCE = 256
+# Images whose sizes are looked at, evenly spread, at each start.
+MAX_MEASURED = 100
 # Streams of random numbers below this are for the order of examples.
 AUGMENT = 1 << 61
 READ_ERRORS = (OSError, ValueError, SyntaxError, Image.DecompressionBombError)
@@ -60,7 +62,7 @@ class ImageDataset(ArrayDataset):
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the batch of a step, counted from 0, or some rows of it."""
         batch = ArrayDataset.batch_at(self, step, rows)  # slots break `super()`
-        images = _to_floats(batch["x"])
+        images = to_floats(batch["x"])
         shape = (self.batch, len(self.augment), 2)
         bits = random_bits(self.seed, AUGMENT + step, math.prod(shape)).reshape(shape)
         for i, term in enumerate(self.augment):
@@ -70,7 +72,7 @@ class ImageDataset(ArrayDataset):
     def held_out(self) -> Batch:
         """Returns all held-out examples, unchanged."""
         batch = ArrayDataset.held_out(self)
-        return {**batch, "x": _to_floats(batch["x"])}
+        return {**batch, "x": to_floats(batch["x"])}
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and types of a batch."""
@@ -87,24 +89,20 @@ def open_images(
         term: The folder, the size, and how images are changed.
         root: The scheme's folder.
         seed: Seed of the order of examples and of the changes.
-        note: Reports that images are decoded.
+        note: Reports classes, that images are decoded, and that they are enlarged.
 
     Raises:
         DataError: If there are no images, or one cannot be read.
     """
-    paths = find_files(root, f"{term.files}/*/**/*")
     folder = root / term.files
-    paths = [
-        path
-        for path in paths
-        if not any(part[0] == "." for part in path.relative_to(folder).parts)
-    ]
+    paths = drop_hidden(find_files(root, f"{term.files}/*/**/*"), folder)
     names = [path.relative_to(folder).parts[0] for path in paths]
     classes, labels = np.unique(names, return_inverse=True)
     if not paths:
         raise DataError(f"{folder} has no folders of images, one for each class")
     note(list_classes(classes.tolist()))
     height, width = term.size
+    _note_enlarged(paths, (height, width), note)
     pixels = _decode_once(paths, (height, width), root, note)
     train_rows, held_out_rows = split_held_out(len(paths), term.held_out)
     is_large = isinstance(pixels, BlockRows)
@@ -121,9 +119,40 @@ def open_images(
         Fingerprint(
             {CONTENTS: digest.hexdigest()},
             files={CONTENTS: pixels.file} if isinstance(pixels, BlockRows) else {},
+            preprocessing={"classes": classes.tolist()},
         ),
         augment=term.augment,
     )
+
+
+def _note_enlarged(paths: Sequence[Path], size: tuple[int, int], note: Note) -> None:
+    """Notes once that images are smaller than what a model gets, by some of them."""
+    for path in paths[:: len(paths) // MAX_MEASURED + 1]:
+        try:
+            with Image.open(path) as image:  # which reads no pixels
+                width, height = image.size
+        except READ_ERRORS:
+            continue  # an error where it is decoded
+        if height < size[0] or width < size[1]:
+            note(
+                f"images are enlarged to `size`, {size[0]} x {size[1]}: {path.name} "
+                f"has {height} x {width} pixels"
+            )
+            return
+
+
+def drop_hidden(paths: Sequence[Path], folder: Path) -> list[Path]:
+    """Returns the files of a folder that are not hidden, nor in a hidden folder.
+
+    Example:
+        >>> drop_hidden([Path("a/.b/c.png"), Path("a/d.png")], Path("a"))
+        [PosixPath('a/d.png')]
+    """
+    return [
+        path
+        for path in paths
+        if not any(part[0] == "." for part in path.relative_to(folder).parts)
+    ]
 
 
 def _decode_once(
@@ -145,7 +174,8 @@ def _decode_once(
         raise DataError(f"{path} cannot be written: {reason_of(error)}") from error
     array = np.lib.format.open_memmap(path, mode="r")
     # Large arrays are not mapped, for the reasons in `blocks.py`.
-    return BlockRows(path, array) if array.nbytes > MAX_READ_WHOLE else np.array(array)
+    is_large = array.nbytes > MAX_READ_WHOLE
+    return BlockRows(path, array, paths) if is_large else np.array(array)
 
 
 def _write_missing(
@@ -158,6 +188,7 @@ def _write_missing(
         header, {"descr": "|u1", "fortran_order": False, "shape": shape}
     )
     start, image_size = header.tell(), math.prod(shape[1:])
+    # Rounded down: an image that was cut short is decoded again.
     num_written = max(0, file.seek(0, os.SEEK_END) - start) // image_size
     if not num_written:
         file.seek(0)
@@ -168,11 +199,16 @@ def _write_missing(
     with ThreadPoolExecutor() as pool:
         for first in range(num_written, len(paths), IMAGES_AT_ONCE):
             part = paths[first : first + IMAGES_AT_ONCE]
-            for image in pool.map(lambda path: _decode(path, size), part):
+            for image in pool.map(lambda path: decode_image(path, size), part):
                 file.write(image)
 
 
-def _decode(path: Path, size: tuple[int, int]) -> bytes:
+def decode_image(path: Path, size: tuple[int, int]) -> bytes:
+    """Returns the pixels of an image, upright and scaled: `[height, width, 3]`.
+
+    Raises:
+        DataError: If it cannot be read.
+    """
     try:
         with Image.open(path) as image:
             upright = ImageOps.exif_transpose(image).convert("RGB")
@@ -184,7 +220,8 @@ def _decode(path: Path, size: tuple[int, int]) -> bytes:
         ) from error
 
 
-def _to_floats(pixels: NDArray[np.generic]) -> NDArray[np.float32]:
+def to_floats(pixels: NDArray[np.generic]) -> NDArray[np.float32]:
+    """Returns pixels as a model gets them, from 0 to 1."""
     return pixels.astype(np.float32) / np.float32(255)
 
 

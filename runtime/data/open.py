@@ -44,7 +44,7 @@ class Surroundings(NamedTuple):
 
 
 def _open_text(term: Text, around: Surroundings) -> Dataset:
-    with _explain_missing_library("text(tokenizer = ..)", "tokenizers"):
+    with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
         return open_text(term, around.root, around.seed, around.context, around.note)
 
 
@@ -52,7 +52,7 @@ def survey_data(
     term: Table, root: Path, seed: int, loss: Loss, note: Note
 ) -> "SurveyedTable":
     """Finds what the rows of a table have in common; see `survey_table`."""
-    with _explain_missing_library("table", "pyarrow"):
+    with explain_missing_library("table", "pyarrow"):
         from diamond.runtime.data.table.open import survey_table
     return survey_table(term, root, seed, loss, note)
 
@@ -63,13 +63,18 @@ def _open_table(term: Table, around: Surroundings) -> Dataset:
 
 
 def _open_images(term: Images, around: Surroundings) -> Dataset:
-    with _explain_missing_library("images", "Pillow"):
+    with explain_missing_library("images", "Pillow"):
         from diamond.runtime.data.images import open_images
     return open_images(term, around.root, around.seed, around.note)
 
 
 @contextlib.contextmanager
-def _explain_missing_library(word: str, library: str) -> Iterator[None]:
+def explain_missing_library(word: str, library: str) -> Iterator[None]:
+    """Says how to install a library that some data need.
+
+    Raises:
+        DataError: In place of an `ImportError`.
+    """
     try:
         yield
     except ImportError as error:
@@ -83,7 +88,7 @@ READERS: dict[type, Callable[[Any, Surroundings], Dataset]] = {
     Digits: lambda term, around: open_digits(term, around.seed),
     Text: _open_text,
     Arrays: lambda term, around: open_arrays(
-        term, around.root, around.seed, around.loss
+        term, around.root, around.seed, around.loss, around.note
     ),
     Table: _open_table,
     Images: _open_images,

@@ -1,18 +1,30 @@
 """Opens the data of a scheme, whose sites may have examples of their own."""
 
 import dataclasses
+import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+from diamond.dsl.legality.parallelism.features import find_party_axis
 from diamond.dsl.legality.sites import SITE, count_sites
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
 from diamond.dsl.vocabulary.scheme import Data, Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.runtime.data.dataset import Dataset, Fingerprint, Note, ignore
+from diamond.runtime.data.dataset import (
+    Dataset,
+    Fingerprint,
+    GatherResults,
+    Note,
+    ignore,
+)
 from diamond.runtime.data.examples import ArrayDataset
-from diamond.runtime.data.open import open_data, survey_data
+from diamond.runtime.data.open import (
+    explain_missing_library,
+    open_data,
+    survey_data,
+)
 from diamond.runtime.data.partition import divide_examples
 from diamond.runtime.data.sites import (
     SiteCounts,
@@ -36,12 +48,12 @@ def open_scheme_data(
     rank: int = 0,
     num_processes: int = 1,
     note: Note = ignore,
-    gather_results: Callable[[Callable[[], Any]], list[Any]] = call_alone,
+    gather_results: GatherResults = call_alone,
 ) -> Dataset:
     """Opens the data that a scheme names.
 
     With `partition = files` a process opens the files of its own sites and no others;
-    see `agree_on_sites`.
+    see `agree_on_sites`. With a `key` it opens those of its own parties.
 
     Args:
         scheme: The scheme, with data.
@@ -49,8 +61,7 @@ def open_scheme_data(
         rank: The number of this process.
         num_processes: The number of processes, which share the sites in order.
         note: Reports what takes long, such as converting files.
-        gather_results: Calls a function in each process, and returns the results of
-            all, which are JSON. If one raises, all do.
+        gather_results: See `GatherResults`.
 
     Raises:
         DataError: If the data cannot be used.
@@ -64,6 +75,14 @@ def open_scheme_data(
     assert scheme.data is not None
     partition = getattr(scheme.data, "partition", None)
     num_sites = count_sites(scheme)
+    if isinstance(scheme.data, Table) and scheme.data.key is not None:
+        parties, num_parties = _find_parties(scheme, rank, num_processes)
+        seed, loss = scheme.train.seed, scheme.train.loss
+        with explain_missing_library("table", "pyarrow"):
+            from diamond.runtime.data.table.join import join_tables
+        return join_tables(
+            scheme.data, root, seed, loss, parties, num_parties, note, gather_results
+        )
     if partition is None:
         return _open_term(scheme, scheme.data, root, note)
     if not isinstance(partition, Files):
@@ -72,6 +91,7 @@ def open_scheme_data(
         data = _open_term(scheme, scheme.data, root, note)
         assert isinstance(data, ArrayDataset)
         return divide_examples(data, partition, num_sites)
+    # Rounded outwards: several processes may share a site.
     here = range(
         rank * num_sites // num_processes,
         -(-(rank + 1) * num_sites // num_processes),
@@ -106,6 +126,24 @@ def agree_on_sites(data: Dataset, all_gather: Callable[[Any], list[Any]]) -> Dat
         pairs = zip(descriptions, of_process, strict=True)
         descriptions = [mine or other for mine, other in pairs]
     return _combine(data.parts, descriptions)
+
+
+def _find_parties(
+    scheme: Scheme, rank: int, num_processes: int
+) -> tuple[list[int], int]:
+    """Returns the parties whose devices a process has, and the number of all.
+
+    A process has devices that follow each other, with the innermost axis first.
+    """
+    axis = find_party_axis(scheme)
+    assert axis is not None, "`check_parties` refuses a key without parties"
+    sizes = [each.size for each in scheme.mesh]
+    place = scheme.mesh.index(axis)
+    num_devices, inside = math.prod(sizes), math.prod(sizes[place + 1 :])
+    devices = range(
+        rank * num_devices // num_processes, (rank + 1) * num_devices // num_processes
+    )
+    return sorted({device // inside % axis.size for device in devices}), axis.size
 
 
 def _open_term(scheme: Scheme, term: Data, root: Path, note: Note) -> Dataset:
@@ -170,7 +208,7 @@ def _open_site_tables(
     terms: Sequence[Data | None],
     root: Path,
     note: Note,
-    gather_results: Callable[[Callable[[], Any]], list[Any]],
+    gather_results: GatherResults,
 ) -> Parts[Dataset]:
     """Opens the tables of sites, which agree on classes, categories and scales."""
     seed, loss = scheme.train.seed, scheme.train.loss
@@ -233,6 +271,7 @@ def _combine(
     for _, each in known:
         digests |= each["digests"]
         checksums |= each["checksums"]
+    here = [part.fingerprint.preprocessing for part in parts if part is not None]
     files = {
         name: file
         for part in parts
@@ -243,5 +282,5 @@ def _combine(
         parts,
         counts,
         None if None in classes else max(classes),
-        Fingerprint(digests, checksums, files),
+        Fingerprint(digests, checksums, files, preprocessing=here[0]),
     )

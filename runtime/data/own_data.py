@@ -3,6 +3,7 @@
 import dataclasses
 import hashlib
 from collections.abc import Callable, Mapping
+from typing import Any
 
 import jax
 import numpy as np
@@ -28,6 +29,7 @@ def dataset(
     batch: int | None = None,
     held_out: float | Arrays = 0.0,
     seed: int = 0,
+    classes: int | None = None,
 ) -> Dataset:
     """Makes data for `diamond.run` of arrays in memory, or of a function.
 
@@ -41,6 +43,9 @@ def dataset(
         held_out: Arrays to evaluate with; or, for arrays only, the share of their rows
             that is kept for it.
         seed: Seed of the order of the rows.
+        classes: For models of the language, the number of classes in `y`, or the size
+            of the vocabulary. Of arrays it is counted, if `y` has a whole number of at
+            least 0 for each row.
 
     Raises:
         ValueError: If arrays differ in their number of rows, or the arguments do not go
@@ -71,9 +76,10 @@ def dataset(
         arrays = _to_arrays(source)
         settings = {"data.batch": batch, "data.held_out": share, "data.seed": seed}
         fingerprint = _fingerprint(arrays, settings)
+        classes = classes or _count_classes(arrays)
         train_rows, held_out_rows = split_held_out(_count_rows(arrays), share)
         rows = ArrayDataset(
-            arrays, train_rows, held_out_rows, batch, seed, None, fingerprint
+            arrays, train_rows, held_out_rows, batch, seed, classes, fingerprint
         )
         if share or not held_out:
             return rows
@@ -84,7 +90,9 @@ def dataset(
         raise ValueError(
             f"`held_out` has {sorted(examples)}, and a batch has {sorted(first)}"
         )
-    return FunctionDataset(function, first, examples, fingerprint, num_examples)
+    return FunctionDataset(
+        function, first, examples, fingerprint, num_examples, classes
+    )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -97,6 +105,7 @@ class FunctionDataset:
         examples: Arrays to evaluate with; empty where there are none.
         fingerprint: What identifies the data.
         num_examples: The number of examples in an epoch, if there are epochs.
+        classes: The number of classes, if it is known.
     """
 
     function: Callable[[int], Arrays]
@@ -104,11 +113,7 @@ class FunctionDataset:
     examples: Batch
     fingerprint: Fingerprint
     num_examples: int | None = None
-
-    @property
-    def classes(self) -> int | None:
-        """See `Dataset`; nothing says what the targets are."""
-        return None
+    classes: int | None = None
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the batch of a step, counted from 0, or some rows of it.
@@ -153,6 +158,14 @@ def _to_arrays(arrays: Arrays) -> Batch:
         name: array.astype(jax.dtypes.canonicalize_dtype(array.dtype), copy=False)
         for name, array in rows.items()
     }
+
+
+def _count_classes(arrays: Batch) -> int | None:
+    """Returns the number of classes, or None if the targets are none."""
+    targets: Any = arrays.get("y")
+    if targets is None or targets.ndim != 1 or targets.dtype.kind not in "iu":
+        return None
+    return int(targets.max()) + 1 if targets.min() >= 0 else None
 
 
 def _count_rows(arrays: Batch) -> int:

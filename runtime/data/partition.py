@@ -112,7 +112,7 @@ def divide_examples(
             )
             counts = tuple(count_examples(part, classes) for part in parts)
             return SiteDataset(parts, counts, data.classes, data.fingerprint)
-        if not isinstance(term, Dirichlet):
+        if not isinstance(term, Dirichlet):  # the others give the same shares again
             break
     raise DataError(
         f"`partition = {term_name(term)}` leaves a site with fewer examples than its "
@@ -126,6 +126,7 @@ def _divide_rows(rows: Integers, classes: Integers, shares: Shares) -> list[Inte
     sites: list[list[Integers]] = [[] for _ in shares[0]]
     for label, of_class in enumerate(shares):
         members = rows[classes == label]
+        # By no seed of the run: sites keep their examples when another one is tried.
         members = members[shuffle(0, label, len(members))]
         cuts = np.rint(np.cumsum(of_class)[:-1] * len(members)).astype(np.int64)
         for site, part in zip(sites, np.split(members, cuts), strict=True):

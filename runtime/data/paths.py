@@ -28,8 +28,9 @@ def make_cache(root: Path) -> Path:
     """
     folder = root / CACHE
     files.make_folder(folder)
-    if not (folder / ".gitignore").exists():
-        files.replace_plain(folder, ".gitignore", b"*\n")
+    with files.lock_folder(folder):
+        if not (folder / ".gitignore").exists():
+            files.replace_plain(folder, ".gitignore", b"*\n")
     return folder
 
 
@@ -49,20 +50,26 @@ def find_files(root: Path, pattern: str) -> list[Path]:
         raise DataError(f"`{pattern}` is no file pattern: {error}") from error
     if not paths:
         raise DataError(f"no file matches `{pattern}` in {root.absolute()}")
+    real_root = root.resolve()  # once, since there may be thousands of files
     for path in paths:
-        _check_file(root, path)
+        _check_file(real_root, path)
     return paths
 
 
-def find_file(root: Path, name: str) -> Path:
+def find_file(root: Path, name: str, *, may_link: bool = False) -> Path:
     """Returns the path of a file under `root`.
+
+    Args:
+        root: The scheme's folder.
+        name: The file.
+        may_link: Whether links may lead out of `root`.
 
     Raises:
         DataError: If it leads out of `root`, also by a link, is missing, or is no
             regular file.
     """
     _check_pattern(root, name)
-    _check_file(root, root / name)
+    _check_file(root.resolve(), root / name, may_link=may_link)
     return root / name
 
 
@@ -72,7 +79,7 @@ def _check_pattern(root: Path, pattern: str) -> None:
         raise DataError(f"`{pattern}` {reason}; name files under {root.absolute()}")
 
 
-def _check_file(root: Path, path: Path) -> None:
+def _check_file(real_root: Path, path: Path, *, may_link: bool = False) -> None:
     try:
         real_path = path.resolve(strict=True)
         mode = real_path.stat().st_mode
@@ -80,7 +87,7 @@ def _check_file(root: Path, path: Path) -> None:
         raise DataError(f"there is no file {path.absolute()}") from None
     except (OSError, RuntimeError) as error:
         raise DataError(f"{path} cannot be read: {error}") from error
-    if not real_path.is_relative_to(root.resolve()):
+    if not may_link and not real_path.is_relative_to(real_root):
         raise DataError(
             f"{path} is a link to {real_path}, outside of the scheme's folder; copy "
             "the file instead"

@@ -77,7 +77,9 @@ class SiteDataset:
             for part, site in zip(self.parts, self.counts, strict=True)
         ]
         stops = np.cumsum(sizes)
-        return tuple(np.arange(b - n, b) for b, n in zip(stops, sizes, strict=True))
+        return tuple(
+            np.arange(int(b) - n, int(b)) for b, n in zip(stops, sizes, strict=True)
+        )
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and types of a batch."""

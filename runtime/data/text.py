@@ -117,6 +117,7 @@ def open_text(
             for path, part in zip(paths, texts, strict=True)
         }
     vocabulary, separator = VOCABULARY, None
+    preprocessing: dict[str, str | int | None] = {}
     # One digest of the whole text, which may be spread over other files next time.
     digest = hashlib.sha256()
     for part in texts:
@@ -127,10 +128,11 @@ def open_text(
     else:
         from diamond.runtime.data.tokens import encode_documents
 
-        text, vocabulary, separator = encode_documents(
+        text, vocabulary, separator, definition = encode_documents(
             texts, term.tokenizer, term.separator, root, note
         )
         digest.update(text.data)
+        preprocessing = {"tokenizer": definition, "separator": separator}
     unit = "bytes" if term.tokenizer is None else "tokens"
     _check_length(len(text), context, term.held_out, unit)
 
@@ -147,7 +149,9 @@ def open_text(
         context,
         term.batch,
         seed,
-        Fingerprint({CONTENTS: digest.hexdigest()}, checksums),
+        Fingerprint(
+            {CONTENTS: digest.hexdigest()}, checksums, preprocessing=preprocessing
+        ),
         vocabulary,
         separator,
     )

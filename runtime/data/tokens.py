@@ -38,11 +38,13 @@ class Tokens(NamedTuple):
         tokens: The tokens, as unsigned integers of 16 or 32 bits.
         vocabulary: How many different ones there are.
         separator: The token after each document; None where there is none.
+        definition: The `tokenizer.json`.
     """
 
     tokens: Numbers
     vocabulary: int
     separator: int | None
+    definition: str
 
 
 def encode_documents(
@@ -64,9 +66,10 @@ def encode_documents(
     Raises:
         DataError: If the tokenizer cannot be read, or lacks the separator.
     """
-    path = find_file(root, tokenizer)
-    definition = path.read_bytes()
+    # The cache of Hugging Face is made of links, and `pretrained` follows them, too.
+    path = find_file(root, tokenizer, may_link=True)
     try:
+        definition = path.read_bytes()
         encoder = Tokenizer.from_buffer(definition)
     except Exception as error:  # the library raises no class of its own
         raise DataError(f"{path} is no tokenizer: {error}") from error
@@ -83,23 +86,32 @@ def encode_documents(
             )
         end = np.array([number], kind)
     parts: list[Numbers] = []
-    for document in documents:
-        for start in range(0, len(document), PART_SIZE):
-            text = document[start : start + PART_SIZE].tobytes()
-            name = hashlib.sha256(definition + b"\0" + text).hexdigest()[:16]
-            parts.append(_encode_once(encoder, text, kind, root, f"{name}.npy", note))
-        parts.append(end)
+    try:
+        # Other processes wait, and then read what this one has encoded.
+        with files.lock_folder(make_cache(root)):
+            for document in documents:
+                for start in range(0, len(document), PART_SIZE):
+                    text = document[start : start + PART_SIZE].tobytes()
+                    name = hashlib.sha256(definition + b"\0" + text).hexdigest()[:16]
+                    path = root / CACHE / f"{name}.npy"
+                    parts.append(_encode_once(encoder, text, kind, path, note))
+                parts.append(end)
+    except OSError as error:
+        raise DataError(
+            f"{root / CACHE} cannot be written: {reason_of(error)}; tokens are kept "
+            "there, to be encoded once"
+        ) from error
     number = None if separator is None else int(end[0])
-    return Tokens(np.concatenate([end[:0], *parts]), vocabulary, number)
+    tokens = np.concatenate([end[:0], *parts])
+    return Tokens(tokens, vocabulary, number, definition.decode())
 
 
 def _encode_once(
-    encoder: Tokenizer, text: bytes, kind: type, root: Path, name: str, note: Note
+    encoder: Tokenizer, text: bytes, kind: type, path: Path, note: Note
 ) -> Numbers:
-    folder = root / CACHE
     with contextlib.suppress(OSError, ValueError):  # encoded anew
         # A token of 4 bytes for each byte of text at most, after a header.
-        data = files.read_plain(folder, name, 4 * PART_SIZE + 2**10)
+        data = files.read_plain(path.parent, path.name, 4 * PART_SIZE + 2**10)
         saved: Numbers = np.load(io.BytesIO(data))
         return saved
     if len(text) >= TEXT_SIZE:  # else there might be a line for each of many files
@@ -110,14 +122,7 @@ def _encode_once(
     )
     file = io.BytesIO()
     np.save(file, tokens)
-    try:
-        make_cache(root)
-        files.replace_plain(folder, name, file.getvalue())
-    except OSError as error:
-        raise DataError(
-            f"{folder / name} cannot be written: {reason_of(error)}; tokens are kept "
-            "there, to be encoded once"
-        ) from error
+    files.replace_plain(path.parent, path.name, file.getvalue())
     return tokens
 
 

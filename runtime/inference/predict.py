@@ -5,71 +5,67 @@ from typing import Any
 
 import jax
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
-from diamond.dsl.vocabulary.training import Arrays, BinaryCrossEntropy, CrossEntropy
-from diamond.runtime.data.arrays import READ_ERRORS
-from diamond.runtime.failures import DataError, SchemeProblem, reason_of
+from diamond.dsl.vocabulary.training import BinaryCrossEntropy, CrossEntropy
+from diamond.runtime.failures import SchemeProblem, reason_of
 from diamond.runtime.inference.build_model import build_model
-from diamond.runtime.weights.export import read_run
+from diamond.runtime.inference.new_examples import read_new_examples
+from diamond.runtime.inference.trained_run import read_run
 
-INPUTS = "x"
 EXAMPLES_AT_ONCE = 1024
 
 
-def predict(checkpoints: Path, file: Path) -> dict[str, NDArray[Any]]:
-    """Returns what the model of a run predicts for the examples of a file.
+def predict_examples(
+    folder: Path, inputs: Path | ArrayLike, model: Any = None
+) -> dict[str, NDArray[Any]]:
+    """Returns what the model of a run predicts for new examples.
 
     Args:
-        checkpoints: The folder of the run's checkpoints.
-        file: A .npy file, or a .npz file with the inputs by the name that they had in
-            training, or `x`.
+        folder: The run folder.
+        inputs: The examples, as `read_new_examples` takes them.
+        model: The model, where it was the caller's own.
 
     Returns:
-        `classes` and `probabilities` for a cross entropy, `probabilities` for a binary
-        one, and else `predictions`; each with the examples as its first dim.
+        `classes` and `probabilities` for a cross entropy, and else `predictions`; each
+        with the examples as its first dim. Where classes have names, `classes` has
+        these, and `names` those of the columns of `probabilities`. A binary cross
+        entropy only gives classes if they have names. Of images, `files` has the paths.
 
     Raises:
-        DataError: If the file cannot be read.
-        SchemeProblem: If the examples do not fit the model.
+        DataError: If the examples cannot be read.
+        SchemeProblem: If they do not fit the model.
     """
-    scheme, _, tensors = read_run(checkpoints)
-    data = scheme.data
-    x = _read_inputs(file, data.inputs if isinstance(data, Arrays) else INPUTS)
+    run = read_run(folder)
+    examples = read_new_examples(run, inputs)
+    first = examples.read(slice(1))
     try:
-        _, model, params = build_model(scheme, tensors, x.shape[1:])
-        apply = jax.jit(lambda params, x: model.merge(params)(x))
-        jax.eval_shape(apply, params, x[:1])
+        functions, params = build_model(run, first.shape[1:], model)
+        apply = jax.jit(lambda params, x: functions.merge(params)(x))
+        jax.eval_shape(apply, params, first)
     except (ValueError, TypeError) as error:
-        shape = list(x.shape[1:])
+        shape = list(first.shape[1:])
         raise SchemeProblem(
             f"examples of shape {shape} do not fit the model: {reason_of(error)}"
         ) from error
     params = jax.device_put(params)
     parts = [
-        np.asarray(apply(params, x[start : start + EXAMPLES_AT_ONCE]))
-        for start in range(0, len(x), EXAMPLES_AT_ONCE)
+        np.asarray(apply(params, examples.read(slice(start, start + EXAMPLES_AT_ONCE))))
+        for start in range(0, examples.num_examples, EXAMPLES_AT_ONCE)
     ]
     outputs = np.concatenate(parts)
-    match scheme.train.loss:
-        case CrossEntropy():
-            probabilities = np.asarray(jax.nn.softmax(outputs, axis=-1))
-            return {"classes": outputs.argmax(-1), "probabilities": probabilities}
-        case BinaryCrossEntropy():
-            return {"probabilities": np.asarray(jax.nn.sigmoid(outputs))}
-    return {"predictions": outputs}
-
-
-def _read_inputs(file: Path, name: str) -> NDArray[Any]:
-    """Reads the examples, in 32 bits like those of the training."""
-    try:
-        array = np.load(file, allow_pickle=False)
-        if isinstance(array, np.lib.npyio.NpzFile):
-            array = array[name]
-    except KeyError:
-        raise DataError(f"{file} has no array `{name}`") from None
-    except READ_ERRORS as error:
-        raise DataError(f"{file} cannot be read: {reason_of(error)}") from error
-    if array.dtype.kind not in "iubf" or not array.ndim or not len(array):
-        raise DataError(f"{file} holds no rows of numbers")
-    return np.asarray(array, np.int32 if array.dtype.kind in "iub" else np.float32)
+    found = {"files": np.array(examples.files)} if examples.files else {}
+    names, loss = np.array(examples.classes), run.scheme.train.loss
+    has_classes = isinstance(loss, CrossEntropy | BinaryCrossEntropy)
+    if run.has_own_loss or not has_classes:
+        return {**found, "predictions": outputs}
+    if isinstance(loss, BinaryCrossEntropy):
+        if len(names):
+            found["classes"] = names[(outputs[:, 0] > 0).astype(int)]
+            names = names[1:]  # the probabilities are those of the second class
+        found["probabilities"] = np.asarray(jax.nn.sigmoid(outputs))
+    else:
+        classes = outputs.argmax(-1)
+        found["classes"] = names[classes] if len(names) else classes
+        found["probabilities"] = np.asarray(jax.nn.softmax(outputs, axis=-1))
+    return {**found, "names": names} if len(names) else found

@@ -5,7 +5,8 @@ To the layers this cache looks like a sequence axis: it has the other tokens of 
 """
 
 import codecs
-from collections.abc import Iterator, Sequence
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,11 +16,15 @@ import jax.numpy as jnp
 from diamond.compiler.parallelism.layers.precision import wide_einsum
 from diamond.compiler.parallelism.layers.ring_attention import split_heads
 from diamond.dsl.vocabulary.training import Text, Transformer
+from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.text import VOCABULARY
 from diamond.runtime.failures import SchemeProblem
 from diamond.runtime.inference.build_model import build_model
+from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.models.functional import Functional
-from diamond.runtime.weights.export import read_run
+
+# What stands for a character of which some bytes are missing.
+INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 
 
 class Memory(NamedTuple):
@@ -72,7 +77,7 @@ class TokenCache:
 
 
 def sample_text(
-    checkpoints: Path,
+    folder: Path,
     prompt: str,
     count: int,
     *,
@@ -81,10 +86,12 @@ def sample_text(
 ) -> Iterator[str]:
     """Yields a prompt, and how the transformer of a run goes on from it.
 
+    It ends early where the model ends a document, if the data has a `separator`.
+
     Args:
-        checkpoints: The folder of the run's checkpoints.
+        folder: The run folder.
         prompt: The text before.
-        count: Tokens to draw, which are bytes.
+        count: Tokens to draw: bytes, or those of the tokenizer of the training.
         temperature: As for `sample_tokens`.
         seed: Likewise.
 
@@ -92,30 +99,85 @@ def sample_text(
         SchemeProblem: If the run has no transformer for text, or no place for as many
             tokens.
     """
-    scheme, _, tensors = read_run(checkpoints)
-    if not isinstance(scheme.model, Transformer) or not isinstance(scheme.data, Text):
-        raise SchemeProblem(f"`{scheme.name}` is no `transformer` trained on `text`")
-    _, model, params = build_model(scheme, tensors)
+    run = read_run(folder)
+    term, data = run.scheme.model, run.scheme.data
+    if not isinstance(term, Transformer) or not isinstance(data, Text):
+        raise SchemeProblem(
+            f"`{run.scheme.name}` is no `transformer` trained on `text`"
+        )
+    coder: _Bytes | _Subwords = _Bytes()
+    if data.tokenizer is not None:
+        with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
+            definition = run.read_preprocessing()["tokenizer"]
+            coder = _Subwords(definition, data.separator)
+    model, params = build_model(run)
+    known = coder.encode(prompt)
     tokens = sample_tokens(
-        scheme.model,
+        term,
         model,
         params,
-        prompt.encode(),
+        known,
         count,
         temperature=temperature,
         seed=seed,
-        num_tokens=VOCABULARY,
+        num_tokens=coder.vocabulary,
     )
-    # Bytes of one character may come one by one.
-    decoder = codecs.getincrementaldecoder("utf-8")("replace")
     try:
         first = next(tokens)
     except ValueError as error:
         raise SchemeProblem(str(error)) from error
-    yield prompt + decoder.decode(bytes([first]))
-    for token in tokens:
-        yield decoder.decode(bytes([token]))
-    yield decoder.decode(b"", final=True)
+    yield prompt
+    yield from coder.decode(known, itertools.chain([first], tokens))
+
+
+class _Bytes:
+    """Text whose tokens are its bytes."""
+
+    vocabulary = VOCABULARY
+
+    def encode(self, text: str) -> list[int]:
+        return list(text.encode())
+
+    def decode(self, known: list[int], tokens: Iterable[int]) -> Iterator[str]:
+        # Bytes of one character may come one by one.
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        for token in tokens:
+            yield decoder.decode(bytes([token]))
+        yield decoder.decode(b"", final=True)
+
+
+class _Subwords:
+    """Text whose tokens are those of a tokenizer."""
+
+    def __init__(self, definition: str, separator: str | None) -> None:
+        from tokenizers import Tokenizer
+
+        self._tokenizer: Any = Tokenizer.from_str(definition)
+        self.vocabulary: int = self._tokenizer.get_vocab_size()
+        self._end = separator and self._tokenizer.token_to_id(separator)
+
+    def encode(self, text: str) -> list[int]:
+        # As the text was encoded for the training, where a document follows another.
+        tokens = self._tokenizer.encode(text, add_special_tokens=False).ids
+        return tokens or ([] if self._end is None else [self._end])
+
+    def decode(self, known: list[int], tokens: Iterable[int]) -> Iterator[str]:
+        """Yields the text of tokens, which depends on those before them."""
+        ids = list(known)
+        before = text = self._decode(ids)
+        for token in tokens:
+            if token == self._end:
+                break
+            ids.append(token)
+            text = self._decode(ids)
+            if not text.endswith(INCOMPLETE):
+                yield text[len(before) :]
+                before = text
+        yield text[len(before) :]
+
+    def _decode(self, ids: list[int]) -> str:
+        text: str = self._tokenizer.decode(ids, skip_special_tokens=False)
+        return text
 
 
 def sample_tokens(

@@ -64,7 +64,7 @@ def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> Elastic
         {1: 1, 2: 2, 4: 4}
     """
     devices_per_process(scheme.mesh, max_hosts)  # raises if they cannot divide the mesh
-    axis, inner_axes = find_elastic_axis(scheme), scheme.mesh[1:]
+    axis = find_elastic_axis(scheme)
     sizes, problems = {}, {}
     for num_hosts in range(1, max_hosts + 1):
         size, rest = divmod(axis.size * num_hosts, max_hosts)
@@ -72,9 +72,7 @@ def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> Elastic
             share = f"{num_hosts}/{max_hosts} of `{axis.name} = {axis.size}`"
             problem = f"{share} is not a whole number"
         else:
-            smaller = replace(scheme, mesh=(Axis(axis.name, size), *inner_axes))
-            errors = (f for f in iter_findings(smaller) if f.severity == "error")
-            problem = next((error.message for error in errors), "")
+            problem = find_size_problem(scheme, size)
         if problem:
             problems[num_hosts] = problem
         else:
@@ -88,6 +86,14 @@ def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> Elastic
         num_hosts: size for num_hosts, size in sizes.items() if num_hosts >= min_hosts
     }
     return ElasticMesh(axis.name, sizes)
+
+
+def find_size_problem(scheme: Scheme, size: int) -> str:
+    """Returns why the outermost axis cannot have another size; "" if it can."""
+    outermost, *inner_axes = scheme.mesh
+    resized = replace(scheme, mesh=(Axis(outermost.name, size), *inner_axes))
+    errors = (f for f in iter_findings(resized) if f.severity == "error")
+    return next((error.message for error in errors), "")
 
 
 def check_partition(scheme: Scheme) -> None:

@@ -143,11 +143,22 @@ def _blame_order(status: WorkerStatus) -> tuple[bool, bool, bool, int]:
     return _may_follow(status), is_stopped, is_exit, status.rank
 
 
+def describe_exit(code: int) -> str:
+    """Says how a process ended, by the exit code that `subprocess` has for it.
+
+    Example:
+        >>> describe_exit(3), describe_exit(-9)
+        ('ended with exit code 3', 'was killed by SIGKILL')
+    """
+    if code < 0:
+        return f"was killed by {signal.Signals(-code).name}"
+    return f"ended with exit code {code}"
+
+
 def _blame_ended(status: WorkerStatus) -> Cause:
     assert status.exit_code is not None
     kind, code = "exit", status.exit_code
-    text = f"ended with exit code {code}"
+    text = describe_exit(code)
     if code < 0:
         kind, code = "signal", -code
-        text = f"was killed by {signal.Signals(code).name}"
     return Cause(status.rank, status.step, kind, code, text, status.reason)

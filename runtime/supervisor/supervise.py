@@ -3,6 +3,7 @@
 Nothing here imports jax, so this process is small and uses no device.
 """
 
+import contextlib
 import itertools
 import os
 import socket
@@ -13,7 +14,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from diamond.runtime.devices import LOCAL_DEVICES
-from diamond.runtime.failures import EndedWith, Interrupted, RunFailed
+from diamond.runtime.failures import (
+    EndedWith,
+    EnvironmentProblem,
+    Interrupted,
+    RunFailed,
+)
+from diamond.runtime.lock import RESTARTS, RunLock
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import PAUSED, Cause
 from diamond.runtime.supervisor.hosts import ActiveHosts, Membership
@@ -67,7 +74,7 @@ def supervise(launch: Launch) -> None:
     """
     active = ActiveHosts(launch.num_hosts, launch.membership)
     backoff, losses = Backoff(), 0
-    with SignalCounter() as signals:
+    with SignalCounter() as signals, contextlib.ExitStack() as stack:
         for start in itertools.count():
             can_grow = losses < launch.restarts  # if that fails, it needs a restart
             cause = _run_once(launch, active, signals, can_grow=can_grow)
@@ -92,6 +99,10 @@ def supervise(launch: Launch) -> None:
                 raise EndedWith(text, cause.code or 0)
             if not restarts_left:
                 raise RunFailed(f"{text}; no restart is left")
+            if not losses:
+                # For `diamondc status` alone, so the run goes on without it.
+                with contextlib.suppress(OSError, EnvironmentProblem):
+                    stack.enter_context(RunLock(launch.folder, RESTARTS))
             active.drop_host_of(cause.rank)
             if active.hosts != before:
                 report.write_host_change(launch.folder, before, active.hosts, cause)

@@ -125,6 +125,8 @@ def watch(
             _wait_for_end(workers, signals, heartbeat, stalls)
             return _find_cause_of_end(workers, heartbeat)
         if pause is not None and pause_timer and pause_timer.is_due(statuses):
+            # Before the processes tell of a signal, as if somebody had ended the run.
+            report.print_note("saving and stopping, to try the lost hosts again")
             _send(workers, signal.SIGTERM)
             limit = max(heartbeat, pause)
             cause = _wait_for_end(workers, signals, heartbeat, stalls, limit)

@@ -62,8 +62,7 @@ class Worker:
 
     def kill(self) -> None:
         """Kills the process and its children."""
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.process.pid, signal.SIGKILL)
+        kill_process(self.process)
 
 
 def start_worker(
@@ -74,13 +73,28 @@ def start_worker(
     The first one inherits stdout and stderr. The output of the others is printed to
     stderr, with their rank.
     """
-    is_first = rank == 0
+    process = start_process(
+        [*command, "--heartbeat-file", str(heartbeat)],
+        environment,
+        f"rank {rank}" if rank else None,
+    )
+    return Worker(rank, process, heartbeat, time.monotonic())
+
+
+def start_process(
+    command: Sequence[str], environment: Mapping[str, str], label: str | None
+) -> "subprocess.Popen[str]":
+    """Starts a process that ends with this one, given its own number by `--parent`.
+
+    Its output is printed to stderr, each line with the label; without one it inherits
+    stdout and stderr.
+    """
     process = subprocess.Popen(
-        [*command, "--heartbeat-file", str(heartbeat), "--parent", str(os.getpid())],
+        [*command, "--parent", str(os.getpid())],
         env=dict(environment),
         stdin=subprocess.DEVNULL,
-        stdout=None if is_first else subprocess.PIPE,
-        stderr=None if is_first else subprocess.STDOUT,
+        stdout=None if label is None else subprocess.PIPE,
+        stderr=None if label is None else subprocess.STDOUT,
         text=True,
         errors="replace",
         # Ctrl-C goes to all processes of the terminal's group. In their own group they
@@ -88,9 +102,15 @@ def start_worker(
         process_group=0,
     )
     if process.stdout is not None:
-        arguments = (process.stdout, rank)
+        arguments = (process.stdout, label)
         threading.Thread(target=_relay, args=arguments, daemon=True).start()
-    return Worker(rank, process, heartbeat, time.monotonic())
+    return process
+
+
+def kill_process(process: "subprocess.Popen[str]") -> None:
+    """Kills a process and its children, and does not wait for their end."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(process.pid, signal.SIGKILL)
 
 
 def kill_all(workers: Sequence[Worker]) -> None:
@@ -101,7 +121,7 @@ def kill_all(workers: Sequence[Worker]) -> None:
         worker.process.wait()
 
 
-def _relay(stream: IO[str], rank: int) -> None:
+def _relay(stream: IO[str], label: str) -> None:
     with stream:
         for line in stream:
-            print(f"[rank {rank}] {line}", end="", file=sys.stderr, flush=True)
+            print(f"[{label}] {line}", end="", file=sys.stderr, flush=True)

@@ -94,6 +94,11 @@ def count_outputs(
     name = scheme.data.targets if isinstance(scheme.data, Arrays) else "y"
     shape = f"`{name}` has shape [{', '.join(map(str, ('rows', *dims)))}]"
     several = "use `binary_cross_entropy` for several labels, 0 or 1, per example"
+    if classes is None and scheme.data is None and shapes["y"].dtype.kind in "iu":
+        raise ValueError(
+            "nothing says how many classes there are: give `classes` to "
+            "`diamond.dataset`"
+        )
     if classes is None:
         raise ValueError(
             f"`cross_entropy` needs one class per example, but {shape} and type "

@@ -30,10 +30,12 @@ def find_best(
     term: Best | Patience,
     among: Container[int] | None = None,
 ) -> int | None:
-    """Returns the step with the best value of a metric, the first of equal ones.
+    """Returns the step with the best value of a metric, or None without a finite one.
+
+    Of equal ones it is that with the least loss, and then the last.
 
     Args:
-        evaluations: Metrics by step. A value that is not finite is the worst.
+        evaluations: Metrics by step.
         term: Names the metric, and says which values are better.
         among: The steps to choose from; None for all.
 
@@ -41,16 +43,26 @@ def find_best(
         >>> find_best({5: {"loss": 0.3}, 10: {"loss": 0.2}, 15: {"loss": 0.4}}, Best())
         10
     """
-    sign, best = -1 if is_lower_better(term) else 1, None
-    best_score = -math.inf
-    for step, metrics in sorted(evaluations.items()):
-        value = metrics.get(term.metric)
+    scores, losses = _list_scores(evaluations, term), _list_scores(evaluations, Best())
+    return max(
+        (step for step in scores if among is None or step in among),
+        key=lambda step: (scores[step], losses.get(step, -math.inf), step),
+        default=None,
+    )
+
+
+def _list_scores(
+    evaluations: Mapping[int, Metrics], term: Best | Patience
+) -> dict[int, float]:
+    """Returns the finite values of a metric by step, negated if lower is better."""
+    sign = -1 if is_lower_better(term) else 1
+    values = {step: evaluations[step].get(term.metric) for step in sorted(evaluations)}
+    return {
+        step: sign * value
+        for step, value in values.items()
         # A log that something else has written may hold anything.
-        score = sign * value if isinstance(value, int | float) else -math.inf
-        score = score if math.isfinite(score) else -math.inf
-        if (among is None or step in among) and score > best_score:
-            best, best_score = step, score
-    return best
+        if isinstance(value, int | float) and math.isfinite(value)
+    }
 
 
 def is_patience_over(evaluations: Mapping[int, Metrics], term: Patience) -> bool:
@@ -61,5 +73,7 @@ def is_patience_over(evaluations: Mapping[int, Metrics], term: Patience) -> bool
         >>> is_patience_over(losses, Patience(evaluations=2))
         True
     """
-    best = find_best(evaluations, term) or 0
+    scores = _list_scores(evaluations, term)
+    # The first of equal ones, since a value that is reached again is no improvement.
+    best = max(scores, key=scores.__getitem__, default=0)
     return sum(step > best for step in evaluations) >= term.evaluations

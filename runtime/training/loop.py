@@ -17,7 +17,7 @@ import numpy as np
 from diamond.runtime.checkpoints import CheckpointStore, abstract_state
 from diamond.runtime.checkpoints.block_record import BlockRecord
 from diamond.runtime.data import Batch, DataError, Dataset, Prefetcher
-from diamond.runtime.failures import Interrupted, RunFailed
+from diamond.runtime.failures import RunFailed
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.arrays import FiniteCheck, addressable_mean
 from diamond.runtime.processes.peers import fail_together
@@ -33,9 +33,7 @@ from diamond.runtime.training.run_folder import RunFolder
 from diamond.runtime.training.schedule import TrainingSchedule, is_due
 from diamond.runtime.training.signals import SignalListener
 from diamond.runtime.training.site_metrics import Evaluation, describe_metrics
-
-# Processes agree to stop on the number of a signal, or on this where data ran out.
-NO_DATA = 0
+from diamond.runtime.training.stopping import NO_BYTES, NO_DATA, explain_stop
 
 
 def train(
@@ -97,6 +95,8 @@ def train(
             )
             with fail_together(peers):
                 checksums.load()
+                if refusal := schedule.find_refusal(int(state.step)):
+                    raise RunFailed(refusal)
             abstract = abstract_state(state)
             if int(state.step) < schedule.steps:
                 store.check_free_space(state)
@@ -195,6 +195,7 @@ class _Loop:
             state = self._go_back(failure)
         self.progress.stop()
         step = int(state.step)
+        best = self.evaluations.get(self.store.best_step or 0, {})
         return TrainingResult(
             step,
             self.log.last_loss,
@@ -202,6 +203,8 @@ class _Loop:
             (step - first) / self.stopwatch.total if step > first else None,
             self.store.path(step),
             self.store.best_step,
+            # The log of an earlier start has None for what is not finite.
+            {name: math.nan if x is None else x for name, x in best.items()},
             sites=tuple(sites),
         )
 
@@ -232,9 +235,12 @@ class _Loop:
                     others_wait = prefetcher.error and self.peers.num_processes > 1
                     if reason is None and others_wait:
                         reason = NO_DATA
+                    refusal = self.schedule.find_refusal(step)
+                    if reason is None and refusal is not None:
+                        reason = NO_BYTES
                     reason = self._decide_stop(step, reason)
                     if reason is not None:
-                        self._stop(state, reason, prefetcher.error)
+                        self._stop(state, reason, prefetcher.error or refusal)
             self._save(state)
             with self.listener.nothing_to_save():
                 return state, self._evaluate(state)
@@ -368,17 +374,10 @@ class _Loop:
         self.saved_step, self.left_out.num_returns = step, 0
         self.saved_steps.add(step)
 
-    def _stop(self, state: Any, reason: int, data_error: object) -> NoReturn:
+    def _stop(self, state: Any, reason: int, finding: object) -> NoReturn:
         """Saves and ends the run after the step that all processes have agreed on."""
         self._save(state)
-        if reason == NO_DATA:
-            error = data_error or "another process cannot read its data any more"
-            raise RunFailed(f"{error}; {self._describe_saved()}")
-        raise Interrupted(
-            f"stopped after step {int(state.step)}; all is saved, and the same"
-            " command goes on from here",
-            signal_number=reason,
-        )
+        raise explain_stop(reason, finding, int(state.step), self._describe_saved())
 
     def _find_non_finite(self, state: Any) -> str | None:
         """Returns the name of an array that is not finite in some process, or None."""

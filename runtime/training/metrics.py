@@ -14,7 +14,7 @@ import math
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import NoneType
 from typing import Any, TypeAlias, TypeGuard
@@ -97,11 +97,7 @@ class MetricsLog:
                 self._sent_step, self._sent_bytes = record["step"], Counter(sent)
         losses = [record["loss"] for record in records.values() if "loss" in record]
         self.last_loss: float | None = losses[-1] if losses else None
-        self.evaluations: dict[int, dict[str, float | None]] = {
-            record["step"]: record["evaluation"]
-            for record in records.values()
-            if isinstance(record.get("evaluation"), dict)
-        }
+        self.evaluations = list_evaluations(records.values())
         seconds = (record.get("seconds") for record in records.values())
         return max((each for each in seconds if is_number(each)), default=0.0)
 
@@ -148,6 +144,16 @@ class MetricsLog:
             self.evaluations[step] = dict(metrics)
             record: dict[str, Any] = {"step": step, "evaluation": metrics}
             self.write({**record, "sites": sites} if sites else record)
+
+
+def format_metrics(metrics: Metrics) -> str:
+    """Returns names and values of metrics.
+
+    Example:
+        >>> format_metrics({"loss": 0.5, "accuracy": 0.9})
+        'loss 0.5  accuracy 0.9'
+    """
+    return "  ".join(f"{name} {value:.4g}" for name, value in metrics.items())
 
 
 class NullMetricsLog:
@@ -198,6 +204,20 @@ def read_records(path: Path, last_step: int | None = None) -> dict[bytes, Record
         ):
             records[line] = record
     return records
+
+
+def list_evaluations(records: Iterable[Record]) -> dict[int, dict[str, float | None]]:
+    """Returns the metrics of each evaluation, by its step.
+
+    Example:
+        >>> list_evaluations([{"step": 9, "evaluation": {"loss": 0.5}}, {"step": 10}])
+        {9: {'loss': 0.5}}
+    """
+    return {
+        record["step"]: record["evaluation"]
+        for record in records
+        if isinstance(record.get("evaluation"), dict)
+    }
 
 
 def flatten_numbers(record: Mapping[str, Any]) -> dict[str, float]:

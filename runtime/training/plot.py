@@ -1,6 +1,6 @@
-"""Draws the losses of runs over steps, time and sent bytes; needs matplotlib."""
+"""Draws the losses of runs, and the costs of schemes; needs matplotlib."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -127,12 +127,42 @@ def plot_runs(folders: Sequence[Path], to: Path, axis: str | None = None) -> Non
             ncols=4,
             frameon=False,
         )
-        try:
-            figure.savefig(to)
-        except (OSError, ValueError) as error:  # ValueError: an unknown suffix
-            raise EnvironmentProblem(
-                f"{to} cannot be written: {reason_of(error)}"
-            ) from error
+        _save(figure, to)
+
+
+def plot_bars(bars: Mapping[str, float], label: str, unit: str, to: Path) -> None:
+    """Draws a number for each name, the first on top.
+
+    Args:
+        bars: The numbers.
+        label: What they are.
+        unit: Their unit, such as `s`.
+        to: As for `plot_runs`.
+
+    Raises:
+        EnvironmentProblem: If the file cannot be written.
+    """
+    with mpl.rc_context(STYLE):
+        height = 1 + 0.4 * len(bars)
+        figure = Figure(figsize=(8, height), dpi=200, layout="constrained")
+        plot = figure.subplots()
+        drawn = plot.barh(list(bars), list(bars.values()), color=COLOURS[0])
+        plot.bar_label(drawn, fmt=EngFormatter(unit, places=1), padding=4)
+        plot.invert_yaxis()
+        plot.grid(visible=False, axis="y")
+        plot.margins(x=0.12)  # for the numbers beside the bars
+        plot.xaxis.set_major_formatter(EngFormatter(unit))
+        plot.set_xlabel(label)
+        _save(figure, to)
+
+
+def _save(figure: Figure, to: Path) -> None:
+    try:
+        figure.savefig(to)
+    except (OSError, ValueError) as error:  # ValueError: an unknown suffix
+        raise EnvironmentProblem(
+            f"{to} cannot be written: {reason_of(error)}"
+        ) from error
 
 
 def read_curve(folder: Path) -> Curve:

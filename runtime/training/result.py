@@ -15,11 +15,14 @@ class TrainingResult:
     Attributes:
         steps: Steps taken, over all starts.
         loss: Mean loss of the last record; None where there is none.
-        metrics: Metrics of the last evaluation; empty where no data is held out.
+        metrics: Metrics of the last step, even where `keep` keeps a better one; empty
+            where no data is held out.
         steps_per_second: Rate of this start, without compiling, evaluating and saving;
             None where it took no step.
         checkpoint: The folder of the final state.
-        best_step: The step of the checkpoint that `keep` has kept; None without it.
+        best_step: The step of the checkpoint that `keep` has kept, whose model
+            `load_model`, `predict` and `export` take; None without it.
+        best_metrics: Metrics of that step; empty without it.
         student: The result of the student of an ensemble, if there is one.
         sites: Metrics of the held-out examples of each site; empty without sites.
         program: The compiled program, if `diamond.run` trained with one.
@@ -31,12 +34,15 @@ class TrainingResult:
     steps_per_second: float | None
     checkpoint: Path
     best_step: int | None = None
+    best_metrics: dict[str, float] = field(default_factory=dict)
     student: "TrainingResult | None" = None
     sites: tuple[dict[str, float], ...] = ()
     program: Program | None = field(default=None, repr=False, compare=False)
 
     def load_model(self, member: int | None = None) -> Any:
-        """Returns the trained model, such as an nnx module, from the final checkpoint.
+        """Returns the trained model, such as an nnx module.
+
+        It is the best one where `keep` of the scheme keeps that, and else the last.
 
         Args:
             member: The member of an ensemble.
@@ -59,5 +65,6 @@ class TrainingResult:
         if self.program is None:
             raise ValueError("only `diamond.run` with the engine `mesh` has a program")
         reader = CheckpointReader(self.checkpoint.parent)
-        state = reader.restore(self.steps, self.program.abstract_state)
+        step = self.best_step or self.steps
+        state = reader.restore(step, self.program.abstract_state)
         return self.program.model(state, member)

@@ -1,5 +1,6 @@
 """Trains a session's scheme in a run folder, from its newest checkpoint if any."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.progress import Progress
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.metrics import list_metrics
+from diamond.runtime.training.daily_limit import DailyLimit
 from diamond.runtime.training.distillation import (
     compile_student,
     gather_members,
@@ -31,7 +33,7 @@ from diamond.runtime.training.evaluations import check_metrics
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.metrics import Log, MetricsLog
 from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.run_folder import RunFolder, open_run
+from diamond.runtime.training.run_folder import SENT, RunFolder, open_run
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.sent_bytes import count_sent_bytes
 from diamond.runtime.training.session import Session, mesh_size, raise_scheme_problems
@@ -46,6 +48,7 @@ def run_session(
     may_resize: bool = False,
     may_change: bool = False,
     log: Log | None = None,
+    limits: Sequence[DailyLimit] = (),
 ) -> TrainingResult:
     """Trains a session's scheme in a run folder, from its newest checkpoint if any.
 
@@ -59,15 +62,18 @@ def run_session(
         may_resize: As for `train`.
         may_change: As for `train`.
         log: Receives the metrics, in the first process.
+        limits: What policies of this site let leave it in a day.
     """
     scheme, peers = session.scheme, session.peers
     if may_resize:
         check_partition(scheme)
     if scheme.policy is not None and engine == "mesh":
-        session.enforce(scheme.policy)
+        limits = [*limits, *session.enforce(scheme.policy, out / SENT)]
     explain_memory = failures.explain_out_of_memory(lambda: session.plan)
     steps = scheme.train.steps
-    with open_run(out, scheme.name, peers, steps) as run, explain_memory:
+    stop = scheme.train.stop
+    with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
+        peers.run_on_first(lambda: run.write_inputs(session.inputs))
         terms = [t for t in (scheme.train.keep, scheme.train.stop) if t is not None]
         if terms:
             shapes = session.data.example_shapes()
@@ -85,7 +91,7 @@ def run_session(
         result = train(
             trainer,
             data,
-            make_schedule(scheme.train),
+            make_schedule(scheme.train, limits),
             run,
             seed=scheme.train.seed,
             meta=meta,
@@ -126,8 +132,9 @@ def _distill(
             student = compile_student(*teachers, mesh_devices)
     meta = describe_student(scheme, meta, session.data.fingerprint.digests)
     data, scheme = _local_data(session, student.engine), student_of(scheme)
-    steps = scheme.train.steps
+    steps, made = scheme.train.steps, session.data.fingerprint.preprocessing
     with open_run(run.student(step), scheme.name, peers, steps) as folder:
+        peers.run_on_first(lambda: folder.write_inputs(made))
         return train(
             student,
             data,

@@ -4,9 +4,13 @@ Of processes that train together the first one holds the lock, and all must see 
 
 run.json        marks the folder as one that Diamond made: the scheme's name, its steps
 run.lock        which process is using it
+restarts.lock   which supervisor starts its processes again
 crash.json      why a supervisor last had to start processes again
 events.jsonl    which hosts took part from when on, if the number of hosts may change
 metrics.jsonl   losses and evaluations
+sent.json       what was sent in 24 hours, if the scheme has a policy that limits it
+inputs.json     how the inputs were made, for predictions and text; and what lay beside
+                the weights that the run began from, for `export`
 checkpoints/    the states to go on from
 blocks/         checksums of the blocks that were read of large data files
 student-*/      the run of a student, by the step of the ensemble that it learnt from
@@ -16,11 +20,13 @@ import contextlib
 import json
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from diamond.dsl.syntax.printer import format_term
+from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime import files, lock
 from diamond.runtime.failures import EnvironmentProblem, reason_of
 from diamond.runtime.processes import ALONE, Peers
@@ -28,6 +34,8 @@ from diamond.runtime.supervisor.report import CRASH, EVENTS
 
 MARK = "run.json"
 METRICS = "metrics.jsonl"
+SENT = "sent.json"
+INPUTS = "inputs.json"
 # A network file system may show late what another host has written: it is read again
 # for 5 seconds.
 NUM_TRIES, SECONDS_BETWEEN = 20, 0.25
@@ -60,6 +68,22 @@ class RunFolder:
         names = (path.parent.name.removeprefix("step-") for path in manifests)
         return tuple(sorted(int(name) for name in names if name.isdecimal()))
 
+    def write_inputs(self, inputs: Mapping[str, Any]) -> None:
+        """Writes how the inputs are made, for predictions; see `Session.inputs`.
+
+        Raises:
+            EnvironmentProblem: If it cannot be written.
+        """
+        if not inputs:
+            return
+        text = json.dumps(inputs) + "\n"
+        try:
+            files.replace_plain(self.path, INPUTS, text.encode())
+        except OSError as error:
+            raise EnvironmentProblem(
+                f"{self.path / INPUTS} cannot be written: {reason_of(error)}"
+            ) from error
+
     def student(self, step: int) -> Path:
         """The folder of a student's run, by the last step of its ensemble."""
         return self.path / f"student-{step:08}"
@@ -67,7 +91,11 @@ class RunFolder:
 
 @contextlib.contextmanager
 def open_run(
-    path: Path, name: str, peers: Peers = ALONE, steps: int | None = None
+    path: Path,
+    name: str,
+    peers: Peers = ALONE,
+    steps: int | None = None,
+    stop: Patience | None = None,
 ) -> Iterator[RunFolder]:
     """Creates or reopens the folder of a run, and holds its lock in the `with` block.
 
@@ -76,6 +104,7 @@ def open_run(
         name: The scheme's name, for people who look into `run.json`.
         peers: The processes that train together, the first of which holds the lock.
         steps: Steps to train, for `diamondc status`.
+        stop: When the run ends before, likewise.
 
     Raises:
         EnvironmentProblem: If the folder holds something else than a run, is in use, or
@@ -89,6 +118,7 @@ def open_run(
     """
     path = path.resolve()
     mark = {"scheme": name} | ({} if steps is None else {"steps": steps})
+    mark |= {} if stop is None else {"stop": format_term(stop)}
     with contextlib.ExitStack() as stack:
         lock_text = peers.run_on_first(lambda: _lock_folder(path, mark, stack))
         if peers.num_processes > 1:
@@ -115,7 +145,7 @@ def _lock_folder(path: Path, mark: dict[str, Any], stack: contextlib.ExitStack) 
         names = {entry.name.removesuffix(files.PARTIAL) for entry in path.iterdir()}
         # Without `run.json` there may only be what a supervisor or a start that was cut
         # short has left.
-        if MARK not in names and names - {lock.NAME, CRASH, EVENTS}:
+        if MARK not in names and names - {lock.NAME, lock.RESTARTS, CRASH, EVENTS}:
             raise EnvironmentProblem(
                 f"{path} is not empty and holds no run; give another folder with --out"
             )

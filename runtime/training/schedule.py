@@ -1,9 +1,11 @@
 """How long a run trains, and what it does meanwhile."""
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from diamond.dsl.vocabulary import Train
 from diamond.dsl.vocabulary.evaluation import Best, Patience
+from diamond.runtime.training.daily_limit import DailyLimit
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +20,7 @@ class TrainingSchedule:
         non_finite: What to do when a step is not finite, as in `Train`.
         keep: The checkpoint to keep in addition to the last ones.
         stop: When to stop before the last step.
+        find_refusal: Steps taken -> why this site lets the run not go on, or None.
     """
 
     steps: int
@@ -27,10 +30,23 @@ class TrainingSchedule:
     non_finite: str = "stop"
     keep: Best | None = None
     stop: Patience | None = None
+    find_refusal: Callable[[int], str | None] = lambda step: None
 
 
-def make_schedule(options: Train) -> TrainingSchedule:
-    """Returns the schedule of a scheme's `train` block, whose epochs are steps."""
+def make_schedule(
+    options: Train, limits: Sequence[DailyLimit] = ()
+) -> TrainingSchedule:
+    """Returns the schedule of a scheme's `train` block, whose epochs are steps.
+
+    Args:
+        options: The block.
+        limits: What policies of this site let leave it in a day.
+    """
+
+    def find_refusal(step: int) -> str | None:
+        refusals = [limit.find_refusal(step) for limit in limits]
+        return next(filter(None, refusals), None)
+
     return TrainingSchedule(
         options.steps,
         options.evaluate,
@@ -38,6 +54,7 @@ def make_schedule(options: Train) -> TrainingSchedule:
         non_finite=options.non_finite,
         keep=options.keep,
         stop=options.stop,
+        find_refusal=find_refusal,
     )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from diamond.compiler.passes.run_passes import verify_tensors
 from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
@@ -15,6 +16,7 @@ from diamond.compiler.program.activation_memory import add_activation_memory
 from diamond.compiler.program.build import build
 from diamond.compiler.program.certify import Certificate, CertificateError
 from diamond.compiler.program.explain import explain
+from diamond.compiler.program.flops import add_flops
 from diamond.compiler.program.overlap_plan import (
     can_overlap,
     has_late_means,
@@ -23,7 +25,7 @@ from diamond.compiler.program.overlap_plan import (
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.sites import find_site_axis
-from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary import Policy, Scheme, Table
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import devices
 from diamond.runtime.checkpoints.identity import (
@@ -31,7 +33,7 @@ from diamond.runtime.checkpoints.identity import (
 )
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import Note, ignore
-from diamond.runtime.data.describe_sites import describe_sites
+from diamond.runtime.data.describe_sites import describe_parties, describe_sites
 from diamond.runtime.data.epochs import convert_epochs
 from diamond.runtime.data.open_sites import agree_on_sites, open_scheme_data
 from diamond.runtime.data.sites import SiteDataset
@@ -51,8 +53,10 @@ from diamond.runtime.processes.peers import (
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.own_parts import SCHEME_ALONE, OwnParts
 from diamond.runtime.tasks.task import make_task
+from diamond.runtime.training.daily_limit import DailyLimit, make_daily_limit
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.sent_bytes import check_sent_bytes
+from diamond.runtime.weights.pretrained_files import encode_files
 from diamond.runtime.weights.start import start_from_weights
 
 NOTHING_OVERLAPS = (
@@ -74,6 +78,7 @@ class Session:
             the next steps; see `compiler/program/wire_lane.py`.
         student: The session of the student, where an ensemble is distilled.
         own: Describes what the caller brought in place of what the scheme names.
+        pretrained: The files beside the weights that it starts from; `encode_files`.
     """
 
     scheme: Scheme
@@ -83,6 +88,13 @@ class Session:
     has_twins: bool = False
     student: "Session | None" = None
     own: Mapping[str, str] = field(default_factory=dict)
+    pretrained: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def inputs(self) -> dict[str, Any]:
+        """What the run folder keeps for predictions, text and `export`."""
+        made = dict(self.data.fingerprint.preprocessing)
+        return made | ({"pretrained": self.pretrained} if self.pretrained else {})
 
     @cached_property
     def plan(self) -> Plan:
@@ -97,7 +109,10 @@ class Session:
 
     def explain(self) -> str:
         """Describes the plan in words and figures; no device is needed."""
-        text = explain(self.estimate_activations())
+        shapes = self.data.example_shapes()
+        text = explain(add_flops(self.estimate_activations(), self.task, shapes))
+        if isinstance(self.scheme.data, Table) and self.scheme.data.key is not None:
+            text = f"{text}\n\n{describe_parties(self.scheme.data)}"
         axis = find_site_axis(self.scheme)
         if axis is None or not isinstance(self.data, SiteDataset):
             return text
@@ -135,8 +150,15 @@ class Session:
         except CertificateError as error:
             raise Uncertified(str(error)) from error
 
-    def enforce(self, policy: Policy) -> None:
+    def enforce(self, policy: Policy, sent: Path) -> list[DailyLimit]:
         """Checks that a run keeps to the policy of a site, before its first step.
+
+        Args:
+            policy: The policy.
+            sent: The file that counts what has left the site; see `DailyLimit`.
+
+        Returns:
+            What must be asked before each step, if anything.
 
         Raises:
             SchemeProblem: If it sends more bytes than the policy allows.
@@ -145,6 +167,8 @@ class Session:
         num_processes = self.peers.num_processes
         check_sent_bytes(self.scheme, self.plan, policy, num_processes)
         self.certify()
+        limit = make_daily_limit(self.scheme, self.plan, policy, sent)
+        return [] if limit is None else [limit]
 
     def engine(self, name: str) -> Engine:
         """Returns the engine that takes the steps: `mesh` or `reference`."""
@@ -217,6 +241,11 @@ def open_session(
         are_virtual=are_virtual,
         processes=num_processes,
     )
+    if engine is not None and any(b.redundancy for b in scheme.replicas):
+        raise EnvironmentProblem(
+            "`quorum` is for members with processes of their own: start them with "
+            "`diamondc launch --engine actors`, or leave it out"
+        )
     if scheme.data is None and own_data is None:
         raise SchemeProblem("the scheme has no `data` block, so it cannot be run")
     # The settings are compared before the devices are prepared: processes with
@@ -254,13 +283,17 @@ def open_session(
         read_batch = (lambda: data.batch_at(0)) if is_whole else None
         task = own.make_task(scheme, data, shapes, read_batch)
         task = start_from_weights(task, scheme, root)
+        tokenizer = data.fingerprint.preprocessing.get("tokenizer")
+        pretrained = encode_files(scheme, root, tokenizer)
         description, student = own.describe(task), None
         if description and num_processes > 1:
             check_same_settings(peers, description)
         if scheme.distill is not None:
             distilled = student_of(scheme)
             student = Session(distilled, data, make_task(distilled, data), peers)
-        session = Session(scheme, data, task, peers, has_twins, student, description)
+        session = Session(
+            scheme, data, task, peers, has_twins, student, description, pretrained
+        )
         if overlap and not (has_twins and can_overlap(session.plan)):
             raise SchemeProblem(NOTHING_OVERLAPS)
         return session

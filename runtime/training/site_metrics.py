@@ -16,8 +16,8 @@ from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.failures import SchemeProblem
 from diamond.runtime.processes import Peers
 from diamond.runtime.training.engine import Engine
+from diamond.runtime.training.metrics import Metrics, format_metrics
 
-Metrics = dict[str, float]
 Evaluation = Callable[[Any, Batch], list[Metrics]]
 
 
@@ -132,13 +132,3 @@ def describe_metrics(metrics: Metrics, sites: Sequence[Metrics]) -> list[str]:
     if worst is not None:
         lines.append(f"worst site, {worst}: {format_metrics(sites[worst])}")
     return lines
-
-
-def format_metrics(metrics: Metrics) -> str:
-    """Returns names and values of metrics.
-
-    Example:
-        >>> format_metrics({"loss": 0.5, "accuracy": 0.9})
-        'loss 0.5  accuracy 0.9'
-    """
-    return "  ".join(f"{name} {value:.4g}" for name, value in metrics.items())

@@ -6,9 +6,13 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.emit import parse_term
+from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime import files
 from diamond.runtime.failures import EnvironmentProblem, reason_of
-from diamond.runtime.lock import find_owner
+from diamond.runtime.lock import RESTARTS, find_owner
+from diamond.runtime.training.evaluations import is_patience_over
 from diamond.runtime.training.metrics import Record, is_number, read_records
 from diamond.runtime.training.run_folder import MARK, RunFolder
 
@@ -24,7 +28,8 @@ class RunStatus:
         run: The run folder.
         scheme: The scheme's name.
         state: `training` if a process trains there now, `finished` if all steps are
-            taken, else `stopped`.
+            taken, `finished early` if `patience` has ended the run, `restarting` while
+            `diamondc launch` starts lost processes again, else `stopped`.
         step: Steps taken, as the last line of `metrics.jsonl` has it.
         steps: Steps to train; None for a run of an earlier version.
         loss: The last loss; None where there is none yet, or it is not finite.
@@ -69,7 +74,7 @@ def read_status(folder: Path) -> RunStatus:
     """
     run, mark = RunFolder(folder), read_mark(folder)
     try:
-        owner = find_owner(folder)
+        owner, supervisor = find_owner(folder), find_owner(folder, RESTARTS)
         records = list(read_records(run.metrics).values())
     except OSError as error:
         raise EnvironmentProblem(
@@ -82,6 +87,10 @@ def read_status(folder: Path) -> RunStatus:
     saved = run.saved_steps()
     step, steps = max([0, *saved, *(r["step"] for r in records)]), mark.get("steps")
     state = "stopped" if steps is None or step < steps else "finished"
+    if state == "stopped" and _has_ended_early(mark, evaluations):
+        state = "finished early"
+    if state == "stopped" and supervisor:
+        state = "restarting"
     pace = _measure_pace(losses)
     return RunStatus(
         run=str(folder),
@@ -97,6 +106,16 @@ def read_status(folder: Path) -> RunStatus:
         checkpoint=max(saved, default=None),
         process=owner,
     )
+
+
+def _has_ended_early(mark: Record, evaluations: Sequence[Record]) -> bool:
+    """Whether `patience`, as `run.json` has it, was over after the last evaluation."""
+    try:
+        stop = parse_term("stop", mark["stop"])
+    except (KeyError, TypeError, SchemeError):  # none, or of another version
+        return False
+    metrics = {record["step"]: record["evaluation"] for record in evaluations}
+    return isinstance(stop, Patience) and is_patience_over(metrics, stop)
 
 
 def read_mark(folder: Path) -> Record:

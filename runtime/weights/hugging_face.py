@@ -20,11 +20,13 @@ from numpy.typing import NDArray
 from diamond.dsl.vocabulary.hugging_face import (
     CONFIG,
     find_differences,
+    parse_settings,
     read_settings,
     write_config,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Transformer
+from diamond.runtime.files import parse_json
 from diamond.runtime.models.adapters import NAME
 from diamond.runtime.weights.lazy import Stack, Tensor
 from diamond.runtime.weights.safetensors import SINGLE, Tensors, write_tensors
@@ -99,26 +101,72 @@ def to_diamond(term: Transformer, folder: Path, tensors: Tensors) -> dict[str, T
     return {row.ours: row.read(tensors) for row in rows}
 
 
-def write_folder(term: Transformer, tensors: Tensors, folder: Path) -> None:
+def write_folder(
+    term: Transformer, tensors: Tensors, folder: Path, original: bytes | None = None
+) -> None:
     """Writes a transformer as a folder that `transformers` loads.
 
     Args:
         term: The model.
         tensors: Its parameters by their names.
         folder: The folder, which is made if it does not exist.
+        original: The `config.json` of the folder that its training began from.
 
     Raises:
-        ValueError: If no architecture of `transformers` is like it.
+        ValueError: If no architecture of `transformers` is like it, or the original is
+            of another model.
     """
     term = replace(term, vocabulary=len(tensors["embed"]))
     config = write_config(term)
+    if original is not None:
+        config = _restore_config(term, original, config)
+    else:  # left out, they would be those of the first Llama or GPT-2
+        config |= dict.fromkeys(("bos_token_id", "eos_token_id"))
     theirs: Tensors = {}
     for row in _list_rows(term):
         theirs |= row.write(tensors[row.ours])
-    config["dtype"] = str(tensors["embed"].dtype)
+    # Older versions know the type by its older name alone.
+    name = "torch_dtype" if "torch_dtype" in config else "dtype"
+    config[name] = str(tensors["embed"].dtype)
     folder.mkdir(parents=True, exist_ok=True)
     write_tensors(folder / SINGLE, theirs, {"format": "pt"})
     (folder / CONFIG).write_text(json.dumps(config, indent=2) + "\n")
+
+
+def parse_without_code(data: bytes) -> dict[str, Any]:
+    """Returns the settings of a JSON file, without those that name code to load.
+
+    Example:
+        >>> parse_without_code(b'{"eos_token": "<eos>", "auto_map": {"x": "a/b--c.D"}}')
+        {'eos_token': '<eos>'}
+    """
+    settings = parse_json(data)
+    if not isinstance(settings, dict):
+        raise ValueError("it is no JSON object")
+    # `attn_implementation` and its like may name a repository of kernels.
+    return {
+        name: value
+        for name, value in settings.items()
+        if name != "auto_map" and "implementation" not in name
+    }
+
+
+def _restore_config(
+    term: Transformer, original: bytes, written: dict[str, Any]
+) -> dict[str, Any]:
+    """Returns the original `config.json`, with what the training has changed."""
+    config = parse_without_code(original)
+    settings = parse_settings(config, "the original `config.json`")
+    for name, *values in find_differences(term, replace(term, **settings), settings):
+        raise ValueError(
+            f"`{name}` of the model is {values[0]}, and of the original `config.json` "
+            f"{values[1]}"
+        )
+    config["architectures"] = written["architectures"]  # it may have had no head
+    length = config.get("max_position_embeddings")
+    if isinstance(length, int) and length < term.context:
+        config["max_position_embeddings"] = term.context
+    return config
 
 
 def write_adapter(scheme: Scheme, tensors: Tensors, folder: Path) -> None:

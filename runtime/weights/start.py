@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
@@ -14,7 +15,7 @@ from diamond.compiler.step.task import Params, Task
 from diamond.dsl.legality.data import why_outside
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.training import Transformer
+from diamond.dsl.vocabulary.training import Text, Transformer
 from diamond.runtime.failures import DataError, SchemeProblem
 from diamond.runtime.models.adapters import is_of_adapter
 from diamond.runtime.models.variables import flatten, nest
@@ -23,6 +24,7 @@ from diamond.runtime.weights.lazy import Stack, Tensor
 from diamond.runtime.weights.safetensors import read_tensors
 
 MOST_SHOWN = 8
+TOKENIZER = "tokenizer.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +59,19 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
         raise DataError(f"`{name}` {reason}")
     tensors = read_tensors(root / name)
     if not isinstance(scheme.model, Transformer) or not (root / name / CONFIG).exists():
+        if (root / name).is_dir() and "model.embed_tokens.weight" in tensors:
+            raise DataError(
+                f"`{name}` has no `{CONFIG}`, which says what its tensors are: copy or "
+                "download the whole folder"
+            )
         return replace_drawn(task, tensors, name)
+    data = scheme.data
+    has_bytes = isinstance(data, Text) and data.tokenizer is None
+    if has_bytes and (root / name / TOKENIZER).exists():
+        raise SchemeProblem(
+            f"`{name}` was trained on tokens, and the data has bytes: set `tokenizer = "
+            f'"{name}/{TOKENIZER}"` in `data text`'
+        )
     try:
         renamed = to_diamond(scheme.model, root / name, tensors)
     except ValueError as error:
@@ -86,6 +100,13 @@ def replace_drawn(task: Task, tensors: Mapping[str, Tensor], name: str) -> Task:
     }
     _check_tensors(slots, tensors, name)
 
+    replaced = {slot.path for path, slot in slots.items() if path in tensors}
+
+    def init(key: jax.Array) -> Params:
+        # What is drawn for nothing is left out by XLA: a large model took minutes.
+        drawn = flatten(task.init(key)).items()
+        return nest({p: jnp.zeros_like(x) if p in replaced else x for p, x in drawn})
+
     def start(drawn: Params) -> Params:
         parts: dict[tuple[str, ...], dict[int | None, Tensor]] = {}
         for name, slot in _name_slots(task, drawn).items():
@@ -103,7 +124,7 @@ def replace_drawn(task: Task, tensors: Mapping[str, Tensor], name: str) -> Task:
             flat[path] = _put(whole, flat.pop(path))
         return nest({path: flat[path] for path in flatten(drawn)})
 
-    return task._replace(start=start)
+    return task._replace(init=init, start=start)
 
 
 def _put(tensor: Tensor, like: Any) -> jax.Array:

@@ -47,6 +47,21 @@ def test_light_commands_import_nothing_heavy(scheme, arguments):
     assert {"click", "diamond"} <= set(loaded)
 
 
+@pytest.mark.parametrize(
+    "command", ["check", "cite", "compare", "compile", "explain", "fmt", "run"]
+)
+def test_a_script_is_not_parsed_as_a_scheme(call, tmp_path, command):
+    script = tmp_path / "train.py"
+    script.write_text("import diamond\n" * 100)
+    code, out, err = call(command, script)
+    assert (code > 0, out) == (True, "")
+    assert err.startswith(
+        f"error[D001]: cannot read `{script}`: it is a Python script, not a scheme\n"
+    )
+    assert "--plugin" in err
+    assert err.endswith("\n1 error\n")
+
+
 # check
 
 

@@ -47,6 +47,25 @@ def test_schemes_as_a_table(call, scheme, tmp_path):
     assert (first.split()[0], second.split()[0]) == (str(other), str(scheme))
 
 
+def test_a_picture_of_the_costs(call, scheme, tmp_path):
+    pytest.importorskip("matplotlib", reason="an extra, `plot`")
+    picture = tmp_path / "costs.svg"
+    tries = ("--try", "replicas.site.compression=none,int4", "--plot", picture)
+    assert call("compare", scheme, *tries)[0] == 0
+    text = picture.read_text()
+    for label in ("as written", "compression=int4", "sent over site", "272.0 B"):
+        assert label in text
+    call("compare", scheme, *tries, "--link", "1 Mbit/s, 20 ms")
+    assert "time on the wire" in picture.read_text()
+
+
+def test_a_link_without_latency_is_noted(call, scheme):
+    _, _, err = call("compare", scheme, "--link", "50 Mbit/s")
+    assert err.startswith("the link of site counts with a latency of 0")
+    assert call("compare", scheme, "--link", "50 Mbit/s, 20 ms")[2] == ""
+    assert call("compare", scheme)[2] == ""  # bytes decide
+
+
 def test_without_all_links_bytes_decide(call, scheme, tmp_path):
     linked = tmp_path / "linked.diamond"
     hardware = "hardware { link site = 1 Gbit/s, 1 ms }"

@@ -137,7 +137,7 @@ def test_our_bug_ends_with_70_and_a_report(call, scheme, monkeypatch, tmp_path):
     def burst(*arguments):
         raise KeyError("gone")
 
-    monkeypatch.setattr("diamond.dsl.load.diagnose", burst)
+    monkeypatch.setattr("diamond.dsl.load.load_source", burst)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     code, out, err = call("check", scheme)
     assert (code, out) == (70, "")
@@ -155,7 +155,7 @@ def test_the_report_of_a_bug_has_what_threads_raised(scheme, monkeypatch, tmp_pa
         kept.append("KeyError: 'there'")
         raise KeyError("gone")
 
-    monkeypatch.setattr("diamond.dsl.load.diagnose", burst)
+    monkeypatch.setattr("diamond.dsl.load.load_source", burst)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     assert run_guarded(diamondc, ["check", str(scheme)], kept) == 70
     (report,) = tmp_path.glob("diamondc-*.txt")

@@ -4,7 +4,10 @@ import importlib
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
+
+import diamond
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 WORDS = """\
@@ -53,7 +56,7 @@ def folder(tmp_path, monkeypatch, own_words):
     return tmp_path
 
 
-def test_a_scheme_trains_with_the_words_of_a_file(call):
+def test_a_scheme_trains_with_the_words_of_a_file(call, folder):
     options = ("--plugin", "words.py", "--format", "json", "--out", "run")
     code, out, err = call("run", "own.diamond", *options)
     assert code == 0, err
@@ -63,6 +66,10 @@ def test_a_scheme_trains_with_the_words_of_a_file(call):
     assert json.loads(call("run", "own.diamond", *more)[1])["steps"] == 6
     code, _, err = call("run", "own.diamond", *more, "--set", "model.width=5")
     assert code == 2 and "model: saved Line(" in err
+    np.save("x.npy", np.ones((9, 2)))
+    options = ("--to", "y.csv", "--plugin", "words.py")
+    assert "wrote predictions of 9" in call("predict", "run", "x.npy", *options)[1]
+    assert (folder / "y.csv").read_text().count("\n") == 10
 
 
 def test_words_are_unknown_without_the_file(call):
@@ -104,7 +111,7 @@ def test_a_file_that_is_not_there_is_refused(call):
 
 
 RESNET = """\
-model residualnet { }
+model residualnet { colours = 1 }
 data digits { batch = 256 }
 train {
   optimizer = adam(lr = 3e-3)
@@ -131,6 +138,13 @@ def test_the_module_of_an_example_trains_from_a_file_as_from_python(
     options = ("--plugin", "words.py", "--format", "json", "--out", "from_file")
     code, out, err = call("run", "resnet.diamond", *options)
     assert code == 0, err
-    metrics = own_resnet.main("from_python", steps=10)
+    _, rest = RESNET.split("\n", 1)
+    (folder / "rest.diamond").write_text(rest)
+    for steps in (5, 10):
+        metrics = diamond.run(
+            diamond.load("rest.diamond", f"train.steps={steps}"),
+            "from_python",
+            model=lambda rngs: own_resnet.ResidualNet(colours=1, rngs=rngs),
+        ).metrics
     assert sorted(metrics) == ["accuracy", "f1", "loss"]
     assert json.loads(out)["metrics"] == metrics

@@ -50,6 +50,28 @@ def test_a_run_sends_no_more_bytes_than_allowed(call, scheme, policy, tmp_path):
     assert "would leave this site in 12 steps, and its policy allows 1000 B" in err
 
 
+def test_a_run_goes_on_another_day(call, scheme, policy, tmp_path, monkeypatch):
+    allowed = policy("policy { daily = 4 kB }")
+    arguments = ("run", scheme, "--policy", allowed, "--out", tmp_path / "run")
+    code, _, err = call(*arguments)
+    assert code == 3
+    assert "allows 3.91 KiB a day" in err
+    assert "the checkpoint of step 3 is kept" in err
+    assert call(*arguments)[0] == 3
+    monkeypatch.setattr("diamond.runtime.training.daily_limit.DAY", 0)
+    code, _, err = call(*arguments)
+    assert code == 0
+    assert "going on from the checkpoint of step 3" in err
+
+
+def test_actors_refuse_what_they_do_not_certify(call, scheme, policy):
+    allowed = policy("policy { every = 3 }")
+    arguments = ("--hosts", 2, "--engine", "actors", "--policy", allowed)
+    code, _, err = call("launch", scheme, *arguments)
+    assert code == 2
+    assert "--policy needs the mesh engine" in err
+
+
 def test_a_policy_is_checked_like_a_scheme(call, scheme, policy):
     code, _, err = call("check", scheme, "--policy", policy("policy { evry = 3 }"))
     assert code == 1

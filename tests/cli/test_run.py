@@ -23,6 +23,7 @@ def test_run_ends_with_one_json_object(call, scheme, tmp_path):
         "wire_bytes_per_step",
         "checkpoint",
         "best_step",
+        "best_metrics",
     }
     assert result["steps"] == 12
     assert 0 < result["metrics"]["accuracy"] <= 1

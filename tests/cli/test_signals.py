@@ -18,7 +18,7 @@ LONG = ("--set", "train.steps=1000000")
 # Each import is a line on stderr, as soon as it is done.
 TOLD = [sys.executable, "-X", "importtime", "-m", "diamond.runtime.cli"]
 PLAIN = [sys.executable, "-m", "diamond.runtime.cli"]
-MODULES = 2600  # that a run imports
+MODULES = 1750  # that a run imports
 SEED = int(os.environ.get("SEED", "0"))  # another one draws other moments
 
 

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from diamond.dsl.vocabulary.evaluation import Patience
+from diamond.runtime.lock import RESTARTS, RunLock
 from diamond.runtime.training.run_folder import open_run
 from tests.cli.test_commands import HEAVY, IMPORTED
 
@@ -64,6 +66,24 @@ def test_runs_that_do_not_train(call, folder):
     with open_run(folder, "digits", steps=40):
         pass
     assert read(call, folder)[0]["state"] == "finished"
+
+
+def test_a_run_whose_processes_are_started_again(call, folder):
+    with RunLock(folder, RESTARTS):
+        assert read(call, folder)[0]["state"] == "restarting"
+        with open_run(folder, "digits", steps=100):
+            assert read(call, folder)[0]["state"] == "training"
+    assert read(call, folder)[0]["state"] == "stopped"
+
+
+def test_a_run_that_patience_has_ended(call, folder):
+    with open_run(folder, "digits", steps=100, stop=Patience(1, "accuracy")) as run:
+        assert read(call, folder)[0]["state"] == "training"
+        worse = {"step": 40, "evaluation": {"accuracy": 0.75}, "seconds": 99.0}
+    assert read(call, folder)[0]["state"] == "stopped"
+    with run.metrics.open("a") as log:
+        log.write(json.dumps(worse) + "\n")
+    assert read(call, folder)[0]["state"] == "finished early"
 
 
 def test_a_process_that_was_killed_does_not_train(call, folder):

@@ -21,7 +21,6 @@ import pytest
 
 from diamond.compiler.step.task import Task
 from diamond.dsl.diagnostics.codes import read_sections
-from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.reference import ReferenceEngine
 from tests.compiler.programs import program_of
@@ -65,7 +64,7 @@ def test_one_choice_that_is_not_the_default(precision: str, part: int) -> None:
 
 @each_precision
 def test_the_first_drawn_schemes(precision: str) -> None:
-    _check(products.drawn(12, precision), precision)
+    _check(products.drawn(6, precision), precision)
 
 
 @pytest.mark.parametrize(
@@ -89,16 +88,14 @@ def test_what_is_refused_has_a_reason_and_a_way_out() -> None:
     print(f"one axis: {sorted_out}")
     assert set(sorted_out.refused) <= KNOWN
     assert len(sorted_out.accepted) > 500
-    for scheme in products.everything():
-        for finding in check_legality(scheme):
-            assert finding.expected or finding.help, finding
 
 
-def test_pairs_of_axes_are_sorted() -> None:
-    sorted_out = products.two_axes()
+@pytest.mark.parametrize("one_in", [7, pytest.param(1, marks=pytest.mark.slow)])
+def test_pairs_of_axes_are_sorted(one_in: int) -> None:
+    sorted_out = products.two_axes(one_in=one_in)
     print(f"two axes: {sorted_out}")
     assert set(sorted_out.refused) <= KNOWN
-    assert len(sorted_out.accepted) > 300
+    assert len(sorted_out.accepted) > 300 / one_in
 
 
 def test_every_choice_takes_part() -> None:

@@ -30,6 +30,10 @@ def root(tmp_path: Path) -> Path:
     rows[7] = "7,,1.5,b,0"
     text = "\n".join(["patient,age,dose,ward,recovered", *rows])
     (tmp_path / "visits.csv").write_text(text)
+    ages = ["patient,age", *(f"{i},{i * 7 % 50}" for i in range(99))]
+    doses = ["dose,recovered,patient", *(f"{i % 9},{i % 2},{i}" for i in range(99))]
+    for party, rows in enumerate([ages, doses]):
+        (tmp_path / f"party{party}.csv").write_text("\n".join(rows))
     image = pytest.importorskip("PIL.Image")
     for number in range(40):
         folder = tmp_path / "photos" / ("cat", "dog")[number % 2]

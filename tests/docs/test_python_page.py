@@ -15,6 +15,7 @@ def test_the_page_runs_from_top_to_bottom(tmp_path, capsys, own_words) -> None:
     *parts, sketch = CODE
     text = "\n".join(parts).replace('"runs/', f'"{tmp_path}/')
     names: dict[str, object] = {}
+    jax.devices()  # before the page sets flags for its own process
     exec(compile(text, "docs/python.md", "exec"), names)
     printed = capsys.readouterr().out
     assert "accuracy" in printed

@@ -221,20 +221,26 @@ def everything(size: int = 4, precision: str = "fp32") -> Iterator[Scheme]:
         yield scheme_of((size,), (choice,), precision)
 
 
-def two_axes(precision: str = "fp32") -> Sorted:
+def two_axes(precision: str = "fp32", one_in: int = 1) -> Sorted:
     """Sorts pairs of axes: every rule and centralization outside every other.
 
     The codec of each is the next one that it goes with over one axis, so that all of
     them take part.
+
+    Args:
+        precision: The precision of the schemes.
+        one_in: Of so many pairs one is taken.
     """
     kinds: dict[Any, list[Replicas]] = {}
-    for scheme in one_axis(2).accepted:
+    for scheme in one_axis().accepted:
         block = scheme.replicas[0]
         kinds.setdefault((block.consistency, block.centralization), []).append(block)
     turns = {kind: itertools.cycle(blocks) for kind, blocks in kinds.items()}
     return sort(
         scheme_of((2, 2), (_choice(next(turns[a])), _choice(next(turns[b]))), precision)
-        for a, b in itertools.product(kinds, repeat=2)
+        for a, b in itertools.islice(
+            itertools.product(kinds, repeat=2), 0, None, one_in
+        )
     )
 
 
@@ -303,11 +309,13 @@ def _scheduled(rng: random.Random, choices: tuple[Any, ...], unit: int) -> Any:
 
 
 def sort(schemes: Iterable[Scheme]) -> Sorted:
-    """Asks the checker about each scheme."""
+    """Asks the checker about each scheme; what it finds must say what to do."""
     accepted: list[Scheme] = []
     refused: Counter[str] = Counter()
     for scheme in schemes:
-        errors = [f for f in check_legality(scheme) if f.severity == "error"]
+        findings = check_legality(scheme)
+        assert all(each.expected or each.help for each in findings), findings
+        errors = [f for f in findings if f.severity == "error"]
         if errors:
             refused[errors[0].code] += 1
         else:

@@ -5,13 +5,89 @@ from collections.abc import Iterator
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.models import DIGITS_SIDE
 from diamond.dsl.legality.timeline import active_strategies
+from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.parallelism import Expert, Features, Pipeline, Sequence
-from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.partition import Partition
+from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Digits, Mlp
 
 # Strategies for models of tokens, which have no columns.
 TOKEN_STRATEGIES = (Expert, Pipeline, Sequence)
+PARTY = "{party}"  # in the name of a file: the number of the party that has it
+
+
+def find_party_axis(scheme: Scheme) -> Axis | None:
+    """Returns the axis whose members hold columns of the data, if there is one.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Parallel
+        >>> mesh, split = (Axis("party", 2),), (Parallel(Features(), "party"),)
+        >>> find_party_axis(Scheme("a", mesh=mesh, parallelism=split)).name
+        'party'
+    """
+    names = {p.axis for p in scheme.parallelism if isinstance(p.strategy, Features)}
+    return next((axis for axis in scheme.mesh if axis.name in names), None)
+
+
+def list_shared_columns(term: Table) -> dict[str, str]:
+    """Returns the columns that all parties need, by their use.
+
+    Each party computes the loss, and holds out the same rows.
+
+    Example:
+        >>> list_shared_columns(Table(files="party{party}.csv", target="sick"))
+        {'target': 'sick'}
+    """
+    uses = ("target", "weight", "group", "time")
+    return {use: name for use in uses if (name := getattr(term, use)) is not None}
+
+
+def check_parties(scheme: Scheme) -> Iterator[Finding]:
+    """Checks that tables of several parties can be joined, and that there are some."""
+    term = scheme.data
+    if not isinstance(term, Table) or (term.key is None and PARTY not in term.files):
+        return
+    if PARTY not in term.files:
+        yield Finding(
+            "D165",
+            f"`key = {term.key}` joins the rows of several parties, but all read the "
+            "same files",
+            ("data", "key"),
+            expected=f'`{PARTY}` in `files`, such as `files = "party{PARTY}/*.csv"`',
+            help="leave `key` out if one table has all columns",
+        )
+    elif term.key is None:
+        yield Finding(
+            "D165",
+            f"`{PARTY}` gives each party columns of its own, but nothing says which "
+            "rows belong together",
+            ("data", "files"),
+            expected="`key` with a column that all parties have, such as "
+            "`key = patient`",
+        )
+    elif find_party_axis(scheme) is None:
+        yield Finding(
+            "D165",
+            f"`{PARTY}` stands for the number of a party, but there are none",
+            ("data", "files"),
+            expected="`parallelism { features over party }`, and an axis `party`",
+            depends_on=(("mesh",), ("parallelism",)),
+        )
+    if term.key is None:
+        return
+    for name, help in (
+        ("partition", "leave it out: each party has columns of all examples"),
+        ("held_out", "use a share, such as 10 %"),
+    ):
+        if isinstance(getattr(term, name), str | Partition):
+            yield Finding(
+                "D165",
+                f"`{name}` cannot divide rows that are joined by a key",
+                ("data", name),
+                help=help,
+                labels=((("data", "key"), "joined by this column"),),
+            )
 
 
 def check_beside_features(scheme: Scheme) -> Iterator[Finding]:

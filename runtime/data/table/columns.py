@@ -178,6 +178,7 @@ def _read_vectors(column: Any, width: int) -> Floats:
     if (lengths[~is_sparse] != width).any():
         raise ValueError(f"has vectors of {width} values, and others")
     rows = np.repeat(np.arange(len(column)), lengths)
+    # The place of each value in its own vector, which is its index in a dense one.
     places = np.arange(len(rows)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
     indices = column.field("indices").flatten().to_numpy(zero_copy_only=False)
     places[np.repeat(is_sparse, lengths)] = indices

@@ -8,12 +8,10 @@ A conversion that was cut short goes on with the parts that are missing.
 """
 
 import collections
-import contextlib
-import fcntl
 import hashlib
 import io
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -73,24 +71,18 @@ def open_text_blocks(
     try:
         make_cache(root)
         files.make_folder(folder)
-        with _lock(folder):
+        with files.lock_folder(folder):
+            for part in _convert(path, text, folder, note):
+                try:
+                    ArrowBlocks(part)
+                except pa.ArrowException:
+                    part.unlink()  # damaged since it was written: it is made anew
             return [ArrowBlocks(part) for part in _convert(path, text, folder, note)]
     except OSError as error:
         raise DataError(
             f"{path} cannot be converted in {folder}: {reason_of(error)}; large text "
             "is converted once: make room there, or convert it to Parquet yourself"
         ) from error
-
-
-@contextlib.contextmanager
-def _lock(folder: Path) -> Iterator[None]:
-    """Lets one of several processes convert, while the others wait."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)
 
 
 def _convert(path: Path, text: TextFormat, folder: Path, note: Note) -> list[Path]:
@@ -143,6 +135,9 @@ def _read_records(file: BinaryIO, has_quotes: bool) -> bytes:
 
 def _parse(path: Path, text: TextFormat, data: bytes, start: int) -> Any:
     try:
+        # pyarrow would take what is there for the last value.
+        if text.has_quotes and not data.endswith(b"\n") and data.count(b'"') % 2:
+            raise ValueError("it ends within quotes, as a file does that was cut short")
         return text.parse(data)
     except (ValueError, pa.ArrowException) as error:
         place = f" from byte {start:,} on" if start else ""
@@ -150,6 +145,7 @@ def _parse(path: Path, text: TextFormat, data: bytes, start: int) -> Any:
 
 
 def _to_arrow(table: Any) -> bytes:
+    # Vectors of libsvm may have millions of places, all of which a block in memory has.
     width = int((table.schema.metadata or {}).get(WIDTH, 1))
     num_rows = max(1, min(ROWS_PER_BLOCK, VALUES_PER_BLOCK // max(width, 1)))
     data = io.BytesIO()

@@ -16,7 +16,8 @@ from diamond.runtime.data.blocks import BlockChecksums
 from diamond.runtime.data.dataset import WEIGHT, Batch, Fingerprint
 from diamond.runtime.data.paths import name_contents
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.data.table.columns import Floats, read_numbers, read_texts
+from diamond.runtime.data.table.columns import read_numbers, read_texts
+from diamond.runtime.data.table.inputs import Inputs
 from diamond.runtime.data.table.layout import Layout, explain_column
 from diamond.runtime.data.table.source import Block, digest_ends
 from diamond.runtime.data.table.survey import (
@@ -99,6 +100,7 @@ class Examples:
 
     Attributes:
         blocks: The blocks.
+        inputs: How rows become inputs.
         classes: How targets become classes.
         num_held_out: The number of rows held out of each block.
         fingerprint: What identifies the files.
@@ -116,6 +118,7 @@ class Examples:
     ) -> None:
         self.blocks = blocks
         self.num_held_out = split.counts
+        self.inputs = Inputs(term, layout, survey)
         self._survey = survey
         self._term, self._layout, self._split = term, layout, split
         self.classes = Classes()
@@ -135,17 +138,17 @@ class Examples:
         self.fingerprint = Fingerprint(
             {name_contents(path, root): digest_ends(path) for path in counts},
             files={name_contents(p, root): c for p, c in self._checksums.items()},
+            preprocessing={
+                "layout": layout,
+                "survey": survey._replace(targets=()),
+                "classes": self.classes.values,
+            },
         )
 
     @property
     def has_weights(self) -> bool:
         """Whether examples have weights."""
         return self._term.weight is not None
-
-    @property
-    def width(self) -> int:
-        """The number of inputs."""
-        return self._layout.num_numbers + sum(map(len, self._survey.categories))
 
     def count_classes(self, targets: Iterable[tuple[Any, int]]) -> dict[int, int]:
         """Returns the examples of each class, given those with each target."""
@@ -167,14 +170,11 @@ class Examples:
         block = self.blocks[index]
         numbers = self._layout.read_numbers(block)
         targets = self._read_targets(block)
+        # Of what was read, before `missing` and `scale` change it by what other rows
+        # hold.
         checksums = self._checksums[block.file.path]
         checksums.check(self._places[index], numbers.data, targets.data)
-        self._fill_missing(block, numbers)
-        if self._term.scale == "standard":
-            deviations = self._survey.deviations
-            numbers -= np.array(self._survey.means, np.float32)
-            numbers /= np.where(deviations > 0, deviations, 1).astype(np.float32)
-        inputs = np.concatenate([numbers, *self._read_categories(block)], axis=1)
+        inputs = self.inputs.make(block, numbers)
         is_held_out = find_held_out(index, block, self._term, self._split)
         rows = np.flatnonzero(~is_held_out), np.flatnonzero(is_held_out)
         batch: Batch = {"x": inputs, "y": targets}
@@ -199,42 +199,6 @@ class Examples:
             classes = np.searchsorted(np.array(values, np.float32), numbers)
             return np.where(numbers == self._ignored, numbers, classes).astype(np.int32)
         return numbers.astype(np.int32) if self.classes.num_classes else numbers
-
-    def _fill_missing(self, block: Block, numbers: Floats) -> None:
-        is_finite = np.isfinite(numbers)
-        if is_finite.all():
-            return
-        row, place = np.argwhere(~is_finite)[0]
-        name = self._layout.find_name(place)
-        if np.isinf(numbers).any():
-            raise DataError(
-                f"{block.file.path}: column `{name}` holds a number that is not finite "
-                "in fp32"
-            )
-        if self._term.missing == "refuse":
-            raise DataError(
-                f"{block.file.path}: column `{name}` misses a number in row {row:,} of "
-                f"block {block.place:,}: set `missing = mean`, or leave the column out"
-            )
-        means = np.array(self._survey.means, np.float32)
-        np.copyto(numbers, means, where=~is_finite)
-
-    def _read_categories(self, block: Block) -> list[Floats]:
-        """Returns a one-hot matrix for each column; a missing value has only zeros."""
-        matrices = []
-        for name, values in zip(
-            self._layout.categories, self._survey.categories, strict=True
-        ):
-            column = block.read([name])[name]
-            if column.null_count and self._term.missing == "refuse":
-                raise DataError(
-                    f"{block.file.path}: column `{name}` misses a category: set "
-                    "`missing = mean`, or leave the column out"
-                )
-            codes = pc.index_in(read_texts(column), value_set=pa.array(values))
-            codes = codes.fill_null(-1).to_numpy()
-            matrices.append((codes[:, None] == np.arange(len(values))).astype("f4"))
-        return matrices
 
 
 class _RowChecksums(BlockChecksums):

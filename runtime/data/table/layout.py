@@ -84,6 +84,8 @@ def choose_columns(blocks: Sequence[Block], term: Table, loss: Loss) -> Layout:
     if site is not None:
         match_columns([site], kinds, "partition")
     categories = match_columns(term.categories, kinds, "categories")
+    # A patient's number or a date would be learnt by heart, so they are no inputs
+    # unless `inputs` names them.
     others = {target, term.weight, term.group, term.time, site, *categories}
     if term.inputs:
         named = match_columns(term.inputs, kinds, "inputs")

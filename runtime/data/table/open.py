@@ -125,6 +125,7 @@ class SurveyedTable(NamedTuple):
                 raise DataError(f"{block.file.path}: column `{name}` misses values")
         column = pa.chunked_array([chunk for c in columns for chunk in c.chunks])
         values = column.unique().to_pylist()
+        # Hospital 9 comes before hospital 10.
         are_numbers = all(value.isdecimal() for value in values)
         values.sort(key=int if are_numbers else None)
         places = pc.index_in(column, value_set=pa.array(values))
@@ -156,6 +157,18 @@ def survey_table(
         if twice:
             raise DataError(f"{min(twice)} is in both `files` and `held_out`")
         blocks += held_out
+    return survey_blocks(blocks, term, root, seed, loss, note)
+
+
+def survey_blocks(
+    blocks: Sequence[Block],
+    term: Table,
+    root: Path,
+    seed: int,
+    loss: Loss,
+    note: Note = ignore,
+) -> SurveyedTable:
+    """Finds what the rows of some blocks have in common; see `survey_table`."""
     if not blocks:
         raise DataError(f"the files of `{term.files}` have no rows")
     layout = choose_columns(blocks, term, loss)
@@ -182,6 +195,7 @@ def _name_cache(blocks: Sequence[Block], term: Table, loss: Loss, root: Path) ->
     paths = dict.fromkeys(block.file.path for block in blocks)
     files = [(str(p), p.stat().st_size, p.stat().st_mtime_ns) for p in paths]
     rows = [block.num_rows for block in blocks]
+    # Another batch size asks nothing else of the rows.
     identity = repr((replace(term, batch=1), loss, files, rows))
     return root / CACHE / f"{hashlib.sha256(identity.encode()).hexdigest()[:16]}.json"
 

@@ -36,11 +36,13 @@ class TableFile(NamedTuple):
         path: The file, as the user knows it.
         blocks: Its rows; several parts of a converted file have the same path.
         constants: Columns that its path gives, each a `pyarrow.Scalar`.
+        state: Size and time of change when it was opened, if blocks are read from it.
     """
 
     path: Path
     blocks: Blocks
     constants: dict[str, Any]
+    state: tuple[int, int] | None = None
 
 
 class Block(NamedTuple):
@@ -64,14 +66,19 @@ class Block(NamedTuple):
         Raises:
             DataError: If it cannot be read any more.
         """
-        path, blocks, constants = self.file
+        path, blocks, constants, state = self.file
         stored = [name for name in columns if name not in constants]
         try:
             table = blocks.read(self.place, stored)
+            # Looked up after reading. A block that is read for the first time has no
+            # checksum yet that would tell.
+            has_changed = state is not None and state != find_state(path)
         except READ_ERRORS as error:
             raise DataError(f"{path} cannot be read: {reason_of(error)}") from error
-        if table.num_rows != self.num_rows:
-            raise DataError(f"{path} has changed since it was opened")
+        if has_changed or table.num_rows != self.num_rows:
+            raise DataError(
+                f"{path} has changed since this run opened it: bring it back as it was"
+            )
         for name in columns:
             if name in constants:
                 values = pa.repeat(constants[name], self.num_rows)
@@ -103,7 +110,9 @@ def open_blocks(
             if isinstance(reader, TextFormat):
                 is_large = text_size > MAX_PARSED
                 parts = open_text_blocks(path, reader, root, note, is_large=is_large)
+                state = None  # read whole already
             else:
+                state = find_state(path)
                 parts = [reader(path)]
         except DataError:
             raise
@@ -111,7 +120,7 @@ def open_blocks(
             raise DataError(
                 f"{path} cannot be read as {path.suffix[1:]}: {reason_of(error)}"
             ) from error
-        return [TableFile(path, blocks, constants) for blocks in parts]
+        return [TableFile(path, blocks, constants, state) for blocks in parts]
 
     with ThreadPoolExecutor() as pool:
         files = [file for part in pool.map(open_one, paths) for file in part]
@@ -119,7 +128,7 @@ def open_blocks(
         Block(file, place, num_rows, is_held_out)
         for file in files
         for place, num_rows in enumerate(file.blocks.rows)
-        if num_rows
+        if num_rows  # Spark writes a file for an empty partition, too
     ]
 
 
@@ -152,6 +161,12 @@ def find_table_files(root: Path, pattern: str) -> list[Path]:
                 f"{join_words(FORMATS, 'or')} files"
             )
     return paths
+
+
+def find_state(path: Path) -> tuple[int, int]:
+    """Returns the size of a file, and when it last changed."""
+    status = path.stat()
+    return status.st_size, status.st_mtime_ns
 
 
 def digest_ends(path: Path) -> str:

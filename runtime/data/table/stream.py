@@ -60,7 +60,7 @@ class StreamedTable:
             sum(examples.num_held_out[block] for block in self._held_out_blocks),
             dict(sorted(by_class.items(), key=lambda pair: -pair[1])),
         )
-        self._order = BlockOrder(rows, batch, seed, 4 * (examples.width + 1))
+        self._order = BlockOrder(rows, batch, seed, 4 * (examples.inputs.width + 1))
         pool = ThreadPoolExecutor(os.cpu_count(), "diamond-table")
         self._lanes = [
             _Lane(examples, self._order, lane, pool)
@@ -85,7 +85,7 @@ class StreamedTable:
         parts = [
             part for lane, begin, end in reads for part in lane.read(epoch, begin, end)
         ]
-        if not parts:
+        if not parts:  # with more processes than rows, some have none
             return {name: array[:0] for name, array in self.held_out().items()}
         return {name: np.concatenate([p[name] for p in parts]) for name in parts[0]}
 
@@ -105,7 +105,7 @@ class StreamedTable:
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and types of a batch."""
-        batch, width = self._order.batch, self._examples.width
+        batch, width = self._order.batch, self._examples.inputs.width
         kind = np.float32 if self.classes is None else np.int32
         shapes = {
             "x": jax.ShapeDtypeStruct((batch, width), np.float32),
@@ -119,7 +119,7 @@ class StreamedTable:
 def _choose_blocks(num_held_out: Integers) -> list[int]:
     """Returns the blocks whose held-out rows are evaluated, all over the table."""
     blocks = np.flatnonzero(num_held_out)
-    share = min(1.0, MAX_HELD_OUT / max(num_held_out.sum(), 1))
+    share = min(1.0, MAX_HELD_OUT / max(int(num_held_out.sum()), 1))
     chosen = np.linspace(0, len(blocks) - 1, int(np.ceil(len(blocks) * share)))
     return [int(block) for block in blocks[chosen.astype(np.int64)]]
 
@@ -136,7 +136,8 @@ class _Lane:
         self._examples, self._order, self._lane = examples, order, lane
         self._pool = pool
         self._ticks: dict[tuple[int, int], Future[Batch]] = {}
-        self._blocks: dict[tuple[int, int], Batch] = {}
+        # By epoch, the place of their block, and their number in it.
+        self._pieces: dict[tuple[int, int, int], Batch] = {}
         self._lock = threading.Lock()
 
     def prepare(self, epoch: int, start: int) -> None:
@@ -171,32 +172,37 @@ class _Lane:
         return self._ticks[key]
 
     def _read_tick(self, epoch: int, tick: int) -> Batch:
-        lane = self._order.lane_epoch(epoch, self._lane)
-        pieces = lane.pieces(tick)
+        pieces = self._order.lane_epoch(epoch, self._lane).pieces(tick)
+        places = [piece.place for piece in pieces]
+        # Not two ticks at once, which share most blocks and would read them twice.
         with self._lock:
-            self._blocks = {
-                (epoch, piece.place): self._blocks.get((epoch, piece.place))
-                or self._read_block(epoch, int(lane.blocks[piece.place]))
-                for piece in pieces
+            # Before others are read: at the end of an epoch, all of them change.
+            self._pieces = {
+                key: piece
+                for key, piece in self._pieces.items()
+                if key[0] == epoch and key[1] in places
             }
-            blocks = [self._blocks[epoch, piece.place] for piece in pieces]
-        size = sum(piece.stop - piece.start for piece in pieces)
+            parts = []
+            for number, place in enumerate(places):
+                if (epoch, place, number) not in self._pieces:
+                    self._read_block(epoch, place, number)
+                # Later ticks only need the pieces after it.
+                parts.append(self._pieces.pop((epoch, place, number)))
+        size = sum(len(part["y"]) for part in parts)
         order = self._order.shuffle_tick(epoch, self._lane, tick, size)
         return {
-            name: np.take(
-                np.concatenate(
-                    [
-                        block[name][piece.start : piece.stop]
-                        for block, piece in zip(blocks, pieces, strict=True)
-                    ]
-                ),
-                order,
-                axis=0,
-            )
-            for name in blocks[0]
+            name: np.take(np.concatenate([part[name] for part in parts]), order, axis=0)
+            for name in parts[0]
         }
 
-    def _read_block(self, epoch: int, block: int) -> Batch:
+    def _read_block(self, epoch: int, place: int, first: int) -> None:
+        """Reads the pieces of a block from a certain one on."""
+        lane = self._order.lane_epoch(epoch, self._lane)
+        block, cuts = int(lane.blocks[place]), lane.cuts[place].tolist()
         arrays, train_rows, _ = self._examples.read(block)
         rows = train_rows[self._order.shuffle_block(epoch, block, len(train_rows))]
-        return {name: np.take(array, rows, axis=0) for name, array in arrays.items()}
+        for number in range(first, len(cuts) - 1):
+            piece = rows[cuts[number] : cuts[number + 1]]
+            self._pieces[epoch, place, number] = {
+                name: np.take(array, piece, axis=0) for name, array in arrays.items()
+            }

@@ -102,6 +102,7 @@ def split_rows(blocks: Sequence[Block], term: Table) -> Split:
     total = int(count_rows(blocks).sum())
     stride = 1 if term.group else math.ceil(total / MAX_TIMES)
 
+    # A share of the groups is held out, however many rows each has.
     def read(block: Block) -> NDArray[np.float64]:
         ranks = rank_rows(block, term)
         return np.unique(ranks) if term.group else ranks[::stride]
@@ -194,6 +195,7 @@ def _survey_block(
     counts = is_known.sum(axis=0).astype(np.float64)
     numbers = np.where(is_known, numbers, 0)
     means = numbers.sum(axis=0) / np.maximum(counts, 1)
+    # About the block's own mean: the difference of two large sums would lose digits.
     squares = (np.where(is_known, numbers - means, 0) ** 2).sum(axis=0)
     categories = [
         _count_values(block, name, "text", MAX_CATEGORIES, is_train)

@@ -1,10 +1,11 @@
 """Running a part of an exchange over the members of one axis, without a program."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.exchange.wire import Wire, mesh_wire
@@ -24,6 +25,36 @@ def over_members(function: Callable[..., Any], *stacked: Any) -> Any:
     """
     size = jax.tree.leaves(stacked)[0].shape[0]
     return jax.tree.map(jax.numpy.asarray, _compiled(function, size)(*stacked))
+
+
+def exchange_rounds(
+    init: Callable[..., Any],
+    exchange: Callable[..., Any],
+    cycle: Sequence[int],
+    rounds: Sequence[Any],
+) -> tuple[list[Any], Any]:
+    """Runs exchanges in a row, of which all with the same turn are one program.
+
+    Args:
+        init: (wire, values) -> the state on one device.
+        exchange: (turn, wire, values, state) -> (what it makes, state).
+        cycle: The turns of successive exchanges, which repeat.
+        rounds: The values of each exchange, with the members as their first dim.
+
+    Returns:
+        What each exchange makes, and the last state, with the members as first dim.
+    """
+    turns = {turn: functools.partial(exchange, turn) for turn in cycle}
+    made, state = [], _on_host(over_members(init, rounds[0]))
+    for number, values in enumerate(rounds):
+        run = turns[cycle[number % len(cycle)]]
+        result, state = _on_host(over_members(run, values, state))
+        made.append(result)
+    return made, state
+
+
+def _on_host(tree: Any) -> Any:
+    return jax.tree.map(np.asarray, tree)
 
 
 @functools.lru_cache(maxsize=8)

@@ -9,12 +9,12 @@ import numpy as np
 
 from diamond.compiler.exchange.contract import ExchangeContext, Mixer
 from diamond.compiler.exchange.tables import make_mixer
-from diamond.compiler.exchange.wire import MessageRecorder, Wire
+from diamond.compiler.exchange.wire import MessageRecorder, Wire, mesh_wire
 from diamond.compiler.plan import TensorSpec
 from diamond.compiler.plan.plan import distinct_due_exchanges
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import NoCompression
-from tests.compiler.exchange.members import AXIS, over_members
+from tests.compiler.exchange.members import AXIS, exchange_rounds
 
 PATHS = ("a/b", "a/w", "c/w")
 SHAPES = ((5,), (3, 7), (2, 8))
@@ -35,16 +35,14 @@ def mixer_for(who: Any, form: Any = NoCompression(), **more: Any) -> MixerOf:  #
 def mixed(make: MixerOf, rounds: Sequence[Any]) -> tuple[Any, Any]:
     """Returns what each exchange makes and the last state, members as the first dim."""
 
-    def run(wire: Wire, *rounds: Any) -> Any:
-        mixer = make(wire)
-        state, made = mixer.init(rounds[0]), []
-        for number, values in enumerate(rounds):
-            turn = mixer.cycle[number % len(mixer.cycle)]
-            values, state = mixer.mean(values, state, turn)
-            made.append(values)
-        return made, state
+    def init(wire: Wire, values: Any) -> Any:
+        return make(wire).init(values)
 
-    return jax.tree.map(np.asarray, over_members(run, *rounds))
+    def exchange(turn: int, wire: Wire, values: Any, state: Any) -> Any:
+        return make(wire).mean(values, state, turn)
+
+    size = jax.tree.leaves(rounds[0])[0].shape[0]
+    return exchange_rounds(init, exchange, make(mesh_wire(AXIS, size)).cycle, rounds)
 
 
 def alike(copies: Any) -> Any:

@@ -9,7 +9,7 @@ import numpy as np
 
 from diamond.compiler.exchange.contract import Compressor
 from diamond.compiler.exchange.wire import MessageRecorder
-from tests.compiler.exchange.members import AXIS, over_members
+from tests.compiler.exchange.members import AXIS, exchange_rounds, over_members
 
 SHAPES = ((6, 5), (4, 7))
 
@@ -26,16 +26,13 @@ def drawn(members: int, rounds: int = 3, seed: int = 0, shapes: Any = SHAPES) ->
 def exchanged(compressor: Compressor, rounds: Sequence[Any]) -> tuple[Any, Any]:
     """Returns each exchange's mean and the last state, members as the first dim."""
 
-    def run(wire: Any, *rounds: Any) -> Any:
-        state = compressor.init(rounds[0])
-        means = []
-        for number, values in enumerate(rounds):
-            turn = compressor.cycle[number % len(compressor.cycle)]
-            made, state = compressor.mean(values, state, wire, turn)
-            means.append(made)
-        return means, state
+    def exchange(turn: int, wire: Any, values: Any, state: Any) -> Any:
+        return compressor.mean(values, state, wire, turn)
 
-    return jax.tree.map(np.asarray, over_members(run, *rounds))
+    def init(wire: Any, values: Any) -> Any:
+        return compressor.init(values)
+
+    return exchange_rounds(init, exchange, compressor.cycle, rounds)
 
 
 def means_of(compressor: Compressor, rounds: Sequence[Any]) -> Any:

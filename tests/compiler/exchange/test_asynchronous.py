@@ -1,5 +1,6 @@
 """Asynchronous and hogwild: gradients at old parameters."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -109,13 +110,16 @@ def test_a_constant_delay_is_stable_up_to_the_known_learning_rate(delay) -> None
         max_staleness=delay, distribution=law, wire=MessageRecorder().wire(AXIS, 1)
     )
 
+    @jax.jit
     def after(lr):
-        x = [jnp.ones(1)]
-        state = rule.init(x, x)
-        for _ in range(600):
+        def step(_, carry):
+            x, state = carry
             given, state = rule.apply_mean(x, rule.view(x, state), x, state)
-            x = [x[0] - lr * given[0]]
-        return float(abs(x[0][0]))
+            return [x[0] - lr * given[0]], state
+
+        x = [jnp.ones(1)]
+        [x], _ = jax.lax.fori_loop(0, 600, step, (x, rule.init(x, x)))
+        return abs(x[0])
 
     edge = 2 * np.sin(np.pi / (4 * delay + 2))
     assert after(0.97 * edge) < 0.2 < 5 < after(1.03 * edge)

@@ -26,7 +26,7 @@ from diamond.dsl.vocabulary import (
     Scheduled,
     Synchronous,
 )
-from tests.compiler.exchange.members import over_members
+from tests.compiler.exchange.members import AXIS, exchange_rounds
 from tests.compiler.exchange.mixers import (
     SHAPES,
     certified,
@@ -159,16 +159,19 @@ def test_excluded_leaves_are_mixed_as_they_are() -> None:
 
 def _again(make, values, times):
     """Mixes copies with nothing in between."""
+    if not times:
+        return flat(values)
 
-    def run(wire, *values):
-        mixer, values = make(wire), list(values)
-        state = mixer.init(values)
-        for number in range(times):
-            turn = mixer.cycle[number % len(mixer.cycle)]
-            values, state = mixer.mean(values, state, turn)
-        return values
+    def init(wire, values):
+        return values, make(wire).init(values)
 
-    return flat(over_members(run, *values))
+    def mix(turn, wire, _, carry):
+        carry = make(wire).mean(*carry, turn)
+        return carry[0], carry
+
+    cycle = make(mesh_wire(AXIS, len(values[0]))).cycle
+    found, _ = exchange_rounds(init, mix, cycle, [values] * times)
+    return flat(found[-1])
 
 
 @pytest.mark.parametrize("topology", ["hypercube", "exponential"])
@@ -305,13 +308,14 @@ def test_training_is_steps_and_mixings_in_turn(topology, every) -> None:
     task = task_of(program.scheme)
     params = task.init(jax.random.key(0))
     _, restored = jax.flatten_util.ravel_pytree(params)
+    gradient = jax.jit(jax.grad(task.loss))
     x = np.stack([_vector(params)] * 4)
     y, o = x.copy(), np.ones((4, 1))
     for step in range(8):
         batch = tiny_batch(step)
         for i in range(4):
             share = {name: part[4 * i : 4 * i + 4] for name, part in batch.items()}
-            slope = jax.grad(task.loss)(restored(x[i].astype(np.float32)), share)
+            slope = gradient(restored(x[i].astype(np.float32)), share)
             x[i] -= LR * _vector(slope)
         if (step + 1) % every == 0:
             w = _matrix(topology, 4, (step + 1) // every - 1)

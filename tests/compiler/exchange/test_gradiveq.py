@@ -8,7 +8,7 @@ from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.random_bits import Stream, fold_in, make_key, uniform
 from diamond.compiler.transformation import synchronous
 from diamond.dsl.vocabulary import Gradiveq
-from tests.compiler.exchange.members import AXIS, over_members
+from tests.compiler.exchange.members import AXIS, exchange_rounds
 from tests.compiler.exchange.rounds import drawn, exchanged, means_of, messages_of
 
 SHAPES = ((7, 9), (4, 8, 2))
@@ -118,14 +118,13 @@ def test_it_takes_turns_in_a_loop_of_one_s_own() -> None:
     rounds = drawn(2, rounds=4, shapes=SHAPES)
     term = Gradiveq(slice=SLICE, keep=KEEP, every=EVERY)
 
-    def run(wire, *rounds):
-        exchange = synchronous(AXIS, compression=term)
-        state, means = exchange.init(rounds[0]), []
-        for values in rounds:
-            mean, state = exchange.update(values, state)
-            means.append(mean)
-        return means
-
+    exchange = synchronous(AXIS, compression=term)
+    found, _ = exchange_rounds(
+        lambda wire, values: exchange.init(values),
+        lambda turn, wire, values, state: exchange.update(values, state),
+        (0,),
+        rounds,
+    )
     compressor = gradiveq(
         slice=SLICE,
         keep=KEEP,
@@ -133,7 +132,7 @@ def test_it_takes_turns_in_a_loop_of_one_s_own() -> None:
         seed=mesh_wire(AXIS, 2).shared_seed_for(Stream.BASES),
     )
     wanted, _ = exchanged(compressor, rounds)
-    for one, other in zip(over_members(run, *rounds), wanted, strict=True):
+    for one, other in zip(found, wanted, strict=True):
         for a, b in zip(one, other, strict=True):
             np.testing.assert_allclose(a, b, atol=1e-5)
 

@@ -17,7 +17,7 @@ from diamond.compiler.exchange.tables import make_compressor
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.vocabulary import OneBit
-from tests.compiler.exchange.members import AXIS, over_members
+from tests.compiler.exchange.members import AXIS, exchange_rounds, over_members
 from tests.compiler.exchange.rounds import drawn, exchanged, messages_of
 
 B1, B2, LR, EPS = 0.8, 0.95, 0.1, 1e-8
@@ -40,24 +40,27 @@ def _trained(rounds, start):
     """Runs the two stages with optax; everything after each step, by member."""
     optimizer = optax.adam(LR, b1=B1, b2=B2, eps=EPS)
 
-    def run(wire, *rounds):
+    def make(wire, is_signed):
+        term = OneBit(start=0 if is_signed else start)
         site = ExchangeContext(wire, TENSORS, AdamBetas(B1, B2))
-        warm, signed = (
-            make_compressor(OneBit(start=steps), site) for steps in (start, 0)
-        )
-        assert warm.fix_optimizer_state is None
-        x = jax.tree.map(jax.numpy.zeros_like, rounds[0])
-        state, kept, seen = optimizer.init(x), warm.init(x), []
-        for step, gradients in enumerate(rounds):
-            compressor = warm if step < start else signed
-            given, kept = compressor.mean(gradients, kept, wire, 0)
-            updates, after = optimizer.update(given, state, x)
-            settle = compressor.fix_optimizer_state or (lambda before, after: after)
-            state, x = settle(state, after), optax.apply_updates(x, updates)
-            seen.append(Adam(x, state[0].mu, state[0].nu))
-        return seen
+        return make_compressor(term, site)
 
-    return jax.tree.map(np.asarray, over_members(run, *rounds))
+    def init(wire, gradients):
+        x = jax.tree.map(jax.numpy.zeros_like, gradients)
+        return x, optimizer.init(x), make(wire, False).init(x)
+
+    def step(is_signed, wire, gradients, carry):
+        (x, state, kept), compressor = carry, make(wire, is_signed)
+        assert (compressor.fix_optimizer_state is not None) == is_signed
+        given, kept = compressor.mean(gradients, kept, wire, 0)
+        updates, after = optimizer.update(given, state, x)
+        if is_signed:
+            after = compressor.fix_optimizer_state(state, after)
+        x = optax.apply_updates(x, updates)
+        return Adam(x, after[0].mu, after[0].nu), (x, after, kept)
+
+    stages = [number >= start for number in range(len(rounds))]
+    return exchange_rounds(init, step, stages, rounds)[0]
 
 
 def _signs(p, held):

@@ -29,7 +29,7 @@ from diamond.dsl.vocabulary import (
     Sign,
     Synchronous,
 )
-from tests.compiler.exchange.members import over_members
+from tests.compiler.exchange.members import exchange_rounds, over_members
 from tests.compiler.exchange.mixers import SHAPES, alike, certified, mixer_for, sent
 from tests.compiler.exchange.numpy_codecs import mixed, seed_of, through, uniform
 from tests.compiler.exchange.rounds import drawn
@@ -43,16 +43,17 @@ ADAM = Call("adam", (("learning_rate", 0.003),))
 
 def _served(who, form, rounds, **more):
     """Everyone's leaves after each push and pull."""
+    make = mixer_for(who, form, **more)
 
-    def run(wire, *rounds):
-        mixer = mixer_for(who, form, **more)(wire)
-        state, made = mixer.init(rounds[0]), []
-        for values in rounds:
-            [shard], state = mixer.mean(values, state, 0)
-            made.append(mixer.server.pull(shard, values))
-        return made
+    def exchange(turn, wire, values, state):
+        mixer = make(wire)
+        [shard], state = mixer.mean(values, state, turn)
+        return mixer.server.pull(shard, values), state
 
-    return [alike(leaves) for leaves in over_members(run, *rounds)]
+    found, _ = exchange_rounds(
+        lambda wire, values: make(wire).init(values), exchange, (0,), rounds
+    )
+    return [alike(leaves) for leaves in found]
 
 
 def _laid(leaves, block):
@@ -176,12 +177,13 @@ def test_the_bill_is_that_of_the_busiest_member(shards, messages) -> None:
 def test_backup_is_the_mean_of_the_timely(backup) -> None:
     rounds = drawn(4, rounds=3, shapes=SHAPES)
     found = _served(ParameterServer(backup=backup), NONE, rounds)
+    choose = jax.jit(late_members, static_argnums=(1, 2, 3))
     for count, (values, made) in enumerate(zip(rounds, found, strict=True)):
         seed = seed_of(Stream.LATENESS)
         key = [mixed(mixed(seed) + count & WORD) + member for member in range(4)]
         law = [mixed(mixed(each & WORD)) for each in key]
         timely = np.argsort(law)[: 4 - backup]
-        late = np.asarray(late_members(jnp.uint32(count), backup, seed, 4))
+        late = np.asarray(choose(jnp.uint32(count), backup, seed, 4))
         assert set(np.flatnonzero(~late)) == set(timely)
         for leaf, mean in zip(values, made, strict=True):
             wanted = leaf[timely].mean(0)

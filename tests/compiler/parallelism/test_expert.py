@@ -18,6 +18,7 @@ from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import MeshAxis, StrategyTraffic, TensorSpec
 from diamond.compiler.plan.text import print_plan, read_plan
 from diamond.compiler.program.build import build
+from diamond.compiler.program.flops import add_flops
 from diamond.dsl.vocabulary import (
     Axis,
     Expert,
@@ -256,9 +257,10 @@ def test_a_device_does_its_share_of_the_work() -> None:
     program = mixed_program(mixed(("lane", 4, EXPERT), precision="fp32"))
     compiled = program.executables.compile_step(frozenset()).cost_analysis()["flops"]
     # The optimizer is not in the plan's figure.
-    assert program.plan.flops is not None
+    shapes = program.executables.batch_shapes
+    flops = add_flops(program.plan, program.task, shapes).flops
     updated = 30 * sum(t.elements for t in program.plan.local_tensors)
-    assert abs(compiled - program.plan.flops) < 0.1 * compiled + updated
+    assert abs(compiled - flops) < 0.1 * compiled + updated
 
 
 def test_choices_are_seated_in_order_until_there_is_no_room() -> None:

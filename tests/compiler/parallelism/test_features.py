@@ -1,5 +1,6 @@
 """Devices that hold columns of the data train as one that has them all."""
 
+import re
 from typing import Any
 
 import jax
@@ -147,6 +148,22 @@ def test_evaluation_sees_all_columns() -> None:
         found = program.evaluate(program.init(key), images_at(0))
         expected = engine.evaluate(engine.init(key), images_at(0))
     assert found == pytest.approx(expected, rel=1e-12)
+
+
+def test_an_evaluation_sends_products_and_no_columns() -> None:
+    program = columns_program(
+        columns_scheme(("party", 4, Features()), precision="fp32")
+    )
+    executables, state = program.executables, program.init(jax.random.key(0))
+    shardings = executables.examples_shardings
+    assert shardings["x"].shard_shape((EXAMPLES, 8, 3)) == (EXAMPLES, 2, 3)
+    batch = {
+        name: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=shardings[name])
+        for name, x in executables.batch.items()
+    }
+    measure = executables.measure.lower(executables.consolidate(state), batch)
+    kinds = re.findall(r" (all-\w+|collective-\w+)\(", measure.compile().as_text())
+    assert set(kinds) == {"all-reduce"}
 
 
 def test_a_plan_says_so_and_reads_back() -> None:

@@ -59,15 +59,16 @@ def test_stages_of_a_pipeline_take_it() -> None:
 
 def test_equal_keys_and_values_of_all_heads_are_shared_ones() -> None:
     shared, whole = (task_of(cut_scheme(model=m)) for m in (SHARED, MODEL))
-    params = shared.init(KEY)
+    params = jax.jit(shared.init)(KEY)
     copied = jax.tree.map(jnp.copy, params)
     attention = copied["blocks"]["0"]["attention"]
     q, kv = attention.pop("q")["kernel"], attention.pop("kv")["kernel"]
     repeated = jnp.repeat(kv, MODEL.heads // 2, axis=2)
     kernel = jnp.concatenate([q[:, None], repeated], axis=1)
     attention["qkv"] = {"kernel": kernel}
-    found, pull = jax.value_and_grad(shared.loss)(params, tokens_at(0))
-    expected, truth = jax.value_and_grad(whole.loss)(copied, tokens_at(0))
+    run, run_whole = (jax.jit(jax.value_and_grad(t.loss)) for t in (shared, whole))
+    found, pull = run(params, tokens_at(0))
+    expected, truth = run_whole(copied, tokens_at(0))
     np.testing.assert_allclose(found, expected, rtol=1e-14)
     mine = pull["blocks"]["0"]["attention"]["kv"]["kernel"]
     theirs = truth["blocks"]["0"]["attention"]["qkv"]["kernel"][:, 1:]
@@ -77,7 +78,8 @@ def test_equal_keys_and_values_of_all_heads_are_shared_ones() -> None:
 
 def test_as_many_heads_are_the_fused_layout_of_before() -> None:
     as_many = dataclasses.replace(MODEL, kv_heads=MODEL.heads)
-    one, other = (task_of(cut_scheme(model=m)).init(KEY) for m in (as_many, MODEL))
+    tasks = (task_of(cut_scheme(model=m)) for m in (as_many, MODEL))
+    one, other = (jax.jit(task.init)(KEY) for task in tasks)
     jax.tree.map(np.testing.assert_array_equal, one, other)
 
 
@@ -92,13 +94,12 @@ def _drawn(*heads: int) -> list[jax.Array]:
 def test_pieces_are_those_of_repeated_keys(kv_heads: int) -> None:
     q, k, v, back = _drawn(4, kv_heads, kv_heads, 4)
     many = [jnp.repeat(each, 4 // kv_heads, axis=2) for each in (k, v)]
-    jax.tree.map(
-        np.testing.assert_allclose, attend_chunk(q, k, v), attend_chunk(q, *many)
-    )
+    attend, pull = jax.jit(attend_chunk), jax.jit(attend_chunk_vjp)
+    jax.tree.map(np.testing.assert_allclose, attend(q, k, v), attend(q, *many))
     logs, drift = jax.random.normal(KEY, (2, 2, 4, 4))
     asked = QueryGradients(q, logs, back, drift)
-    by_q, by_kv = attend_chunk_vjp(asked, k, v)
-    by_q_many, by_many = attend_chunk_vjp(asked, *many)
+    by_q, by_kv = pull(asked, k, v)
+    by_q_many, by_many = pull(asked, *many)
     np.testing.assert_allclose(by_q, by_q_many, atol=1e-12)
     for mine, theirs in zip(by_kv, by_many, strict=True):
         summed = theirs.reshape(2, 4, kv_heads, -1, 8).sum(axis=3)

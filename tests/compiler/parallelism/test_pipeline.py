@@ -156,8 +156,8 @@ def test_recomputation_inside_blocks(schedule: str) -> None:
     _hold(piped(TERMS[schedule], 2, remat="block"))
 
 
-def test_the_first_drawn_scheme() -> None:
-    _hold(drawn_pipes(1)[0])
+def test_a_drawn_scheme() -> None:
+    _hold(drawn_pipes(9)[8])  # one whose steps are all one program
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from diamond.compiler.compat import make_abstract_mesh
 from diamond.compiler.parallelism.layers.group import Group
 from diamond.compiler.parallelism.layers.precision import move_as_bits, wide_einsum
 from diamond.compiler.plan.text import print_plan, read_plan
+from diamond.compiler.program.flops import add_flops
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import (
     Call,
@@ -158,9 +159,12 @@ def test_stage_3_gathers_half_the_bytes_and_as_often() -> None:
 
 
 def test_the_plan_says_so_and_bills_the_same() -> None:
-    narrow, wide = (
-        cut_program(cut_scheme(("host", 2, Zero(2)), precision=precision)).plan
+    programs = [
+        cut_program(cut_scheme(("host", 2, Zero(2)), precision=precision))
         for precision in ("bf16", "fp32")
+    ]
+    narrow, wide = (
+        add_flops(p.plan, p.task, p.executables.batch_shapes) for p in programs
     )
     assert 'precision="bf16"' in print_plan(narrow)
     assert read_plan(print_plan(narrow)) == narrow

@@ -3,6 +3,7 @@
 import hashlib
 import os
 import pickle
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,20 @@ def test_rows_stay_together(tmp_path: Path) -> None:
         np.testing.assert_array_equal(rows % 4, batch["y"])
     assert len(data.held_out()["y"]) == 2
     assert data.classes == 4
+
+
+def test_large_inputs_are_told(tmp_path: Path) -> None:
+    notes: list[str] = []
+    open_arrays(saved(tmp_path, x=X, y=Y), tmp_path, seed=0, note=notes.append)
+    assert notes == ["`x` of d.npz runs from 0 to 59: so must new inputs"]
+    open_arrays(saved(tmp_path, x=X / 9, y=Y), tmp_path, seed=0, note=notes.append)
+    open_arrays(
+        saved(tmp_path, x=X.astype(int), y=X.astype(int)),
+        tmp_path,
+        seed=0,
+        note=notes.append,
+    )
+    assert len(notes) == 1
 
 
 def test_types_are_those_that_jax_uses(tmp_path: Path) -> None:
@@ -197,3 +212,18 @@ def test_other_files_are_refused(tmp_path: Path) -> None:
         open_arrays(Arrays(file="x"), tmp_path, seed=0)
     with pytest.raises(DataError, match=r"neither a \.npz nor a \.npy file"):
         open_arrays(Arrays(file="x.csv", targets="x.csv"), tmp_path, seed=0)
+
+
+def test_a_file_is_held_out(tmp_path: Path) -> None:
+    term = replace(saved(tmp_path, x=X, y=Y), held_out="others.npz")
+    np.savez(tmp_path / "others.npz", x=-X[1:4], y=Y[1:4])
+    data = open_arrays(term, tmp_path, seed=0)
+    np.testing.assert_array_equal(data.held_out()["x"], -X[1:4])
+    seen = np.concatenate([data.batch_at(step)["x"][:, 0] for step in range(4)])
+    assert sorted(seen) == X[:, 0].tolist()
+    assert len(data.fingerprint.digests) == 2
+    np.savez(tmp_path / "others.npz", x=X[:, :2], y=Y)
+    with pytest.raises(DataError, match=r"rows of shape \[2\], and .* of \[3\]"):
+        open_arrays(term, tmp_path, seed=0)
+    with pytest.raises(DataError, match="use two "):
+        open_arrays(replace(term, held_out="others.csv"), tmp_path, seed=0)

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from sklearn.datasets import load_digits
 
 from diamond.dsl.vocabulary.training import Digits
 from diamond.runtime.data.digits import open_digits
@@ -18,6 +19,12 @@ def test_images_and_labels() -> None:
     )
     assert (x.min(), x.max()) == (0, 1)
     assert set(y.tolist()) == set(range(10))
+
+
+def test_they_are_those_of_scikit_learn() -> None:
+    data, known = open_digits(Digits(), seed=0), load_digits()
+    np.testing.assert_array_equal(data.arrays["x"][..., 0] * 16, known.images)
+    np.testing.assert_array_equal(data.arrays["y"], known.target)
 
 
 def test_shapes_are_those_of_a_batch() -> None:

@@ -36,6 +36,16 @@ def test_a_folder_is_a_class(root: Path) -> None:
     assert data.classes == 2
 
 
+def test_enlarging_is_noted_once(root: Path) -> None:
+    notes: list[str] = []
+    open_data(replace(TERM, size=(12, 17)), root, note=notes.append)
+    [enlarged] = [text for text in notes if "enlarged" in text]
+    assert enlarged.endswith("12 x 17: 00.png has 12 x 16 pixels")
+    notes.clear()
+    open_data(replace(TERM, size=(12, 16)), root, note=notes.append)
+    assert not [text for text in notes if "enlarged" in text]
+
+
 def test_changes_are_random_by_seed_step_and_row(root: Path) -> None:
     term = replace(TERM, augment=(Flip(), Crop(pad=2)))
     data = open_data(term, root)
@@ -68,7 +78,7 @@ def test_images_are_decoded_once_and_go_on_where_they_were(
 
     monkeypatch.setattr(images, "IMAGES_AT_ONCE", 4)
     last = root / "photos" / "dog" / "19.png"
-    whole, decode, decoded = last.read_bytes(), images._decode, []
+    whole, decode, decoded = last.read_bytes(), images.decode_image, []
     stops = [11]  # after so many images
 
     def count(path: Path, size: tuple[int, int]) -> bytes:
@@ -77,7 +87,7 @@ def test_images_are_decoded_once_and_go_on_where_they_were(
             raise DataError("stopped")
         return decode(path, size)
 
-    monkeypatch.setattr(images, "_decode", count)
+    monkeypatch.setattr(images, "decode_image", count)
     with pytest.raises(DataError, match="stopped"):
         open_data(TERM, root)
     stops.clear()

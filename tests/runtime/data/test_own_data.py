@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.runtime.failures import DataError
+from diamond.runtime.failures import DataError, SchemeProblem
 
 TABLE = {"x": np.arange(20.0).reshape(10, 2), "mask": np.arange(10)}
 
@@ -38,6 +38,16 @@ def test_a_function_keeps_to_the_shapes_of_its_first_batch() -> None:
     data = diamond.dataset(lambda step: {"x": np.zeros((4 - step, 2))})
     with pytest.raises(DataError, match=r"batch of step 1 has `x` float32\(3, 2\)"):
         data.batch_at(1)
+
+
+def test_models_of_the_language_learn_how_many_classes_there_are() -> None:
+    labels = {"x": np.zeros((6, 2)), "y": np.arange(6) % 3}
+    assert diamond.dataset(labels, batch=2).classes == 3
+    assert diamond.dataset({**labels, "y": np.ones(6)}, batch=2).classes is None
+    assert diamond.dataset(lambda step: labels, classes=5).classes == 5
+    scheme = diamond.Scheme("own", diamond.Mlp(width=4, layers=1))
+    with pytest.raises(SchemeProblem, match="give `classes`"):
+        diamond.run(scheme, "unused", data=diamond.dataset(lambda step: labels))
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,27 @@
 """`diamondc predict` and `diamondc sample` on the run of a scheme."""
 
+import json
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from click.testing import CliRunner
+from flax import nnx
 
 import diamond
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.failures import DataError, SchemeProblem
+from diamond.runtime.inference.new_examples import read_new_examples
+from diamond.runtime.inference.trained_run import read_run
+
+
+class Normalized(nnx.Module):
+    def __init__(self, rngs):
+        self.norm = nnx.BatchNorm(3, rngs=rngs)
+        self.layers = nnx.List([nnx.Linear(3, 2, rngs=rngs)])
+
+    def __call__(self, x):
+        return self.layers[0](self.norm(x))
 
 
 def call(*arguments):
@@ -69,3 +84,144 @@ def test_digits_are_no_text(tmp_path) -> None:
     diamond.run(scheme, tmp_path / "run")
     with pytest.raises(SchemeProblem, match="no `transformer` trained on `text`"):
         call("sample", tmp_path / "run")
+
+
+def test_the_best_model_is_used_where_it_is_kept(tmp_path) -> None:
+    # The highest loss is that of the first evaluation.
+    keep = diamond.Best(metric="loss", better="higher")
+    train = diamond.Train(steps=3, evaluate=1, keep=keep)
+    data = diamond.Digits(batch=32)
+    scheme = diamond.Scheme("a", diamond.Mlp(width=8), data, train)
+    result = diamond.run(scheme, tmp_path / "run")
+    assert result.best_step == 1
+    assert diamond.export(tmp_path / "run", tmp_path / "a.safetensors") == 1
+    x = diamond.open_data(scheme).held_out()["x"]
+    best = diamond.restore(result.program, tmp_path / "run", step=1)
+    expected = np.asarray(result.program.model(best)(x))
+    assert np.array_equal(result.load_model()(x), expected)
+    classes = diamond.predict(tmp_path / "run", x)["classes"]
+    assert np.array_equal(classes, expected.argmax(-1))
+
+
+def test_a_model_and_a_loss_of_ones_own(tmp_path) -> None:
+    x = np.random.default_rng(0).normal(size=(40, 3)).astype(np.float32)
+    scheme = diamond.Scheme("own", train=diamond.Train(steps=2))
+    result = diamond.run(
+        scheme,
+        tmp_path / "run",
+        model=Normalized,
+        loss=lambda model, batch: (model(batch["x"]) ** 2).mean(),
+        data=diamond.dataset({"x": x}, batch=8),
+    )
+    found = diamond.predict(tmp_path / "run", x, model=Normalized)
+    np.testing.assert_allclose(found["predictions"], result.load_model()(x), rtol=1e-5)
+    with pytest.raises(SchemeProblem, match="a model of your own"):
+        diamond.predict(tmp_path / "run", x)
+
+
+def test_images_are_scaled_as_in_training(tmp_path) -> None:
+    image = pytest.importorskip("PIL.Image", reason="needs Pillow")
+    colours = {"blue": (0, 0, 255), "red": (255, 0, 0)}
+    for name, colour in colours.items():
+        (tmp_path / "photos" / name).mkdir(parents=True)
+        for i in range(20):
+            pixels = image.new("RGB", (9 + i, 7), colour)
+            pixels.save(tmp_path / "photos" / name / f"{i}.png")
+    scheme = diamond.Scheme(
+        "photos",
+        diamond.Mlp(width=8),
+        diamond.Images("photos", batch=16, size=(4, 4)),
+        diamond.Train(steps=30),
+    )
+    diamond.run(scheme, tmp_path / "run", tmp_path)
+    (tmp_path / "new/.hidden").mkdir(parents=True)
+    (tmp_path / "new/.hidden/a.txt").write_text("no image")
+    for name, colour in colours.items():
+        image.new("RGB", (30, 40), colour).save(tmp_path / f"new/{name}.jpg")
+    call("predict", tmp_path / "run", tmp_path / "new", "--to", tmp_path / "new.csv")
+    title, *rows = (tmp_path / "new.csv").read_text().splitlines()
+    assert title == "file,class,blue,red"
+    expected = [f"{tmp_path}/new/blue.jpg,blue", f"{tmp_path}/new/red.jpg,red"]
+    assert [",".join(row.split(",")[:2]) for row in rows] == expected
+
+
+def test_rows_get_the_scales_and_categories_of_the_training(tmp_path) -> None:
+    pytest.importorskip("pyarrow", reason="needs pyarrow")
+    draw = np.random.default_rng(0)
+    rows = [
+        f"{draw.normal(50, 9):.2f},{'abc'[i % 3]},{'no' if i % 2 else 'yes'}"
+        for i in range(60)
+    ]
+    rows[5] = ",a,yes"
+    (tmp_path / "old.csv").write_text("\n".join(["age,ward,well", *rows]))
+    data = diamond.Table(
+        "old.csv",
+        "well",
+        inputs=("age",),
+        categories=("ward",),
+        scale="standard",
+        missing="mean",
+        batch=16,
+    )
+    train = diamond.Train(steps=2)
+    scheme = diamond.Scheme("visits", diamond.Mlp(width=8), data, train)
+    diamond.run(scheme, tmp_path / "run", tmp_path)
+    # The same rows without their targets, and one of a ward that is new.
+    new = [row.rpartition(",")[0] for row in rows]
+    (tmp_path / "new.csv").write_text("\n".join(["age,ward", *new, "50,d"]))
+    examples = read_new_examples(read_run(tmp_path / "run"), tmp_path / "new.csv")
+    expected = diamond.open_data(scheme, tmp_path).arrays["x"]
+    found = examples.read(slice(None))
+    np.testing.assert_array_equal(found[:-1], expected)
+    assert not found[-1, 1:].any()
+    predicted = diamond.predict(tmp_path / "run", tmp_path / "new.csv")
+    assert set(predicted["classes"]) <= {"no", "yes"}
+    binary = replace(train, loss=diamond.BinaryCrossEntropy())
+    result = diamond.run(replace(scheme, train=binary), tmp_path / "binary", tmp_path)
+    logits = np.asarray(result.load_model()(found))
+    predicted = diamond.predict(tmp_path / "binary", tmp_path / "new.csv")
+    np.testing.assert_allclose(
+        predicted["probabilities"], 1 / (1 + np.exp(-logits)), rtol=1e-5
+    )
+    is_well = predicted["classes"] == "yes"
+    np.testing.assert_array_equal(is_well, logits[:, 0] > 0)
+    assert predicted["names"] == ["yes"]
+    (tmp_path / "new.csv").write_text("agee,ward\n1,a\n")
+    with pytest.raises(DataError, match=r"no column `age`.*did you mean `agee`"):
+        diamond.predict(tmp_path / "run", tmp_path / "new.csv")
+
+
+def test_text_of_a_tokenizer(tmp_path) -> None:
+    tokenizers = pytest.importorskip("tokenizers", reason="needs tokenizers")
+    coder = tokenizers.Tokenizer(tokenizers.models.BPE())
+    coder.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    coder.decoder = tokenizers.decoders.ByteLevel()
+    alphabet = tokenizers.pre_tokenizers.ByteLevel.alphabet()
+    trainer = tokenizers.trainers.BpeTrainer(
+        vocab_size=270, special_tokens=["<end>"], initial_alphabet=alphabet
+    )
+    text = "eins zwei drei vier fünf"
+    coder.train_from_iterator([text] * 9, trainer)
+    coder.save(str(tmp_path / "tokenizer.json"))
+    for name in "ab":
+        (tmp_path / f"{name}.txt").write_text(text)
+    scheme = diamond.Scheme(
+        "count",
+        diamond.Transformer(layers=1, width=32, heads=2, context=8),
+        diamond.Text(
+            files="?.txt",
+            tokenizer="tokenizer.json",
+            separator="<end>",
+            batch=16,
+            held_out=0.0,
+        ),
+        diamond.Train(steps=60, optimizer=diamond.Call("adam", (("lr", 0.01),))),
+    )
+    diamond.run(scheme, tmp_path / "run", tmp_path)
+    # A character of two tokens comes whole, and the text ends where a document does.
+    assert diamond.sample(tmp_path / "run", "eins", temperature=0) == text
+    assert diamond.sample(tmp_path / "run", "", temperature=0) == text
+    # In transformers, too.
+    diamond.export(tmp_path / "run", tmp_path / "model")
+    settings = json.loads((tmp_path / "model/generation_config.json").read_text())
+    assert settings == {"eos_token_id": coder.token_to_id("<end>")}

@@ -1,7 +1,7 @@
 """Text from a trained transformer: the cache changes nothing but the time."""
 
 import jax
-import jax.numpy as jnp
+import numpy as np
 import pytest
 
 import diamond
@@ -20,17 +20,19 @@ def make(settings):
     term = diamond.Transformer(layers=2, width=16, heads=2, context=12, **settings)
     model = functional(module_factory(term, (12,), 10, tokens=True))
     # Ten times the usual weights, so that tokens differ in their probabilities.
-    params = jax.tree.map(lambda x: 10 * x, model.init(jax.random.key(0)))
+    params = jax.tree.map(lambda x: 10 * x, jax.jit(model.init)(jax.random.key(0)))
     return term, model, params
 
 
 @pytest.mark.parametrize("settings", SETTINGS.values(), ids=SETTINGS)
 def test_the_likeliest_tokens_are_those_of_whole_passes(settings) -> None:
     term, model, params = make(settings)
-    expected = list(PROMPT)
+    expected, run = list(PROMPT), jax.jit(model.apply)
     for _ in range(8):
-        logits = model.apply(params, jnp.asarray([expected]))[0, -1]
-        expected.append(int(jnp.argmax(logits)))
+        # No token sees a later one, so rows of one length do for all passes.
+        row = np.pad(expected, (0, 12 - len(expected)))
+        logits = run(params, row[None])[0, len(expected) - 1]
+        expected.append(int(logits.argmax()))
     drawn = list(sample_tokens(term, model, params, PROMPT, 8, temperature=0))
     assert drawn == expected[len(PROMPT) :]
     assert len(set(drawn)) > 1

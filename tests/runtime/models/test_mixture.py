@@ -1,6 +1,7 @@
 """A mixture of experts against one that is written out expert by expert."""
 
 import dataclasses
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -22,6 +23,11 @@ X = np.random.default_rng(0).standard_normal((3, 6, 8)).astype(np.float32)
 
 def _mixture(experts: Expert, term: Transformer = TERM) -> Mixture:
     return draw_weights(Mixture(term, experts), nnx.Rngs(0))
+
+
+@nnx.jit
+def _run(mixture: Mixture, x: np.ndarray):
+    return mixture(x)
 
 
 def _written_out(mixture: Mixture, x: np.ndarray) -> np.ndarray:
@@ -53,7 +59,7 @@ def _written_out(mixture: Mixture, x: np.ndarray) -> np.ndarray:
 def test_with_room_for_all_it_is_all_experts_weighed(top_k: int, mlp: str) -> None:
     experts = dataclasses.replace(ROOMY, top_k=top_k, capacity=4 / top_k)
     mixture = _mixture(experts, dataclasses.replace(TERM, mlp=mlp))
-    found, routed = mixture(jnp.asarray(X))
+    found, routed = _run(mixture, X)
     np.testing.assert_allclose(found, _written_out(mixture, X), atol=1e-5)
     assert routed.dropped.tolist() == [0.0] * 3
 
@@ -63,7 +69,7 @@ def test_what_finds_no_room_adds_nothing() -> None:
     # A router for which every token's first feature names expert 0, all 18 of them.
     mixture.router.kernel[...] = jnp.zeros((8, 4)).at[0, 0].set(1.0)
     x = np.abs(X) + 1
-    found, routed = mixture(jnp.asarray(x))
+    found, routed = _run(mixture, x)
     room = 3  # of 0.5 x 18 / 4
     np.testing.assert_allclose(
         found.reshape(18, 8)[:room],
@@ -78,13 +84,13 @@ def test_what_finds_no_room_adds_nothing() -> None:
 def test_an_even_router_has_an_imbalance_of_one() -> None:
     mixture = _mixture(ROOMY)
     mixture.router.kernel[...] = jnp.zeros((8, 4))
-    assert float(mixture(jnp.asarray(X))[1].imbalance) == pytest.approx(1.0)
+    assert float(_run(mixture, X)[1].imbalance) == pytest.approx(1.0)
 
 
-def _model(experts: Expert):
+def _model(experts: Expert | None):
     factory = module_factory(TERM, (6,), 16, tokens=True, experts=experts)
     model = functional(factory)
-    return model, model.init(jax.random.key(0))
+    return model, jax.jit(model.init)(jax.random.key(0))
 
 
 TOKENS = np.random.default_rng(1).integers(0, 16, (5, 6))
@@ -94,18 +100,22 @@ def test_the_penalty_is_the_mean_over_layers() -> None:
     model, params = _model(ROOMY)
     for block in params["blocks"].values():
         block["mlp"]["router"]["kernel"] *= 0
-    assert float(apply_with_penalty(model, params, TOKENS)[1]) == pytest.approx(0.5)
-    skewed, _ = _model(ROOMY)
-    params = skewed.init(jax.random.key(0))
-    module = skewed.merge(params)
-    _, routed = module.apply_with_routing(TOKENS)
-    found = []
-    x = module.embed_tokens(TOKENS)
-    for block in module.blocks:
-        x, mine = block(x)
-        found.append(float(mine.imbalance))
+    penalty = jax.jit(partial(apply_with_penalty, model))(params, TOKENS)[1]
+    assert float(penalty) == pytest.approx(0.5)
+    skewed, params = _model(ROOMY)
+
+    @jax.jit
+    def imbalances(params):
+        module = skewed.merge(params)
+        x, found = module.embed_tokens(TOKENS), []
+        for block in module.blocks:
+            x, mine = block(x)
+            found.append(mine.imbalance)
+        return module.apply_with_routing(TOKENS)[1].imbalance, found
+
+    whole, found = imbalances(params)
     assert found[0] != found[1]
-    assert float(routed.imbalance) == pytest.approx(sum(found) / 2)
+    assert float(whole) == pytest.approx(sum(found) / 2)
 
 
 def test_the_router_learns_from_both_losses() -> None:
@@ -118,14 +128,17 @@ def test_the_router_learns_from_both_losses() -> None:
         return jnp.sum(apply_with_penalty(model, params, TOKENS)[0][..., 0])
 
     for loss in (penalty, outputs):
-        gradient = jax.grad(loss)(params)["blocks"]["0"]["mlp"]["router"]["kernel"]
+        gradient = jax.jit(jax.grad(loss))(params)["blocks"]["0"]["mlp"]["router"][
+            "kernel"
+        ]
         assert float(jnp.abs(gradient).max()) > 1e-6
 
 
 def test_an_example_is_measured_without_its_company() -> None:
     model, params = _model(dataclasses.replace(ROOMY, capacity=0.75))
-    outputs, notes = apply_with_metrics(model, params, TOKENS)
-    alone, mine = apply_with_metrics(model, params, TOKENS[2:3])
+    run = jax.jit(partial(apply_with_metrics, model))
+    outputs, notes = run(params, TOKENS)
+    alone, mine = run(params, TOKENS[2:3])
     np.testing.assert_allclose(outputs[2], alone[0], atol=1e-6)
     assert notes["dropped"].shape == (5,)
     assert float(notes["dropped"][2]) == pytest.approx(float(mine["dropped"][0]))
@@ -136,25 +149,28 @@ def test_a_later_token_changes_nothing() -> None:
     model, params = _model(dataclasses.replace(ROOMY, capacity=0.75))
     other = TOKENS.copy()
     other[:, 4:] = (other[:, 4:] + 1) % 16
-    before, after = (
-        apply_with_metrics(model, params, rows)[0] for rows in (TOKENS, other)
-    )
+    run = jax.jit(partial(apply_with_metrics, model))
+    before, after = (run(params, rows)[0] for rows in (TOKENS, other))
     np.testing.assert_allclose(before[:, :4], after[:, :4], atol=1e-6)
     assert not np.allclose(before[:, 4:], after[:, 4:])
 
 
 def test_a_model_without_experts_says_nothing_beside() -> None:
-    model = functional(module_factory(TERM, (6,), 16, tokens=True))
-    params = model.init(jax.random.key(0))
-    assert apply_with_penalty(model, params, TOKENS)[1] is None
-    assert apply_with_metrics(model, params, TOKENS)[1] == {}
+    model, params = _model(None)
+    for apply, nothing in ((apply_with_penalty, None), (apply_with_metrics, {})):
+        assert jax.jit(partial(apply, model))(params, TOKENS)[1] == nothing
 
 
 def test_its_call_gives_the_logits() -> None:
     model, params = _model(ROOMY)
-    module = model.merge(params)
-    assert isinstance(module, MixtureModule)
-    np.testing.assert_array_equal(module(TOKENS), module.apply_with_routing(TOKENS)[0])
+    assert isinstance(model.merge(params), MixtureModule)
+
+    @jax.jit
+    def both(params):
+        module = model.merge(params)
+        return module(TOKENS), module.apply_with_routing(TOKENS)[0]
+
+    np.testing.assert_array_equal(*both(params))
 
 
 def test_other_models_have_no_experts() -> None:

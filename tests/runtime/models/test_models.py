@@ -1,5 +1,6 @@
 """The built-in models: shapes, starting loss, logical dims, and refusals."""
 
+import functools
 import math
 from typing import Any
 
@@ -36,31 +37,36 @@ TOKENS = [
 ]
 
 
-def made(model: Model, seed: int = 0) -> tuple[Any, Any]:
+@functools.cache
+def made(model: Model) -> tuple[Any, Any]:
     tokens = isinstance(model, Transformer)
     inputs = (12,) if tokens else (8, 8, 1)
     f = functional(module_factory(model, inputs, 10, tokens=tokens))
-    return f, f.init(jax.random.key(seed))
+    return f, jax.jit(f.init)(jax.random.key(0))
+
+
+@functools.partial(jax.jit, static_argnums=0)
+def run(apply: Any, params: Any, x: Any, y: Any) -> Any:
+    logits = apply(params, x)
+    return logits, jnp.mean(cross_entropy(logits, y))
 
 
 @pytest.mark.parametrize("model", IMAGES, ids=repr)
 def test_image_models_start_near_the_blind_guess(model: Model) -> None:
     f, params = made(model)
     x = jax.random.uniform(jax.random.key(1), (64, 8, 8, 1))
-    logits = f.apply(params, x)
-    loss = jnp.mean(cross_entropy(logits, jnp.arange(64) % 10))
+    logits, loss = run(f.apply, params, x, np.arange(64) % 10)
     assert logits.shape == (64, 10)
     assert float(loss) == pytest.approx(math.log(10), abs=0.05)
-    assert float(jnp.std(logits)) > 1e-3
+    assert np.std(logits) > 1e-3
 
 
 @pytest.mark.parametrize("model", TOKENS, ids=repr)
 def test_transformers_start_near_the_blind_guess(model: Model) -> None:
     f, params = made(model)
-    x = jax.random.randint(jax.random.key(1), (16, 12), 0, 10)
-    logits = f.apply(params, x)
+    x = np.random.default_rng(1).integers(0, 10, (16, 12))
+    logits, loss = run(f.apply, params, x, x)
     assert logits.shape == (16, 12, 10)
-    loss = jnp.mean(cross_entropy(logits, x))
     assert float(loss) == pytest.approx(math.log(10), abs=0.05)
 
 
@@ -100,8 +106,9 @@ def test_a_convolution_is_a_convolution() -> None:
 
 def test_images_may_lack_channels_and_be_odd() -> None:
     f = functional(module_factory(ConvNet(channels=2, width=4), (7, 9), 3))
-    params = f.init(jax.random.key(0))
-    assert f.apply(params, jnp.ones((5, 7, 9))).shape == (5, 3)
+    params = jax.eval_shape(f.init, jax.random.key(0))
+    images = jax.ShapeDtypeStruct((5, 7, 9), np.float32)
+    assert jax.eval_shape(f.apply, params, images).shape == (5, 3)
 
 
 def test_integers_are_taken_for_numbers() -> None:

@@ -29,17 +29,19 @@ def test_attention_is_the_causal_softmax() -> None:
         scores = k[example, seen, head] @ q[example, place, head] / np.sqrt(SHAPE[3])
         weights = np.exp(scores) / np.exp(scores).sum()
         expected[example, place, head] = weights @ v[example, seen, head]
-    got = causal_attention(*(jnp.asarray(x, jnp.float32) for x in (q, k, v)))
+    got = jax.jit(causal_attention)(*(jnp.asarray(x, jnp.float32) for x in (q, k, v)))
     np.testing.assert_allclose(got, expected, atol=1e-5)
 
 
 def test_attention_bears_large_scores() -> None:
-    out = causal_attention(1e4 * draw(0), 1e4 * draw(1), draw(2))
-    gradient = jax.grad(lambda q: jnp.sum(causal_attention(q, 1e4 * draw(1), draw(2))))(
-        draw(0)
-    )
-    assert jnp.isfinite(out).all()
-    assert jnp.isfinite(gradient).all()
+    q, k, v = 1e4 * draw(0), 1e4 * draw(1), draw(2)
+
+    @jax.jit
+    @jax.value_and_grad
+    def total(q: jax.Array) -> jax.Array:
+        return jnp.sum(causal_attention(q, k, v))
+
+    assert all(jnp.isfinite(found).all() for found in total(q))
 
 
 def test_rotation_keeps_lengths_and_depends_on_distance_only() -> None:
@@ -58,10 +60,11 @@ def test_rotation_keeps_lengths_and_depends_on_distance_only() -> None:
 def test_no_token_sees_a_later_one(positions: str) -> None:
     term = Transformer(layers=2, width=16, heads=2, context=8, positions=positions)
     f = functional(module_factory(term, (8,), 10, tokens=True))
-    params = f.init(jax.random.key(0))
-    tokens = jax.random.randint(jax.random.key(1), (1, 8), 0, 10)
-    changed = tokens.at[0, 5].add(1) % 10
-    before, after = f.apply(params, tokens), f.apply(params, changed)
+    params, run = jax.jit(f.init)(jax.random.key(0)), jax.jit(f.apply)
+    tokens = np.random.default_rng(1).integers(0, 10, (1, 8))
+    changed = tokens.copy()
+    changed[0, 5] = (tokens[0, 5] + 1) % 10
+    before, after = run(params, tokens), run(params, changed)
     np.testing.assert_array_equal(before[:, :5], after[:, :5])
     assert (before[:, 5:] != after[:, 5:]).any(-1).all()
 
@@ -70,6 +73,6 @@ def test_no_token_sees_a_later_one(positions: str) -> None:
 def test_the_order_of_tokens_matters(positions: str) -> None:
     term = Transformer(layers=1, width=16, heads=2, context=8, positions=positions)
     f = functional(module_factory(term, (8,), 10, tokens=True))
-    params = f.init(jax.random.key(0))
-    last = [f.apply(params, jnp.array([row]))[0, -1] for row in ([1, 2, 3], [2, 1, 3])]
+    params, run = jax.jit(f.init)(jax.random.key(0)), jax.jit(f.apply)
+    last = [run(params, np.array([row]))[0, -1] for row in ([1, 2, 3], [2, 1, 3])]
     assert float(jnp.abs(last[0] - last[1]).max()) > 1e-4

@@ -11,14 +11,20 @@ from tests.helpers.schemes import examples_of, task_of, tiny_batch
 from tests.runtime.reference.runs import SGD, On, scheme_of
 
 
+def sample_of_one_axis():
+    """Returns a tenth of the legal schemes; every choice of the language is in one."""
+    return (*products.star(), *products.one_axis().accepted[3::10])
+
+
 @pytest.mark.parametrize(
     "schemes",
     [
-        lambda: products.one_axis().accepted,
+        sample_of_one_axis,
+        pytest.param(lambda: products.one_axis().accepted, marks=pytest.mark.slow),
         pytest.param(lambda: products.two_axes().accepted, marks=pytest.mark.slow),
         lambda: products.drawn(60, seed=1),
     ],
-    ids=["one_axis", "two_axes", "drawn"],
+    ids=["sample_of_one_axis", "one_axis", "two_axes", "drawn"],
 )
 def test_every_legal_scheme_runs(schemes):
     for scheme in schemes():

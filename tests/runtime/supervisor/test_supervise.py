@@ -15,6 +15,7 @@ import pytest
 
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import EndedWith, Interrupted, RunFailed
+from diamond.runtime.lock import RESTARTS, find_owner
 from diamond.runtime.processes.elastic import ElasticMesh
 from diamond.runtime.supervisor import Launch, Membership, supervise
 from diamond.runtime.supervisor.supervise import Backoff
@@ -85,7 +86,16 @@ def test_one_process_is_watched_too(tmp_path, starts, monkeypatch, capfd):
 
 def test_one_is_killed_and_all_start_again(tmp_path, starts, monkeypatch, capfd):
     monkeypatch.setenv("STUB", "well SIGKILL")
+    owners = []
+
+    def wait(*_):
+        owners.append(find_owner(tmp_path / "run", RESTARTS))
+        return 1.0
+
+    monkeypatch.setattr(Backoff, "seconds_after", wait)
     launched(tmp_path)
+    assert [owner["pid"] for owner in owners] == [os.getpid()]
+    assert find_owner(tmp_path / "run", RESTARTS) is None
     none_is_left(starts, 4)
     crash = crash_of(tmp_path)
     assert crash["cause"] == "rank 1 was killed by SIGKILL after step 1"
@@ -121,6 +131,7 @@ def test_fewer_go_on_and_the_lost_one_is_taken_back(
     assert events_of(tmp_path) == [([0, 1], [0]), ([0], [0, 1])]
     told = capfd.readouterr().err
     assert "restarting 1 of 2 hosts (host = 2) in 1 s" in told
+    assert "stopping, to try the lost hosts again\n" in told
     assert "continuing with 2 of 2 hosts (host = 4)" in told
     assert crash_of(tmp_path)["restarts_left"] == 3
 

@@ -41,7 +41,9 @@ def test_it_goes_on_from_the_same_parameters(tmp_path, name) -> None:
     program = diamond.compile(scheme(5))
     before = program.params(diamond.restore(program, tmp_path))
     changed = scheme(6, **CHANGED[name])
-    with pytest.raises(EnvironmentProblem, match="or accept the change with --change"):
+    with pytest.raises(
+        EnvironmentProblem, match="accept the change with `change=True`"
+    ):
         diamond.run(changed, tmp_path)
     assert diamond.run(changed, tmp_path, change=True).steps == 6
     program = diamond.compile(changed)

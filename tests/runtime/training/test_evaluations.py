@@ -9,7 +9,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Best, Epochs, Patience
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import SchemeProblem
-from diamond.runtime.training.evaluations import find_best
+from diamond.runtime.training.evaluations import find_best, is_patience_over
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_folder import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -38,6 +38,7 @@ def test_the_best_state_is_kept_beside_the_last_ones(tmp_path) -> None:
     assert (result.best_step, saved) == (10, (10, 25, 30))
     result, saved = run(tmp_path, 40, keep=keep)
     assert (result.best_step, saved) == (35, (35, 40))
+    assert (result.best_metrics, result.metrics) == ({"error": 0.3}, {"error": 1})
 
 
 def test_without_keep_only_the_last_ones_are(tmp_path) -> None:
@@ -67,6 +68,15 @@ def test_higher_values_are_better_unless_they_are_losses() -> None:
     assert find_best(metrics, Best(metric="accuracy")) == 2
     assert find_best(metrics, Best()) == 1
     assert find_best(metrics, Best(better="higher")) == 2
+
+
+def test_equal_values_are_told_apart_by_the_loss_and_then_the_step() -> None:
+    losses = {1: 0.9, 2: 0.4, 3: 0.4, 4: 0.6, 5: None}
+    metrics = {step: {"f1": 0.8, "loss": loss} for step, loss in losses.items()}
+    assert find_best(metrics, Best(metric="f1")) == 3
+    assert find_best(metrics, Best(metric="f1"), among=(1, 4, 5)) == 4
+    # Though a run that waits for a better value has seen none since the first.
+    assert is_patience_over(metrics, Patience(evaluations=4, metric="f1"))
 
 
 SCHEME = """

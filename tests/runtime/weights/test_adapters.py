@@ -5,6 +5,7 @@ import dataclasses
 import jax
 import numpy as np
 import pytest
+from flax import nnx
 
 import diamond
 from diamond.runtime.failures import EnvironmentProblem
@@ -63,9 +64,16 @@ def train(scheme, root):
     return certificate, before, named(program.params(state)), state
 
 
+@pytest.fixture(scope="module")
+def on_one_device(root):
+    """The parameters before and after a training on one device."""
+    _, before, after, _ = train(make_scheme(sizes=(1, 1), clip=0.1), root)
+    return before, after
+
+
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_it_equals_one_device(root, name) -> None:
-    _, before, alone, _ = train(make_scheme(sizes=(1, 1), clip=0.1), root)
+def test_it_equals_one_device(root, on_one_device, name) -> None:
+    before, alone = on_one_device
     certificate, _, after, _ = train(make_scheme(STRATEGIES[name], clip=0.1), root)
     for path, array in alone.items():
         np.testing.assert_allclose(after[path], array, atol=2e-4, err_msg=path)
@@ -131,8 +139,9 @@ def test_merged_or_alone(root, tmp_path) -> None:
     plain = make_scheme(sizes=(1, 1), adapt=None, pretrained="all.safetensors")
     program = diamond.compile(plain, root=tmp_path)
     tokens = np.arange(8)[None]
-    logits = program.model(program.init(jax.random.key(0)))(tokens)
-    np.testing.assert_allclose(logits, model(tokens), atol=1e-5)
+    run = nnx.jit(lambda model: model(tokens))
+    logits = run(program.model(program.init(jax.random.key(0))))
+    np.testing.assert_allclose(logits, run(model), atol=1e-5)
 
 
 def test_a_run_without_adapters_has_none_to_write(root, tmp_path) -> None:

@@ -111,6 +111,8 @@ def test_logits_and_round_trip(tmp_path, name) -> None:
 
     again = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "ours")
     np.testing.assert_allclose(their_logits(again), their_logits(theirs), atol=1e-6)
+    assert again.config.to_diff_dict() == theirs.config.to_diff_dict()
+    assert again.generation_config == theirs.generation_config
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,17 @@
 """Weights that a run leaves are those that the next one starts from."""
 
+import json
+from dataclasses import replace
+
 import jax
 import numpy as np
 import pytest
 from click.testing import CliRunner
 
 import diamond
+from diamond.dsl.vocabulary.hugging_face import write_config
 from diamond.runtime.cli.command import diamondc
-from diamond.runtime.failures import EnvironmentProblem, SchemeProblem
+from diamond.runtime.failures import DataError, EnvironmentProblem, SchemeProblem
 from diamond.runtime.weights import start
 from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 
@@ -134,3 +138,29 @@ def test_a_device_reads_its_own_part_alone(tmp_path, monkeypatch) -> None:
     diamond.compile(scheme, root=tmp_path).init(jax.random.key(0))
     assert largest
     assert set(largest.values()) == {0.25}
+
+
+def test_bytes_are_refused_for_a_model_of_tokens(tmp_path) -> None:
+    model = diamond.Transformer(layers=1, width=8, heads=2, context=8)
+    (tmp_path / "llama").mkdir()
+    config = write_config(replace(model, vocabulary=256))
+    (tmp_path / "llama/config.json").write_text(json.dumps(config))
+    write_tensors(tmp_path / "llama/model.safetensors", {"w": np.ones(1)})
+    (tmp_path / "llama/tokenizer.json").write_text("{}")
+    train = diamond.Train(pretrained="llama")
+    scheme = diamond.Scheme("a", model, diamond.Text(batch=2), train)
+    with pytest.raises(
+        SchemeProblem, match="trained on tokens, and the data has bytes"
+    ):
+        diamond.compile(scheme, root=tmp_path)
+
+
+def test_a_folder_without_its_settings_is_refused(tmp_path) -> None:
+    (tmp_path / "llama").mkdir()
+    embed = {"model.embed_tokens.weight": np.ones((256, 8), np.float32)}
+    write_tensors(tmp_path / "llama/model.safetensors", embed)
+    train = diamond.Train(pretrained="llama")
+    model = diamond.Transformer(layers=1, width=8, heads=2, context=8)
+    scheme = diamond.Scheme("a", model, diamond.Text(batch=2), train)
+    with pytest.raises(DataError, match=r"`llama` has no `config\.json`"):
+        diamond.compile(scheme, root=tmp_path)

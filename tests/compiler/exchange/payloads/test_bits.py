@@ -1,5 +1,6 @@
 """Codes of a few bits in bytes and back."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -17,10 +18,11 @@ def test_unpacking_undoes_packing(data, width, blocks, block) -> None:
     code = st.integers(0, 2**width - 1)
     row = st.lists(code, min_size=block, max_size=block)
     rows = data.draw(st.lists(row, min_size=blocks, max_size=blocks))
-    packed = pack(jnp.array(rows, jnp.uint8), width)
+    packed = jax.jit(pack, static_argnums=1)(np.array(rows, np.uint8), width)
     assert packed.shape == (blocks, -(-block * width // 8))
     assert packed.dtype == jnp.uint8
-    assert unpack(packed, width, block).tolist() == rows
+    unpacked = jax.jit(unpack, static_argnums=(1, 2))(packed, width, block)
+    assert unpacked.tolist() == rows
 
 
 @pytest.mark.parametrize("width", [1, 2, 4])

@@ -23,14 +23,19 @@ SHAPES = st.lists(
 @given(SHAPES, st.integers(1, 9), st.integers(1, 8))
 def test_unpacking_undoes_packing(shapes, block, chunks) -> None:
     tree = {
-        str(i): jnp.asarray(np.random.default_rng(i).normal(size=shape), jnp.float32)
+        str(i): np.random.default_rng(i).normal(size=shape).astype(np.float32)
         for i, shape in enumerate(shapes)
     }
     bucket = make_bucket(shapes_of(tree), block=block, chunks=chunks)
-    vector = pack(tree, bucket)
+
+    @jax.jit
+    def both_ways(tree):
+        vector = pack(tree, bucket)
+        return vector, unpack(vector, bucket, tree)
+
+    vector, back = both_ways(tree)
     assert vector.shape == (bucket.elements,)
     assert bucket.elements % (block * chunks) == 0
-    back = unpack(vector, bucket, tree)
     assert jax.tree.structure(back) == jax.tree.structure(tree)
     assert all(map(np.array_equal, jax.tree.leaves(back), jax.tree.leaves(tree)))
 

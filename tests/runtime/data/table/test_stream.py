@@ -1,6 +1,13 @@
 """Streamed tables: the same batches for any number of processes, from any step on."""
 
 import itertools
+import multiprocessing
+import os
+import random
+import signal
+import time
+import zlib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +20,14 @@ from diamond.runtime.data import DataError, LocalDataset, open_data
 pa = pytest.importorskip("pyarrow")
 pytest.importorskip("pyarrow.parquet")
 
+table = pytest.importorskip("diamond.runtime.data.table.open")
+convert = pytest.importorskip("diamond.runtime.data.table.convert")
+order = pytest.importorskip("diamond.runtime.data.table.order")
+source = pytest.importorskip("diamond.runtime.data.table.source")
+
 FILES, ROWS = 5, 200
 TERM = Table(files="*.parquet", target="y", batch=16, held_out=0.0)
+KILLED = Table(files="t.csv", target="y", batch=16, scale="standard")
 
 
 @pytest.fixture(autouse=True)
@@ -98,7 +111,9 @@ def test_a_file_that_changes_is_named(root: Path) -> None:
     for step in range(62):
         data.batch_at(step)
     write(root / "2.parquet", start=0)
-    with pytest.raises(DataError, match=r"2.parquet has changed since this run first"):
+    with pytest.raises(
+        DataError, match=r"2.parquet has changed since this run opened it"
+    ):
         for step in range(62, 200):
             data.batch_at(step)
     (root / "2.parquet").write_bytes(b"PAR1")
@@ -133,10 +148,77 @@ def test_large_text_is_converted_once(
     np.testing.assert_array_equal(rows[:, 1:].argmax(1), rows[:, 0] % 3)
     parts = sorted(tmp_path.glob(".diamond/*/*.arrow"))
     assert len(parts) > 5
-    # Cut short: only what is missing is converted again.
+    # Only what is missing or damaged is converted again.
     times = {part: part.stat().st_mtime_ns for part in parts}
     parts[2].unlink()
+    os.truncate(parts[4], 100)
     again = open_data(term, tmp_path, loss=CrossEntropy())
     np.testing.assert_array_equal(again.batch_at(0)["x"], data.batch_at(0)["x"])
     changed = [part for part in parts if part.stat().st_mtime_ns != times[part]]
-    assert changed == [parts[2]]
+    assert changed == [parts[2], parts[4]]
+
+
+SHARES = 8  # of a batch, whose digests are compared, so that hosts may come and go
+
+
+def digest_batch(parts: Sequence[Any], step: int) -> str:
+    """Returns digests of the shares of a batch, of which each part reads some rows."""
+    digests, size = [], TERM.batch // SHARES
+    for part in parts:
+        batch = part.batch_at(step)
+        for start in range(0, len(batch["y"]), size):
+            rows = [array[start : start + size].tobytes() for array in batch.values()]
+            digests.append(f"{zlib.crc32(b''.join(rows)):08x}")
+    return " ".join(digests)
+
+
+def follow_batches(root: Path, log: Path, hosts: int) -> None:
+    """Goes on where the log ends, as several hosts, and adds a line a step."""
+    order.WINDOW, convert.PART_SIZE = 2**14, 500
+    table.MAX_IN_MEMORY = source.MAX_PARSED = 0
+    size = TERM.batch // hosts
+    parts = [
+        LocalDataset(opened(root, KILLED), slice(host * size, (host + 1) * size))
+        for host in range(hosts)
+    ]
+    text = log.read_bytes()
+    with log.open("r+b") as file:
+        file.truncate(text.rfind(b"\n") + 1)  # a kill may have cut the last line
+        file.seek(0, os.SEEK_END)
+        for step in itertools.count(text.count(b"\n")):
+            file.write(f"{digest_batch(parts, step)}\n".encode())
+            file.flush()
+
+
+@pytest.mark.slow
+def test_the_same_batches_after_100_kills(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Killed while it converts, surveys and reads, with other hosts each time."""
+    lines = [f"{i},{i % 7}" for i in range(2000)]
+    (tmp_path / "t.csv").write_text("\n".join(["x,y", *lines]) + "\n")
+    log, draw, kills = tmp_path / "log", random.Random(0), 100
+    log.touch()
+    # Processes are forked from one that has imported all, which saves most of the time.
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload([__name__])
+    ends = []
+    for _ in range(kills):
+        hosts = draw.choice([1, 2, 4, 8])
+        process = context.Process(target=follow_batches, args=(tmp_path, log, hosts))
+        process.start()
+        if draw.random() < 0.8:  # else it may not have reached its first step
+            while process.is_alive() and log.stat().st_size == (ends or [0])[-1]:
+                time.sleep(0.001)
+        time.sleep(draw.uniform(0, 0.1))
+        process.kill()
+        process.join()
+        assert process.exitcode == -signal.SIGKILL
+        ends.append(log.stat().st_size)
+    assert len(set(ends)) > kills / 2
+    monkeypatch.setattr(source, "MAX_PARSED", 0)
+    monkeypatch.setattr(convert, "PART_SIZE", 500)
+    calm = [opened(tmp_path, KILLED)]
+    *found, _ = log.read_text().split("\n")
+    for step, line in enumerate(found):
+        assert line == digest_batch(calm, step), step

@@ -1,0 +1,52 @@
+"""`diamondc member`: one member of a run, started by `diamondc launch`."""
+
+import math
+import os
+from pathlib import Path
+
+import click
+
+from diamond.runtime.cli import options
+from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.cli.scheme import load_scheme
+from diamond.runtime.failures import Failure, PeersLost
+from diamond.runtime.processes.peer_failure import die_with_parent
+
+
+@click.command(hidden=True)
+@options.scheme_file
+@options.out
+@options.overrides
+@plugins
+@click.option("--parent", type=int, required=True, help="The process to end with.")
+def member(
+    file: str,
+    out: Path,
+    overrides: tuple[str, ...],
+    parent: int,
+) -> int:
+    """Train as one member, and meet the others at the table of the parent."""
+    die_with_parent(parent)
+    from diamond.runtime.islands.carriers.processes import connect_to_table
+    from diamond.runtime.islands.frames import Message
+
+    link = connect_to_table(os.environ)
+    try:
+        from diamond.runtime.devices import prepare_devices
+        from diamond.runtime.islands.member import Member
+        from diamond.runtime.training.run_folder import RunFolder
+        from diamond.runtime.training.session import open_session
+
+        scheme, _ = load_scheme(file, overrides, quietly=True)
+        num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
+        devices = prepare_devices(num_devices, precision=scheme.train.precision)
+        session = open_session(scheme, Path(file).parent, engine=None)
+        Member(session, RunFolder(out), link, devices).run()
+    except ConnectionError:
+        return PeersLost.exit_code  # the parent has ended the run, or is gone
+    except Failure as failure:
+        # Others would fail in the same way, so the run ends.
+        reason = {"reason": str(failure), "code": failure.exit_code}
+        link.send(Message({"do": "fail", **reason}))
+        raise
+    return 0

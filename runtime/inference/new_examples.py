@@ -1,0 +1,136 @@
+"""Reads new examples for a model, as those of its training were read."""
+
+import glob
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from diamond.dsl.vocabulary.data import Images, Table
+from diamond.dsl.vocabulary.training import Arrays
+from diamond.runtime.data.arrays import READ_ERRORS
+from diamond.runtime.data.open import explain_missing_library
+from diamond.runtime.failures import DataError, reason_of
+from diamond.runtime.inference.trained_run import TrainedRun
+
+INPUTS = "x"
+Array = NDArray[Any]
+
+
+class NewExamples(NamedTuple):
+    """Examples without targets.
+
+    Attributes:
+        num_examples: Their number.
+        read: Rows -> their inputs.
+        classes: The names of the classes; empty where they are numbers.
+        files: The file of each example, where it has one.
+    """
+
+    num_examples: int
+    read: Callable[[slice], Array]
+    classes: Sequence[Any] = ()
+    files: Sequence[str] = ()
+
+
+def read_new_examples(run: TrainedRun, source: Path | ArrayLike) -> NewExamples:
+    """Reads examples, with the preprocessing of a run's training.
+
+    Args:
+        run: The run.
+        source: A folder of images, or one image, where the run was trained on `images`;
+            the files of a table, where it was on `table`; and for every run an array, a
+            .npy file, or a .npz file with the inputs by the name that they had in
+            training, or `x`.
+
+    Raises:
+        DataError: If they cannot be read.
+    """
+    data = run.scheme.data
+    if not isinstance(source, Path):
+        return _take_rows(np.asarray(source), "`inputs`")
+    if source.suffix in (".npy", ".npz"):
+        name = data.inputs if isinstance(data, Arrays) else INPUTS
+        return _take_rows(_read_array(source, name), f"{source}")
+    if isinstance(data, Images):
+        with explain_missing_library("images", "Pillow"):
+            return _read_images(run, data, source)
+    if isinstance(data, Table):
+        with explain_missing_library("table", "pyarrow"):
+            return _read_table(run, data, source)
+    raise DataError(f"{source} is neither a .npy nor a .npz file")
+
+
+def _take_rows(array: Array, name: str) -> NewExamples:
+    """Returns the rows of an array, in 32 bits like those of the training."""
+    if array.dtype.kind not in "iubf" or not array.ndim or not len(array):
+        raise DataError(f"{name} holds no rows of numbers")
+    kind = np.int32 if array.dtype.kind in "iub" else np.float32
+    return NewExamples(len(array), lambda rows: array[rows].astype(kind))
+
+
+def _read_array(file: Path, name: str) -> Array:
+    try:
+        array = np.load(file, allow_pickle=False)
+        if isinstance(array, np.lib.npyio.NpzFile):
+            array = array[name]
+        found: Array = array
+        return found
+    except KeyError:
+        raise DataError(f"{file} has no array `{name}`") from None
+    except READ_ERRORS as error:
+        raise DataError(f"{file} cannot be read: {reason_of(error)}") from error
+
+
+def _read_images(run: TrainedRun, data: Images, source: Path) -> NewExamples:
+    from diamond.runtime.data.images import (
+        CHANNELS,
+        decode_image,
+        drop_hidden,
+        to_floats,
+    )
+
+    paths = [source]
+    if source.is_dir():
+        found = sorted(path for path in source.rglob("*") if path.is_file())
+        paths = drop_hidden(found, source)
+    if not paths:
+        raise DataError(f"{source} has no images")
+    height, width = data.size
+
+    def read(rows: slice) -> Array:
+        with ThreadPoolExecutor() as pool:
+            images = pool.map(
+                lambda path: decode_image(path, (height, width)), paths[rows]
+            )
+            pixels = np.frombuffer(b"".join(images), np.uint8)
+        return to_floats(pixels.reshape(-1, height, width, CHANNELS))
+
+    classes = run.read_preprocessing()["classes"]
+    return NewExamples(len(paths), read, classes, [str(path) for path in paths])
+
+
+def _read_table(run: TrainedRun, data: Table, source: Path) -> NewExamples:
+    from diamond.runtime.data.table.inputs import Inputs, read_new_rows
+    from diamond.runtime.data.table.layout import Layout
+    from diamond.runtime.data.table.open import freeze
+    from diamond.runtime.data.table.source import open_blocks
+    from diamond.runtime.data.table.survey import Survey
+
+    if data.key is not None:
+        raise DataError(
+            "the columns of this model lie at several parties: pass its inputs as an "
+            "array"
+        )
+    made = run.read_preprocessing()
+    layout = Layout(*map(freeze, made["layout"]))
+    inputs = Inputs(data, layout, Survey(*map(freeze, made["survey"])))
+    source = source.resolve()  # files behind links out of its folder would be refused
+    blocks = open_blocks(source.parent, glob.escape(source.name))
+    if not blocks:
+        raise DataError(f"{source} has no rows")
+    rows = read_new_rows(inputs, blocks)
+    return NewExamples(len(rows), lambda part: rows[part], made["classes"])

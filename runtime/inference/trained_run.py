@@ -1,0 +1,129 @@
+"""Reads the model of a run, without its data and its devices."""
+
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BLOCKS,
+    order_stacked_blocks,
+)
+from diamond.compiler.passes.begin_plan import make_mesh_axes
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.legality.timeline import active_strategies
+from diamond.dsl.load import load_text
+from diamond.dsl.syntax.printer import format_term
+from diamond.dsl.vocabulary.parallelism import Ensemble, Pipeline
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime import files
+from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.failures import EnvironmentProblem, reason_of
+from diamond.runtime.training.evaluations import find_best
+from diamond.runtime.training.metrics import list_evaluations, read_records
+from diamond.runtime.training.run_folder import INPUTS, RunFolder
+from diamond.runtime.weights.safetensors import Tensors
+
+MAX_INPUTS = 256 * 2**20
+
+
+class TrainedRun(NamedTuple):
+    """What a run has learned.
+
+    Attributes:
+        folder: Its folder.
+        scheme: Its scheme.
+        step: The step of the weights.
+        tensors: The weights by their names, such as `layers.0.kernel`.
+        has_own_loss: Whether the loss was the caller's own, and not the scheme's.
+    """
+
+    folder: Path
+    scheme: Scheme
+    step: int
+    tensors: Tensors
+    has_own_loss: bool
+
+    def read_preprocessing(self) -> dict[str, Any]:
+        """Returns how the inputs were made in training; see `Fingerprint`.
+
+        Raises:
+            EnvironmentProblem: If the run does not know it.
+        """
+        try:
+            data = files.read_plain(self.folder, INPUTS, MAX_INPUTS)
+            return files.check_type(dict, files.parse_json(data))
+        except (OSError, ValueError, TypeError) as error:
+            raise EnvironmentProblem(
+                f"{self.folder / INPUTS} cannot be read: {reason_of(error)}; start the "
+                "run again, which writes it"
+            ) from error
+
+
+def read_run(folder: Path) -> TrainedRun:
+    """Reads the best weights of a run that keeps them (`keep`), and else the newest.
+
+    They are the mean of the copies where these differ, and the average over the steps
+    if the scheme has an `average`.
+
+    Raises:
+        EnvironmentProblem: If the folder holds no run, or no single model.
+    """
+    run = RunFolder(folder)
+    reader = CheckpointReader(run.checkpoints)
+    step = reader.latest_step()
+    if step is None:
+        raise EnvironmentProblem(f"{folder} holds no complete checkpoint")
+    meta = reader.metadata(step)
+    if meta["fields"]["engine"] != "mesh":
+        raise EnvironmentProblem(
+            f"{folder} is a run of the reference engine: train it anew"
+        )
+    try:
+        # The name is that of no file: settings are those of the run, whatever weights
+        # lie in this folder now.
+        scheme, _ = load_text(meta["scheme"], f"{folder}/scheme")
+    except SchemeError as error:
+        raise EnvironmentProblem(
+            f"{folder} has a scheme that cannot be read: {error}; name its --plugin"
+        ) from error
+    if scheme.train.keep is not None:
+        evaluations = list_evaluations(read_records(run.metrics).values())
+        step = find_best(evaluations, scheme.train.keep, reader.all_steps()) or step
+    params = "params/" if scheme.train.average is None else "average/"
+    tensors: Tensors = {}
+    for name, array in reader.load_arrays(step, (params, "variables/")).items():
+        if not jax.numpy.issubdtype(array.dtype, np.floating):
+            continue  # keys of random streams, and counts
+        path = name.partition("/")[2]
+        tensors |= _split_blocks(scheme, path, _average_copies(scheme, array))
+    has_own_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
+    return TrainedRun(folder, scheme, step, tensors, has_own_loss)
+
+
+def _average_copies(scheme: Scheme, array: NDArray[Any]) -> NDArray[Any]:
+    """Returns the mean over the leading dims, which loose axes have."""
+    axes = make_mesh_axes(scheme)
+    if any(isinstance(axis.strategy, Ensemble) for axis in axes):
+        raise EnvironmentProblem(
+            f"`{scheme.name}` is an ensemble of several models: export the run of "
+            "its student"
+        )
+    dims = tuple(range(sum(axis.is_loose for axis in axes)))
+    if not dims:
+        return array
+    mean: NDArray[Any] = array.mean(dims, dtype=np.float64).astype(array.dtype)
+    return mean
+
+
+def _split_blocks(scheme: Scheme, path: str, array: NDArray[Any]) -> Tensors:
+    """Returns an array by its name; that of stacked blocks as one for each."""
+    pipeline = next(active_strategies(scheme, Pipeline), None)
+    if pipeline is None or not path.startswith(f"{BLOCKS}/"):
+        return {path.replace("/", "."): array}
+    axis, term = pipeline
+    order = order_stacked_blocks(len(array), axis.size, term.chunks)
+    rest = path.removeprefix(f"{BLOCKS}/").replace("/", ".")
+    return {f"{BLOCKS}.{i}.{rest}": array[j] for j, i in enumerate(order)}

@@ -1,0 +1,1 @@
+"""What starts members and brings messages between them and the table."""

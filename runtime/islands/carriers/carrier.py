@@ -1,0 +1,35 @@
+"""The interface of what carries members and their messages."""
+
+from typing import Protocol
+
+from diamond.runtime.islands.frames import Message
+
+
+class Link(Protocol):
+    """A member's connection to the table."""
+
+    def send(self, message: Message) -> None:
+        """Says something to the table."""
+
+    def receive(self) -> Message:
+        """Waits for what the table says.
+
+        Raises:
+            ConnectionError: If the table is gone.
+        """
+
+
+class Carrier(Protocol):
+    """Starts members, each with a number of its own, and talks to them."""
+
+    def start(self, member: int) -> None:
+        """Starts a member, which then speaks first."""
+
+    def send(self, member: int, message: Message) -> None:
+        """Says something to a member; nothing happens if it is gone."""
+
+    def receive(self, seconds: float) -> tuple[int, Message] | None:
+        """Returns who says what, or None if nobody does for so long."""
+
+    def lost(self) -> dict[int, str]:
+        """Returns which members are gone since the last call, each with the reason."""

@@ -1,0 +1,103 @@
+"""A member with a mesh of its own takes the steps that it takes on the common one."""
+
+import threading
+
+import jax
+import numpy as np
+import pytest
+
+from diamond.compiler.islands.crossing import answer
+from diamond.compiler.islands.island import build_island
+from diamond.dsl.vocabulary import (
+    Gossip,
+    Int8,
+    Local,
+    PowerSgd,
+    Sign,
+    Synchronous,
+)
+from tests.compiler.programs import program_of, scheme_over
+from tests.helpers.schemes import task_of, tiny_batch
+
+STEPS = 5
+
+
+class Table:
+    """Connects members that run in threads, and counts what they send."""
+
+    def __init__(self, size: int) -> None:
+        self.parts = [None] * size
+        self.num_bytes = 0
+        self.barrier = threading.Barrier(size, timeout=60)
+
+    def connect(self, rank):
+        def exchange(is_last, crossings):
+            self.parts[rank] = crossings
+            self.barrier.wait()
+            if rank == 0:
+                sent = [crossing for part in self.parts for crossing in part]
+                self.num_bytes += sum(crossing.operand.nbytes for crossing in sent)
+            answers = [answer(part)[rank] for part in zip(*self.parts, strict=True)]
+            self.barrier.wait()
+            return answers
+
+        return exchange
+
+
+def train_islands(scheme, task, program):
+    """Returns the mean of all members' parameters, and the bytes that they sent."""
+    size = scheme.mesh[0].size
+    per_island = len(program.mesh.devices.flat) // size
+    shapes = program.executables.batch_shapes
+    table, results = Table(size), [None] * size
+
+    def train(rank):
+        devices = jax.devices()[rank * per_island :][:per_island]
+        island = build_island(scheme, task, program.plan, shapes, devices)
+        island.executables.rank = rank
+        island.executables.exchange = table.connect(rank)
+        state = island.init(jax.random.key(0))
+        for step in range(STEPS):
+            batch = tiny_batch(step)
+            share = len(batch["x"]) // size
+            rows = slice(rank * share, (rank + 1) * share)
+            state, _ = island.step(state, {n: v[rows] for n, v in batch.items()})
+        results[rank] = jax.tree.map(np.asarray, island.params(state))
+
+    threads = [threading.Thread(target=train, args=(r,)) for r in range(size)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return jax.tree.map(lambda *copies: np.mean(copies, 0), *results), table.num_bytes
+
+
+CASES = {
+    "two phases": [(4, Synchronous(), Int8(block=8))],
+    "fragments": [(2, Local(every=2, fragments=2, delay=1), Sign())],
+    "gossip": [(4, Local(every=2), Int8(block=8, feedback=False), Gossip())],
+    "factors": [(2, Synchronous(), PowerSgd(rank=1)), (2, Synchronous(), Int8())],
+}
+
+
+@pytest.mark.parametrize("axes", CASES.values(), ids=CASES)
+def test_islands_do_and_send_what_the_plan_says(axes) -> None:
+    scheme = scheme_over(*axes)
+    task = task_of(scheme)
+    program = program_of(scheme, task)
+    state = program.init(jax.random.key(0))
+    for step in range(STEPS):
+        state, _ = program.step(state, tiny_batch(step))
+    expected = jax.tree.map(np.asarray, program.params(state))
+    params, num_bytes = train_islands(scheme, task, program)
+    jax.tree.map(
+        lambda a, b: np.testing.assert_allclose(a, b, atol=2e-7), params, expected
+    )
+    planned = sum(
+        message.operand_bytes
+        for exchange in program.plan.exchanges
+        if exchange.agreement.axis == scheme.mesh[0].name
+        for step in exchange.due_steps(STEPS)
+        for message in exchange.messages_of(exchange.turn_at(step))
+    )
+    assert num_bytes == planned * scheme.mesh[0].size

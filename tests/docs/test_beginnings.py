@@ -1,0 +1,116 @@
+"""The code of the pages for people who come from elsewhere runs as it stands there."""
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import jax
+import numpy as np
+import pytest
+from flax import nnx
+
+import diamond
+from diamond.dsl.load import load_text
+from tests.helpers.launching import environment, wait_for_step
+
+
+def run_page(name, tmp_path, monkeypatch) -> dict:
+    """Runs the code of a page from top to bottom, and returns its names."""
+    page = Path(f"docs/{name}.md").read_text(encoding="utf-8")
+    code = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    monkeypatch.chdir(tmp_path)
+    names: dict = {}
+    exec(compile("\n".join(code), f"docs/{name}.md", "exec"), names)
+    return names
+
+
+def test_from_jax(tmp_path, monkeypatch) -> None:
+    names = run_page("from_jax", tmp_path, monkeypatch)
+    batch = names["batch_at"](100)
+    line = names["nnx"].merge(names["graph"], names["params"])
+    assert names["loss"](line, batch) < 0.3
+    assert names["result"].metrics["loss"] < 0.3
+    program = names["program"]
+    assert "s8" in str(program.certify())
+    # The loop with an exchange of Diamond does what the program does.
+    expected = program.params(names["state"])
+    exchanged = nnx.to_pure_dict(names["exchanged"])
+    assert exchanged.keys() == expected.keys()
+    for name, array in exchanged.items():
+        np.testing.assert_allclose(array, expected[name], rtol=1e-4)
+
+
+def test_from_pytorch(tmp_path, monkeypatch) -> None:
+    torch = pytest.importorskip("torch", reason="needs torch")
+    pytest.importorskip("safetensors", reason="needs safetensors")
+    names = run_page("from_pytorch", tmp_path, monkeypatch)
+    batch = names["data"].batch_at(0)
+    own = {"model": names["Ours"], "batch": batch}
+    program = diamond.compile(names["scheme"], **own, root=tmp_path)
+    start = program.model(program.init(jax.random.key(0)))
+    with torch.no_grad():
+        expected = names["theirs"](torch.tensor(batch["x"])).numpy()
+    np.testing.assert_allclose(start(batch["x"]), expected, atol=1e-6)
+    trained = names["result"].load_model()(batch["x"])
+    errors = [np.mean((y - batch["y"]) ** 2) for y in (trained, expected)]
+    assert errors[0] < 0.9 * errors[1]
+
+
+def test_what_takes_the_place_of_pytorch_is_in_the_language() -> None:
+    page = Path("docs/from_pytorch.md").read_text(encoding="utf-8")
+    cells = "\n".join(re.findall(r"^\| .* \| (.*) \|$", page, re.MULTILINE))
+    clauses = re.findall(r"`(\w+ = [^`]+)`", cells)
+    blocks = re.findall(r"`(\w+ [^`]*{[^`]*})`", cells)
+    assert len(clauses) > 9 and len(blocks) == 2
+    for clause in clauses:
+        if clause.startswith(("compression", "consistency")):
+            blocks.append(f"replicas over gpu {{ {clause} }}")
+        else:
+            blocks.append(f"replicas over gpu {{ }}\ntrain {{ {clause} }}")
+    for block in blocks:
+        load_text(
+            f"model transformer {{ }}\ndata text {{ }}\nmesh {{ gpu = 2 }}\n{block}"
+        )
+
+
+@pytest.mark.slow
+def test_a_job_on_many_hosts(tmp_path) -> None:
+    pytest.importorskip("matplotlib", reason="an extra, `plot`")
+    page = Path("docs/many_machines.md").read_text(encoding="utf-8")
+    [text, *_] = re.findall(r"^```console\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    commands = text.replace("\\\n", "").removeprefix("$ ").split("\n$ ")
+    compare, start, status, stop, resume = map(str.strip, commands)
+    scheme = Path("examples/two_sites.diamond").read_text()
+    model = "model convnet { channels = 32; stages = 2; width = 64 }"
+    assert model in scheme
+    scheme = scheme.replace(model, "model mlp { width = 16 }")
+    (tmp_path / "two_sites.diamond").write_text(scheme)
+    bin_folder = Path(sys.executable).parent
+    environ = {**environment(), "PATH": f"{bin_folder}:{os.environ['PATH']}"}
+    options = {"cwd": tmp_path, "env": environ, "text": True}
+
+    def call(command: str) -> str:
+        words = shlex.split(command)
+        return subprocess.run(
+            words, check=True, stdout=subprocess.PIPE, **options
+        ).stdout
+
+    assert call(compare).count(" ms ") == 4
+    assert (tmp_path / "costs.png").stat().st_size > 10_000
+    words = shlex.split(start.removesuffix(" &"))
+    process = subprocess.Popen(words, stderr=subprocess.PIPE, **options)
+    wait_for_step(process, tmp_path / "runs/two_sites", 50)
+    assert "training" in call(status)
+    assert stop == "kill %1"
+    process.terminate()
+    process.communicate(timeout=300)
+    assert process.returncode == 143
+    call(resume)
+    assert "300/300" in call(status)
+    records = (tmp_path / "runs/two_sites/metrics.jsonl").read_text().splitlines()
+    steps = [json.loads(record)["step"] for record in records]
+    assert steps == sorted(steps)
