@@ -1,6 +1,5 @@
 """Runs the table: hears the members, and starts others for those that are lost."""
 
-import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -60,9 +59,9 @@ def drive(
     num_started, num_failed, num_meetings = num_members, 0, 0
     while True:
         look()
-        now = time.monotonic()
+        now = carrier.now()
         heard = carrier.receive(min(table.deadline - now, POLL))
-        now, replies = time.monotonic(), []
+        now, replies = carrier.now(), []
         if heard is not None:
             member, message = heard
             said = message.head["do"]

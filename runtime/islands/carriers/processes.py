@@ -142,6 +142,10 @@ class ProcessCarrier:
             del self._processes[member], self._slots[member]
         return gone
 
+    def now(self) -> float:
+        """See `Carrier`."""
+        return time.monotonic()
+
     def _accept(self) -> None:
         with contextlib.suppress(OSError):  # the server is closed at the end
             while True:
