@@ -10,9 +10,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.cli import options
-from diamond.runtime.cli.output import print_json
 from diamond.runtime.cli.plugin import FILES, plugins
 from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.failures import EnvironmentProblem
@@ -21,6 +19,7 @@ from diamond.runtime.processes.layout import devices_per_process
 
 SCHEDULERS = ("slurm", "mpi", "k8s")
 REJOIN = 300.0
+DIAMONDC = ("-m", "diamond.runtime.cli")  # arguments of Python
 
 
 def _parse_hosts(
@@ -38,11 +37,32 @@ def _parse_hosts(
     return min_hosts, max_hosts
 
 
+def _parse_resources(
+    context: click.Context, parameter: click.Parameter, value: str | None
+) -> dict[str, float]:
+    """Parses `CPU=8,GPU=2` as the amounts of Ray's resources."""
+    resources = {}
+    for part in value.split(",") if value else ():
+        name, _, text = part.strip().partition("=")
+        try:
+            amount = float(text)
+        except ValueError:
+            amount = math.nan
+        if not name or not 0 <= amount < math.inf:
+            raise click.BadParameter(f"{part!r} is not of the form NAME=AMOUNT")
+        if amount > 1 and not amount.is_integer():
+            raise click.BadParameter(f"in {part!r}, an amount above 1 must be whole")
+        resources[name.upper() if name in ("cpu", "gpu") else name] = amount
+    return resources
+
+
 @click.command(
     epilog=options.examples(
         "diamondc launch my.diamond --hosts 2 --set train.checkpoint=50",
         "diamondc launch my.diamond --hosts 2:4 --restarts 10 --out runs/long",
         "diamondc launch my.diamond --hosts 4 --print slurm > job.sh",
+        "diamondc launch my.diamond --hosts 4 --engine actors --spares 1",
+        "diamondc launch my.diamond --hosts 4 --engine actors --ray auto",
         "diamondc launch train.py --hosts 2 -- --learning-rate 0.1",
     )
 )
@@ -86,7 +106,7 @@ def _parse_hosts(
     show_default=True,
     metavar="N",
     help="Restart all processes from the last checkpoint when one is lost, at most N "
-    "times.",
+    "times. With --engine actors, replace at most N in a row without a meeting.",
 )
 @click.option(
     "--rejoin",
@@ -110,6 +130,21 @@ def _parse_hosts(
     metavar="N",
     help="With --engine actors, processes that have compiled already and take the "
     "place of one that is lost.",
+)
+@click.option(
+    "--ray",
+    "ray_address",
+    metavar="ADDRESS",
+    help="With --engine actors, run on the Ray cluster that this machine is a node of: "
+    "auto, or HOST:PORT of its head. It needs Ray's token, and the scheme, the data "
+    "and the run folder on a file system that all nodes share.",
+)
+@click.option(
+    "--resources",
+    callback=_parse_resources,
+    metavar="NAME=AMOUNT,...",
+    help="With --ray, what to reserve for each host, such as CPU=8,GPU=2; by default, "
+    "a CPU for each device, and a GPU too if the cluster has any.",
 )
 @click.option(
     "--print",
@@ -137,15 +172,19 @@ def launch(
     rejoin: float | None,
     engine: str,
     spares: int | None,
+    ray_address: str | None,
+    resources: dict[str, float],
     scheduler: str | None,
 ) -> int:
-    """Train in several supervised processes on this machine.
+    """Train in several supervised processes, here or on Ray.
 
     Each process runs diamondc run on an equal part of the mesh, outermost axes first,
     like a separate host. If one ends, freezes or loses its heartbeat, all are stopped,
     crash.json in the run folder names it, and all restart from the last checkpoint. So
     train.checkpoint limits how many steps are lost: without it, all are. Ctrl-C,
     SIGTERM and SIGHUP save and stop, as with run.
+
+    With --engine actors only the lost process is replaced, while the others go on.
 
     FILE is a scheme, or a Python script that calls diamond.run, whose own arguments
     follow after --. With a script, --out is the folder of crash.json.
@@ -156,11 +195,14 @@ def launch(
             "--rejoin needs a variable number of hosts: add --hosts MIN:MAX, or leave "
             "it out"
         )
-    if spares is not None and engine == "mesh":
-        raise EnvironmentProblem("--spares needs --engine actors")
+    if engine == "mesh":
+        given = {"--spares": spares is not None, "--ray": ray_address is not None}
+        _refuse(given, "needs --engine actors")
+    if ray_address is None:
+        _refuse({"--resources": resources}, "needs --ray")
     elastic = None
     if Path(file).suffix == ".py":
-        _refuse_for_scripts(
+        _refuse(
             {
                 "--hosts MIN:MAX": min_hosts < max_hosts,
                 "--set": overrides,
@@ -172,7 +214,8 @@ def launch(
                 "--tensorboard": tensorboard,
                 "--engine": engine != "mesh",
                 "--print": scheduler,
-            }
+            },
+            "is only for schemes: pass it to diamond.run in the script",
         )
         folder = Path("runs") / Path(file).stem if out is None else out
         devices_per_host = (devices or max_hosts) // max_hosts
@@ -182,8 +225,9 @@ def launch(
             raise EnvironmentProblem(f"{file} is a scheme, which takes no arguments")
         site_policy = load_policy(policy)
         scheme, _ = load_scheme(file, overrides, policy=site_policy)
+        folder = Path("runs") / scheme.name if out is None else out
         if engine == "actors":
-            for name, value in {
+            of_mesh = {
                 "--devices": devices,
                 "--interface": interface,
                 "--overlap": overlap is not None,
@@ -194,29 +238,36 @@ def launch(
                 "--patience": patience,
                 "--rejoin": rejoin,
                 "--print": scheduler,
-            }.items():
-                if value:
-                    raise EnvironmentProblem(f"{name} needs the mesh engine")
-            folder = Path("runs") / scheme.name if out is None else out
-            command = ["member", file, "--out", str(folder)]
-            command += _pass_on(overrides, None)
-            numbers = spares or 0, heartbeat, restarts
-            return _launch_members(
-                scheme, command, folder, hosts, numbers, output_format
+            }
+            _refuse(of_mesh, "needs the mesh engine")
+
+            from diamond.runtime.cli.launch_actors import launch_actors
+
+            command = ["member", file, "--out", str(folder), *_pass_on(overrides, None)]
+            launch_actors(
+                scheme,
+                [*DIAMONDC, *command],
+                sources=[file, *click.get_current_context().meta[FILES]],
+                folder=folder,
+                min_hosts=min_hosts,
+                max_hosts=max_hosts,
+                spares=spares or 0,
+                heartbeat=heartbeat,
+                restarts=restarts,
+                ray_address=ray_address,
+                resources=resources,
+                output_format=output_format,
             )
+            return 0
         devices_per_host = devices_per_process(scheme.mesh, max_hosts)
         if min_hosts < max_hosts:
             # These options only work with one size of the mesh.
             fixed = {"--print": scheduler, "--devices": devices, "--overlap": overlap}
-            for name, value in fixed.items():
-                if value:
-                    raise EnvironmentProblem(
-                        f"{name} needs a fixed number of --hosts, not "
-                        f"{min_hosts}:{max_hosts}"
-                    )
+            _refuse(
+                fixed, f"needs a fixed number of --hosts, not {min_hosts}:{max_hosts}"
+            )
             elastic = find_elastic_mesh(scheme, min_hosts, max_hosts)
 
-        folder = Path("runs") / scheme.name if out is None else out
         command = ["run", file, "--out", str(folder)]
         if devices is not None:
             command += ["--devices", str(devices)]
@@ -252,7 +303,7 @@ def launch(
         interface = (loopbacks or names)[0]
     supervise(
         Launch(
-            command=[sys.executable, "-m", "diamond.runtime.cli", *command],
+            command=[sys.executable, *DIAMONDC, *command],
             num_hosts=max_hosts,
             devices_per_host=devices_per_host,
             folder=folder,
@@ -276,72 +327,11 @@ def _pass_on(overrides: Sequence[str], policy: str | None) -> list[str]:
     return passed
 
 
-def _launch_members(
-    scheme: Scheme,
-    command: Sequence[str],
-    folder: Path,
-    hosts: tuple[int, int],
-    numbers: tuple[int, int, int],
-    output_format: str,
-) -> int:
-    """Runs each copy of the outermost axis as a member of its own.
-
-    Args:
-        scheme: The scheme.
-        command: What a member runs.
-        folder: The run folder.
-        hosts: The fewest members that go on, and all.
-        numbers: Spares, seconds of a heartbeat, and restarts.
-        output_format: `text` or `json`.
-    """
-    from diamond.runtime.bar import open_progress
-    from diamond.runtime.islands.launch import IslandLaunch, launch_islands
-    from diamond.runtime.training.metrics import format_metrics
-
-    (min_hosts, max_hosts), (spares, heartbeat, restarts) = hosts, numbers
-    outermost, *inner = scheme.mesh or (None,)
-    if outermost is None or outermost.size != max_hosts:
-        size = (
-            "no axis" if outermost is None else f"{outermost.name} = {outermost.size}"
-        )
-        raise EnvironmentProblem(
-            f"--hosts {max_hosts}, but the mesh has {size}: with --engine actors each "
-            "copy of the outermost axis is a host"
-        )
-    result = launch_islands(
-        IslandLaunch(
-            command=[sys.executable, "-m", "diamond.runtime.cli", *command],
-            scheme=scheme,
-            folder=folder,
-            least=min_hosts if min_hosts < max_hosts else 1,
-            spares=spares,
-            devices_each=math.prod(axis.size for axis in inner),
-            heartbeat=heartbeat,
-            restarts=restarts,
-        ),
-        open_progress(sys.stderr),
-    )
-    if output_format == "json":
-        print_json(result)
-        return 0
-    rows = {
-        "steps": f"{result['steps']:,}",
-        "held-out": format_metrics(result["metrics"]),
-        "checkpoint": result["checkpoint"],
-    }
-    click.echo(scheme.name)
-    for label, text in rows.items():
-        click.echo(f"  {label:<10}  {text}")
-    return 0
-
-
-def _refuse_for_scripts(given: Mapping[str, object]) -> None:
-    """Refuses options that change a scheme, if there is a script."""
+def _refuse(given: Mapping[str, object], reason: str) -> None:
+    """Refuses the first option that has a value, for a reason that follows its name."""
     for name, value in given.items():
         if value:
-            raise EnvironmentProblem(
-                f"{name} is only for schemes: pass it to diamond.run in the script"
-            )
+            raise EnvironmentProblem(f"{name} {reason}")
 
 
 def _refuse_watching() -> None:

@@ -30,23 +30,23 @@ def member(
     from diamond.runtime.islands.carriers.processes import connect_to_table
     from diamond.runtime.islands.frames import Message
 
-    link = connect_to_table(os.environ)
-    try:
-        from diamond.runtime.devices import prepare_devices
-        from diamond.runtime.islands.member import Member
-        from diamond.runtime.training.run_folder import RunFolder
-        from diamond.runtime.training.session import open_session
+    with connect_to_table(os.environ) as link:
+        try:
+            from diamond.runtime.devices import prepare_devices
+            from diamond.runtime.islands.member import Member
+            from diamond.runtime.training.run_folder import RunFolder
+            from diamond.runtime.training.session import open_session
 
-        scheme, _ = load_scheme(file, overrides, quietly=True)
-        num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
-        devices = prepare_devices(num_devices, precision=scheme.train.precision)
-        session = open_session(scheme, Path(file).parent, engine=None)
-        Member(session, RunFolder(out), link, devices).run()
-    except ConnectionError:
-        return PeersLost.exit_code  # the parent has ended the run, or is gone
-    except Failure as failure:
-        # Others would fail in the same way, so the run ends.
-        reason = {"reason": str(failure), "code": failure.exit_code}
-        link.send(Message({"do": "fail", **reason}))
-        raise
+            scheme, _ = load_scheme(file, overrides, quietly=True)
+            num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
+            devices = prepare_devices(num_devices, precision=scheme.train.precision)
+            session = open_session(scheme, Path(file).parent, engine=None)
+            Member(session, RunFolder(out), link, devices).run()
+        except ConnectionError:
+            return PeersLost.exit_code  # the parent has ended the run, or is gone
+        except Failure as failure:
+            # Others would fail in the same way, so the run ends.
+            reason = {"reason": str(failure), "code": failure.exit_code}
+            link.send(Message({"do": "fail", **reason}))
+            raise
     return 0

@@ -1,10 +1,9 @@
 """Messages between members and the table: a line of JSON, then arrays as they are.
 
-Nothing that is received is ever run or unpickled.
+Nothing that is read from a socket here is ever run or unpickled.
 """
 
 import json
-import math
 import socket
 import struct
 from collections.abc import Callable, Sequence
@@ -16,7 +15,7 @@ import numpy as np
 
 Array = np.ndarray[Any, Any]
 
-MAX_HEAD, MAX_HELLO = 16 * 2**20, 1024  # bytes
+MAX_HEAD = 16 * 2**20  # bytes
 _LENGTH = struct.Struct("!I")
 
 
@@ -33,76 +32,58 @@ class Message:
     arrays: Sequence[Array] = field(default=())
 
 
-def send(connection: socket.socket, message: Message) -> None:
-    """Sends a message.
+def encode(message: Message) -> list[memoryview]:
+    """Returns the bytes of a message in parts, without a copy of contiguous arrays.
 
     Example:
         >>> a, b = socket.socketpair()
-        >>> send(a, Message({"do": "meet"}, [np.arange(3)]))
+        >>> a.sendall(b"".join(encode(Message({"do": "meet"}, [np.arange(3)]))))
         >>> receive(b)
         Message(head={'do': 'meet'}, arrays=[array([0, 1, 2])])
     """
     arrays = [np.asarray(array, order="C") for array in message.arrays]
     shapes = [[array.dtype.name, array.shape] for array in arrays]
     head = json.dumps([message.head, shapes]).encode()
-    connection.sendall(_LENGTH.pack(len(head)) + head)
-    for array in arrays:
-        if array.nbytes:
-            connection.sendall(array.reshape(-1).view(np.uint8).data)
+    return [memoryview(_LENGTH.pack(len(head)) + head), *map(_view_bytes, arrays)]
 
 
 def receive(
-    connection: socket.socket,
-    listen: Callable[[], object] = lambda: None,
-    *,
-    has_arrays: bool = True,
+    connection: socket.socket, wait: Callable[[], None] = lambda: None
 ) -> Message:
     """Waits for a message.
 
     Args:
         connection: The connection.
-        listen: Is called whenever a part of a message comes.
-        has_arrays: Whether it may have some; from strangers it may not.
+        wait: Is called before each read, and may raise if no bytes come.
 
     Raises:
-        ConnectionError: If the other side is gone, or speaks another language.
+        ConnectionError: If the other side is gone, or sends what is no message.
     """
-    [size] = _LENGTH.unpack(_read(connection, _LENGTH.size, listen))
-    if size > (MAX_HEAD if has_arrays else MAX_HELLO):
-        raise ConnectionError("this is no member of a run")
+
+    def fill(buffer: memoryview) -> memoryview:
+        rest = buffer
+        while rest:
+            wait()
+            num_bytes = connection.recv_into(rest)
+            if not num_bytes:
+                raise ConnectionError("the other side is gone")
+            rest = rest[num_bytes:]
+        return buffer
+
+    [size] = _LENGTH.unpack(fill(memoryview(bytearray(_LENGTH.size))))
+    if size > MAX_HEAD:
+        raise ConnectionError("this is no message")
     try:
-        head, shapes = json.loads(_read(connection, size, listen))
-        if shapes and not has_arrays:
-            raise ValueError(shapes)
-        arrays = [_make_empty(name, shape) for name, shape in shapes]
+        head, shapes = json.loads(bytes(fill(memoryview(bytearray(size)))))
+        arrays = [
+            np.empty(shape, getattr(ml_dtypes, name, name)) for name, shape in shapes
+        ]
+        for array in arrays:
+            fill(_view_bytes(array))  # which NumPy refuses for arrays of objects
     except (ValueError, TypeError) as error:
-        raise ConnectionError("this is no member of a run") from error
-    for array in arrays:
-        if array.nbytes:
-            part = memoryview(array.reshape(-1).view(np.uint8).data)
-            _read_into(connection, part, listen)
+        raise ConnectionError("this is no message") from error
     return Message(head, arrays)
 
 
-def _make_empty(name: str, shape: Sequence[int]) -> Array:
-    dtype = np.dtype(getattr(ml_dtypes, name, name))
-    if dtype.hasobject or math.prod(shape) < 0:
-        raise ValueError(name)
-    return np.empty(shape, dtype)
-
-
-def _read(connection: socket.socket, size: int, listen: Callable[[], object]) -> bytes:
-    buffer = bytearray(size)
-    _read_into(connection, memoryview(buffer), listen)
-    return bytes(buffer)
-
-
-def _read_into(
-    connection: socket.socket, buffer: memoryview, listen: Callable[[], object]
-) -> None:
-    while buffer:
-        listen()
-        num_bytes = connection.recv_into(buffer)
-        if not num_bytes:
-            raise ConnectionError("the other side is gone")
-        buffer = buffer[num_bytes:]
+def _view_bytes(array: Array) -> memoryview:
+    return array.reshape(-1).view(np.uint8).data

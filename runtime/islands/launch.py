@@ -7,7 +7,7 @@ import contextlib
 import json
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary.scheme import has_epochs
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime import files
 from diamond.runtime.failures import EnvironmentProblem, Interrupted
-from diamond.runtime.islands.carriers.processes import ProcessCarrier
+from diamond.runtime.islands.carriers.carrier import Carrier
 from diamond.runtime.islands.drive import Event, drive
 from diamond.runtime.islands.table import Rules, Table
 from diamond.runtime.processes.elastic import find_size_problem
@@ -40,23 +40,19 @@ class IslandLaunch:
     """The settings of a run of members.
 
     Attributes:
-        command: What a member runs.
+        carrier: What starts members; it is entered once the run folder is locked.
         scheme: The scheme, checked; its outermost axis has the members.
         folder: The run folder.
         least: The fewest members that go on.
         spares: Members that wait for a place.
-        devices_each: Devices of each member.
-        heartbeat: Seconds of silence after which a member counts as lost.
         restarts: Members that are started again without a meeting between, at most.
     """
 
-    command: Sequence[str]
+    carrier: contextlib.AbstractContextManager[Carrier]
     scheme: Scheme
     folder: Path
     least: int
     spares: int
-    devices_each: int
-    heartbeat: int
     restarts: int
 
 
@@ -233,9 +229,7 @@ def launch_islands(launch: IslandLaunch, progress: Progress) -> dict[str, Any]:
         started = {"event": "started", "members": num_members, "least": launch.least}
         record.write(started)
         table = Table(rules, record.note)
-        carrier = stack.enter_context(
-            ProcessCarrier(launch.command, launch.devices_each, launch.heartbeat)
-        )
+        carrier = stack.enter_context(launch.carrier)
         signals = stack.enter_context(SignalCounter())
 
         def heed_signals() -> None:

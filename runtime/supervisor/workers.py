@@ -82,12 +82,15 @@ def start_worker(
 
 
 def start_process(
-    command: Sequence[str], environment: Mapping[str, str], label: str | None
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    label: str | None,
+    descriptors: Sequence[int] = (),
 ) -> "subprocess.Popen[str]":
     """Starts a process that ends with this one, given its own number by `--parent`.
 
     Its output is printed to stderr, each line with the label; without one it inherits
-    stdout and stderr.
+    stdout and stderr. Of other open files it inherits only `descriptors`.
     """
     process = subprocess.Popen(
         [*command, "--parent", str(os.getpid())],
@@ -95,6 +98,7 @@ def start_process(
         stdin=subprocess.DEVNULL,
         stdout=None if label is None else subprocess.PIPE,
         stderr=None if label is None else subprocess.STDOUT,
+        pass_fds=descriptors,
         text=True,
         errors="replace",
         # Ctrl-C goes to all processes of the terminal's group. In their own group they

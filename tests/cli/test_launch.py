@@ -55,6 +55,25 @@ def test_hosts_that_make_no_sense(called, options, told):
 
 
 @pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ("--ray auto", "--ray needs --engine actors"),
+        ("--spares 0", "--spares needs --engine actors"),
+        ("--engine actors --resize", "--resize needs the mesh engine"),
+        ("--engine actors --resources GPU=1", "--resources needs --ray"),
+        ("--resources CPU=1,GPU", "'GPU' is not of the form NAME=AMOUNT"),
+        ("--resources GPU=1.5", "must be whole"),
+        ("--engine actors --ray auto", "pip install 'diamondc[ray]'"),
+    ],
+)
+def test_engines_have_options_of_their_own(called, monkeypatch, options, told):
+    monkeypatch.setitem(sys.modules, "ray", None)
+    code, _, errors = called("launch", "--hosts", "2", *options.split())
+    assert code == 2
+    assert told in errors
+
+
+@pytest.mark.parametrize(
     ("file", "options", "told"),
     [
         ("train.py", ("--hosts", "2", "--resize"), "is only for schemes"),

@@ -4,6 +4,7 @@ Between a member and the table, messages arrive in the order in which they were 
 Sending does not wait for their arrival, so their arrays must not be changed afterwards.
 """
 
+import queue
 from typing import Protocol
 
 from diamond.runtime.islands.frames import Message
@@ -44,3 +45,39 @@ class Carrier(Protocol):
 
     def now(self) -> float:
         """Returns the time in seconds, on the clock by which `receive` waits."""
+
+
+class Inbox:
+    """What threads hear of members. A loss is queued too, so that it overtakes nothing.
+
+    Example:
+        >>> inbox = Inbox()
+        >>> inbox.put(3, Message({}))
+        >>> inbox.put(3, "has ended")
+        >>> inbox.lost(), inbox.receive(0), inbox.receive(0), inbox.lost()
+        ({}, (3, Message(head={}, arrays=())), None, {3: 'has ended'})
+    """
+
+    def __init__(self) -> None:
+        self._heard: queue.Queue[tuple[int, Message | str]] = queue.Queue()
+        self._gone: dict[int, str] = {}
+
+    def put(self, member: int, content: Message | str) -> None:
+        """Adds a member's message or, last of all, the reason of its loss."""
+        self._heard.put((member, content))
+
+    def receive(self, seconds: float) -> tuple[int, Message] | None:
+        """See `Carrier`."""
+        try:
+            member, content = self._heard.get(timeout=max(seconds, 0.0))
+        except queue.Empty:
+            return None
+        if isinstance(content, Message):
+            return member, content
+        self._gone[member] = content
+        return None
+
+    def lost(self) -> dict[int, str]:
+        """See `Carrier`."""
+        gone, self._gone = self._gone, {}
+        return gone

@@ -1,189 +1,206 @@
-"""Members as processes of this machine, which connect to a port on loopback.
+"""Members as processes of this machine.
 
-The port is open to programs of this machine alone, and a member proves that it belongs
-to the run by a key, which it has from its environment.
+Each inherits one end of a pair of sockets. So no port is open, and there is no address
+at which another program could pose as a member.
 """
 
 import contextlib
 import itertools
 import os
 import queue
-import secrets
+import select
 import socket
 import subprocess
+import sys
 import threading
 import time
-from collections import Counter
 from collections.abc import Mapping, Sequence
+from typing import Self
 
 from diamond.runtime.devices import LOCAL_DEVICES
 from diamond.runtime.islands import frames
+from diamond.runtime.islands.carriers.carrier import Inbox
 from diamond.runtime.islands.frames import Message
 from diamond.runtime.supervisor.blame import describe_exit
 from diamond.runtime.supervisor.workers import kill_process, start_process
 
-ADDRESS, KEY = "DIAMOND_TABLE", "DIAMOND_TABLE_KEY"
-HELLO_TIMEOUT = 10.0  # seconds
+SOCKET, HEARTBEAT = "DIAMOND_TABLE_SOCKET", "DIAMOND_TABLE_HEARTBEAT"
 ALIVE = Message({"do": "live"})
+# Seconds.
+START_TIMEOUT = 120.0  # for Python to start, before which there is no heartbeat
+EXIT_TIMEOUT = 5.0
+POLL = 0.25
 
 
 class SocketLink:
-    """A member's connection. While it is open, it says that the member lives."""
+    """One end of a connection. A thread sends, so nobody waits for the other end.
 
-    def __init__(self, connection: socket.socket, heartbeat: float) -> None:
-        self._connection, self._lock = connection, threading.Lock()
-        threading.Thread(target=self._live, args=(heartbeat / 4,), daemon=True).start()
+    Args:
+        connection: The socket.
+        pause: Seconds without a message after which it says that it lives, if ever.
+    """
+
+    def __init__(self, connection: socket.socket, pause: float | None = None) -> None:
+        self._connection, self._pause = connection, pause
+        self._outbox: queue.Queue[list[memoryview] | None] = queue.Queue()
+        self._sender = threading.Thread(target=self._send_all, daemon=True)
+        self._sender.start()
 
     def send(self, message: Message) -> None:
         """See `Link`."""
-        with self._lock:
-            frames.send(self._connection, message)
+        # Encoded here, so that a head which is no JSON fails where it was made.
+        self._outbox.put(frames.encode(message))
 
     def receive(self) -> Message:
         """See `Link`."""
         return frames.receive(self._connection)
 
-    def _live(self, pause: float) -> None:
-        with contextlib.suppress(OSError):
+    def close(self) -> None:
+        """Waits until all is sent or the other end is gone, and closes this one."""
+        self._outbox.put(None)
+        self._sender.join()
+        self._connection.close()
+
+    def _send_all(self) -> None:
+        with contextlib.suppress(OSError):  # whoever receives learns of it
             while True:
-                time.sleep(pause)
-                self.send(ALIVE)
+                try:
+                    parts = self._outbox.get(timeout=self._pause)
+                except queue.Empty:
+                    parts = frames.encode(ALIVE)
+                if parts is None:
+                    return
+                while parts:  # frees each array once it is sent
+                    self._connection.sendall(parts.pop(0))
 
 
-def connect_to_table(environment: Mapping[str, str]) -> SocketLink:
-    """Connects a member to the table that has started it."""
-    host, _, port = environment[ADDRESS].rpartition(":")
-    connection = socket.create_connection((host, int(port)))
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    frames.send(connection, Message({"key": environment[KEY], "process": os.getpid()}))
-    return SocketLink(connection, frames.receive(connection).head["heartbeat"])
+def connect_to_table(environment: Mapping[str, str]) -> contextlib.closing[SocketLink]:
+    """Returns a member's link for a `with` block, by whose end all has been sent."""
+    connection = socket.socket(fileno=int(environment[SOCKET]))
+    connection.set_inheritable(False)
+    link = SocketLink(connection, float(environment[HEARTBEAT]) / 4)
+    link.send(ALIVE)
+    return contextlib.closing(link)
+
+
+class _Member(threading.Thread):
+    """A member's process, and the thread that listens to it until it is gone."""
+
+    def __init__(
+        self,
+        number: int,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        heartbeat: float,
+        inbox: Inbox,
+    ) -> None:
+        super().__init__(daemon=True, name=f"member {number}")
+        self._number, self._heartbeat, self._inbox = number, heartbeat, inbox
+        self._patience = max(heartbeat, START_TIMEOUT)
+        self._connection, theirs = socket.socketpair()
+        with theirs:
+            table = {SOCKET: str(theirs.fileno()), HEARTBEAT: str(heartbeat)}
+            self.process = start_process(
+                command, {**environment, **table}, str(number), [theirs.fileno()]
+            )
+        self._readable = select.poll()
+        self._readable.register(self._connection, select.POLLIN)
+        self.link = SocketLink(self._connection)
+
+    def run(self) -> None:
+        reason = "has lost its connection"
+        try:
+            while True:
+                message = frames.receive(self._connection, self._wait_for_bytes)
+                if message.head != ALIVE.head:
+                    self._inbox.put(self._number, message)
+        except TimeoutError:
+            reason = f"was silent for {self._patience:g} s"
+        except OSError:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                reason = describe_exit(self.process.wait(EXIT_TIMEOUT))
+        finally:
+            kill_process(self.process)
+            # Its successor needs its devices, but a driver may never let it go.
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.process.wait(EXIT_TIMEOUT)
+            with contextlib.suppress(OSError):
+                self._connection.shutdown(socket.SHUT_RDWR)  # ends a blocked send
+            self.link.close()
+            self._inbox.put(self._number, reason)
+
+    def _wait_for_bytes(self) -> None:
+        # Polls are counted, and no clock is read: the time for which this process was
+        # suspended is no silence of the member.
+        for _ in range(round(self._patience / POLL)):
+            has_ended = self.process.poll() is not None
+            if self._readable.poll(1000 * POLL):
+                self._patience = self._heartbeat
+                return
+            if has_ended:
+                raise ConnectionError("only a child of the member has its socket")
+        raise TimeoutError
 
 
 class ProcessCarrier:
     """Starts members as processes, and ends them with the `with` block.
 
+    They have the environment that this process has when the carrier is made.
+
     Args:
-        command: What a member runs.
+        arguments: Those of Python, which make it run a member.
         devices_each: Devices of each member; of its host's GPUs it uses the next ones
             that no other member has.
         heartbeat: Seconds of silence after which a member counts as lost.
     """
 
     def __init__(
-        self,
-        command: Sequence[str],
-        devices_each: int,
-        heartbeat: float,
+        self, arguments: Sequence[str], devices_each: int, heartbeat: float
     ) -> None:
-        self._command, self._devices_each = command, devices_each
+        self._command = [sys.executable, *arguments]
+        self._environment = dict(os.environ)
+        self._devices_each, self._heartbeat = devices_each, heartbeat
+        self._members: dict[int, _Member] = {}
         self._slots: dict[int, int] = {}  # which devices a member has
-        self._heartbeat = heartbeat
-        self._key = secrets.token_hex()
-        self._processes: dict[int, subprocess.Popen[str]] = {}
-        self._outboxes: dict[int, queue.Queue[Message]] = {}
-        self._heard: dict[int, float] = {}
-        self._listeners: dict[int, threading.Thread] = {}
-        self._num_unread: Counter[int] = Counter()  # messages of each member
-        self._said: queue.Queue[tuple[int, Message]] = queue.Queue()
+        self._inbox = Inbox()
 
-    def __enter__(self) -> "ProcessCarrier":
-        self._server = socket.create_server(("127.0.0.1", 0))
-        threading.Thread(target=self._accept, daemon=True).start()
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        for process in self._processes.values():
-            kill_process(process)
-        for process in self._processes.values():
-            process.wait()
-        self._server.close()
+        for member in self._members.values():
+            kill_process(member.process)
+        for member in self._members.values():
+            member.join()
 
     def start(self, member: int) -> None:
         """See `Carrier`."""
-        host, port = self._server.getsockname()
         slot = next(n for n in itertools.count() if n not in self._slots.values())
         self._slots[member] = slot
         first = slot * self._devices_each
         devices = ",".join(map(str, range(first, first + self._devices_each)))
-        table = {ADDRESS: f"{host}:{port}", KEY: self._key}
-        environment = {**os.environ, LOCAL_DEVICES: devices, **table}
-        self._processes[member] = start_process(self._command, environment, str(member))
+        environment = {**self._environment, LOCAL_DEVICES: devices}
+        self._members[member] = _Member(
+            member, self._command, environment, self._heartbeat, self._inbox
+        )
+        self._members[member].start()
 
     def send(self, member: int, message: Message) -> None:
         """See `Carrier`."""
-        # A thread sends it: a member that does not read must not stop the others.
-        self._outboxes[member].put(message)
+        if recipient := self._members.get(member):
+            recipient.link.send(message)
 
     def receive(self, seconds: float) -> tuple[int, Message] | None:
         """See `Carrier`."""
-        try:
-            member, message = self._said.get(timeout=max(seconds, 0.0))
-        except queue.Empty:
-            return None
-        self._num_unread[member] -= 1
-        return member, message
+        return self._inbox.receive(seconds)
 
     def lost(self) -> dict[int, str]:
         """See `Carrier`."""
-        gone, now = {}, time.monotonic()
-        for member, process in list(self._processes.items()):
-            code, heard = process.poll(), self._heard.get(member, now)
-            if code is None and now - heard < self._heartbeat:
-                continue
-            # What it has said comes first.
-            listener = self._listeners.get(member)
-            is_heard = listener is None or not listener.is_alive()
-            if code is not None and (not is_heard or self._num_unread[member] > 0):
-                continue
-            silence = f"was silent for {self._heartbeat:.0f} s"
-            gone[member] = silence if code is None else describe_exit(code)
-            kill_process(process)
-            process.wait()
-            del self._processes[member], self._slots[member]
+        gone = self._inbox.lost()
+        for member in gone:
+            del self._members[member], self._slots[member]
         return gone
 
     def now(self) -> float:
         """See `Carrier`."""
         return time.monotonic()
-
-    def _accept(self) -> None:
-        with contextlib.suppress(OSError):  # the server is closed at the end
-            while True:
-                connection, _ = self._server.accept()
-                threading.Thread(
-                    target=self._listen, args=(connection,), daemon=True
-                ).start()
-
-    def _listen(self, connection: socket.socket) -> None:
-        """Passes on what a member says, until it is gone."""
-        with connection, contextlib.suppress(OSError):
-            connection.settimeout(HELLO_TIMEOUT)
-            hello = frames.receive(connection, has_arrays=False).head
-            if not secrets.compare_digest(str(hello.get("key")), self._key):
-                return
-            connection.settimeout(None)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            [member] = [
-                m for m, p in self._processes.items() if p.pid == hello["process"]
-            ]
-            self._listeners[member] = threading.current_thread()
-            outbox = self._outboxes[member] = queue.Queue()
-            outbox.put(Message({"heartbeat": self._heartbeat}))
-            threading.Thread(
-                target=_send_all, args=(connection, outbox), daemon=True
-            ).start()
-
-            def note_time() -> None:
-                self._heard[member] = time.monotonic()
-
-            while True:
-                message = frames.receive(connection, note_time)
-                if message.head != ALIVE.head:
-                    self._num_unread[member] += 1
-                    self._said.put((member, message))
-
-
-def _send_all(connection: socket.socket, outbox: "queue.Queue[Message]") -> None:
-    with contextlib.suppress(OSError):
-        while True:
-            frames.send(connection, outbox.get())

@@ -1,0 +1,91 @@
+"""What `diamondc launch --engine actors` does with its options."""
+
+import importlib.util
+import math
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+import click
+
+from diamond.dsl.vocabulary import Scheme
+from diamond.runtime import lock
+from diamond.runtime.bar import open_progress
+from diamond.runtime.cli.output import print_json
+from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.islands.carriers.carrier import Carrier
+from diamond.runtime.islands.carriers.processes import ProcessCarrier
+from diamond.runtime.islands.launch import IslandLaunch, launch_islands
+from diamond.runtime.training.metrics import format_metrics
+
+
+def launch_actors(
+    scheme: Scheme,
+    arguments: Sequence[str],
+    *,
+    sources: Sequence[str],
+    folder: Path,
+    min_hosts: int,
+    max_hosts: int,
+    spares: int,
+    heartbeat: int,
+    restarts: int,
+    ray_address: str | None,
+    resources: Mapping[str, float],
+    output_format: str,
+) -> None:
+    """Runs each copy of the outermost axis as a member, and prints the result.
+
+    A member runs Python with `arguments`, and reads the scheme and its plugins from
+    `sources`. The others are the options of `launch`.
+    """
+    axis = scheme.mesh[0] if scheme.mesh else None
+    if axis is None or axis.size != max_hosts:
+        size = "no axis" if axis is None else f"{axis.name} = {axis.size}"
+        raise EnvironmentProblem(
+            f"--hosts {max_hosts}, but the mesh has {size}: with --engine actors each "
+            "copy of the outermost axis is a host"
+        )
+    devices_each = math.prod(inner.size for inner in scheme.mesh[1:])
+    progress = open_progress(sys.stderr)
+    carrier: AbstractContextManager[Carrier]
+    if ray_address is None:
+        carrier = ProcessCarrier(arguments, devices_each, heartbeat)
+    elif importlib.util.find_spec("ray") is None:
+        raise EnvironmentProblem(
+            "--ray needs Ray: install it with `pip install 'diamondc[ray]'`"
+        )
+    else:
+        from diamond.runtime.islands.carriers.ray_actors import RayCarrier
+
+        carrier = RayCarrier(
+            arguments,
+            devices_each,
+            heartbeat,
+            address=ray_address,
+            resources=resources,
+            # The lock names this process, so a mere copy of the folder does not pass.
+            shared=[*map(Path, sources), folder / lock.NAME],
+            note=progress.note,
+        )
+    launch = IslandLaunch(
+        carrier=carrier,
+        scheme=scheme,
+        folder=folder,
+        least=min_hosts if min_hosts < max_hosts else 1,
+        spares=spares,
+        restarts=restarts,
+    )
+    result = launch_islands(launch, progress)
+    if output_format == "json":
+        print_json(result)
+        return
+    rows = {
+        "steps": f"{result['steps']:,}",
+        "held-out": format_metrics(result["metrics"]),
+        "checkpoint": result["checkpoint"],
+    }
+    click.echo(scheme.name)
+    for label, text in rows.items():
+        click.echo(f"  {label:<10}  {text}")

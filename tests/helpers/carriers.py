@@ -1,0 +1,130 @@
+"""Talks to echoing members, and starts Ray clusters on loopback."""
+
+import contextlib
+import os
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import pytest
+
+from diamond.runtime.islands.frames import Message
+
+ECHO = ["-P", str(Path(__file__).with_name("echo_member.py"))]
+TIMEOUT = 300  # seconds after which a test counts as hung
+TOKEN = secrets.token_hex()  # Ray reads it once in a process
+
+
+def wait_until(find):
+    deadline = time.monotonic() + TIMEOUT
+    while not (value := find()):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    return value
+
+
+def hear(carrier):
+    heard = carrier.receive(TIMEOUT)
+    assert heard, carrier.lost()
+    return heard
+
+
+def ask(carrier, member, **head):
+    carrier.send(member, Message(head))
+    speaker, message = hear(carrier)
+    assert speaker == member
+    return message.head
+
+
+def start(carrier, *members):
+    """Starts members, and returns the greeting of each, with `pid` and `parent`."""
+    for member in members:
+        carrier.start(member)
+    greetings = dict(hear(carrier) for _ in members)
+    return [greetings[member].head for member in members]
+
+
+def wait_for_loss(carrier):
+    """Returns who is lost next, and what was heard until then."""
+    heard = []
+
+    def find_loss():
+        heard.extend(filter(None, [carrier.receive(0.1)]))
+        return carrier.lost()
+
+    return wait_until(find_loss), heard
+
+
+def list_processes():
+    """Returns the command of each living process."""
+    commands = {}
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            if command := path.read_text(errors="replace"):
+                commands[int(path.parent.name)] = command.split("\0")
+    return commands
+
+
+def signal_node(node, number):
+    """Signals all processes of a node; returns whether it had any."""
+    pids = []
+    for pid in list_processes():
+        with contextlib.suppress(ProcessLookupError):
+            if os.getsid(pid) == node:
+                os.kill(pid, number)
+                pids.append(pid)
+    return bool(pids)
+
+
+class RayCluster:
+    """A head without resources, and nodes, each of which is a session of processes."""
+
+    def __init__(self, stack, auth_mode):
+        self._stack, self._auth_mode = stack, auth_mode
+        # Not pytest's folder, whose path is too long for sockets.
+        self._folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="ray"))
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            port = free.getsockname()[1]
+        self.address = f"127.0.0.1:{port}"
+        head = ["--head", f"--port={port}", f"--temp-dir={self._folder}"]
+        self._start(*head, "--num-cpus=0", "--include-dashboard=false")
+
+    def add_node(self, *options):
+        """Starts a node, and returns its session."""
+        return self._start(f"--address={self.address}", *options)
+
+    def _start(self, *options):
+        command = [sys.executable, "-m", "ray.scripts.scripts", "start", *options]
+        command += ["--node-ip-address=127.0.0.1", "--object-store-memory=300000000"]
+        command += ["--min-worker-port=0", "--max-worker-port=0"]
+        environment = {**os.environ, "RAY_AUTH_MODE": self._auth_mode}
+        node = subprocess.Popen(command, env=environment, start_new_session=True)
+        self._stack.callback(
+            wait_until, lambda: not signal_node(node.pid, signal.SIGKILL)
+        )
+        assert node.wait(TIMEOUT) == 0
+        return node.pid
+
+    def carry(self, heartbeat=TIMEOUT, devices_each=1, **options):
+        """Returns a carrier of echoing members."""
+        from diamond.runtime.islands.carriers.ray_actors import RayCarrier
+
+        usual = {"address": self.address, "resources": {}, "shared": [], "note": print}
+        return RayCarrier(ECHO, devices_each, heartbeat, **usual | options)
+
+
+@contextlib.contextmanager
+def start_ray(auth_mode="token"):
+    """Starts the head of a cluster, and gives this process its token."""
+    with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
+        patch.delenv("RAY_AUTH_MODE", raising=False)
+        patch.setenv("RAY_AUTH_TOKEN", TOKEN)
+        patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+        patch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # keeps to loopback
+        pytest.importorskip("ray", reason="needs the extra `ray`")
+        yield RayCluster(stack, auth_mode)

@@ -1,0 +1,41 @@
+"""A member that trains nothing and does what it is told, as a thread or a script."""
+
+import os
+import subprocess
+import sys
+import time
+
+from diamond.runtime.islands.carriers.processes import SOCKET, connect_to_table
+from diamond.runtime.islands.frames import Message
+from diamond.runtime.processes.peer_failure import die_with_parent
+
+
+def echo(member, link):
+    link.send(Message({"pid": os.getpid(), "parent": os.getppid()}))
+    while True:
+        message = link.receive()
+        match message.head.get("do"):
+            case "end":
+                link.send(message)
+                link.send(message)
+                return
+            case "chatter":
+                for _ in range(20):
+                    link.send(message)
+            case "work":
+                time.sleep(message.head["seconds"])
+                link.send(message)
+            case "look up":
+                link.send(Message({"value": os.environ.get(message.head["name"])}))
+            case "fork":  # as a loader of data does, whose workers inherit the socket
+                descriptor = int(os.environ[SOCKET])
+                child = subprocess.Popen(["sleep", "600"], pass_fds=[descriptor])
+                link.send(Message({"pid": child.pid}))
+            case _:
+                link.send(message)
+
+
+if __name__ == "__main__":
+    die_with_parent(int(sys.argv[-1]))
+    with connect_to_table(os.environ) as link:
+        echo(None, link)

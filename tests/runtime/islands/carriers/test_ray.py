@@ -1,0 +1,113 @@
+"""What is Ray's own: nodes, resources, shared files, and its token."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.helpers.carriers import (
+    TIMEOUT,
+    ask,
+    hear,
+    signal_node,
+    start,
+    start_ray,
+    wait_for_loss,
+    wait_until,
+)
+from tests.helpers.launching import is_there, scheme_in
+
+pytestmark = pytest.mark.slow
+SCHEME = """\
+model mlp { width = 8; layers = 1 }
+data digits { batch = 16 }
+mesh { site = 2 }
+replicas over site { }
+"""
+
+
+def test_members_are_spread_over_the_nodes(cluster):
+    with cluster.carry() as carrier:
+        assert len({os.getsid(member["pid"]) for member in start(carrier, 0, 1)}) == 2
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+def test_a_lost_actor_takes_its_member_with_it_and_frees_its_node(cluster, number):
+    with cluster.carry(heartbeat=8, resources={"CPU": 4}) as carrier:
+        member, _ = start(carrier, 0, 1)
+        os.kill(member["parent"], number)
+        assert "its Ray actor" in wait_for_loss(carrier)[0][0]
+        start(carrier, 2)
+        wait_until(lambda: not is_there(member["pid"]))
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+def test_the_successor_of_a_lost_node_waits_aloud_for_another(cluster, number):
+    notes, options = [], ["--num-cpus=1", f'--resources={{"{number.name}": 1}}']
+    node = cluster.add_node(*options)
+    with cluster.carry(8, resources={number.name: 1}, note=notes.append) as carrier:
+        start(carrier, 0)
+        assert signal_node(node, number)
+        assert "its Ray actor" in wait_for_loss(carrier)[0][0]
+        carrier.start(1)
+        told = f"member 1 waits for a node: it needs CPU=1,{number.name}=1"
+        wait_until(lambda: told in notes[-1])
+        other = cluster.add_node(*options)
+        assert os.getsid(hear(carrier)[1].head["pid"]) == other
+
+
+def test_each_member_has_gpus_of_its_own(cluster, monkeypatch):
+    cluster.add_node("--num-cpus=4", "--num-gpus=4")  # Ray takes our word for it
+    monkeypatch.delenv("JAX_PLATFORMS")
+    with cluster.carry(devices_each=2) as carrier:
+        start(carrier, 0, 1)
+        name = "CUDA_VISIBLE_DEVICES"
+        seen = {ask(carrier, m, do="look up", name=name)["value"] for m in (0, 1)}
+    assert seen == {"0,1", "2,3"}
+
+
+def test_a_node_must_see_the_same_files(cluster, tmp_path):
+    file = scheme_in(tmp_path, SCHEME)
+    with cluster.carry(shared=[file]) as carrier:
+        file.write_text("another")
+        carrier.start(0)
+        assert f"{file} is not the file" in wait_for_loss(carrier)[0][0]
+        file.unlink()
+        carrier.start(1)
+        assert f"{file}: no such file" in wait_for_loss(carrier)[0][1]
+
+
+def read_refusal(folder, address, **variables):
+    command = [sys.executable, "-m", "diamond.runtime.cli", "launch"]
+    command += [scheme_in(folder, SCHEME), "--hosts", "2", "--out", folder / "run"]
+    done = subprocess.run(
+        [*command, "--engine", "actors", "--ray", address],
+        env={**os.environ, "HOME": str(folder), **variables},
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+    )
+    assert done.returncode == 2, done.stderr
+    assert "Traceback" not in done.stderr
+    return done.stderr
+
+
+@pytest.mark.parametrize(
+    ("changes", "told"),
+    [
+        ({"RAY_AUTH_MODE": "disabled"}, "set RAY_AUTH_MODE=token"),
+        ({"RAY_AUTH_TOKEN": "guessed"}, "is missing or wrong"),
+        ({"RAY_AUTH_TOKEN": ""}, "is missing or wrong"),
+        ({"address": "127.0.0.1:1"}, "no Ray answers"),
+        ({"address": "ray://127.0.0.1:1"}, "`auto` or HOST:PORT"),
+    ],
+)
+def test_strangers_and_wrong_addresses_are_refused(cluster, tmp_path, changes, told):
+    assert told in read_refusal(tmp_path, **{"address": cluster.address, **changes})
+
+
+def test_a_cluster_that_admits_strangers_is_refused(tmp_path):
+    with start_ray("disabled") as cluster:
+        assert "asks for no token" in read_refusal(tmp_path, cluster.address)
