@@ -70,6 +70,7 @@ def _iter_keys(replicas: Replicas) -> Iterator[str]:
     for clause in CLAUSES:
         for phase in clause_phases(replicas, clause):
             yield from _cite_term(phase.term, clause)
+    yield from _cite_term(replicas.redundancy, "redundancy")
     yield from _cite_combinations(replicas)
 
 

@@ -79,6 +79,11 @@ replicas over site {{
 }}
 replicas over chip {{ }}
 """
+# The middle group has a member in each process.
+CODED = f"""{HEAD.replace("batch = 16", "batch = 18")}
+mesh {{ host = 6 }}
+replicas over host {{ redundancy = coded }}
+"""
 RULE, FORM = "replicas.site.consistency", "replicas.site.compression"
 # What makes the whole of a preset take place within so few steps.
 SHORTENED = {
@@ -108,6 +113,7 @@ SCHEMES = {
     "local": LOCAL,
     "cut": CUT,
     "across": ACROSS,
+    "coded": CODED,
     "late": LATE,
     **{preset.name: with_preset(preset.name) for preset in PRESETS},
 }

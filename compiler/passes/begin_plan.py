@@ -5,7 +5,7 @@ from typing import NamedTuple
 from diamond.compiler.plan import MeshAxis, Plan, StrategyTraffic, TensorSpec, is_tight
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.sites import find_site_axis
-from diamond.dsl.vocabulary import Ensemble, Scheme
+from diamond.dsl.vocabulary import Coded, Ensemble, Scheme
 
 
 class TaskShapes(NamedTuple):
@@ -71,6 +71,11 @@ def make_mesh_axes(
     site_axis = find_site_axis(scheme)
     links = {link.axis: link for link in scheme.hardware}
     strategies = {block.axis: block.strategy for block in scheme.parallelism}
+    repeats = {
+        block.axis: block.redundancy.stragglers + 1
+        for block in scheme.replicas
+        if isinstance(block.redundancy, Coded)
+    }
     loose = {
         agreement.axis
         for block in scheme.replicas
@@ -88,6 +93,7 @@ def make_mesh_axes(
             latency=links[axis.name].latency if axis.name in links else None,
             strategy=strategies.get(axis.name),
             examples=site_examples if axis == site_axis else (),
+            repeats=repeats.get(axis.name, 1),
         )
         for axis in scheme.mesh
     )

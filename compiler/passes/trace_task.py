@@ -7,6 +7,7 @@ from typing import Any
 import jax
 
 from diamond.compiler.exchange.contract import ExchangeContext
+from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.exchange.tables import make_mixer
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.parallelism.features import cut_columns
@@ -26,7 +27,7 @@ from diamond.compiler.step.ensembles import check_consolidation
 from diamond.compiler.step.model_variables import init_variables
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl import vocabulary
-from diamond.dsl.legality.finding import Refusal, near_multiples
+from diamond.dsl.legality.finding import Finding, Refusal, near_multiples
 from diamond.dsl.legality.parallelism.dims import (
     NamedParameter,
     check_parameters,
@@ -110,7 +111,25 @@ def plan_scheme(scheme: Scheme, task: Task, batch_shapes: BatchShapes) -> Plan:
         name: jax.ShapeDtypeStruct((batch // members, *shape.shape[1:]), shape.dtype)
         for name, shape in batch_shapes.items()
     }
-    return run_passes(scheme, _trace_shapes(scheme, axes, task, share, batch))
+    shapes = _trace_shapes(scheme, axes, task, repeat_shapes(axes, share), batch)
+    _check_coded(axes, shapes)
+    return run_passes(scheme, shapes)
+
+
+def _check_coded(axes: Sequence[MeshAxis], shapes: TaskShapes) -> None:
+    """Checks that only gradients cross an axis whose members may be late."""
+    for axis in axes:
+        needed = [each.name for each in shapes.traffic if axis.name in each.axes]
+        if axis.repeats > 1 and needed:
+            finding = Finding(
+                "D175",
+                f"`coded` does without the late members of `{axis.name}`, but this "
+                f"model or loss needs the {needed[0].rpartition('.')[2]} of all",
+                ("replicas", axis.name, "redundancy"),
+                help="take a model without batch normalization and a loss that is a "
+                "plain mean over examples, or leave `redundancy` out",
+            )
+            raise Refusal((finding,))
 
 
 def _check_weights(scheme: Scheme, task: Task) -> None:

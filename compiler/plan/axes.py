@@ -25,6 +25,7 @@ class MeshAxis:
             members are an ensemble; None if they are replicas.
         examples: The number of examples of each member, if members are sites with
             examples of their own; else empty.
+        repeats: Members in a row that take the same examples: 1, except under `coded`.
     """
 
     name: str
@@ -34,6 +35,7 @@ class MeshAxis:
     latency: float | None = None
     strategy: families.Strategy | None = None
     examples: tuple[int, ...] = ()
+    repeats: int = 1
 
     @property
     def holds_copies(self) -> bool:

@@ -95,6 +95,11 @@ class Plan:
         return math.prod(axis.size for axis in self.axes if axis.splits_batch)
 
     @property
+    def repeats(self) -> int:
+        """Number of members that compute each share: 1, except under `coded`."""
+        return math.prod(axis.repeats for axis in self.axes)
+
+    @property
     def shard_axes(self) -> tuple[str, ...]:
         """Names of the axes that one copy is sharded over, outermost first."""
         return tuple(axis.name for axis in self.axes if not axis.holds_copies)

@@ -6,6 +6,7 @@ from dataclasses import replace
 import jax
 
 from diamond.compiler.compat import dce_jaxpr, make_abstract_mesh
+from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.plan import ON_HOST, TEMPORARIES, MemoryItem, Plan
 from diamond.compiler.plan.plan import distinct_due_exchanges
 from diamond.compiler.program.liveness import (
@@ -47,7 +48,8 @@ def _estimate_peaks(
     lowering = lower(make_context(plan, task, mesh))
     arrays = lowering.shapes()
     due = max(distinct_due_exchanges(plan), key=len)
-    traced = jax.make_jaxpr(lowering.step(due))(arrays, dict(batch_shapes))
+    batch = repeat_shapes(plan.axes, batch_shapes)
+    traced = jax.make_jaxpr(lowering.step(due))(arrays, batch)
     outs = len(traced.jaxpr.outvars)
     used, _ = dce_jaxpr(traced.jaxpr, [True] * outs, instantiate=True)
     states = len(jax.tree.leaves(arrays))

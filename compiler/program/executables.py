@@ -12,6 +12,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
 from diamond.compiler.compat import compiler_options
+from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.plan.scopes import name_program
@@ -137,10 +138,11 @@ class Executables:
 
     @property
     def batch(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Shapes, element types and shardings of a batch."""
+        """Shapes, element types and shardings of a batch, as a step takes it."""
+        shapes = repeat_shapes(self._context.plan.axes, self.batch_shapes)
         return {
             name: _with_sharding(shape, self.batch_shardings[name])
-            for name, shape in self.batch_shapes.items()
+            for name, shape in shapes.items()
         }
 
 

@@ -325,6 +325,9 @@ def _memory(plan: Plan) -> list[list[str]]:
 
 def _work(plan: Plan) -> list[list[str]]:
     rows = [["parameters", f"{plan.num_parameters:,}"]]
+    if plan.repeats > 1:
+        cost = f"{plan.repeats} times the compute; a mesh only simulates lateness"
+        rows.append(["gradient coding", cost])
     if plan.flops is not None:
         total = plan.flops * plan.num_shares
         if any(isinstance(axis.strategy, vocabulary.Features) for axis in plan.axes):

@@ -27,7 +27,7 @@ def add_flops(
     parts = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
     share = {
         name: jax.ShapeDtypeStruct(
-            (shape.shape[0] // members, *shape.shape[1:]), shape.dtype
+            (plan.repeats * shape.shape[0] // members, *shape.shape[1:]), shape.dtype
         )
         for name, shape in batch_shapes.items()
     }

@@ -9,6 +9,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
+from diamond.compiler.exchange.redundancy.coded import repeat_rows
 from diamond.compiler.parallelism.ensemble import ensemble_axis
 from diamond.compiler.parallelism.sequence import zigzag_order
 from diamond.compiler.plan import Plan
@@ -125,36 +126,40 @@ class Program:
         """Puts a global batch on the devices, each its own share, for `step`.
 
         Under `sequence` the tokens of a row are reordered, so that each device's tokens
-        are contiguous.
+        are contiguous. Under `coded` each member gets the shares of its whole group.
 
         Raises:
             ValueError: If an array is missing, unknown, or has another shape or a
                 type that cannot be cast to the expected one without changing its kind.
         """
-        _check_batch(batch, self.executables.batch, self.rows)
+        _check_batch(batch, self.executables.batch_shapes, self.rows)
         for axis in self.plan.axes:
             if isinstance(axis.strategy, vocabulary.Sequence) and axis.size > 1:
                 batch = _order_tokens(batch, axis.size, axis.strategy.method)
-        return ShardedBatch(self._place(batch, self.executables.batch_shardings))
+        if self.plan.repeats > 1:
+            # On the host, since devices would send each other the examples.
+            batch = {name: self._repeat_rows(array) for name, array in batch.items()}
+        expected, shardings = self.executables.batch, self.executables.batch_shardings
+        return ShardedBatch(_place(batch, expected, shardings))
 
-    def _place(self, batch: Mapping[str, Any], shardings: Any) -> dict[str, jax.Array]:
-        """Checks a batch, and puts it on the devices."""
-        expected = self.executables.batch
-        _check_batch(batch, expected, self.rows)
-        arrays = {name: _cast(name, batch[name], e) for name, e in expected.items()}
-        return {
-            name: put_global_array(array, expected[name].shape, shardings[name])
-            for name, array in arrays.items()
-        }
+    def _repeat_rows(self, array: Any) -> np.ndarray:
+        first = 0 if len(array) == self.plan.batch else self.rows.start
+        return np.take(np.asarray(array), self._row_indices - first, axis=0)
+
+    @cached_property
+    def _row_indices(self) -> np.ndarray:
+        """For each row on the devices of this process, which of the batch it is."""
+        spans = [
+            find_local_rows(shape.shape, self.executables.batch_shardings[name])
+            for name, shape in self.executables.batch.items()
+        ]
+        rows = repeat_rows(self.plan.axes, self.plan.batch)
+        return rows[min(s.start for s in spans) : max(s.stop for s in spans)]
 
     @cached_property
     def rows(self) -> slice:
         """The rows of a batch that the devices of this process hold."""
-        spans = [
-            find_local_rows(shape.shape, self.executables.batch_shardings[name])
-            for name, shape in self.executables.batch_shapes.items()
-        ]
-        return slice(min(s.start for s in spans), max(s.stop for s in spans))
+        return slice(int(self._row_indices.min()), int(self._row_indices.max()) + 1)
 
     def is_compiled(self, state: State) -> bool:
         """Whether the next step runs without compiling first."""
@@ -251,7 +256,8 @@ class Program:
             parts: Indices of examples, one at least. Of parts there are only metrics
                 that are means over examples.
         """
-        _check_examples(data, self.executables.batch)
+        shapes = self.executables.batch_shapes
+        _check_examples(data, shapes)
         params = self._consolidate(state)
         size, chunk = len(next(iter(data.values()))), self.plan.batch
         if self.task.is_joint and size % chunk:
@@ -264,7 +270,8 @@ class Program:
         for start in range(0, size, chunk):
             part = {name: array[start : start + chunk] for name, array in data.items()}
             batch = {name: pad_examples(array, chunk) for name, array in part.items()}
-            placed = self._place(batch, self.executables.examples_shardings)
+            _check_batch(batch, shapes, self.rows)
+            placed = _place(batch, shapes, self.executables.examples_shardings)
             for name, value in self.executables.measure(params, placed).items():
                 values = np.asarray(value)[: size - start]
                 chunks.setdefault(name, []).append(values)
@@ -333,6 +340,13 @@ def _check_alive(arrays: Arrays | Params) -> None:
             "this state was donated to an earlier `step`: use the state that it "
             "returned"
         )
+
+
+def _place(batch: Mapping[str, Any], shapes: Any, shardings: Any) -> dict[str, Any]:
+    return {
+        name: put_global_array(_cast(name, batch[name], x), x.shape, shardings[name])
+        for name, x in shapes.items()
+    }
 
 
 def _cast(name: str, array: Any, expected: jax.ShapeDtypeStruct) -> Any:

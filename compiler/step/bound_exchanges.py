@@ -7,6 +7,7 @@ import jax
 
 from diamond.compiler.exchange.contract import AdamBetas, ExchangeContext, Mixer, Rule
 from diamond.compiler.exchange.payloads.sharded_sums import find_sharding_axes
+from diamond.compiler.exchange.redundancy.coded import coded
 from diamond.compiler.exchange.tables import is_exact, make_mixer, make_rule
 from diamond.compiler.exchange.wire import Wire, WireFactory, mesh_wire
 from diamond.compiler.parallelism.sharding import axes_within_layers, global_indices
@@ -111,6 +112,9 @@ def _bind_wire(plan: Plan, name: str, make_wire: WireFactory) -> Wire:
 
 def bind_rule(plan: Plan, agreement: Agreement, context: ExchangeContext) -> Rule:
     """Builds the rule of an agreement."""
+    repeats = plan.axis(agreement.axis).repeats
+    if repeats > 1:  # in place of `synchronous`, the only rule that `coded` goes with
+        return coded(stragglers=repeats - 1, wire=context.wire)
     return make_rule(
         agreement.consistency,
         agreement.centralization,

@@ -109,7 +109,8 @@ def add_example_places(batch: Batch, axes: Sequence[MeshAxis]) -> Batch:
     share = jnp.uint32(0)
     for axis in axes:
         if axis.splits_batch:
-            share = share * axis.size + jax.lax.axis_index(axis.name).astype(jnp.uint32)
+            rank = jax.lax.axis_index(axis.name).astype(jnp.uint32)
+            share = share * (axis.size // axis.repeats) + rank // axis.repeats
     num = len(next(iter(batch.values())))
     return {**batch, EXAMPLE_PLACES: share * num + jnp.arange(num, dtype=jnp.uint32)}
 

@@ -20,6 +20,7 @@ FOLDERS = {
     "outer": "exchange/outer",
     "correction": "exchange/correction",
     "compression": "exchange/compression",
+    "redundancy": "exchange/redundancy",
     "strategy": "parallelism",
 }
 TITLES = {
@@ -28,6 +29,7 @@ TITLES = {
     "outer": "Outer steps: how the copies' mean is applied",
     "correction": "Corrections: what keeps copies with unequal data together",
     "compression": "Compression: how values are encoded",
+    "redundancy": "Redundancy: how to do without late members",
     "strategy": "Parallelism: how one copy is sharded",
 }
 INDEX = "README"

@@ -165,7 +165,7 @@ def _terms(rows: Iterable[TermEntry]) -> str:
 
 
 def _term(row: TermEntry) -> Iterator[Cells]:
-    yield f"`{row.name}`", "", "", "", str(row.term.__doc__)
+    yield f"`{row.name}`", "", "", "", " ".join(str(row.term.__doc__).split())
     for cells in arguments_of(row.term):
         yield "", *cells
 

@@ -1,10 +1,35 @@
-"""What a quorum needs of its axis."""
+"""What a quorum and gradient coding need of their axis."""
 
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.vocabulary.parallelism import Quorum
+from diamond.dsl.legality.sites import find_site_axis
+from diamond.dsl.legality.timeline import clause_phases
+from diamond.dsl.syntax.printer import format_term
+from diamond.dsl.vocabulary.centralization import AllReduce
+from diamond.dsl.vocabulary.compression import NoCompression
+from diamond.dsl.vocabulary.consistency import Synchronous
+from diamond.dsl.vocabulary.parallelism import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Scheme
+
+# A clause -> the term that `coded` needs, as a type and in words, and why.
+_CODED_CLAUSES = {
+    "centralization": (
+        AllReduce,
+        "an `allreduce` of the mean",
+        "every member needs the sum of one gradient of each group",
+    ),
+    "consistency": (
+        Synchronous,
+        "`synchronous`",
+        "members stand in for each other with gradients of the same step",
+    ),
+    "compression": (
+        NoCompression,
+        "`none`",
+        "what a codec loses would depend on who is late",
+    ),
+}
 
 
 def check_quorum(scheme: Scheme) -> Iterator[Finding]:
@@ -33,3 +58,43 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
                 expected=f"at most {sizes[axis]}",
                 depends_on=(("mesh", axis),),
             )
+
+
+def check_coded(scheme: Scheme) -> Iterator[Finding]:
+    """Checks that members form groups in which each can stand in for the others."""
+    axes = {axis.name: axis for axis in scheme.mesh}
+    for block in scheme.replicas:
+        coded, axis = block.redundancy, axes.get(block.axis)
+        if not isinstance(coded, Coded) or axis is None:
+            continue
+        path, group = ("replicas", axis.name, "redundancy"), coded.stragglers + 1
+        if axis.size % group:
+            yield Finding(
+                "D175",
+                f"`coded(stragglers = {coded.stragglers})` needs groups of {group}, "
+                f"but `{axis.name}` has size {axis.size}",
+                (*path, "stragglers"),
+                help="make the size of the axis a multiple of `stragglers` + 1",
+                labels=((("mesh", axis.name), "its size"),),
+            )
+        if getattr(scheme.data, "partition", None) and axis == find_site_axis(scheme):
+            yield Finding(
+                "D175",
+                "`coded` gives the members of a group the same examples, but with a "
+                "`partition` each site keeps its own",
+                path,
+                help="leave one of the two out",
+                labels=((("data", "partition"), "the partition"),),
+            )
+        for clause, (kind, expected, reason) in _CODED_CLAUSES.items():
+            for phase in clause_phases(block, clause):
+                is_mean = getattr(phase.term, "reduce", "mean") == "mean"
+                if not (isinstance(phase.term, kind) and is_mean):
+                    yield Finding(
+                        "D175",
+                        f"`coded` does not work with `{format_term(phase.term)}`: "
+                        f"{reason}",
+                        phase.path,
+                        expected=expected,
+                        labels=((path, "`coded` is here"),),
+                    )

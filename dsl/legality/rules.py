@@ -79,6 +79,7 @@ BETWEEN_TERMS: tuple[Rule, ...] = (
     sites.check_corrections,
     policy.check_policy,
     redundancy.check_quorum,
+    redundancy.check_coded,
     compression.check_codecs_taken,
     compression.check_gradient_codecs,
     compression.check_feedback,

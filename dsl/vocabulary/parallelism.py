@@ -111,7 +111,11 @@ class Quorum(Redundancy):
 
 @dataclass(frozen=True, slots=True)
 class Coded(Redundancy):
-    """Gradient coding: some members may be late without loss."""
+    """Gradient coding: groups compute the same gradient, and one of each is enough."""
 
-    stragglers: int = arg("members that may be late", default=1, minimum=0)
-    code: str = arg("the code", default="repetition", choices=("repetition", "cyclic"))
+    stragglers: int = arg(
+        "members that may be late; a group has one more, and each of them computes "
+        "the shares of all",
+        default=1,
+        minimum=1,
+    )

@@ -234,7 +234,7 @@ STRATEGIES = (
 KEEP = (TermEntry("best", evaluation.Best),)
 AVERAGE = (TermEntry("ema", evaluation.Ema, cites=("polyak1992acceleration",)),)
 STOP = (TermEntry("patience", evaluation.Patience),)
-CODED = TermEntry("coded", parallelism.Coded, is_implemented=False)
+CODED = TermEntry("coded", parallelism.Coded, cites=("tandon2017gradient",))
 REDUNDANCY = (TermEntry("quorum", parallelism.Quorum), CODED)
 
 FAMILIES: dict[str, tuple[TermEntry, ...]] = {

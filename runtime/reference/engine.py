@@ -39,6 +39,7 @@ from diamond.runtime.reference import (
 )
 from diamond.runtime.reference.adapters import keep_adapters
 from diamond.runtime.reference.batches import Batch, split_batch
+from diamond.runtime.reference.coded import deal_batch
 from diamond.runtime.reference.consistency import moves_members, rule_of
 from diamond.runtime.reference.shards import (
     count_batch_parts,
@@ -84,6 +85,8 @@ class ReferenceEngine:
         self._has_variables = task.variables is not None
         sharding = make_copy_sharding(scheme, flatten_dims(task.dims))
         self.axes = make_replica_axes(scheme, sharding, task.site_examples)
+        if task.gathered and any(axis.stragglers for axis in self.axes):
+            raise ValueError("a loss that compares examples cannot be `coded`")
         self.reduce_scatter = zero_compressed.make_compressed_reduce_scatter(
             scheme, sharding
         )
@@ -277,7 +280,7 @@ class ReferenceEngine:
         """Returns each member's mean loss and its gradient, each at a given point."""
         if self.task.variables is not None:
             batch = model_variables.add_places(batch)
-        shares = split_batch(batch, self.num_members)
+        shares = deal_batch(batch, self.axes)
         # Members that stay equal divide a weighted loss by their total weight.
         factors = weighted_loss.factors(self.task, self.axes, state.params[0], shares)
         # Some things happen separately for each device's part of a shard: routing to
@@ -351,9 +354,7 @@ class ReferenceEngine:
         compute_both = compute.cached_jit(self.task.loss_and_aux)
         of_members = [
             compute_both(unflatten(x, state.params[0]), share)[1]
-            for x, share in zip(
-                points, split_batch(batch, self.num_members), strict=True
-            )
+            for x, share in zip(points, deal_batch(batch, self.axes), strict=True)
         ]
         return {
             name: np.array([aux[name] for aux in of_members]).reshape(self.sizes)

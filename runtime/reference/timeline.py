@@ -25,6 +25,7 @@ import numpy as np
 from diamond.dsl.legality import check_legality, raise_errors
 from diamond.dsl.vocabulary import (
     AllReduce,
+    Coded,
     Ensemble,
     Local,
     NoCompression,
@@ -131,6 +132,7 @@ class ReplicaAxis:
         seed: The seed of the run.
         sharding: How one copy is sharded.
         examples: The number of examples of each member, if members are sites.
+        stragglers: Members that are late at each step, under `coded`.
     """
 
     index: int
@@ -144,6 +146,7 @@ class ReplicaAxis:
     seed: int = 0
     sharding: CopySharding = UNSHARDED
     examples: tuple[int, ...] = ()
+    stragglers: int = 0
 
     def agreement_at(self, step: int) -> Agreement:
         """Returns the agreement of a step."""
@@ -235,6 +238,7 @@ def make_replica_axes(
         else:
             rules = tuple(phase.value for phase in phases_of(role.consistency))
             agreements = _make_agreements(role)
+        code = getattr(role, "redundancy", None)
         axes.append(
             ReplicaAxis(
                 index=index,
@@ -248,6 +252,7 @@ def make_replica_axes(
                 seed=scheme.train.seed,
                 sharding=sharding,
                 examples=() if index else examples,
+                stragglers=code.stragglers if isinstance(code, Coded) else 0,
             )
         )
     return tuple(axes)

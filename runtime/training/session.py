@@ -25,7 +25,7 @@ from diamond.compiler.program.overlap_plan import (
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.sites import find_site_axis
-from diamond.dsl.vocabulary import Policy, Scheme, Table
+from diamond.dsl.vocabulary import Policy, Quorum, Scheme, Table
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import devices
 from diamond.runtime.checkpoints.identity import (
@@ -241,7 +241,8 @@ def open_session(
         are_virtual=are_virtual,
         processes=num_processes,
     )
-    if engine is not None and any(b.redundancy for b in scheme.replicas):
+    has_quorum = any(isinstance(b.redundancy, Quorum) for b in scheme.replicas)
+    if engine is not None and has_quorum:
         raise EnvironmentProblem(
             "`quorum` is for members with processes of their own: start them with "
             "`diamondc launch --engine actors`, or leave it out"

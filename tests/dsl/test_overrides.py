@@ -195,7 +195,7 @@ def test_the_last_of_two_counts() -> None:
         ("train.steps=many", "D031", "many"),
         ("train.steps=-1", "D028", "-1"),
         ("hardware.site.latency=3", "D027", "3"),
-        ("replicas.host.redundancy=coded", "D035", "coded"),
+        ("replicas.host.redundancy=coded(stragglers = 6)", "D175", "6"),
         ("replicas.host.compression=int8(block=0)", "D028", "0"),
         ('replicas.host.compression=int8(exclude="a")', "D024", '"a"'),
         ('replicas.site.compression.exclude=["a"', "D011", ""),

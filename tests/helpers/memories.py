@@ -25,6 +25,7 @@ from diamond.compiler.exchange.consistency.stale_synchronous import Pending
 from diamond.compiler.exchange.consistency.streaming import StreamingState
 from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
 from diamond.compiler.exchange.payloads.uncompressed import DenseMomentum
+from diamond.compiler.exchange.redundancy.coded import CodedState
 from diamond.compiler.exchange.staleness import Versions
 
 
@@ -215,6 +216,7 @@ RULES: dict[type, Callable[[Any, Place], Any]] = {
     tuple: _nothing,
     LocalState: _local,
     StreamingState: _streaming,
+    CodedState: lambda kept, place: CodedState(np.uint32(place.clock)),
     Queue: _queue,
     Pending: _pending,
     Versions: _versions,

@@ -254,13 +254,14 @@ def test_not_built_is_said_of_each_term_once() -> None:
         parallelism { zero over host }
         replicas over site { redundancy = coded }
         """
-    with without("strategy", "zero"):
+    with without("strategy", "zero"), without("redundancy", "coded"):
         assert codes(text) == ["D035", "D035"]
 
 
 def test_a_term_that_is_not_built_is_checked_all_the_same() -> None:
-    text = "mesh { a = 2 }; replicas over a { redundancy = coded(code = best, k = 1) }"
-    assert codes(text) == ["D035", "D029", "D021"]
+    text = "mesh { a = 2 }; replicas over a { compression = cast(to = best, k = 1) }"
+    with without("compression", "cast"):
+        assert codes(text) == ["D035", "D029", "D021"]
 
 
 def test_the_default_of_an_argument_that_is_not_built_may_be_written() -> None:

@@ -202,7 +202,7 @@ def warmed_up(warmup: int, schedule: str = "warmup_linear") -> Train:
         ({"train": Train(optimizer=Call("adam"))}, "D025"),
         ({"train": Train(optimizer=Call("adam", (("lr", "x"),)))}, "D024"),
         ({"replicas": (Replicas("a", compression=AUTO),)}, "D034"),
-        ({"replicas": (Replicas("a", redundancy=Coded()),)}, "D035"),
+        ({"replicas": (Replicas("a", redundancy=Coded(2)),)}, "D175"),
         ({"replicas": (Replicas("a", compression=Int8(feedback=False)),)}, "D061"),
     ],
 )

@@ -159,7 +159,7 @@ def test_one_bit_needs_adam():
 
 def test_axes_without_a_meaning_are_refused():
     mesh = (Axis("a", 2),)
-    coded = Replicas("a", redundancy=Coded())
+    coded = Replicas("a", redundancy=Coded(stragglers=2))
     with pytest.raises(ValueError, match=REFUSED):
         make_replica_axes(Scheme("s", mesh=mesh))
     staged = (Parallel(Pipeline(), "a"), Parallel(Pipeline(), "b"))

@@ -1,0 +1,1 @@
+"""Work that is done more than once, so that late members are not needed."""
