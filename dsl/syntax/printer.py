@@ -26,6 +26,7 @@ from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Call
+from diamond.dsl.vocabulary.units import MEASURES, format_quantity
 
 # The span of nodes without source text.
 NOWHERE = Span(0, 0)
@@ -77,6 +78,12 @@ def build_node(
             unit = "epoch" if value == Epochs(1) else "epochs"
             return Number(int(value), unit, str(int(value)), span)
         case int() | float():
+            kind = field.spec.unit if field else None
+            if kind and not MEASURES[kind].is_optional:
+                text, _, unit = format_quantity(value, kind).partition(" ")
+                return Number(
+                    int(text) if text.isdigit() else float(text), unit, text, span
+                )
             return Number(value, None, repr(value), span)
         case str():
             takes_words = field is not None and (

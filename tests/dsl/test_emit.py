@@ -153,3 +153,11 @@ def test_blocks_of_an_emitted_scheme() -> None:
     assert emit(scheme) == (
         "scheme a\n\nmesh {\n  host = 2\n}\n\nreplicas over host { }\n"
     )
+
+
+def test_times_and_sizes_are_written_with_their_units() -> None:
+    scheme, _ = load_text(
+        "mesh { site = 2 }; policy { bytes = 3 GB }\n"
+        "replicas over site { redundancy = quorum(members = 1, grace = 500 ms) }"
+    )
+    assert load_text(emit(scheme))[0] == scheme
