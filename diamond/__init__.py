@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from diamond.dsl.vocabulary import Axis as Axis
     from diamond.dsl.vocabulary import Distill as Distill
     from diamond.dsl.vocabulary import Epochs as Epochs
+    from diamond.dsl.vocabulary import Hosts as Hosts
     from diamond.dsl.vocabulary import Link as Link
     from diamond.dsl.vocabulary import Parallel as Parallel
     from diamond.dsl.vocabulary import Policy as Policy

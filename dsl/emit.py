@@ -15,6 +15,7 @@ from diamond.dsl.syntax.parser import parse_statement
 from diamond.dsl.syntax.printer import NOWHERE, build_node, build_settings
 from diamond.dsl.vocabulary import units
 from diamond.dsl.vocabulary.arguments import ArgumentSpec, Field, Unit
+from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.scheme import Scheme, Train
 from diamond.dsl.vocabulary.tables import term_name
 
@@ -55,14 +56,14 @@ def emit(scheme: Scheme, *, in_full: bool = False) -> str:
             add(word, settings, label=_name(term_name(term)))
     if in_full or scheme.train != Train():
         add("train", build_settings(scheme.train, in_full=in_full))
-    if scheme.hardware:
+    if scheme.hardware or scheme.interruptions:
         links = []
         for link in scheme.hardware:
             values = [_quantity(link.bandwidth, "bits_per_second")]
             if link.latency or in_full:
                 values.append(_quantity(link.latency, "seconds"))
             links.append(tree.LinkSetting(_name(link.axis), tuple(values), NOWHERE))
-        add("hardware", links)
+        add("hardware", [*links, *build_settings(Hardware(scheme.interruptions))])
     if scheme.mesh:
         sizes = [(_name(axis.name), build_node(axis.size)) for axis in scheme.mesh]
         add("mesh", [tree.Setting(*size, NOWHERE) for size in sizes])

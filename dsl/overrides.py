@@ -26,6 +26,7 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse_statement, with_span
 from diamond.dsl.syntax.printer import build_node
 from diamond.dsl.vocabulary.arguments import Field, field_of, fields_of
+from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.scheme import Link, Train
 from diamond.dsl.vocabulary.tables import BLOCKS, find_block_form, find_term
@@ -90,6 +91,7 @@ def _read_values(
         first = start + (separator.start() if separator else 0)
         raise _no_single_value(Span(first, first + 1))
     is_link = len(path) == 2 and path[0].text == "hardware"
+    is_link = is_link and not field_of(Hardware, path[1].text)
     before, after = ("hardware { link it = ", " }") if is_link else ("let it = ", "")
     item, problems = parse_statement(
         text.rstrip() + after, before, start, noun="override"
@@ -165,9 +167,10 @@ def _set_in_block(
         if axis:
             message = f"there is no `replicas over {axis.text}` to set"
             _refuse(message, axis, blocks)
-        if form.head == "term" or form.body != "settings":
+        is_setting = form.term is not None and field_of(form.term, rest[0].text)
+        if form.head == "term" or not (form.body == "settings" or is_setting):
             _refuse(f"the scheme has no `{form.word}` block to set", word)
-        # `train` and `distill` have defaults, so a file may lack them.
+        # Settings have defaults, so a file may lack their block.
         block = tree.Block(word, None, None, (), word.span)
         file = replace(file, items=(*file.items, block))
     if not rest:
@@ -181,7 +184,7 @@ def _set_in_block(
         "links": f"`link {key.text}`",
         "strategies": f"strategy over `{key.text}`",
     }
-    if old is None and form.body in missing:
+    if old is None and form.body in missing and not _setting_field(block, key.text):
         _refuse(
             f"there is no {missing[form.body]} to set", key, filter(None, statements)
         )

@@ -28,6 +28,7 @@ from diamond.compiler.program.executables import (
 )
 from diamond.compiler.program.explain import explain
 from diamond.compiler.program.flops import add_flops
+from diamond.compiler.program.interruptions import describe_interruptions
 from diamond.compiler.step.state import Arrays, State
 from diamond.compiler.step.task import PREDICTED, Params, Task
 from diamond.dsl import vocabulary
@@ -299,7 +300,10 @@ class Program:
         """Returns a readable description of the plan."""
         shapes = self.executables.batch_shapes
         plan = add_flops(self.plan, self.task, shapes)
-        return explain(add_activation_memory(plan, self.task, shapes))
+        text = explain(add_activation_memory(plan, self.task, shapes))
+        if self.scheme.interruptions is not None:
+            text = f"{text}\n\n{describe_interruptions(self.scheme)}"
+        return text
 
     def certify(self) -> Certificate:
         """Compiles every step of the run and compares it with the plan.

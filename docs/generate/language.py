@@ -55,6 +55,12 @@ PLACES = {
     "compression": ("Compression", "`compression` of `replicas` and of `zero`."),
     "strategy": ("Strategies", "Over an axis, in the block `parallelism`."),
     "redundancy": ("Redundancy", "`redundancy` of `replicas`."),
+    "interruptions": (
+        "Interruptions",
+        "`interruptions` of `hardware`: "
+        "`interruptions = hosts(every = 6 h, absence = 5 min)`. See "
+        "[what a lost host costs](many_machines.md#what-a-lost-host-costs).",
+    ),
 }
 NOT_BUILT = (
     "Part of the language, but refused by this release "
@@ -103,8 +109,8 @@ def _blocks() -> str:
 
 def _block(form: BlockForm) -> str:
     doc = f"{form.doc[0].upper()}{form.doc[1:]}: `{form.example}`"
-    term = {"axes": Axis, "links": Link}.get(form.body, form.term)
-    fields = [f for f in fields_of(term) if not f.spec.identifier] if term else []
+    terms = filter(None, ({"axes": Axis, "links": Link}.get(form.body), form.term))
+    fields = [f for term in terms for f in fields_of(term) if not f.spec.identifier]
     rows = [(f"`{field.name}`", *_described(field)) for field in fields]
     settings = [table(SETTINGS, rows)] if rows else []
     return "\n\n".join([f"### `{form.word}`", doc, *settings])

@@ -16,7 +16,8 @@ from diamond.dsl.check.terms import build_term, read_arguments, read_term, read_
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.arguments import field_of, fields_of
+from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.scheme import (
     Axis,
     Link,
@@ -51,7 +52,8 @@ def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
             return replace(scheme, mesh=tuple(read_axes(settings, ctx)))
         case "links":
             links = [s for s in block.statements if isinstance(s, tree.LinkSetting)]
-            return replace(scheme, hardware=tuple(read_links(links, ctx)))
+            scheme = replace(scheme, hardware=tuple(read_links(links, ctx)))
+            settings = [s for s in settings if _is_hardware_setting(s)]
         case "strategies":
             laid = [s for s in block.statements if isinstance(s, tree.StrategySetting)]
             rules = [s for s in block.statements if isinstance(s, tree.ShardRule)]
@@ -84,6 +86,8 @@ def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
         axis = read_name(block.over, "an axis", path[:1], ctx)
         replicas = Replicas(axis, **values)
         return replace(scheme, replicas=(*scheme.replicas, replicas))
+    if form.body == "links":
+        return replace(scheme, **values)
     return replace(scheme, **{form.word: form.term(**values)})
 
 
@@ -147,7 +151,8 @@ def _report_misplaced_statements(
     kinds, expected = BODIES[form.body]
     for statement in block.statements:
         is_preset = isinstance(statement, tree.Include) and form.head == "axis"
-        if not isinstance(statement, kinds) and not is_preset:
+        is_setting = form.body == "links" and _is_hardware_setting(statement)
+        if not (isinstance(statement, kinds) or is_preset or is_setting):
             ctx.report(
                 "D039",
                 f"this statement does not belong in `{form.word}`",
@@ -156,6 +161,14 @@ def _report_misplaced_statements(
                 help=_suggest_place(statement, form),
             )
             ctx.unreadable.add(block_path(block))
+
+
+def _is_hardware_setting(statement: tree.Statement) -> bool:
+    """Tells a setting of `hardware`, even if misspelt, from a link without `link`."""
+    return isinstance(statement, tree.Setting) and (
+        field_of(Hardware, statement.name.text) is not None
+        or isinstance(statement.value, tree.CallNode)
+    )
 
 
 def _suggest_place(statement: tree.Statement, form: BlockForm) -> str | None:

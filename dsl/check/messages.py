@@ -31,6 +31,7 @@ NOUNS = {
     "outer": "outer step",
     "strategy": "strategy",
     "redundancy": "code",
+    "interruptions": "kind of interruption",
     "delays": "distribution of delays",
     "rope_scaling": "scaling of rotary positions",
 }

@@ -6,6 +6,7 @@ from diamond.dsl.vocabulary.compression import *
 from diamond.dsl.vocabulary.consistency import *
 from diamond.dsl.vocabulary.data import *
 from diamond.dsl.vocabulary.evaluation import *
+from diamond.dsl.vocabulary.hardware import Hosts as Hosts
 from diamond.dsl.vocabulary.metrics import *
 from diamond.dsl.vocabulary.parallelism import *
 from diamond.dsl.vocabulary.partition import *

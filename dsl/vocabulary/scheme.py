@@ -14,6 +14,7 @@ from diamond.dsl.vocabulary.consistency import Consistency as Consistency
 from diamond.dsl.vocabulary.consistency import Synchronous
 from diamond.dsl.vocabulary.data import Images, Table
 from diamond.dsl.vocabulary.evaluation import Best, Ema, Patience
+from diamond.dsl.vocabulary.hardware import Hosts
 from diamond.dsl.vocabulary.metrics import Metric
 from diamond.dsl.vocabulary.parallelism import (
     Ensemble,
@@ -271,6 +272,7 @@ class Scheme:
     distill: Distill | None = None
     shards: tuple[Shard, ...] = ()
     policy: Policy | None = None
+    interruptions: Hosts | None = None
 
     def __post_init__(self) -> None:
         problem = find_name_violation(self.name)
@@ -298,6 +300,7 @@ SINGLE_PARTS: dict[str, Any] = {
     "train": Train,
     "distill": Distill | None,
     "policy": Policy | None,
+    "interruptions": Hosts | None,
 }
 REPEATED_PARTS: dict[str, type] = {
     "mesh": Axis,

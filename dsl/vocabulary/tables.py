@@ -19,6 +19,7 @@ from diamond.dsl.vocabulary import (
     training,
 )
 from diamond.dsl.vocabulary import compression as codecs
+from diamond.dsl.vocabulary.hardware import Hardware, Hosts
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.scheme import Distill, Replicas, Train
 
@@ -257,6 +258,7 @@ FAMILIES: dict[str, tuple[TermEntry, ...]] = {
     "compression": COMPRESSION,
     "strategy": STRATEGIES,
     "redundancy": REDUNDANCY,
+    "interruptions": (TermEntry("hosts", Hosts),),
 }
 
 
@@ -328,11 +330,7 @@ class BlockForm:
 BLOCKS = (
     BlockForm("model", "term", "settings", "the model", "model mlp { width = 256 }"),
     BlockForm(
-        "data",
-        "term",
-        "settings",
-        "the training data",
-        "data digits { batch = 256 }",
+        "data", "term", "settings", "the training data", "data digits { batch = 256 }"
     ),
     BlockForm(
         "train",
@@ -346,8 +344,9 @@ BLOCKS = (
         "hardware",
         "nothing",
         "links",
-        "the network links of the axes",
+        "the network links of the axes, and how often hosts are lost",
         "hardware { link site = 1 Gbit/s, 30 ms }",
+        Hardware,
     ),
     BlockForm(
         "mesh",

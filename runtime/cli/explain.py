@@ -47,7 +47,8 @@ def explain(
     """Explain what a scheme does.
 
     Shows the mesh, what each axis does, the equations of a step, the bytes sent over
-    each axis, the memory of a device, parameters and operations.
+    each axis, the memory of a device, parameters and operations. With `interruptions`
+    in `hardware`, also what a lost host costs.
 
     For the code of a diagnostic, such as D021, shows its meaning and how to fix it.
     """
@@ -58,6 +59,7 @@ def explain(
     scheme, places = load_scheme(file, overrides)
 
     from diamond.compiler.plan.text import plan_to_data
+    from diamond.compiler.program.interruptions import interruptions_to_data
     from diamond.runtime.data.sites import SiteDataset
     from diamond.runtime.training.session import open_session
 
@@ -81,6 +83,8 @@ def explain(
         return 0
     data: dict[str, Any] = {"plan": plan_to_data(plan)}
     data["wire_bytes_per_step"] = plan.wire_bytes()
+    if scheme.interruptions is not None:
+        data["interruptions"] = interruptions_to_data(session.scheme)
     if isinstance(session.data, SiteDataset):
         data["sites"] = [site._asdict() for site in session.data.counts]
     if certificate:

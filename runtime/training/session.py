@@ -17,6 +17,7 @@ from diamond.compiler.program.build import build
 from diamond.compiler.program.certify import Certificate, CertificateError
 from diamond.compiler.program.explain import explain
 from diamond.compiler.program.flops import add_flops
+from diamond.compiler.program.interruptions import describe_interruptions
 from diamond.compiler.program.overlap_plan import (
     can_overlap,
     has_late_means,
@@ -111,6 +112,8 @@ class Session:
         """Describes the plan in words and figures; no device is needed."""
         shapes = self.data.example_shapes()
         text = explain(add_flops(self.estimate_activations(), self.task, shapes))
+        if self.scheme.interruptions is not None:
+            text = f"{text}\n\n{describe_interruptions(self.scheme)}"
         if isinstance(self.scheme.data, Table) and self.scheme.data.key is not None:
             text = f"{text}\n\n{describe_parties(self.scheme.data)}"
         axis = find_site_axis(self.scheme)
