@@ -13,7 +13,7 @@ SCHEME = """\
 scheme tiny
 model mlp { width = 8; layers = 1 }
 data digits { batch = 16 }
-train { optimizer = adamw(lr = 1e-3); steps = 1000000 }
+train { optimizer = adamw(lr = 1e-3); steps = 100000 }
 mesh { site = 2 }
 replicas over site { consistency = local(every = 10); compression = int8 }
 """
@@ -67,7 +67,7 @@ def test_a_killed_member_comes_back_and_the_run_can_be_stopped(tmp_path) -> None
     process.terminate()
     _, errors = process.communicate(timeout=100)
     assert process.returncode == 128 + signal.SIGTERM, errors
-    assert "was killed by SIGKILL; the others go on" in errors
+    assert "was killed by SIGKILL; another one starts" in errors
     assert "all is saved" in errors
     assert not any(map(is_there, members))
     events = read_events(out)
@@ -77,4 +77,4 @@ def test_a_killed_member_comes_back_and_the_run_can_be_stopped(tmp_path) -> None
     )
     assert any(event["event"] == "met" for event in events[lost:joined])
     [manifest] = out.glob("checkpoints/step-*/MANIFEST.json")
-    assert json.loads(manifest.read_text())["step"] == events[-1]["step"]
+    assert json.loads(manifest.read_text())["step"] == events[-2]["step"] > 0

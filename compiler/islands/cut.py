@@ -106,7 +106,7 @@ class CutStep:
         self._pieces.append(Piece(run, inputs))
 
     def __call__(
-        self, arguments: Sequence[Any], rank: int, exchange: Exchange
+        self, arguments: Sequence[Any], rank: int, exchange: Exchange | None
     ) -> Sequence[Any]:
         """Takes the step.
 
@@ -116,12 +116,17 @@ class CutStep:
         Args:
             arguments: Global arrays on the member's devices.
             rank: The member's rank along the axis.
-            exchange: What this member puts into collectives -> what it gets.
+            exchange: What this member puts into collectives -> what it gets; None in a
+                step without a meeting.
         """
         values = self._constants | dict.fromkeys(self._ranks, np.int32(rank))
         values |= zip(self._arguments, arguments, strict=True)
         *before, last = self._pieces
+        if exchange is not None and not before:
+            # A member that is alone may have nothing to send, and still has to come.
+            exchange(True, [])
         for piece in before:
+            assert exchange is not None
             results = piece.run(*(values[var] for var in piece.inputs))
             values |= zip(piece.kept, results, strict=False)
             sent = dict(zip(piece.sent, results[len(piece.kept) :], strict=True))

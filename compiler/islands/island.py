@@ -2,150 +2,79 @@
 
 It has a mesh of its own: the plan's, with one place along the outermost axis. Its state
 is its share of the state over all devices, with the same names and dims.
+
+A meeting of m of the N members is the step of the same scheme with m members. Only one
+part of the state depends on their number: where each member averages one chunk of a
+vector, it has a residual s of that chunk beside the residual e of what it sends. Before
+and after such a meeting
+
+    e[chunk] <- e[chunk] + m s        s <- 0
+
+by which the next mean gets what it is owed.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 import jax
-from jax.sharding import Mesh, PartitionSpec
+import numpy as np
 
-from diamond.compiler.compat import dce_jaxpr, make_mesh
-from diamond.compiler.islands.crossing import answer
-from diamond.compiler.islands.cut import CutStep, Exchange
+from diamond.compiler.compat import make_mesh
+from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
+from diamond.compiler.islands.crossing import Array, Crossing, answer
+from diamond.compiler.islands.cut import Exchange
+from diamond.compiler.islands.pieces import StepPieces
+from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan
-from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.program.executables import Executables
+from diamond.compiler.plan.plan import (
+    DueExchanges,
+    distinct_due_exchanges,
+    due_exchanges,
+    newly_begun,
+)
+from diamond.compiler.program.executables import Executables, add_shardings
 from diamond.compiler.program.program import Program
-from diamond.compiler.step.context import StepContext, make_context
+from diamond.compiler.step.clip_and_accumulate import Gradients
 from diamond.compiler.step.lower import lower
-from diamond.compiler.step.state import Arrays
-from diamond.compiler.step.task import BatchShapes, Task
+from diamond.compiler.step.state import Arrays, State
+from diamond.compiler.step.task import BatchShapes, Metrics, Task
 from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.members import resize_members
+
+Batch = Mapping[str, Any]
+Group = tuple[int, ...]  # places along the outermost axis, in order
 
 
-class Mapped(NamedTuple):
-    """What `shard_map` is given: a function of one device, and its specs."""
-
-    body: Callable[..., Any]
-    in_specs: Any
-    out_specs: Any
-
-
-class _Unmapped(StepContext):
-    """Lowers to `Mapped`, which is traced and cut before it runs on devices."""
-
-    __slots__ = ()
-
-    def shard_map(
-        self, body: Callable[..., Any], in_specs: Any, out_specs: Any
-    ) -> Callable[..., Any]:
-        return lambda *arguments: Mapped(body, in_specs, out_specs)
+def is_meeting(plan: Plan, due: DueExchanges) -> bool:
+    """Whether anything crosses the outermost axis in a step with some exchanges."""
+    axis = plan.axes[0].name
+    # Batch statistics and the weight of a loss cross a tight axis within the gradient.
+    if any(axis in traffic.axes for traffic in plan.traffic):
+        return True
+    names = {each.name for each in plan.exchanges if each.agreement.axis == axis}
+    return any(name in names and turn >= 0 for name, turn in due)
 
 
-class IslandExecutables(Executables):
-    """The compiled functions of one member.
+class PendingStep(NamedTuple):
+    """A step as far as a member can take it without knowing whom it meets.
 
     Attributes:
-        rank: The member's rank along the outermost axis.
-        exchange: Sends this member's parts of collectives, and returns what it gets.
+        state: The state before it.
+        batch: The member's examples, on its devices.
+        place: The member's place along the outermost axis.
+        gradients: None if they depend on the group.
     """
 
-    def __init__(
-        self, plan: Plan, task: Task, mesh: Mesh, batch_shapes: BatchShapes
-    ) -> None:
-        """Prepares the functions.
-
-        Args:
-            plan: The plan of all members.
-            task: What is trained.
-            mesh: The member's devices, with one place along the outermost axis.
-            batch_shapes: Shapes of the member's share of a batch.
-        """
-        super().__init__(plan, task, mesh, batch_shapes)
-        self._unmapped = lower(_Unmapped(*make_context(plan, task, mesh)))
-        self._sizes = [(axis.name, axis.size) for axis in plan.axes]
-        self.rank = 0
-        # Until it is connected, a member meets copies of itself.
-        size = plan.axes[0].size
-        self.exchange: Exchange = lambda is_last, crossings: [
-            answer([each] * size)[0] for each in crossings
-        ]
-
-    def compile_step(self, due: DueExchanges) -> Any:
-        """Returns the step for the exchanges that are due, cut where members meet."""
-        if due not in self._steps:
-            step = self._unmapped.step(due)
-            self._steps[due] = self._cut(step, self.whole, self.batch)
-        return self._steps[due]
-
-    def start_agreements(self, arrays: Arrays, exchanges: frozenset[str]) -> Arrays:
-        """Initializes the state of agreements that begin, for some exchanges."""
-        start = self._unmapped.start_agreements(exchanges)
-        # Not donated: if the step that follows has to be taken again, so has this.
-        return self._cut(start, self.whole, donates=False)(arrays)  # type: ignore[no-any-return]
-
-    def _cut(
-        self, function: Callable[..., Any], *shapes: Any, donates: bool = True
-    ) -> Callable[..., Any]:
-        """Returns a function of global arrays that runs on this member's devices.
-
-        Args:
-            function: One of `_unmapped`.
-            shapes: Its arguments' shapes and shardings.
-            donates: Whether the first is donated, if nothing crosses.
-        """
-        mapped: Mapped = function(*shapes)
-        local = jax.tree.map(
-            lambda leaf: jax.ShapeDtypeStruct(
-                leaf.sharding.shard_shape(leaf.shape), leaf.dtype
-            ),
-            shapes,
-        )
-        trace = jax.make_jaxpr(mapped.body, axis_env=self._sizes, return_shape=True)
-        traced, results = trace(*local)
-        body, _ = dce_jaxpr(
-            traced.jaxpr, [True] * len(traced.jaxpr.outvars), instantiate=True
-        )
-        cut = CutStep(
-            body,
-            traced.consts,
-            _list_specs(mapped.in_specs, shapes),
-            _list_specs(mapped.out_specs, results),
-            self._sizes[0][0],
-            self._mesh,
-            num_donated=len(jax.tree.leaves(shapes[0])) if donates else 0,
-        )
-        tree = jax.tree.structure(results)
-
-        def run(*arguments: Any) -> Any:
-            leaves = cut(jax.tree.leaves(arguments), self.rank, self.exchange)
-            return jax.tree.unflatten(tree, leaves)
-
-        return run
+    state: State
+    batch: Batch
+    place: int
+    gradients: Gradients | None
 
 
-def _list_specs(specs: Any, tree: Any) -> list[PartitionSpec]:
-    """Returns the spec of each leaf; one may stand for a whole subtree."""
-    whole = jax.tree.map(
-        lambda spec, part: jax.tree.map(lambda leaf: spec, part),
-        specs,
-        tree,
-        is_leaf=lambda node: isinstance(node, PartitionSpec),
-    )
-    return jax.tree.leaves(whole, is_leaf=lambda n: isinstance(n, PartitionSpec))
-
-
-def build_island(
-    scheme: Scheme,
-    task: Task,
-    plan: Plan,
-    batch_shapes: BatchShapes,
-    devices: Sequence[jax.Device],
-) -> Program:
-    """Returns the program of one member of the outermost axis.
+class Island:
+    """The compiled steps of a member. It has no state, and can take any place.
 
     Args:
         scheme: The scheme of all members.
@@ -153,17 +82,205 @@ def build_island(
         plan: Its plan.
         batch_shapes: Shapes of a global batch of all members.
         devices: The member's.
+
+    Attributes:
+        program: Initializes and evaluates the member's state.
+        everybody: The group of all places.
     """
-    outermost, *inner = plan.axes
-    sizes = (1, *(axis.size for axis in inner))
-    names = tuple(axis.name for axis in plan.axes)
-    mesh = make_mesh(sizes, names, list(devices)[: math.prod(sizes)])
-    shares = {
-        name: jax.ShapeDtypeStruct(
-            (shape.shape[0] // outermost.size, *shape.shape[1:]), shape.dtype
+
+    def __init__(
+        self,
+        scheme: Scheme,
+        task: Task,
+        plan: Plan,
+        batch_shapes: BatchShapes,
+        devices: Sequence[jax.Device],
+    ) -> None:
+        self._axis, *inner = plan.axes
+        self._plan, self._batch_shapes = plan, batch_shapes
+        self.everybody: Group = tuple(range(self._axis.size))
+        sizes = (1, *(axis.size for axis in inner))
+        names = tuple(axis.name for axis in plan.axes)
+        mesh = make_mesh(sizes, names, list(devices)[: math.prod(sizes)])
+        executables = Executables(plan, task, mesh, self._share_batch(1))
+        own = replace(plan, batch=plan.batch // self._axis.size)
+        self.program = Program(scheme, task, own, mesh, executables)
+        self._pieces = StepPieces(plan, task, mesh)
+        self._smaller: dict[Any, tuple[StepPieces, Any]] = {}
+        self._always_meets = is_meeting(plan, frozenset())
+        # On a tight axis dropout goes by rank, as do the delays of inner axes.
+        has_ranks = task.variables is not None and not self._axis.is_loose
+        self._needs_group = self._always_meets or has_ranks or bool(self._pieces.views)
+
+    def begin_step(self, state: State, batch: Batch, place: int) -> PendingStep:
+        """Takes the part of a step that is the same in every group; donates the state.
+
+        Args:
+            state: The member's.
+            batch: Its share of a batch.
+            place: Its place.
+        """
+        state = self._start_agreements(state, int(state.step))
+        return self._begin(
+            state, batch, place, due_exchanges(self._plan, int(state.step))
         )
-        for name, shape in batch_shapes.items()
-    }
-    executables = IslandExecutables(plan, task, mesh, shares)
-    own = replace(plan, batch=plan.batch // outermost.size)
-    return Program(scheme, task, own, mesh, executables)
+
+    def postpone_step(self, pending: PendingStep, step: int) -> PendingStep:
+        """Makes the step of a member that is late into a later one of the others."""
+        state, start = pending.state, int(pending.state.step)
+        for skipped in range(start + 1, step + 1):
+            state = self._start_agreements(state, skipped)
+        # Random codecs draw by their count of uses: `randomk` needs the same at all.
+        mixers = dict(state.mixers)
+        for bound in self._pieces.context.exchanges:
+            if num := bound.exchange.num_due(step) - bound.exchange.num_due(start):
+                mixers[bound.mixer_key] = _add_uses(mixers[bound.mixer_key], num)
+        state = state._replace(step=np.asarray(step, np.int32), mixers=mixers)
+        return pending._replace(state=state)
+
+    def finish_step(
+        self, pending: PendingStep, group: Group = (), exchange: Exchange | None = None
+    ) -> tuple[State, Metrics]:
+        """Returns the state after a step, and its losses, as `Program.step` does.
+
+        Args:
+            pending: The step. If `exchange` raises, it can be finished again.
+            group: The places that meet, if the step has a meeting.
+            exchange: Sends the member's parts of collectives, and returns what it gets.
+        """
+        state, step = pending.state, int(pending.state.step)
+        due = due_exchanges(self._plan, step)
+        arrays, metrics = self._finish(pending, due, group, exchange)
+        mean, average = state.average, self.program.executables.average
+        if average is not None:
+            mean = average.update(mean, arrays.params, step + 1)
+        return State(np.asarray(step + 1, np.int32), *arrays, mean), metrics
+
+    def warm_up(self, batch: Batch, groups: Sequence[Group]) -> None:
+        """Compiles all steps for some groups, by meeting copies of oneself."""
+        state = self.program.init(jax.random.key(0))
+        dues = distinct_due_exchanges(self._plan)
+        for group in groups:
+
+            def echo(
+                _: bool, parts: Sequence[Crossing], g: Group = group
+            ) -> list[Array]:
+                return [answer([part] * len(g))[0] for part in parts]
+
+            for due in dues:
+                pending = self._begin(state, batch, group[0], due)
+                arrays, _ = self._finish(pending, due, group, echo)
+                state = State(state.step, *arrays, state.average)
+
+    def _start_agreements(self, state: State, step: int) -> State:
+        begun = newly_begun(self._plan, step)
+        if not begun:
+            return state
+        arrays = self.program.executables.start_agreements(Arrays(*state[1:-1]), begun)
+        return State(state.step, *arrays, state.average)
+
+    def _begin(
+        self, state: State, batch: Batch, place: int, due: DueExchanges
+    ) -> PendingStep:
+        batch, gradients = dict(self.program.shard(batch)), None
+        # Too many steps in flight deadlock XLA on CPUs; see `Program`.
+        jax.block_until_ready(state.params)
+        if not self._needs_group:
+            differentiate = self._pieces.differentiate(due)
+            gradients = differentiate(place, None, Arrays(*state[1:-1]), batch)
+        return PendingStep(state, batch, place, gradients)
+
+    def _finish(
+        self,
+        pending: PendingStep,
+        due: DueExchanges,
+        group: Group,
+        exchange: Exchange | None,
+    ) -> tuple[Arrays, Metrics]:
+        meets = is_meeting(self._plan, due)
+        group = group if meets else self.everybody
+        arrays, pieces = Arrays(*pending.state[1:-1]), self._pieces
+        rank, size = group.index(pending.place), len(group)
+        if group != self.everybody:
+            pieces, shapes = self._build_smaller(group)
+            arrays = self._fold_residuals(arrays, shapes, pending.place, size)
+        # What crosses within the gradient is never the last of a step.
+        early: Exchange | None = None
+        if exchange is not None and self._always_meets:
+            early = lambda is_last, parts: exchange(False, parts)  # noqa: E731
+        metrics, gradients, variables = pending.gradients or pieces.differentiate(due)(
+            rank, early, arrays, pending.batch
+        )
+        arrays = arrays._replace(variables=variables)
+        arrays = pieces.update(due)(
+            rank, exchange if meets else None, arrays, gradients
+        )
+        if group != self.everybody:
+            shapes = self.program.executables.arrays.mixers
+            arrays = self._fold_residuals(arrays, shapes, rank, size)
+        return arrays, metrics
+
+    def _build_smaller(self, group: Group) -> tuple[StepPieces, Any]:
+        """Returns the steps of a smaller group, and the shapes of its mixers' state."""
+        program, exchanges = self.program, self._pieces.context.exchanges
+        # Only its size matters, unless places have weights.
+        key = group if any(bound.wire.weights for bound in exchanges) else len(group)
+        if key not in self._smaller:
+            scheme, task = resize_members(program.scheme, len(group)), program.task
+            if examples := task.site_examples:
+                task = task._replace(site_examples=tuple(examples[p] for p in group))
+            plan = plan_scheme(scheme, task, self._share_batch(len(group)))
+            pieces = StepPieces(plan, task, program.mesh)
+            shapes, specs = lower(pieces.context).shapes(), pieces.context.specs.state
+            mixers = add_shardings(shapes.mixers, specs.mixers, program.mesh)
+            self._smaller[key] = pieces, mixers
+        return self._smaller[key]
+
+    def _share_batch(self, num_members: int) -> BatchShapes:
+        """Returns the shapes of the examples of some members."""
+        return {
+            name: jax.ShapeDtypeStruct(
+                (shape.shape[0] // self._axis.size * num_members, *shape.shape[1:]),
+                shape.dtype,
+            )
+            for name, shape in self._batch_shapes.items()
+        }
+
+    def _fold_residuals(
+        self, arrays: Arrays, shapes: Any, chunk: int, size: int
+    ) -> Arrays:
+        """Adds s to its chunk of e, and gives both the shapes of another group."""
+
+        def fold(state: Any, like: Any) -> Any:
+            if not isinstance(state, FeedbackState) or state.worker is None:
+                return state
+            # The vector is padded to whole chunks, so its length changes, too.
+            old, new = state.worker.shape[-1], like.worker.shape[-1]
+            worker = np.zeros(
+                (*like.worker.shape[:-1], max(old, new)), like.worker.dtype
+            )
+            worker[..., :old] = state.worker
+            if state.server is not None:
+                start, stop = (n * state.server.shape[-1] for n in (chunk, chunk + 1))
+                worker[..., start:stop] += size * np.asarray(state.server)
+            server = None
+            if like.server is not None:
+                server = np.zeros(like.server.shape, like.server.dtype)
+            placed = jax.device_put((worker[..., :new], server), like.worker.sharding)
+            return state._replace(worker=placed[0], server=placed[1])
+
+        folded = {
+            key: jax.tree.map(
+                fold, state, shapes[key], is_leaf=lambda n: isinstance(n, FeedbackState)
+            )
+            for key, state in arrays.mixers.items()
+            if key.startswith(f"{self._axis.name}.")
+        }
+        return arrays._replace(mixers=arrays.mixers | folded)
+
+
+def _add_uses(state: Any, num: int) -> Any:
+    """Returns the state of a mixer that has counted some more exchanges."""
+    return jax.tree.map_with_path(
+        lambda path, leaf: leaf + num if str(path[-1]) == ".uses" else leaf, state
+    )

@@ -5,7 +5,7 @@ from typing import NamedTuple
 from diamond.compiler.plan import MeshAxis, Plan, StrategyTraffic, TensorSpec, is_tight
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.sites import find_site_axis
-from diamond.dsl.vocabulary import Coded, Ensemble, Scheme
+from diamond.dsl.vocabulary import Coded, Ensemble, Quorum, Scheme
 
 
 class TaskShapes(NamedTuple):
@@ -84,11 +84,13 @@ def make_mesh_axes(
     }
     # The members of an ensemble never agree at all.
     loose |= {name for name, term in strategies.items() if isinstance(term, Ensemble)}
+    quorums = {b.axis for b in scheme.replicas if isinstance(b.redundancy, Quorum)}
     return tuple(
         MeshAxis(
             name=axis.name,
             size=axis.size,
             is_loose=axis.name in loose,
+            has_quorum=axis.name in quorums,
             bandwidth=links[axis.name].bandwidth if axis.name in links else None,
             latency=links[axis.name].latency if axis.name in links else None,
             strategy=strategies.get(axis.name),

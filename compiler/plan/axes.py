@@ -19,6 +19,7 @@ class MeshAxis:
         name: The name in the scheme.
         size: Devices along the axis.
         is_loose: Whether the copies along the axis may differ between steps.
+        has_quorum: Whether members may bring their work to a later meeting.
         bandwidth: Bits per second of a member's link, or None where not declared.
         latency: Seconds of a message, or None where not declared.
         strategy: How one copy of the model is sharded over the axis, or that its
@@ -36,6 +37,7 @@ class MeshAxis:
     strategy: families.Strategy | None = None
     examples: tuple[int, ...] = ()
     repeats: int = 1
+    has_quorum: bool = False
 
     @property
     def holds_copies(self) -> bool:

@@ -119,7 +119,10 @@ def bind_rule(plan: Plan, agreement: Agreement, context: ExchangeContext) -> Rul
         agreement.consistency,
         agreement.centralization,
         context,
-        is_exact=is_exact(agreement.compression, agreement.centralization),
+        # A late member adds how far it has come. Its parameters themselves are old, and
+        # their mean would undo what the others have learned since.
+        is_exact=is_exact(agreement.compression, agreement.centralization)
+        and not plan.axis(agreement.axis).has_quorum,
         has_anchor=not _are_exact(plan, agreement),
     )
 

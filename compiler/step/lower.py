@@ -134,14 +134,10 @@ def lower(context: StepContext) -> Lowering:
     )
 
 
-def _make_partitioned_step(
+def make_partitioned_gradient(
     context: StepContext, partition: Partition, active: ActiveExchanges
-) -> Step:
-    """Returns a step whose loss XLA's partitioner cuts, in its three parts.
-
-    The exchanges are not left to the partitioner: it would gather a compressed shard
-    over its own axis before it crosses another one, which multiplies the bytes.
-    """
+) -> Callable[[Arrays, Batch], tuple[Any, Params]]:
+    """Returns (arrays, batch) -> (losses, gradients), cut by XLA's partitioner."""
     specs, model, copies = context.specs, context.model, context.plan.copy_axes
     has_views = any(bound.rule.view is not None for bound, _ in active)
     # The copies of a tight axis have equal parameters, which have no dim for it. But
@@ -157,13 +153,7 @@ def _make_partitioned_step(
         loss, gradients, _ = model.value_and_grad(params, None, None, batch)
         return add_dims(loss, len(specs.losses)), add_dims(gradients, len(copies))
 
-    def update(arrays: Arrays, gradients: Params) -> Arrays:
-        local = context.drop_replica_dims(arrays)
-        gradients = drop_dims(gradients, len(copies))
-        local = apply_gradients(local, gradients, context.task, model, active)
-        return context.add_replica_dims(local)
-
-    def step(arrays: Arrays, batch: Batch) -> tuple[Arrays, Any]:
+    def run(arrays: Arrays, batch: Batch) -> tuple[Any, Params]:
         params = arrays.params
         if has_views:
             params = context.shard_map(find_point, (specs.state,), specs.per_copy)(
@@ -175,6 +165,30 @@ def _make_partitioned_step(
             (PartitionSpec(*leading), specs.for_batch(batch)),
             (specs.losses, PartitionSpec(*copies)),
         )(params, batch)
+        return losses, gradients
+
+    return run
+
+
+def _make_partitioned_step(
+    context: StepContext, partition: Partition, active: ActiveExchanges
+) -> Step:
+    """Returns a step whose loss XLA's partitioner cuts.
+
+    The exchanges are not left to the partitioner: it would gather a compressed shard
+    over its own axis before it crosses another one, which multiplies the bytes.
+    """
+    specs = context.specs
+    differentiate = make_partitioned_gradient(context, partition, active)
+
+    def update(arrays: Arrays, gradients: Params) -> Arrays:
+        local = context.drop_replica_dims(arrays)
+        gradients = drop_dims(gradients, len(context.plan.copy_axes))
+        local = apply_gradients(local, gradients, context.task, context.model, active)
+        return context.add_replica_dims(local)
+
+    def step(arrays: Arrays, batch: Batch) -> tuple[Arrays, Any]:
+        losses, gradients = differentiate(arrays, batch)
         run = context.shard_map(update, (specs.state, specs.per_copy), specs.state)
         return run(arrays, gradients), losses
 

@@ -9,8 +9,11 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Synchronous
+from diamond.dsl.vocabulary.members import needs_server
 from diamond.dsl.vocabulary.parallelism import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.traits import SHARING_CODECS
 
 # A clause -> the term that `coded` needs, as a type and in words, and why.
 _CODED_CLAUSES = {
@@ -58,6 +61,24 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
                 expected=f"at most {sizes[axis]}",
                 depends_on=(("mesh", axis),),
             )
+        if needs_server(block):
+            yield Finding(
+                "D170",
+                f"`quorum` is for meetings, but members of `{axis}` push to a server",
+                path,
+                help="leave it out: `backup` of `parameter_server` and the stale rules "
+                "say who is waited for",
+            )
+        for phase in clause_phases(block, "compression"):
+            if isinstance(phase.term, SHARING_CODECS):
+                yield Finding(
+                    "D170",
+                    f"`{term_name(phase.term)}` learns from every mean, which a late "
+                    "member has missed",
+                    phase.path,
+                    expected="a codec such as `int8` or `topk`, or no `quorum`",
+                    labels=((path, "the quorum"),),
+                )
 
 
 def check_coded(scheme: Scheme) -> Iterator[Finding]:

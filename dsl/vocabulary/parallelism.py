@@ -97,7 +97,7 @@ class Redundancy(Term):
 class Quorum(Redundancy):
     """Members meet without the late, whose work counts when it comes.
 
-    It needs members with processes of their own: `diamondc launch --engine actors`.
+    Only members with processes of their own are ever late: `launch --engine actors`.
     """
 
     members: int = arg("members that are enough for a meeting", minimum=1)

@@ -19,67 +19,11 @@ from diamond.dsl.vocabulary import (
     training,
 )
 from diamond.dsl.vocabulary import compression as codecs
+from diamond.dsl.vocabulary.entries import CodecEntry, RuleEntry
+from diamond.dsl.vocabulary.entries import TermEntry as TermEntry
 from diamond.dsl.vocabulary.hardware import Hardware, Hosts
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.scheme import Distill, Replicas, Train
-
-
-@dataclass(frozen=True, slots=True)
-class TermEntry:
-    """A term of a family, such as `gossip` of the centralizations.
-
-    Attributes:
-        name: Its word in the language.
-        term: Its dataclass.
-        is_implemented: Whether the compiler implements it.
-        cites: The keys of its papers.
-    """
-
-    name: str
-    term: type
-    is_implemented: bool = True
-    cites: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class CodecEntry(TermEntry):
-    """A codec, with the properties that decide what it can be combined with.
-
-    Attributes:
-        by_blocks: Whether it encodes each block of values separately, so that servers,
-            neighbours and owners of shards can decode single blocks.
-        any_shape: Whether it also encodes vectors; otherwise biases and norms, which
-            are small and sensitive, are sent uncompressed.
-        adds_up: Whether the sum of its messages is the message for the sum.
-        needs_feedback: Whether training may not converge without feedback, so that it
-            is refused where feedback is not possible.
-        gradients_only: Whether it only works on gradients, not on displacements of
-            parameters.
-        sends_late: Whether it keeps most of a gradient for later exchanges.
-    """
-
-    by_blocks: bool = False
-    any_shape: bool = False
-    adds_up: bool = False
-    needs_feedback: bool = False
-    gradients_only: bool = False
-    sends_late: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class RuleEntry(TermEntry):
-    """A consistency rule, with the properties that decide what it can be combined with.
-
-    Attributes:
-        exchanges: What is exchanged: gradients or parameters.
-        is_loose: Whether the copies may differ between steps.
-        has_versions: Whether gradients are computed at parameters of earlier steps.
-    """
-
-    exchanges: Literal["gradients", "parameters"] = "gradients"
-    is_loose: bool = False
-    has_versions: bool = False
-
 
 MODELS = (
     TermEntry("mlp", training.Mlp),
@@ -197,7 +141,13 @@ COMPRESSION = (
         by_blocks=True,
         needs_feedback=True,
     ),
-    CodecEntry("onebit", codecs.OneBit, cites=("tang2021bit",), gradients_only=True),
+    CodecEntry(
+        "onebit",
+        codecs.OneBit,
+        cites=("tang2021bit",),
+        shares_state=True,
+        gradients_only=True,
+    ),
     CodecEntry(
         "topk",
         codecs.TopK,
@@ -212,12 +162,27 @@ COMPRESSION = (
         sends_late=True,
     ),
     CodecEntry(
-        "dgc", codecs.Dgc, cites=("lin2018deep",), gradients_only=True, sends_late=True
+        "dgc",
+        codecs.Dgc,
+        cites=("lin2018deep",),
+        shares_state=True,
+        gradients_only=True,
+        sends_late=True,
     ),
     CodecEntry(
-        "powersgd", codecs.PowerSgd, cites=("vogels2019powersgd",), adds_up=True
+        "powersgd",
+        codecs.PowerSgd,
+        cites=("vogels2019powersgd",),
+        shares_state=True,
+        adds_up=True,
     ),
-    CodecEntry("gradiveq", codecs.Gradiveq, cites=("yu2018gradiveq",), adds_up=True),
+    CodecEntry(
+        "gradiveq",
+        codecs.Gradiveq,
+        cites=("yu2018gradiveq",),
+        shares_state=True,
+        adds_up=True,
+    ),
 )
 STRATEGIES = (
     TermEntry("zero", parallelism.Zero, cites=("rajbhandari2020zero",)),

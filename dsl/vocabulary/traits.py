@@ -21,6 +21,7 @@ DIVERGING_RULES: Final[Terms] = tuple(
 BLOCKWISE_CODECS: Final[Terms] = tuple(row.term for row in COMPRESSION if row.by_blocks)
 ANY_SHAPE: Final[Terms] = tuple(row.term for row in COMPRESSION if row.any_shape)
 ADDITIVE_CODECS: Final[Terms] = tuple(row.term for row in COMPRESSION if row.adds_up)
+SHARING_CODECS: Final[Terms] = tuple(r.term for r in COMPRESSION if r.shares_state)
 GOSSIP_CODECS: Final[Terms] = (
     compression.NoCompression,
     *(row.term for row in COMPRESSION if row.by_blocks and not row.needs_feedback),

@@ -24,8 +24,8 @@ DIAMONDC = ("-m", "diamond.runtime.cli")  # arguments of Python
 
 def _parse_hosts(
     context: click.Context, parameter: click.Parameter, value: str
-) -> tuple[int, int]:
-    """Parses `N` or `MIN:MAX` as the smallest and the largest number of hosts."""
+) -> tuple[int | None, int]:
+    """Parses `N` or `MIN:MAX` as the fewest hosts, if that is said, and the most."""
     least, colon, most = value.partition(":")
     if not (least.isdecimal() and (most.isdecimal() or not colon)):
         raise click.BadParameter(f"{value!r} is not of the form N or MIN:MAX")
@@ -34,7 +34,7 @@ def _parse_hosts(
         raise click.BadParameter(f"in {value!r}, MIN is larger than MAX")
     if min_hosts < 1:
         raise click.BadParameter(f"{value!r} must be at least 1")
-    return min_hosts, max_hosts
+    return (min_hosts if colon else None), max_hosts
 
 
 def _parse_resources(
@@ -155,7 +155,7 @@ def _parse_resources(
 def launch(
     file: str,
     script_arguments: tuple[str, ...],
-    hosts: tuple[int, int],
+    hosts: tuple[int | None, int],
     out: Path | None,
     devices: int | None,
     overrides: tuple[str, ...],
@@ -189,7 +189,7 @@ def launch(
     FILE is a scheme, or a Python script that calls diamond.run, whose own arguments
     follow after --. With a script, --out is the folder of crash.json.
     """
-    min_hosts, max_hosts = hosts
+    min_hosts, max_hosts = hosts[0] or hosts[1], hosts[1]
     if rejoin is not None and min_hosts == max_hosts:
         raise EnvironmentProblem(
             "--rejoin needs a variable number of hosts: add --hosts MIN:MAX, or leave "
@@ -243,13 +243,13 @@ def launch(
 
             from diamond.runtime.cli.launch_actors import launch_actors
 
-            command = ["member", file, "--out", str(folder), *_pass_on(overrides, None)]
+            command = ["member", file, "--out", str(folder), *_pass_on((), None)]
             launch_actors(
                 scheme,
                 [*DIAMONDC, *command],
                 sources=[file, *click.get_current_context().meta[FILES]],
                 folder=folder,
-                min_hosts=min_hosts,
+                min_hosts=hosts[0] or 1,
                 max_hosts=max_hosts,
                 spares=spares or 0,
                 heartbeat=heartbeat,

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from diamond.dsl.emit import emit
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime import lock
 from diamond.runtime.bar import open_progress
@@ -37,8 +38,8 @@ def launch_actors(
 ) -> None:
     """Runs each copy of the outermost axis as a member, and prints the result.
 
-    A member runs Python with `arguments`, and reads the scheme and its plugins from
-    `sources`. The others are the options of `launch`.
+    A member runs Python with `arguments`; `sources` are the scheme's file and its
+    plugins. The others are the options of `launch`.
     """
     axis = scheme.mesh[0] if scheme.mesh else None
     if axis is None or axis.size != max_hosts:
@@ -48,6 +49,8 @@ def launch_actors(
             "copy of the outermost axis is a host"
         )
     devices_each = math.prod(inner.size for inner in scheme.mesh[1:])
+    # As text, since the file may be edited before a newcomer would read it.
+    arguments = [*arguments, "--scheme", emit(scheme)]
     progress = open_progress(sys.stderr)
     carrier: AbstractContextManager[Carrier]
     if ray_address is None:
@@ -72,8 +75,9 @@ def launch_actors(
     launch = IslandLaunch(
         carrier=carrier,
         scheme=scheme,
+        root=Path(sources[0]).parent,
         folder=folder,
-        least=min_hosts if min_hosts < max_hosts else 1,
+        least=min_hosts,
         spares=spares,
         restarts=restarts,
     )
@@ -84,8 +88,13 @@ def launch_actors(
     rows = {
         "steps": f"{result['steps']:,}",
         "held-out": format_metrics(result["metrics"]),
+        "lost": f"{result['lost_members']:,} members",
         "checkpoint": result["checkpoint"],
     }
+    if result["dropped_gradients"]:
+        rows["lost"] += (
+            f", {result['dropped_gradients']:,} gradients that came too late"
+        )
     click.echo(scheme.name)
     for label, text in rows.items():
         click.echo(f"  {label:<10}  {text}")

@@ -8,7 +8,6 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.plugin import plugins
-from diamond.runtime.cli.scheme import load_scheme
 from diamond.runtime.failures import Failure, PeersLost
 from diamond.runtime.processes.peer_failure import die_with_parent
 
@@ -16,13 +15,13 @@ from diamond.runtime.processes.peer_failure import die_with_parent
 @click.command(hidden=True)
 @options.scheme_file
 @options.out
-@options.overrides
+@click.option("--scheme", "text", required=True, help="FILE as the run began with it.")
 @plugins
 @click.option("--parent", type=int, required=True, help="The process to end with.")
 def member(
     file: str,
     out: Path,
-    overrides: tuple[str, ...],
+    text: str,
     parent: int,
 ) -> int:
     """Train as one member, and meet the others at the table of the parent."""
@@ -32,16 +31,19 @@ def member(
 
     with connect_to_table(os.environ) as link:
         try:
+            from diamond.dsl.load import load_text
             from diamond.runtime.devices import prepare_devices
-            from diamond.runtime.islands.member import Member
+            from diamond.runtime.islands.job import Job
+            from diamond.runtime.islands.roles import compile_member
             from diamond.runtime.training.run_folder import RunFolder
             from diamond.runtime.training.session import open_session
 
-            scheme, _ = load_scheme(file, overrides, quietly=True)
+            scheme, _ = load_text(text, f"{out}/scheme")
             num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
             devices = prepare_devices(num_devices, precision=scheme.train.precision)
             session = open_session(scheme, Path(file).parent, engine=None)
-            Member(session, RunFolder(out), link, devices).run()
+            job = Job(session, RunFolder(out))
+            compile_member(job, devices)(job, link)
         except ConnectionError:
             return PeersLost.exit_code  # the parent has ended the run, or is gone
         except Failure as failure:

@@ -77,7 +77,7 @@ def read_run(folder: Path) -> TrainedRun:
     if step is None:
         raise EnvironmentProblem(f"{folder} holds no complete checkpoint")
     meta = reader.metadata(step)
-    if meta["fields"]["engine"] != "mesh":
+    if (engine := meta["fields"]["engine"]) == "reference":
         raise EnvironmentProblem(
             f"{folder} is a run of the reference engine: train it anew"
         )
@@ -98,7 +98,9 @@ def read_run(folder: Path) -> TrainedRun:
         if not jax.numpy.issubdtype(array.dtype, np.floating):
             continue  # keys of random streams, and counts
         path = name.partition("/")[2]
-        tensors |= _split_blocks(scheme, path, _average_copies(scheme, array))
+        if engine == "mesh":  # a server has one copy
+            array = _average_copies(scheme, array)
+        tensors |= _split_blocks(scheme, path, array)
     has_own_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
     return TrainedRun(folder, scheme, step, tensors, has_own_loss)
 

@@ -1,101 +1,145 @@
-"""Runs the table: hears the members, and starts others for those that are lost."""
+"""Runs a table or a server: hears the members, and starts others for the lost."""
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from diamond.runtime.failures import EndedWith, RunFailed
 from diamond.runtime.islands.carriers.carrier import Carrier
-from diamond.runtime.islands.table import Table
+from diamond.runtime.islands.frames import Message
 
 POLL = 0.05  # seconds between two looks for lost members
-REPORTS = ("measured", "saved", "end")
-LOST = "lost"
+# Seconds after which a run begins without members that do not come, if it may.
+BEGIN_PATIENCE = 60.0
+REPORTS = ("measured", "saved")
+LOST, TICK, STOP = "lost", "tick", "stop"
+
+Replies = list[tuple[int, Message]]
+Note = Callable[[dict[str, Any]], None]
 
 
-class Event(NamedTuple):
-    """What the table is told.
+class Coordinator(Protocol):
+    """Decides who does what. It has no clock: what it does follows from its inputs.
 
     Attributes:
-        time: When.
-        member: By whom, or who is lost; -1 if nothing was said for too long.
-        kind: The kind of message, or `LOST`.
+        num_meetings: How often the work of members went into the model.
     """
 
-    time: float
+    num_meetings: int
+
+    @property
+    def deadline(self) -> float:
+        """When `tick` is due, if nothing happens before."""
+
+    def receive(self, member: int, message: Message, now: float) -> Replies:
+        """Takes what a member says, and returns the replies that are due."""
+
+    def lose(self, member: int, now: float) -> Replies:
+        """Goes on without a member that is gone."""
+
+    def tick(self, now: float) -> Replies:
+        """Goes on without those that were waited for long enough."""
+
+    def stop(self) -> None:
+        """Lets the run end, and be saved, as soon as that loses nothing."""
+
+
+class Input(NamedTuple):
+    """What a coordinator is told.
+
+    Attributes:
+        now: When, on the carrier's clock.
+        kind: The kind of message, or `LOST`, `TICK` or `STOP`.
+        member: Who speaks, or is lost.
+        num_bytes: Those of the message's arrays.
+    """
+
+    now: float
+    kind: str
     member: int = -1
-    kind: str = ""
+    num_bytes: int = 0
+
+
+def deliver(
+    coordinator: Coordinator, carrier: Carrier, told: Input, message: Message | None
+) -> None:
+    """Tells a coordinator something, and sends its replies."""
+    if told.kind == STOP:
+        coordinator.stop()
+    if message is not None:
+        replies = coordinator.receive(told.member, message, told.now)
+    elif told.kind == LOST:
+        replies = coordinator.lose(told.member, told.now)
+    else:
+        replies = coordinator.tick(told.now)
+    for member, reply in replies:
+        carrier.send(member, reply)
 
 
 def drive(
-    table: Table,
+    coordinator: Coordinator,
     carrier: Carrier,
     num_members: int,
+    note: Note,
     *,
-    hear: Callable[[dict[str, Any]], None] = lambda said: None,
-    note: Callable[[str], None] = lambda text: None,
-    log: Callable[[Event], None] = lambda event: None,
-    look: Callable[[], None] = lambda: None,
+    should_stop: Callable[[], bool] = lambda: False,
     max_restarts: int = 3,
 ) -> None:
-    """Runs a table until all steps are taken and saved.
+    """Runs members until all steps are taken, saved and evaluated.
 
     Args:
-        table: The table.
+        coordinator: The table or the server.
         carrier: What starts members, and brings their messages.
         num_members: Members to keep alive, with those that wait for a place.
-        hear: Is told what members report, such as evaluations.
-        note: Is told in a line who was lost.
-        log: Is told what the table has heard, and when, by which `replay` follows it.
-        look: Is called again and again, and may raise to end the run.
-        max_restarts: How many members are started again, one after another, without a
-            meeting between.
+        note: Is told what members report, why they are lost, and each `Input`, by which
+            a run is replayed.
+        should_stop: Is asked again and again; it may raise to end the run at once.
+        max_restarts: How often all members may be lost without a meeting between.
 
     Raises:
         EndedWith: If a member has failed as all others would.
-        RunFailed: If no member stays, or the last state could not be saved.
+        RunFailed: If no member stays.
     """
+
+    def tell(kind: str, member: int = -1, message: Message | None = None) -> None:
+        num_bytes = sum(array.nbytes for array in message.arrays) if message else 0
+        told = Input(carrier.now(), kind, member, num_bytes)
+        note({"event": "heard", **told._asdict()})
+        deliver(coordinator, carrier, told, message)
+
     for member in range(num_members):
         carrier.start(member)
-    num_started, num_failed, num_meetings = num_members, 0, 0
+    num_started, num_failed, num_meetings, is_stopping = num_members, 0, 0, False
     while True:
-        look()
-        now = carrier.now()
-        heard = carrier.receive(min(table.deadline - now, POLL))
-        now, replies = carrier.now(), []
+        if should_stop() and not is_stopping:
+            is_stopping = True
+            tell(STOP)
+        heard = carrier.receive(min(coordinator.deadline - carrier.now(), POLL))
         if heard is not None:
             member, message = heard
-            said = message.head["do"]
+            details = dict(message.head)
+            said = details.pop("do")
             if said == "fail":
-                raise EndedWith(message.head["reason"], message.head["code"])
+                raise EndedWith(details["reason"], details["code"])
+            if said == "end":
+                note({"event": "ended", "member": member})
+                return
             if said in REPORTS:
-                hear(message.head)
-                if said == "end" and member == table.leader:
-                    for other, reply in table.dismiss():
-                        carrier.send(other, reply)
-                    return
+                note({"event": said, **details})
             else:
-                log(Event(now, member, said))
-                replies += table.receive(member, message, now)
-        if now >= table.deadline:
-            log(Event(now))
-            replies += table.tick(now)
+                tell(said, member, message)
+        if carrier.now() >= coordinator.deadline:
+            tell(TICK)
         for member, reason in carrier.lost().items():
-            log(Event(now, member, LOST))
-            replies += table.lose(member, now)
-            if table.has_ended:
-                if table.leader < 0:
-                    raise RunFailed(f"member {member} {reason}, and nobody is left")
-                continue
-            note(f"member {member} {reason}; the others go on")
-            if table.num_meetings > num_meetings:
-                num_failed, num_meetings = 0, table.num_meetings
+            if coordinator.num_meetings > num_meetings:
+                num_failed, num_meetings = 0, coordinator.num_meetings
             num_failed += 1
-            if num_failed > max_restarts:
+            # A machine takes many members with it, which is one failure and not many.
+            if num_failed > max_restarts * num_members:
                 raise RunFailed(
-                    f"member {member} {reason}, as {num_failed - 1} did before without "
-                    "a meeting between; no restart is left"
+                    f"member {member} {reason}, and no restart is left: {num_failed} "
+                    "were lost without a meeting between; see --restarts"
                 )
+            note({"event": "gone", "member": member, "reason": reason})
+            tell(LOST, member)
             carrier.start(num_started)
             num_started += 1
-        for member, reply in replies:
-            carrier.send(member, reply)

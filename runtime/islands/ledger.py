@@ -1,17 +1,55 @@
 """Deals out the examples of a run, so that each is trained once.
 
-A *lot* is one member's share of one batch: with K places at the table, lot K t + i is
-share i of batch t. While all K members are there, each gets the examples that it has on
-a common mesh. When one is lost, its lots go to whoever is dealt to next. Where a place
-has examples of its own, which nobody else can train, they are left out.
+A *lot* is one member's share of one batch: with K places, lot K t + i is share i of
+batch t. While all K members meet, each gets the examples that it has on a common mesh.
+When one is lost, its lots go to whoever is dealt to next. Where a place has examples of
+its own, which nobody else can train, they wait until it is taken again.
 """
 
+import itertools
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """How long members train, and how often they evaluate and save, in steps."""
+
+    steps: int
+    evaluate_every: int | None = None
+    save_every: int | None = None
+
+
+def is_crossed(before: int, after: int, every: int | None) -> bool:
+    """Whether something that is due every few steps is due between two of them.
+
+    Example:
+        >>> is_crossed(8, 16, 10), is_crossed(10, 18, 10), is_crossed(0, 9, None)
+        (True, False, False)
+    """
+    return every is not None and after // every > before // every
+
+
+def locate_lot(lot: int, num_places: int, batch: int) -> tuple[int, slice]:
+    """Returns the step of a lot's batch, and its rows there.
+
+    Example:
+        >>> locate_lot(9, num_places=4, batch=32)
+        (2, slice(8, 16, None))
+    """
+    (step, share), size = divmod(lot, num_places), batch // num_places
+    return step, slice(share * size, (share + 1) * size)
 
 
 class Ledger:
     """The lots of a run.
+
+    Args:
+        num_places: Places of members.
+        steps: Steps of the run.
+        start: The step that it goes on from.
+        are_sites: Whether each place has examples of its own.
 
     Example:
         >>> ledger = Ledger(num_places=2, steps=3)
@@ -26,59 +64,49 @@ class Ledger:
     def __init__(
         self, num_places: int, steps: int, start: int = 0, *, are_sites: bool = False
     ) -> None:
-        """Prepares the lots of the steps from `start` on.
-
-        Args:
-            num_places: Places at the table.
-            steps: Steps of the run.
-            start: The step that it goes on from.
-            are_sites: Whether each place has examples of its own.
-        """
-        self._num_places, self._are_sites = num_places, are_sites
-        self._next, self._stop = start * num_places, steps * num_places
-        self._returned: deque[int] = deque()
+        self._num_places = num_places
+        self._num_dealt, self._total = start * num_places, steps * num_places
+        # One pile for all, or one for each site.
+        num = num_places if are_sites else 1
+        self._fresh = [itertools.count(self._num_dealt + i, num) for i in range(num)]
+        self._returned = [deque[int]() for _ in range(num)]
         self._dealt: dict[int, tuple[int, ...]] = {}
 
     @property
     def num_left(self) -> int:
         """How many lots are to be dealt."""
-        return self._stop - self._next + len(self._returned)
+        return self._total - self._num_dealt
 
     @property
     def step(self) -> int:
         """The step at which as many examples are dealt where nobody is ever lost."""
-        return (self._next - len(self._returned)) // self._num_places
-
-    def count_steps(self, num_members: int) -> int:
-        """Returns how many more steps some members can take."""
-        return self.num_left // (self._num_places if self._are_sites else num_members)
+        return self._num_dealt // self._num_places
 
     def deal(self, places: Sequence[int], num: int) -> dict[int, tuple[int, ...]]:
         """Gives each of some places `num` lots, in the order of the places."""
-        dealt: dict[int, list[int]] = {place: [] for place in places}
-        for _ in range(num):
-            for place in places:
-                dealt[place].append(
-                    self._next + place if self._are_sites else self._take()
-                )
-            if self._are_sites:
-                self._next += self._num_places
-        lots = {place: tuple(numbers) for place, numbers in dealt.items()}
+        rows = [[self._take(place) for place in places] for _ in range(num)]
+        lots = {place: tuple(row[i] for row in rows) for i, place in enumerate(places)}
         self._dealt |= lots
         return lots
 
     def finish(self, place: int) -> None:
-        """Notes that the lots of a place have reached a meeting."""
+        """Notes that the lots of a place are in the model."""
         self._dealt.pop(place, None)
 
     def take_back(self, place: int) -> None:
-        """Takes back the lots of a place that was lost, to deal them again."""
+        """Takes back the lots of a place, to deal them again."""
         lots = self._dealt.pop(place, ())
-        if not self._are_sites:
-            self._returned.extend(lots)
+        self._returned[place % len(self._returned)].extend(lots)
+        self._num_dealt -= len(lots)
 
-    def _take(self) -> int:
-        if self._returned:
-            return self._returned.popleft()
-        self._next += 1
-        return self._next - 1
+    def close(self) -> int:
+        """Deals no more than the batches that are begun, and returns their number."""
+        num_begun = self._num_dealt + sum(map(len, self._returned))
+        self._total = min(self._total, num_begun + -num_begun % self._num_places)
+        return self._total // self._num_places
+
+    def _take(self, place: int) -> int:
+        pile = place % len(self._returned)
+        self._num_dealt += 1
+        returned = self._returned[pile]
+        return returned.popleft() if returned else next(self._fresh[pile])

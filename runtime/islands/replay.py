@@ -1,181 +1,151 @@
 """Follows the log of a run whose members had clocks of their own.
 
-What the table decides depends on what it hears, from whom and when, and on nothing
-else. So the same table, told the same in the same order, leads the same members through
-the same steps, with all losses and newcomers. They are threads of one process here, and
-wait until the log comes to what they say.
+What a table or a server decides depends on what it hears, from whom and when, and on
+nothing else. So the same one, told the same in the same order, leads members through
+the same compiled steps, with all losses and newcomers. The reference engine follows its
+decisions instead, and shares no code with it.
 """
 
 import tempfile
-import time
 from collections import defaultdict, deque
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-import jax
 import numpy as np
 
-from diamond.runtime import files
-from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.failures import EnvironmentProblem, RunFailed
 from diamond.runtime.islands.carriers.carrier import Link
 from diamond.runtime.islands.carriers.threads import ThreadCarrier
-from diamond.runtime.islands.drive import LOST, Event
+from diamond.runtime.islands.drive import LOST, STOP, TICK, Input, deliver
 from diamond.runtime.islands.frames import Message
-from diamond.runtime.islands.member import Member
-from diamond.runtime.islands.table import Rules, Table
-from diamond.runtime.supervisor.report import EVENTS
+from diamond.runtime.islands.job import Job
+from diamond.runtime.islands.roles import make_coordinator
+from diamond.runtime.reference.replay.rounds import RoundsReplay
+from diamond.runtime.reference.replay.server import ServerReplay
 from diamond.runtime.training.run_folder import RunFolder
-from diamond.runtime.training.session import Session
 
-MAX_BYTES = 2**30
-WAIT = 600.0  # seconds that a member has to say what it said
-
-
-class Recording(NamedTuple):
-    """What a run folder has of the last start of a run.
-
-    Attributes:
-        num_members: Members at the start, with those that waited for a place.
-        least: The fewest members that went on.
-        events: What the table was told.
-    """
-
-    num_members: int
-    least: int
-    events: list[Event]
+Events = Sequence[dict[str, Any]]
+PATIENCE = 60.0  # simulated seconds for a member to say what it said
 
 
-class Replay(NamedTuple):
-    """What came of a replay.
+class Deviation(NamedTuple):
+    """How far a run is from the reference engine.
 
     Attributes:
-        num_events: What the table was told.
-        num_losses: How often a member was lost.
-        step: The checkpoint that was compared.
-        differing: The arrays of it that are not equal, bit for bit.
+        losses: For each meeting its step, and the largest difference of a member's loss
+            in any of its steps, relative to the run's largest loss.
+        params: The largest difference of the saved parameters, relative to the largest
+            entry of their tensor.
     """
 
-    num_events: int
-    num_losses: int
-    step: int
-    differing: tuple[str, ...]
+    losses: list[tuple[int, float]]
+    params: float
 
 
-def read_recording(run: RunFolder) -> Recording:
-    """Reads what a run folder has of the last start of a run.
+def select_last_start(events: Events) -> Events:
+    """Returns the events from the last start that has trained to the end of its run.
 
     Raises:
-        EnvironmentProblem: If it has nothing, or its first step is not the run's first.
+        EnvironmentProblem: If there are none, or they begin at a checkpoint.
     """
-    recording: Recording | None = None
-    for line in files.read_plain(run.path, EVENTS, MAX_BYTES).splitlines():
-        record = files.parse_json(line)
-        if record.get("event") == "started":
-            recording = Recording(record["members"], record["least"], [])
-        if record.get("event") == "begun" and record["step"]:
+    starts: list[list[dict[str, Any]]] = []
+    for event in events:
+        if event["event"] == "started" and "members" in event:
+            starts.append([])
+        if starts:
+            starts[-1].append(event)
+    trained = [s for s in starts if any(event["event"] == "met" for event in s)]
+    if not trained:
+        raise EnvironmentProblem("this is no run of `diamondc launch --engine actors`")
+    for event in trained[-1]:
+        if event["event"] == "begun" and event["step"]:
             raise EnvironmentProblem(
-                f"{run.path} went on from step {record['step']}, and only a run that "
-                "was never stopped can be replayed"
+                f"the run went on from its checkpoint of step {event['step']:,}, and "
+                "a replay begins at the first step"
             )
-        if recording is not None and "heard" in record:
-            recording.events.append(Event(*record["heard"]))
-    if recording is None:
+    if all(event["event"] != "ended" for event in trained[-1]):
         raise EnvironmentProblem(
-            f"{run.path} has no run of `diamondc launch --engine actors`"
+            "the run has not ended: let it end, or stop it by Ctrl-C"
         )
-    return recording
+    return trained[-1]
 
 
-def follow(
-    session: Session,
-    rules: Rules,
-    recording: Recording,
-    run: RunFolder,
-    devices: Sequence[Sequence[jax.Device]],
-) -> None:
-    """Lets members train as they did, and save into another folder.
+def replay_compiled(
+    job: Job, events: Events, train: Callable[[Job, Link], None]
+) -> list[str]:
+    """Trains again, and returns the saved arrays that are not equal bit for bit.
 
     Args:
-        session: What is trained.
-        rules: Those of the table.
-        recording: What it was told.
-        run: The other folder.
-        devices: Those of each place; members take them in turn.
+        job: What was trained; its folder is only read.
+        events: From `select_last_start`.
+        train: From `compile_member`.
 
     Raises:
         RunFailed: If a member does something else than it did.
     """
-    waiting: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
-
-    def train(member: int, link: Link) -> None:
-        Member(session, run, link, devices[member % len(devices)]).run()
+    unheard: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
 
     def hear(member: int, kind: str) -> Message:
-        deadline = time.monotonic() + WAIT
-        while not waiting[member, kind]:
-            heard = carrier.receive(1.0)
-            if heard is not None:
-                speaker, message = heard
-                waiting[speaker, message.head["do"]].append(message)
-            elif time.monotonic() > deadline:
+        deadline = carrier.now() + PATIENCE
+        while not unheard[member, kind]:
+            if heard := carrier.receive(PATIENCE):
+                unheard[heard[0], heard[1].head["do"]].append(heard[1])
+            elif carrier.now() > deadline:
                 raise RunFailed(f"member {member} does not say `{kind}`, as it did")
-        return waiting[member, kind].popleft()
+        return unheard[member, kind].popleft()
 
-    carrier = ThreadCarrier(train)
-    table = Table(rules, lambda event: None)
-    num_started = recording.num_members
-    for member in range(num_started):
-        carrier.start(member)
-    for now, member, kind in recording.events:
-        if not kind:
-            replies = table.tick(now)
-        elif kind == LOST:
-            carrier.kill(member)
-            replies = table.lose(member, now)
-            if not table.has_ended:
-                carrier.start(num_started)
-                num_started += 1
-        else:
-            replies = table.receive(member, hear(member, kind), now)
-        for listener, reply in replies:
-            carrier.send(listener, reply)
-    if table.has_ended:
-        hear(table.leader, "end")
-
-
-def replay(session: Session, rules: Rules, run: RunFolder) -> Replay:
-    """Lets the members of a run train again, and compares what they have saved.
-
-    Args:
-        session: What was trained, with the devices of all members.
-        rules: Those of the table.
-        run: The folder of the run, which is only read.
-    """
-    recording = read_recording(run)
-    mesh = session.program.mesh.devices
-    devices = [list(place.flat) for place in mesh]
-    abstract = session.program.abstract_state
     with tempfile.TemporaryDirectory() as folder:
-        again = RunFolder(Path(folder))
-        follow(
-            session, replace(rules, least=recording.least), recording, again, devices
+        again = Job(job.session, RunFolder(Path(folder)))
+        coordinator = make_coordinator(
+            again, events[0]["least"], lambda: 0, lambda event: None
         )
-        step = CheckpointReader(again.checkpoints).latest_step()
-        saved = CheckpointReader(run.checkpoints).latest_step()
-        if step is None or step != saved:
-            raise RunFailed(f"the run has saved step {saved}, and its replay {step}")
-        states = [
-            name_leaves(CheckpointReader(each.checkpoints).restore(step, abstract))
-            for each in (run, again)
-        ]
-    differing = tuple(
-        name
-        for name, array in states[0].items()
-        if np.asarray(array).tobytes() != np.asarray(states[1][name]).tobytes()
-    )
-    num_losses = sum(event.kind == LOST for event in recording.events)
-    return Replay(len(recording.events), num_losses, step, differing)
+        # In simulated time one member runs at a time, so all can share their devices.
+        with ThreadCarrier(lambda member, link: train(again, link), seed=0) as carrier:
+            started: set[int] = set()
+            for event in events:
+                if event["event"] != "heard":
+                    continue
+                told, message = Input(*(event[name] for name in Input._fields)), None
+                if told.kind not in (TICK, STOP) and told.member not in started:
+                    started.add(told.member)
+                    carrier.start(told.member)
+                if told.kind == LOST:
+                    carrier.kill(told.member)
+                elif told.kind not in (TICK, STOP):
+                    message = hear(told.member, told.kind)
+                deliver(coordinator, carrier, told, message)
+        saved, replayed = (_load_result(each, events) for each in (job, again))
+    return [name for name in saved if saved[name].tobytes() != replayed[name].tobytes()]
+
+
+def replay_reference(job: Job, events: Events) -> Deviation:
+    """Lets the reference engine follow a run, and compares the two."""
+    scheme, task = job.session.scheme, job.session.task
+    kind = ServerReplay if job.has_server else RoundsReplay
+    replay = kind(scheme, task, job.read_lot)
+    meetings = [event for event in events if event["event"] == "met"]
+    scale = max((abs(x) for e in meetings for xs in e["losses"] for x in xs), default=0)
+    try:
+        followed = list(replay.follow(events))
+    except ValueError as error:
+        raise RunFailed(f"the reference engine cannot follow: {error}") from error
+    losses = []
+    for meeting, expected in zip(meetings, followed, strict=True):
+        difference = np.concatenate(meeting["losses"]) - np.concatenate(expected)
+        losses.append(
+            (meeting["step"], np.abs(difference).max(initial=0) / (scale or 1))
+        )
+    saved, differences = _load_result(job, events), []
+    for name, leaf in name_leaves({"params": replay.params}).items():
+        mean = saved[name].reshape(-1, *leaf.shape).mean(0, dtype=np.float64)
+        differences.append(np.abs(mean - leaf).max() / (np.abs(leaf).max() or 1))
+    return Deviation(losses, float(np.max(differences)))
+
+
+def _load_result(job: Job, events: Events) -> dict[str, Any]:
+    step = max(event["step"] for event in events if event["event"] == "saved")
+    if step not in job.store.all_steps():
+        raise RunFailed(f"{job.store.folder} has no checkpoint of step {step:,}")
+    return job.store.load_arrays(step, ("",))

@@ -38,6 +38,18 @@ def optimizer_step(optimizer: optax.GradientTransformation) -> Function:
     return jax.jit(step)
 
 
+def set_schedule_step(state: Any, step: int) -> Any:
+    """Returns states of an optimizer whose schedules are at a step."""
+    kind = optax.ScaleByScheduleState
+    return jax.tree.map(
+        lambda node: (
+            kind(np.full_like(node.count, step)) if isinstance(node, kind) else node
+        ),
+        state,
+        is_leaf=lambda node: isinstance(node, kind),
+    )
+
+
 def mean(arrays: Sequence[Any]) -> Any:
     """Returns the mean of results for parts of equal size."""
     return functools.reduce(operator.add, arrays) / len(arrays)
@@ -51,6 +63,11 @@ def as_numpy(tree: Any) -> Any:
 def is_floating(array: Any) -> bool:
     """Whether an array has a floating-point type, including narrow ones."""
     return bool(jax.numpy.issubdtype(array.dtype, np.floating))
+
+
+def take_floats(own: Any, mean: Any) -> Any:
+    """Returns a mean with a member's own counts, which differ if it was late."""
+    return jax.tree.map(lambda a, b: b if is_floating(a) else a, own, mean)
 
 
 def has_fp64() -> bool:

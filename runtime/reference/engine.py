@@ -173,14 +173,14 @@ class ReferenceEngine:
         points = state.flat_params
         for axis, rule in rules:
             points = rule.view(axis, state, points)
-        losses, grads, state = self._compute_gradients(state, points, batch)
+        losses, grads, state = self.compute_gradients(state, points, batch)
         # 3. Exchange gradients
         for axis, rule in inside_out:
             grads, state = rule.exchange_gradients(axis, state, grads)
         # 4. Update each member, with the corrections of its rules
         for axis, rule in inside_out:
             grads = rule.correct_gradients(axis, state, grads)
-        state = self._apply_gradients(state, grads)
+        state = self.apply_gradients(state, grads)
         for axis, rule in inside_out:
             state = rule.correct_parameters(axis, state)
         # 5. Exchange parameters
@@ -274,7 +274,7 @@ class ReferenceEngine:
             models.append(params)
         return models
 
-    def _compute_gradients(
+    def compute_gradients(
         self, state: ReferenceState, points: Sequence[Vector], batch: Batch
     ) -> tuple[list[Any], list[Vector], ReferenceState]:
         """Returns each member's mean loss and its gradient, each at a given point."""
@@ -361,7 +361,7 @@ class ReferenceEngine:
             for name in of_members[0]
         }
 
-    def _apply_gradients(
+    def apply_gradients(
         self, state: ReferenceState, grads: Sequence[Vector]
     ) -> ReferenceState:
         """Returns the state after each member's optimizer has taken its step."""

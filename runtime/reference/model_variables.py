@@ -37,9 +37,9 @@ LossAndGradient = tuple[Any, Vector]
 
 
 def add_places(batch: Batch) -> Batch:
-    """Adds the index of each example in the batch."""
+    """Adds the index of each example in the batch, unless it has them."""
     num = len(next(iter(batch.values())))
-    return {**batch, EXAMPLE_PLACES: np.arange(num, dtype=np.uint32)}
+    return {EXAMPLE_PLACES: np.arange(num, dtype=np.uint32), **batch}
 
 
 def differentiate(
@@ -158,7 +158,7 @@ def exchange(
                 weighed = axis.weigh(step, [members[member] for member in group])
                 mean = average(weighed)
                 for member in group:
-                    members[member] = mean
+                    members[member] = compute.take_floats(members[member], mean)
     return tuple(members)
 
 

@@ -30,6 +30,7 @@ from diamond.dsl.vocabulary import (
     Local,
     NoCompression,
     Phase,
+    Quorum,
     Replicas,
     Scheme,
     phases_of,
@@ -133,6 +134,7 @@ class ReplicaAxis:
         sharding: How one copy is sharded.
         examples: The number of examples of each member, if members are sites.
         stragglers: Members that are late at each step, under `coded`.
+        has_quorum: Whether members may be late, and so have different anchors.
     """
 
     index: int
@@ -147,6 +149,7 @@ class ReplicaAxis:
     sharding: CopySharding = UNSHARDED
     examples: tuple[int, ...] = ()
     stragglers: int = 0
+    has_quorum: bool = False
 
     def agreement_at(self, step: int) -> Agreement:
         """Returns the agreement of a step."""
@@ -251,6 +254,7 @@ def make_replica_axes(
                 inside=math.prod(sizes[index + 1 :]),
                 seed=scheme.train.seed,
                 sharding=sharding,
+                has_quorum=isinstance(code, Quorum),
                 examples=() if index else examples,
                 stragglers=code.stragglers if isinstance(code, Coded) else 0,
             )

@@ -35,6 +35,7 @@ class MetricsLog:
     Attributes:
         last_loss: The loss of the last record; None where there was none.
         evaluations: The metrics of each evaluation, by its step.
+        sent_bytes: Those of the last record, by axis.
 
     Example:
         >>> import tempfile
@@ -90,11 +91,11 @@ class MetricsLog:
             flags = os.O_WRONLY | os.O_APPEND
             descriptor = files.open_plain(path.parent, path.name, flags)
             self._file = os.fdopen(descriptor, "a", encoding="utf-8")
-        self._sent_step, self._sent_bytes = 0, Counter[str]()
+        self._sent_step, self.sent_bytes = 0, Counter[str]()
         for record in records.values():
             sent = record.get("sent_bytes")
             if isinstance(sent, dict) and all(map(is_number, sent.values())):
-                self._sent_step, self._sent_bytes = record["step"], Counter(sent)
+                self._sent_step, self.sent_bytes = record["step"], Counter(sent)
         losses = [record["loss"] for record in records.values() if "loss" in record]
         self.last_loss: float | None = losses[-1] if losses else None
         self.evaluations = list_evaluations(records.values())
@@ -117,9 +118,9 @@ class MetricsLog:
         """
         if "loss" in record and self._count_sent:
             for step in range(self._sent_step, record["step"]):
-                self._sent_bytes.update(self._count_sent(step))
+                self.sent_bytes.update(self._count_sent(step))
             self._sent_step = record["step"]
-            record = {**record, "sent_bytes": dict(self._sent_bytes)}
+            record = {**record, "sent_bytes": dict(self.sent_bytes)}
         seconds = round(time.monotonic() - self._start, 3)
         with _explain_os_errors(self._path, RunFailed):
             self._file.write(to_json_line({**record, "seconds": seconds}) + "\n")

@@ -9,6 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from diamond.compiler.islands.server import describe_pushes
 from diamond.compiler.passes.run_passes import verify_tensors
 from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan
@@ -116,6 +117,8 @@ class Session:
             text = f"{text}\n\n{describe_interruptions(self.scheme)}"
         if isinstance(self.scheme.data, Table) and self.scheme.data.key is not None:
             text = f"{text}\n\n{describe_parties(self.scheme.data)}"
+        if pushes := describe_pushes(self.scheme, self.plan):
+            text = f"{text}\n\n{pushes}"
         axis = find_site_axis(self.scheme)
         if axis is None or not isinstance(self.data, SiteDataset):
             return text
@@ -246,9 +249,9 @@ def open_session(
     )
     has_quorum = any(isinstance(b.redundancy, Quorum) for b in scheme.replicas)
     if engine is not None and has_quorum:
-        raise EnvironmentProblem(
-            "`quorum` is for members with processes of their own: start them with "
-            "`diamondc launch --engine actors`, or leave it out"
+        note(
+            "in one program nobody is late, so all meet: a `quorum` goes on without "
+            "some under `diamondc launch --engine actors`"
         )
     if scheme.data is None and own_data is None:
         raise SchemeProblem("the scheme has no `data` block, so it cannot be run")

@@ -3,8 +3,8 @@
 At the first step of the rule, a_i = x_i. At the end of every H-th step after it
     d   = mean_i (a_i - x_i)
     x_i <- the outer step from a_i by d, see `outer`
-and when all axes have finished the step, a_i <- x_i. Without compression, the outer
-step `average` is computed as x_i <- mean_j x_j.
+and when all axes have finished the step, a_i <- x_i. Without compression and a
+`quorum`, the outer step `average` is computed as x_i <- mean_j x_j.
 
 After the exchange of parameters, the optimizer's state is changed by
 `keep`     nothing
@@ -53,7 +53,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     agreement, points = axis.agreement_at(state.step), state.flat_params
     if not agreement.is_due(state.step):
         return state
-    if _exchanges_parameters(agreement, state.step):
+    if _exchanges_parameters(agreement, state.step) and not axis.has_quorum:
         means, state = exchange.mean_over(axis, state, points)
         return state.with_flat_params(means)
     memories = state.rule_memory(axis)
@@ -117,7 +117,7 @@ def _average_states(
         weighed = axis.weigh(step, [states[i] for i in group])
         mean = jax.tree.map(_mean_of_floats, *weighed)
         for i in group:
-            averaged[i] = mean
+            averaged[i] = compute.take_floats(states[i], mean)
     return tuple(averaged)
 
 

@@ -6,20 +6,27 @@ import jax
 import numpy as np
 import pytest
 
+from diamond.compiler.exchange import tables
 from diamond.compiler.islands.crossing import answer
-from diamond.compiler.islands.island import build_island
+from diamond.compiler.islands.island import Island
+from diamond.compiler.islands.server import Traffic
 from diamond.dsl.vocabulary import (
+    Asynchronous,
     Gossip,
     Int8,
     Local,
+    NoCompression,
+    ParameterServer,
     PowerSgd,
     Sign,
     Synchronous,
 )
+from diamond.dsl.vocabulary.members import STALE_RULES
 from tests.compiler.programs import program_of, scheme_over
-from tests.helpers.schemes import task_of, tiny_batch
+from tests.helpers.products import CENTRALIZATIONS, CODECS, RULES
+from tests.helpers.schemes import examples_of, task_of, tiny_batch
 
-STEPS = 5
+STEPS = 7
 
 
 class Table:
@@ -53,16 +60,19 @@ def train_islands(scheme, task, program):
 
     def train(rank):
         devices = jax.devices()[rank * per_island :][:per_island]
-        island = build_island(scheme, task, program.plan, shapes, devices)
-        island.executables.rank = rank
-        island.executables.exchange = table.connect(rank)
-        state = island.init(jax.random.key(0))
+        island = Island(scheme, task, program.plan, shapes, devices)
+        state = island.program.init(jax.random.key(0))
         for step in range(STEPS):
-            batch = tiny_batch(step)
+            batch = tiny_batch(step, examples_of(scheme))
             share = len(batch["x"]) // size
             rows = slice(rank * share, (rank + 1) * share)
-            state, _ = island.step(state, {n: v[rows] for n, v in batch.items()})
-        results[rank] = jax.tree.map(np.asarray, island.params(state))
+            pending = island.begin_step(
+                state, {n: v[rows] for n, v in batch.items()}, rank
+            )
+            state, _ = island.finish_step(
+                pending, island.everybody, table.connect(rank)
+            )
+        results[rank] = jax.tree.map(np.asarray, island.program.params(state))
 
     threads = [threading.Thread(target=train, args=(r,)) for r in range(size)]
     for thread in threads:
@@ -79,15 +89,36 @@ CASES = {
     "factors": [(2, Synchronous(), PowerSgd(rank=1)), (2, Synchronous(), Int8())],
 }
 
+# Every codec, and every rule and centralization whose members meet in rounds.
+OTHERS = [
+    *([(3, Synchronous(), codec)] for codec in CODECS),
+    *(
+        [(3, rule, Int8(block=8))]
+        for rule in RULES
+        if not isinstance(rule, STALE_RULES)
+    ),
+    *(
+        [(4, Synchronous(), NoCompression(), center)]
+        for center in CENTRALIZATIONS
+        if not isinstance(center, ParameterServer)
+    ),
+]
 
-@pytest.mark.parametrize("axes", CASES.values(), ids=CASES)
+
+@pytest.mark.parametrize(
+    "axes",
+    [
+        *(pytest.param(axes, id=name) for name, axes in CASES.items()),
+        *(pytest.param(axes, marks=pytest.mark.slow) for axes in OTHERS),
+    ],
+)
 def test_islands_do_and_send_what_the_plan_says(axes) -> None:
     scheme = scheme_over(*axes)
     task = task_of(scheme)
     program = program_of(scheme, task)
     state = program.init(jax.random.key(0))
     for step in range(STEPS):
-        state, _ = program.step(state, tiny_batch(step))
+        state, _ = program.step(state, tiny_batch(step, examples_of(scheme)))
     expected = jax.tree.map(np.asarray, program.params(state))
     params, num_bytes = train_islands(scheme, task, program)
     jax.tree.map(
@@ -101,3 +132,17 @@ def test_islands_do_and_send_what_the_plan_says(axes) -> None:
         for message in exchange.messages_of(exchange.turn_at(step))
     )
     assert num_bytes == planned * scheme.mesh[0].size
+
+
+@pytest.mark.parametrize(
+    "codec", [c for c in CODECS if type(c) in tables.CODECS], ids=str
+)
+def test_a_push_is_what_the_plan_lets_one_member_send_to_another(codec) -> None:
+    program = program_of(scheme_over((2, Asynchronous(), codec)))
+    traffic, [exchange] = Traffic(program.scheme, program.plan), program.plan.exchanges
+    gradients = [np.ones(tensor.shape, tensor.dtype) for tensor in program.plan.tensors]
+    arrays, _ = jax.eval_shape(
+        traffic.encode, gradients, None, traffic.init_residual(), 0
+    )
+    sent = sum(array.size * array.dtype.itemsize for array in arrays)
+    assert sent == traffic.push_bytes == sum(m.operand_bytes for m in exchange.messages)

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from diamond.compiler.islands.crossing import Crossing
 from diamond.runtime.islands.frames import Message
-from diamond.runtime.islands.orders import read_order, write_crossings
-from diamond.runtime.islands.table import Rules, Table
+from diamond.runtime.islands.ledger import Ledger, Schedule
+from diamond.runtime.islands.rounds.orders import Rules, read_order, write_crossings
+from diamond.runtime.islands.rounds.table import Table
 
 LEG = 4
 STEPS = 40
-SCHEDULE = {"steps": STEPS, "evaluate_every": None, "save_every": None}
 
 
 class Simulated:
@@ -26,7 +26,6 @@ class Simulated:
         self.agreed = np.zeros(4 * STEPS, int)
         self.own = np.zeros(4 * STEPS, int)  # since the last meeting
         self.order = None
-        self.is_done = False  # with the steps and the exchange of its order
 
 
 class Simulation:
@@ -35,7 +34,13 @@ class Simulation:
     def __init__(self, rules, seed, paces=(), deaths=()):
         self.random = random.Random(seed)
         self.events = []
-        self.table = Table(rules, self.events.append)
+        self.table = Table(
+            rules,
+            Schedule(STEPS),
+            lambda step: step % LEG == LEG - 1,
+            lambda: 0,
+            self.events.append,
+        )
         self.paces, self.deaths = dict(paces), list(deaths)
         self.queue, self.order_of_entry = [], itertools.count()
         self.members, self.now, self.numbers = {}, 0.0, itertools.count()
@@ -53,8 +58,7 @@ class Simulation:
     def sit(self, number):
         if number in self.members:
             self.members[number] = Simulated()
-            said = {"do": "sit", "step": 0, "leg": LEG, "schedule": SCHEDULE}
-            self.say(number, Message(said))
+            self.say(number, Message({"do": "sit"}))
 
     def say(self, number, message):
         if number in self.members:
@@ -83,20 +87,21 @@ class Simulation:
             member.order = read_order(message)
             assert member.order.place in member.order.group
             object.__setattr__(member.order, "lots", lots)
-            (self.finish if member.is_done else self.meet)(number)
+            self.meet(number)
         else:
             self.go(number, read_order(message), *message.arrays)
 
-    def go(self, number, order, of_all=0):
+    def go(self, number, order, mean=0):
         member = self.members[number]
         if order.ends:
-            if order.saves:
-                self.result = member.agreed + of_all
+            met = [event for event in self.events if event["event"] == "met"]
+            num = len(met[-1]["places"]) - len(met[-1]["late"]) if met else 0
+            self.result = member.agreed + np.rint(mean * num)
             return
         assert order.place in order.group
         if order.gives:
             self.say(number, Message({"do": "give"}, [member.agreed]))
-        member.order, member.is_done = order, False
+        member.order = order
         if not order.adopts:
             self.train(number)
 
@@ -107,7 +112,8 @@ class Simulation:
         def end():
             if number in self.members and self.members[number].order is order:
                 self.members[number].own[list(order.lots)] += 1
-                (self.meet if order.meets else self.finish)(number)
+                meets = order.lots and (order.step + len(order.lots)) % LEG == 0
+                (self.meet if meets else self.finish)(number)
 
         self.later(seconds * len(order.lots), end)
 
@@ -118,12 +124,10 @@ class Simulation:
 
     def finish(self, number):
         member = self.members[number]
-        member.is_done = True
-        said = {"do": "done", "attempt": member.order.attempt, "leg": LEG}
-        losses = [0.0] * len(member.order.lots)
+        said = {"do": "done", "losses": [0.0] * len(member.order.lots)}
         # What is not exchanged yet is so in the report.
-        own = [Crossing("all-reduce", member.own)] if member.order.reports else []
-        self.say(number, write_crossings({**said, "losses": losses}, own))
+        own = [member.own.astype(float)] if member.order.reports else []
+        self.say(number, Message(said, own))
 
     def run(self, num_members):
         """Returns how often each lot is in the last state, and the meetings."""
@@ -186,6 +190,7 @@ def test_a_quorum_does_not_wait_for_a_slow_member_but_counts_its_work() -> None:
     paces=st.dictionaries(st.integers(0, 3), st.floats(0.3, 12.0), max_size=2),
     quorum=st.sampled_from([None, 2, 3]),
     spares=st.integers(0, 2),
+    least=st.integers(1, 3),
 )
 @example(
     seed=0,
@@ -193,18 +198,29 @@ def test_a_quorum_does_not_wait_for_a_slow_member_but_counts_its_work() -> None:
     paces={1: 2.0, 2: 2.0},
     quorum=2,
     spares=0,
+    least=1,
 )
 @settings(max_examples=200, deadline=None)
 def test_no_loss_stops_the_others_and_no_example_is_trained_twice(
-    seed, deaths, paces, quorum, spares
+    seed, deaths, paces, quorum, spares, least
 ) -> None:
-    rules = Rules(4, quorum=quorum, grace=1.0)
+    rules = Rules(4, least, quorum=quorum, grace=1.0)
     simulation = Simulation(rules, seed, paces, deaths)
     lots, met = simulation.run(4 + spares)
     assert lots.max() == 1
     # What does not fill a last step of all, or is with those that were late, is left.
     assert lots.sum() >= 4 * STEPS - 2 * 4 * LEG
     assert len(met) >= STEPS // LEG
+    exchanges = [e for e in simulation.events if e["event"] == "exchanged"]
+    assert min(len(event["places"]) for event in exchanges) >= rules.fewest
+
+
+def test_the_examples_of_a_site_wait_for_it() -> None:
+    ledger = Ledger(2, steps=10, are_sites=True)
+    assert ledger.deal([0, 1], 2) == {0: (0, 2), 1: (1, 3)}
+    ledger.take_back(1)
+    assert ledger.deal([0], 2) == {0: (4, 6)}
+    assert ledger.deal([0, 1], 3) == {0: (8, 10, 12), 1: (1, 3, 5)}
 
 
 @pytest.mark.parametrize("seconds", [0.5, 9.5, 30.0])

@@ -5,26 +5,46 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any
 
 from diamond.compiler.islands.crossing import Crossing
+from diamond.dsl.vocabulary import Quorum, Scheme
+from diamond.dsl.vocabulary.members import find_outer_replicas
 from diamond.runtime.islands.frames import Array, Message
 
 
 @dataclass(frozen=True, slots=True)
-class Schedule:
-    """How long members train, and how often they evaluate and save, in steps."""
+class Rules:
+    """What a table is set for.
 
-    steps: int
-    evaluate_every: int | None = None
-    save_every: int | None = None
-
-
-def is_crossed(before: int, after: int, every: int | None) -> bool:
-    """Whether something that is due every few steps is due between two of them.
-
-    Example:
-        >>> is_crossed(8, 16, 10), is_crossed(10, 18, 10), is_crossed(0, 9, None)
-        (True, False, False)
+    Attributes:
+        num_places: Members of a full table.
+        least: The fewest members that may go on.
+        quorum: The members that suffice for a meeting, or None for all.
+        grace: The most seconds that a quorum waits for the others.
+        are_sites: Whether each place has examples of its own.
     """
-    return every is not None and after // every > before // every
+
+    num_places: int
+    least: int = 1
+    quorum: int | None = None
+    grace: float = 0.0
+    are_sites: bool = False
+
+    @property
+    def fewest(self) -> int:
+        """The fewest members of a meeting."""
+        return min(self.least, self.quorum or self.least)
+
+
+def make_rules(scheme: Scheme, least: int) -> Rules:
+    """Returns the rules of a scheme, with the fewest members that go on."""
+    redundancy = find_outer_replicas(scheme).redundancy
+    quorum = redundancy if isinstance(redundancy, Quorum) else None
+    return Rules(
+        scheme.mesh[0].size,
+        least,
+        quorum=quorum.members if quorum else None,
+        grace=quorum.grace if quorum else 0.0,
+        are_sites=getattr(scheme.data, "partition", None) is not None,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,9 +57,10 @@ class Order:
         place: The member's own.
         step: Steps that the group has taken.
         lots: The examples to train on, one a step.
-        meets: Whether the last of these steps exchanges.
+        restores: Whether to go to the checkpoint of `step` first, or to the start.
         schedule_step: The step that the optimizer's schedules are at, by examples.
         reports: Whether the copies' mean is formed after these steps.
+        newcomers: The places that have a new member.
         adopts: Whether to take another member's state first.
         gives: Whether to give the own state to others first.
         evaluates: Whether to evaluate the state for all.
@@ -52,9 +73,10 @@ class Order:
     place: int
     step: int
     lots: tuple[int, ...] = ()
-    meets: bool = True
+    restores: bool = False
     schedule_step: int = 0
     reports: bool = False
+    newcomers: tuple[int, ...] = ()
     adopts: bool = False
     gives: bool = False
     evaluates: bool = False
@@ -67,8 +89,8 @@ def write_order(order: Order, arrays: Sequence[Array] = (), do: str = "go") -> M
 
     Args:
         order: The order.
-        arrays: The answers that come with it.
-        do: `go`, or `regroup` for a step that is to be taken again.
+        arrays: The mean of the copies, for who evaluates or saves.
+        do: `go`, or `regroup` for an exchange that begins again.
     """
     return Message({"do": do, **asdict(order)}, arrays)
 
@@ -82,7 +104,9 @@ def read_order(message: Message) -> Order:
         True
     """
     said = {each.name: message.head[each.name] for each in fields(Order)}
-    return Order(**said | {name: tuple(said[name]) for name in ("group", "lots")})
+    return Order(
+        **said | {name: tuple(said[name]) for name in ("group", "lots", "newcomers")}
+    )
 
 
 def write_crossings(head: dict[str, Any], crossings: Sequence[Crossing]) -> Message:

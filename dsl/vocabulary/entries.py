@@ -1,0 +1,64 @@
+"""What a row of `tables` says of its term."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+
+@dataclass(frozen=True, slots=True)
+class TermEntry:
+    """A term of a family, such as `gossip` of the centralizations.
+
+    Attributes:
+        name: Its word in the language.
+        term: Its dataclass.
+        is_implemented: Whether the compiler implements it.
+        cites: The keys of its papers.
+    """
+
+    name: str
+    term: type
+    is_implemented: bool = True
+    cites: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class CodecEntry(TermEntry):
+    """A codec, with the properties that decide what it can be combined with.
+
+    Attributes:
+        by_blocks: Whether it encodes each block of values separately, so that servers,
+            neighbours and owners of shards can decode single blocks.
+        any_shape: Whether it also encodes vectors; otherwise biases and norms, which
+            are small and sensitive, are sent uncompressed.
+        adds_up: Whether the sum of its messages is the message for the sum.
+        needs_feedback: Whether training may not converge without feedback, so that it
+            is refused where feedback is not possible.
+        gradients_only: Whether it only works on gradients, not on displacements of
+            parameters.
+        sends_late: Whether it keeps most of a gradient for later exchanges.
+        shares_state: Whether it learns from each mean something that all members must
+            have alike, such as a basis, so that none may miss an exchange.
+    """
+
+    by_blocks: bool = False
+    any_shape: bool = False
+    adds_up: bool = False
+    needs_feedback: bool = False
+    gradients_only: bool = False
+    sends_late: bool = False
+    shares_state: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RuleEntry(TermEntry):
+    """A consistency rule, with the properties that decide what it can be combined with.
+
+    Attributes:
+        exchanges: What is exchanged: gradients or parameters.
+        is_loose: Whether the copies may differ between steps.
+        has_versions: Whether gradients are computed at parameters of earlier steps.
+    """
+
+    exchanges: Literal["gradients", "parameters"] = "gradients"
+    is_loose: bool = False
+    has_versions: bool = False

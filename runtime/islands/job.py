@@ -1,0 +1,106 @@
+"""What every process of a run needs of it: examples, evaluations and checkpoints."""
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.state import State
+from diamond.dsl.vocabulary.members import (
+    count_shares,
+    find_outer_replicas,
+    needs_server,
+)
+from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.checkpoints.identity import (
+    check_identity,
+    describe_run,
+    update_digests,
+)
+from diamond.runtime.data import Batch
+from diamond.runtime.failures import RunFailed
+from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands.ledger import Schedule, locate_lot
+from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.session import Session
+
+_ADVICE = "; try a smaller learning rate, or `clip`"
+
+
+class Job:
+    """A session with its run folder.
+
+    Attributes:
+        session: What is trained.
+        has_server: Whether members push to a server, or meet in rounds.
+        schedule: How long it is trained, and when it is evaluated and saved.
+        store: Its checkpoints.
+    """
+
+    def __init__(self, session: Session, run: RunFolder) -> None:
+        scheme, train = session.scheme, session.scheme.train
+        self.session, self._run = session, run
+        self.has_server = needs_server(find_outer_replicas(scheme))
+        self.schedule = Schedule(train.steps, train.evaluate, train.checkpoint)
+        self.store = CheckpointStore(run.checkpoints)
+        # Rounds have the state of the mesh engine, so either goes on from the other.
+        engine = "server" if self.has_server else "mesh"
+        digests = session.data.fingerprint.digests
+        self._meta = describe_run(scheme, engine, digests, session.own)
+        self._batch = next(iter(session.data.example_shapes().values())).shape[0]
+
+    def read_lot(self, lot: int) -> Batch:
+        """Returns one member's share of a batch; see `ledger`."""
+        num_shares = count_shares(self.session.scheme)
+        return self.session.data.batch_at(*locate_lot(lot, num_shares, self._batch))
+
+    def evaluate(self, program: Program, state: State, step: int) -> Message:
+        """Returns the report of an evaluation; without held-out data it is empty."""
+        data = self.session.data.held_out()
+        is_empty = not len(next(iter(data.values())))
+        metrics = {} if is_empty else program.evaluate(state, data)
+        return Message({"do": "measured", "step": step, "metrics": metrics})
+
+    def find_start(self) -> int:
+        """Returns the newest step that was saved, or 0.
+
+        Raises:
+            EnvironmentProblem: If it belongs to another scheme or other data.
+        """
+        step = self.store.latest_step()
+        if step is not None:
+            fingerprint = self.session.data.fingerprint
+            saved = update_digests(self.store.metadata(step), fingerprint)
+            way_out = {"way_out": "give another folder with --out"}
+            check_identity(saved, self._meta | way_out)
+        return step or 0
+
+    def save(self, state: State, step: int) -> None:
+        """Saves a state as that of a step.
+
+        Raises:
+            RunFailed: If it is not finite, or cannot be written.
+        """
+        if step in self.store.all_steps():
+            return
+        if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state)):
+            raise RunFailed(f"the state of step {step:,} is not finite{_ADVICE}")
+        self.store.save(
+            step, state._replace(step=np.asarray(step, np.int32)), self._meta
+        )
+        self._run.write_inputs(self.session.inputs)
+
+
+def read_loss(metrics: Mapping[str, Any], step: int) -> float:
+    """Returns the mean loss of a member's devices in one step.
+
+    Raises:
+        RunFailed: If it is not finite.
+    """
+    loss = float(np.asarray(metrics["loss"]).mean())
+    if not math.isfinite(loss):
+        raise RunFailed(f"the loss is not finite after step {step:,}{_ADVICE}")
+    return loss

@@ -1,0 +1,1 @@
+"""Members that meet in rounds, at a table that answers their collectives."""

@@ -1,0 +1,337 @@
+"""The table at which members meet: who is waited for, who is late, who gets a state.
+
+    sit    a new member waits for a place; when all places are taken, all begin
+    meet   it brings its part of a step's collectives, and gets its answer once all of
+           its group have come
+    done   after the last step before a meeting and its exchange: once all have said so,
+           each gets an order, which says what to train until the next one
+
+With a quorum, a group meets without those that the grace has not brought. They bring
+their part to the next meeting, and then take the state of a member that was on time. So
+do those that are new. A member that is lost leaves its place to whoever sits next.
+
+Means, chunks and partners depend on how many there are, so a group that has changed
+begins the exchange again. This is a state machine without a clock or a network: it is
+given messages with their times, and returns what to say to whom.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from diamond.compiler.islands.crossing import answer
+from diamond.runtime.islands.drive import BEGIN_PATIENCE, Note, Replies
+from diamond.runtime.islands.frames import Array, Message
+from diamond.runtime.islands.ledger import Ledger, Schedule, is_crossed
+from diamond.runtime.islands.rounds.orders import (
+    Order,
+    Rules,
+    read_crossings,
+    write_order,
+)
+from diamond.runtime.islands.rounds.patience import Patience
+
+
+class Table:
+    """Where the members of a run meet; a `Coordinator`.
+
+    Args:
+        rules: What it is set for.
+        schedule: How long members train, and when one evaluates and saves.
+        meets_at: Step -> whether members exchange anything in it.
+        find_start: Returns the step of the newest checkpoint, or 0.
+        note: Is told what happens, as records for the run's events.
+    """
+
+    def __init__(
+        self,
+        rules: Rules,
+        schedule: Schedule,
+        meets_at: Callable[[int], bool],
+        find_start: Callable[[], int],
+        note: Note,
+    ) -> None:
+        self._rules, self._schedule, self._note = rules, schedule, note
+        self._meets_at, self._find_start = meets_at, find_start
+        self.num_meetings, self._is_stopping = 0, False
+        self._ledger = Ledger(rules.num_places, 0)
+        self._patience = Patience(rules.quorum, rules.grace)
+        self._listening: set[int] = set()  # are owed a reply
+        self._round = Order(0, (), 0, 0)  # what its orders have in common
+        self._num_steps = 0  # of this round
+        self._clear()
+
+    def _clear(self) -> Replies:
+        """Sends everybody back to the newest checkpoint."""
+        self._waiting: set[int] = set()  # for a place
+        self._places: dict[int, int] = {}
+        self._group: list[int] = []  # who is expected, in the order of places
+        self._parts: dict[int, Message] = {}
+        self._is_meeting = False  # whether the exchange of this round is still to come
+        self._late: list[int] = []  # have brought a part that was not awaited any more
+        self._behind: set[int] = set()  # of the group, those who were late
+        self._takers: dict[int, int] = {}  # who waits for whose state
+        self._heirs: dict[int, Message] = {}  # can end the run; the first one does
+        self._since = math.inf  # when there was a quorum, or the first one sat down
+        return self._reply(
+            (m, Message({"do": "again"})) for m in sorted(self._listening)
+        )
+
+    @property
+    def deadline(self) -> float:
+        """See `Coordinator`."""
+        return self._since + (self._patience.seconds if self._group else BEGIN_PATIENCE)
+
+    def receive(self, member: int, message: Message, now: float) -> Replies:
+        """See `Coordinator`."""
+        said = message.head["do"]
+        if said == "give":
+            takers = [m for m, giver in self._takers.items() if giver == member]
+            self._takers = {m: g for m, g in self._takers.items() if g != member}
+            state = Message({"do": "take"}, message.arrays)
+            return self._reply((taker, state) for taker in takers)
+        self._listening.add(member)
+        if said == "sit":
+            self._waiting.add(member)
+            if self._group:
+                return []
+            self._since = min(self._since, now)
+            return self._begin(now)
+        if member not in self._places:
+            return self._reply([(member, Message({"do": "again"}))])
+        self._patience.note_arrival(member, now)
+        if member not in self._group:
+            self._late.append(member)
+            return []
+        if said == "meet" and message.head["attempt"] != self._round.attempt:
+            return self._reply([self._regroup(member)])
+        self._parts[member] = message
+        if (
+            said == "meet"
+            and len(self._parts.keys() - self._behind) == self._rules.quorum
+        ):
+            self._since = min(self._since, now)
+        return self._answer(now)
+
+    def lose(self, member: int, now: float) -> Replies:
+        """See `Coordinator`."""
+        self._listening.discard(member)
+        self._waiting.discard(member)
+        if self._heirs:
+            was_first = member == next(iter(self._heirs))
+            self._heirs.pop(member, None)
+            return self._name_heir() if was_first else []
+        if member not in self._places:
+            return []
+        self._note_place("lost", member)
+        # Who waits for its state gets that of another one, after the next meeting.
+        stranded = [m for m, giver in self._takers.items() if giver == member]
+        self._waiting |= set(stranded)
+        for gone in (member, *stranded):
+            self._ledger.take_back(self._places.pop(gone))
+            self._takers.pop(gone, None)
+        self._late = [m for m in self._late if m in self._places]
+        if len(self._places) < self._rules.least:
+            return self._clear()
+        remaining = [m for m in self._group if m in self._places]
+        return [] if remaining == self._group else self._shrink(remaining, now)
+
+    def tick(self, now: float) -> Replies:
+        """See `Coordinator`."""
+        if now < self.deadline:
+            return []
+        if not self._group:
+            return self._begin(now)
+        for member in self._group:
+            if member not in self._parts:
+                self._note_place("late", member)
+        return self._shrink([m for m in self._group if m in self._parts], now)
+
+    def stop(self) -> None:
+        """See `Coordinator`."""
+        self._is_stopping = True
+
+    def _begin(self, now: float) -> Replies:
+        """Lets all start from the newest checkpoint, if enough have sat down."""
+        rules, is_due = self._rules, now >= self.deadline
+        if len(self._waiting) < (rules.least if is_due else rules.num_places):
+            self._since = now if is_due else self._since
+            return []
+        start = self._find_start()
+        steps, self._since = max(self._schedule.steps, start), math.inf
+        self._ledger = Ledger(rules.num_places, steps, start, are_sites=rules.are_sites)
+        members = self._seat()
+        places = self._list_places(members)
+        self._note({"event": "begun", "step": start, "steps": steps, "places": places})
+        # All have the state of the checkpoint, which is as good as a mean.
+        self._round = replace(
+            self._round, step=start, schedule_step=start, reports=True
+        )
+        self._num_steps = 0
+        return self._deal(members, (), now)
+
+    def _answer(self, now: float) -> Replies:
+        """Answers the group, if all of it have brought their parts."""
+        if any(member not in self._parts for member in self._group):
+            return []
+        parts = {member: self._parts[member] for member in self._group}
+        self._parts, self._since = {}, math.inf
+        places, first = self._list_places(self._group), parts[self._group[0]].head
+        if not self._is_meeting or first["last"]:
+            for place in places:  # what they did is in the state of all
+                self._ledger.finish(place)
+        if self._is_meeting:
+            if first["last"]:
+                self._is_meeting, clock = False, self._round.step + self._num_steps - 1
+                self._note({"event": "exchanged", "clock": clock, "places": places})
+            collectives = zip(*map(read_crossings, parts.values()), strict=True)
+            answers = [answer(crossings) for crossings in collectives]
+            return self._reply(
+                (member, Message({"do": "answer"}, [each[rank] for each in answers]))
+                for rank, member in enumerate(self._group)
+            )
+        self.num_meetings += 1
+        late = self._list_places(m for m in self._group if m in self._behind)
+        met = {
+            "event": "met",
+            "step": self._ledger.step,
+            "places": places,
+            "late": late,
+        }
+        self._note(met | {"losses": [part.head["losses"] for part in parts.values()]})
+        # The late have added their work, but their own copies are out of date.
+        current = [m for m in self._group if m not in self._behind]
+        mean = [
+            np.mean(copies, axis=0, dtype=np.float64).astype(copies[0].dtype)
+            for copies in zip(*(parts[m].arrays for m in current), strict=True)
+        ]
+        return self._deal(current, mean, now)
+
+    def _deal(
+        self, current: Sequence[int], mean: Sequence[Array], now: float
+    ) -> Replies:
+        """Begins a round, given who has the agreed state, and perhaps their mean."""
+        before, schedule, ledger = self._round, self._schedule, self._ledger
+        restores, newcomers = not self._group, self._seat()
+        takers = [*(m for m in self._group if m in self._behind), *newcomers]
+        members = sorted([*current, *takers], key=self._places.__getitem__)
+        step = max(ledger.step, before.schedule_step)
+        num_left = 0 if self._is_stopping else ledger.num_left // len(members)
+        # A run ends with the mean of all copies, for which a last round may be needed.
+        if before.reports and not num_left:
+            step = step if self._is_stopping else max(step, schedule.steps)
+            end = Order(0, (), 0, before.step, schedule_step=step, restores=restores)
+            end = replace(end, evaluates=True, saves=True, ends=True)
+            self._heirs = dict.fromkeys(current, write_order(end, mean))
+            self._group = list(current)
+            return self._name_heir()
+
+        # The clock counts the steps that were taken: more than `step` after a loss.
+        clock = before.step + self._num_steps
+        leg = next((n + 1 for n in range(num_left) if self._meets_at(clock + n)), None)
+        self._is_meeting, self._num_steps = leg is not None, leg or num_left
+        lots = ledger.deal(self._list_places(members), self._num_steps)
+        self._patience.start_round(members, now)
+        self._behind, self._group = set(), members
+        if self._is_meeting:
+            self._behind, self._late = set(self._late), []
+            awaited = {*self._patience.select_awaited(members), *self._behind}
+            self._group = sorted(awaited, key=self._places.__getitem__)
+        periods = schedule.evaluate_every, schedule.save_every
+        is_last = not num_left or ledger.num_left < len(members)
+        self._round = Order(
+            attempt=before.attempt + 1,
+            group=tuple(self._list_places(self._group)),
+            place=0,
+            step=clock,
+            restores=restores,
+            schedule_step=step,
+            reports=is_last or any(is_crossed(step, ledger.step, p) for p in periods),
+            newcomers=tuple(self._list_places(newcomers)),
+        )
+        leader = next((m for m in current if m in self._group), current[0])
+        self._takers |= dict.fromkeys(takers, leader)
+        for member in newcomers:
+            self._note_place("joined", member)
+        self._note(
+            {
+                "event": "dealt",
+                "step": step,
+                "places": [*lots],
+                "lots": [*lots.values()],
+                "meets": self._is_meeting,
+                "giver": self._places[leader],
+                "takers": self._list_places(takers),
+                "newcomers": self._round.newcomers,
+            }
+        )
+        evaluates, saves = (is_crossed(before.schedule_step, step, p) for p in periods)
+        replies = []
+        for member, (place, own) in zip(members, lots.items(), strict=True):
+            order = replace(
+                self._round,
+                # Who is not waited for still takes its steps as one of a group.
+                group=tuple(sorted({*self._round.group, place})),
+                place=place,
+                lots=own,
+                adopts=member in takers,
+            )
+            if member == leader:
+                order = replace(
+                    order, gives=bool(takers), evaluates=evaluates, saves=saves
+                )
+            replies.append(
+                (member, write_order(order, mean if member == leader else ()))
+            )
+        return self._reply(replies + [self._regroup(m) for m in sorted(self._behind)])
+
+    def _name_heir(self) -> Replies:
+        """Lets one member evaluate and save the last state; the others wait."""
+        return self._reply([*self._heirs.items()][:1]) if self._heirs else self._clear()
+
+    def _shrink(self, members: Sequence[int], now: float) -> Replies:
+        """Goes on with a smaller group."""
+        if set(members) <= self._behind:  # nobody is left who has the agreed state
+            return self._clear()
+        blocked = [*self._parts]
+        if self._is_meeting and len(members) < self._rules.fewest:
+            # Too few to meet, so the slow are waited for after all.
+            self._behind |= self._places.keys() - members
+            members = sorted(self._places, key=self._places.__getitem__)
+            blocked, self._late = blocked + self._late, []
+        self._group, self._since = list(members), math.inf
+        if not self._is_meeting:
+            return self._answer(now)
+        group, self._parts = tuple(self._list_places(members)), {}
+        self._round = replace(self._round, attempt=self._round.attempt + 1, group=group)
+        return self._reply(self._regroup(m) for m in members if m in blocked)
+
+    def _seat(self) -> list[int]:
+        """Gives free places to those that wait, and returns them."""
+        free = sorted({*range(self._rules.num_places)} - {*self._places.values()})
+        seated = sorted(self._waiting)[: len(free)]
+        for member, place in zip(seated, free, strict=False):
+            self._waiting.remove(member)
+            self._places[member] = place
+        return seated
+
+    def _regroup(self, member: int) -> tuple[int, Message]:
+        """Tells a member with whom it meets, and in which step."""
+        step = self._round.step + self._num_steps - 1
+        order = replace(self._round, place=self._places[member], step=step)
+        return member, write_order(order, do="regroup")
+
+    def _list_places(self, members: Iterable[int]) -> list[int]:
+        return [self._places[member] for member in members]
+
+    def _note_place(self, event: str, member: int) -> None:
+        step = self._round.schedule_step
+        self._note({"event": event, "place": self._places[member], "step": step})
+
+    def _reply(self, replies: Iterable[tuple[int, Message]]) -> Replies:
+        listed = list(replies)
+        # Takers have their order, and still wait for a state to begin with.
+        self._listening -= {member for member, _ in listed} - set(self._takers)
+        return listed

@@ -1,0 +1,1 @@
+"""Members that push gradients to a server, which has the only model."""

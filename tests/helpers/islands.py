@@ -1,0 +1,111 @@
+"""Runs of members as threads in simulated time, over a tiny model in fp64."""
+
+import functools
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+import pytest
+
+from diamond.dsl.load import load_text
+from diamond.runtime.checkpoints.leaves import name_leaves
+from diamond.runtime.islands.carriers.threads import ThreadCarrier
+from diamond.runtime.islands.check import check_scheme
+from diamond.runtime.islands.drive import drive
+from diamond.runtime.islands.job import Job
+from diamond.runtime.islands.replay import replay_compiled, replay_reference
+from diamond.runtime.islands.roles import compile_member, make_coordinator
+from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.session import open_session
+
+STEPS, BOUND = 16, 1e-10
+ADAM = "adamw(lr = warmup_cosine(peak = 1e-2, warmup = 3 steps))"
+
+
+@pytest.fixture
+def fp64():
+    """For all threads, which `jax.enable_x64` is not."""
+    jax.config.update("jax_enable_x64", True)
+    yield
+    jax.config.update("jax_enable_x64", False)
+
+
+def write_scheme(
+    clauses,
+    *,
+    model="mlp { width = 8; layers = 1 }",
+    data="digits { batch = 32 }",
+    train=f"optimizer = {ADAM}",
+    mesh="mesh { site = 4 }",
+):
+    return f"""
+        model {model}
+        data {data}
+        train {{ {train}; steps = {STEPS}; precision = fp64 }}
+        {mesh}
+        replicas over site {{ {clauses} }}
+    """
+
+
+@functools.lru_cache(maxsize=2)
+def compile_scheme(text):
+    """Returns the session of a scheme, and what its members run."""
+    scheme, _ = load_text(text)
+    check_scheme(scheme, 1)
+    session = open_session(scheme, Path(), engine=None)
+    return session, compile_member(
+        Job(session, RunFolder(Path("unused"))), jax.devices()
+    )
+
+
+class Run(NamedTuple):
+    job: Job
+    train: Any
+    events: list[dict[str, Any]]
+
+    def select(self, kind):
+        return [event for event in self.events if event["event"] == kind]
+
+    def assert_replayed(self):
+        assert replay_compiled(self.job, self.events, self.train) == []
+        losses, params = replay_reference(self.job, self.events)
+        assert all(error <= BOUND for _, error in losses), losses
+        assert params <= BOUND
+
+    def assert_equal_to_mesh(self):
+        session = self.job.session
+        program = session.program
+        state = program.init(jax.random.key(session.scheme.train.seed))
+        for step in range(STEPS):
+            state, _ = program.step(state, session.data.batch_at(step))
+        saved = self.job.store.load_arrays(STEPS, ("params/",))
+        for name, leaf in name_leaves({"params": program.params(state)}).items():
+            copies = np.broadcast_to(leaf, saved[name].shape)
+            np.testing.assert_allclose(saved[name], copies, rtol=0, atol=BOUND)
+        metrics = program.evaluate(state, session.data.held_out())
+        assert self.select("measured")[-1]["metrics"] == pytest.approx(metrics)
+
+
+def simulate(text, folder, *, seed=0, spares=0, least=1, stop_at=None, **fates):
+    """Trains a scheme; `paces` and `kills` are those of `ThreadCarrier`."""
+    session, train = compile_scheme(text)
+    job, events = (
+        Job(session, RunFolder(folder)),
+        [{"event": "started", "least": least}],
+    )
+    coordinator = make_coordinator(job, least, job.find_start, events.append)
+    with ThreadCarrier(lambda _, link: train(job, link), seed=seed, **fates) as carrier:
+        drive(
+            coordinator,
+            carrier,
+            session.scheme.mesh[0].size + spares,
+            events.append,
+            should_stop=lambda: stop_at is not None and carrier.now() > stop_at,
+        )
+    run = Run(job, train, events)
+    # Each kill has happened, and nobody has ended in another way.
+    assert {event["member"] for event in run.select("gone")} == {
+        *fates.get("kills", ())
+    }
+    return run

@@ -1,0 +1,93 @@
+"""Random runs with losses and newcomers, against themselves and NumPy."""
+
+import random
+
+import pytest
+
+from tests.helpers.islands import ADAM, fp64, simulate, write_scheme  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("fp64")
+
+QUORUM = "redundancy = quorum(members = 2, grace = 0.1 s)"
+LOCAL = "consistency = local(every = 2, outer = nesterov)"
+SITES = "digits { batch = 32; partition = dirichlet(alpha = 1.0) }"
+WEIGHTS = "centralization = allreduce(weights = examples)"
+LAYERS = "convnet { channels = 2; stages = 1; norm = batchnorm; dropout = 0.2 }"
+CHIPS = "mesh { site = 4; chip = 2 }\n"
+ZERO = CHIPS + "parallelism { zero(stage = 3) over chip }"
+TENSOR = CHIPS + "parallelism { tensor over chip }"
+INNER = CHIPS + "replicas over chip { }"
+KEPT = f"optimizer = {ADAM}; clip = 0.5; average = ema(decay = 0.9); evaluate = 5"
+SCHEMES = {
+    "randomk": write_scheme(f"compression = randomk(density = 0.2); {QUORUM}"),
+    "dgc": write_scheme("compression = dgc(density = 0.1, warmup = 0)"),
+    "onebit": write_scheme(
+        "compression = onebit(start = 4)", model="mlp { width = 16; layers = 1 }"
+    ),
+    "pipelined": write_scheme(
+        "consistency = pipelined; compression = topk(density = 0.1)"
+    ),
+    "powersgd": write_scheme(f"{LOCAL}; compression = powersgd(rank = 1)"),
+    "statistics": write_scheme("", model=LAYERS),
+    "dropout": write_scheme(f"{LOCAL}; {QUORUM}", model=LAYERS, train=KEPT),
+    "streaming": write_scheme(
+        "consistency = local(every = 4, outer = bmuf, fragments = 2, delay = 1)\n"
+        f"compression = sign(block = 16); {QUORUM}"
+    ),
+    "phases": write_scheme(
+        f"consistency = synchronous for 4 steps, "
+        f"then local(every = 2, state = average); {QUORUM}"
+    ),
+    "elastic": write_scheme(
+        f"consistency = elastic(every = 2); compression = qsgd; {QUORUM}"
+    ),
+    "gossip": write_scheme(f"centralization = gossip(push_sum = true); {QUORUM}"),
+    "sites": write_scheme(
+        f"{WEIGHTS}; consistency = local(every = 2, correction = scaffold)", data=SITES
+    ),
+    "zero": write_scheme(
+        f"{LOCAL}; compression = int4(block = 8); {QUORUM}", mesh=ZERO
+    ),
+    "tensor": write_scheme(f"{LOCAL}; compression = int8(block = 8)", mesh=TENSOR),
+    "inner": write_scheme(
+        f"{LOCAL}; compression = int8(block = 8); {QUORUM}", mesh=INNER
+    ),
+    "async": write_scheme("consistency = asynchronous", train=KEPT),
+    "damped": write_scheme(
+        "consistency = asynchronous(compensation = damped); compression = qsgd"
+    ),
+    "dc": write_scheme(
+        "consistency = asynchronous(max_staleness = 1, compensation = dc); "
+        "compression = sign(block = 16)"
+    ),
+    "ssp": write_scheme(
+        "consistency = stale_synchronous(bound = 1); compression = cast"
+    ),
+    "hogwild": write_scheme("consistency = hogwild; compression = int4", mesh=TENSOR),
+    "async dropout": write_scheme(
+        "consistency = asynchronous", model=LAYERS, mesh=INNER
+    ),
+    "async zero": write_scheme(
+        "consistency = asynchronous; compression = int8", mesh=ZERO
+    ),
+    "async sites": write_scheme("include async_ps", data=SITES),
+    "backup": write_scheme("centralization = parameter_server(backup = 1)"),
+    "coded": write_scheme("redundancy = coded(stragglers = 1)"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("name", SCHEMES)
+def test_random_runs_are_replayed(tmp_path, name, seed) -> None:
+    draw = random.Random(f"{name} {seed}")
+    victims = draw.sample(range(4), draw.choice([1, 2, 2]))
+    run = simulate(
+        SCHEMES[name],
+        tmp_path,
+        seed=seed,
+        paces={member: draw.choice([0.1, 0.1, 0.15, 0.3]) for member in range(6)},
+        kills={member: draw.uniform(0.5, 1.3) for member in victims},
+    )
+    assert run.select("lost") and run.select("joined")
+    run.assert_replayed()

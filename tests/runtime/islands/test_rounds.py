@@ -1,0 +1,54 @@
+"""Members train what the program over all devices trains, and outlive each other."""
+
+import pytest
+
+from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("fp64")
+
+DILOCO = write_scheme("""
+    consistency = local(every = 2, outer = nesterov, correction = scaffold)
+    compression = int8(block = 64)
+    redundancy = quorum(members = 3, grace = 0.2 s)
+""")
+
+
+def test_members_end_where_the_program_over_all_devices_ends(tmp_path) -> None:
+    run = simulate(DILOCO, tmp_path)
+    run.assert_equal_to_mesh()
+    [exchange] = run.job.session.plan.exchanges
+    planned = sum(message.operand_bytes for message in exchange.messages) * STEPS // 2
+    heard = [e for e in run.select("heard") if (e["kind"], e["member"]) == ("meet", 2)]
+    assert sum(event["num_bytes"] for event in heard) == planned
+
+
+def test_the_others_go_on_and_a_newcomer_takes_the_place(tmp_path) -> None:
+    run = simulate(DILOCO, tmp_path, kills={0: 0.7})
+    assert [event["place"] for event in run.select("joined")] == [0]
+    sizes = [len(event["places"]) for event in run.select("met")]
+    assert sizes[0] == sizes[-1] == 4 and 3 in sizes
+    trained = sum(len(own) for event in run.select("met") for own in event["losses"])
+    assert 4 * STEPS - 4 < trained <= 4 * STEPS
+    assert run.select("saved")[-1]["step"] == STEPS
+    run.assert_replayed()
+
+
+def test_a_late_member_adds_its_progress_and_not_its_old_parameters(tmp_path) -> None:
+    text = write_scheme(
+        "consistency = local(every = 2); "
+        "redundancy = quorum(members = 3, grace = 0.2 s)"
+    )
+    run = simulate(text, tmp_path, paces={3: 0.35})
+    assert any(event["late"] == [3] for event in run.select("met"))
+    assert any("a - x" in line for line in run.job.session.plan.equations)
+    run.assert_replayed()
+
+
+def test_a_stopped_run_goes_on_and_too_few_go_back_to_its_checkpoint(tmp_path) -> None:
+    [saved] = simulate(DILOCO, tmp_path, stop_at=1.0).select("saved")
+    assert 0 < saved["step"] < STEPS
+    run = simulate(DILOCO, tmp_path, least=4, kills={1: 0.8})
+    assert [event["step"] for event in run.select("begun")] == [saved["step"]] * 2
+    first, again = (e for e in run.select("met") if e["step"] == saved["step"] + 2)
+    assert first["losses"] == again["losses"]
+    assert run.job.find_start() == STEPS
