@@ -18,6 +18,13 @@ from diamond.runtime.islands.frames import Message
 ECHO = ["-P", str(Path(__file__).with_name("echo_member.py"))]
 TIMEOUT = 300  # seconds after which a test counts as hung
 TOKEN = secrets.token_hex()  # Ray reads it once in a process
+# The command `ray`, which by itself has either several nodes or loopback, not both.
+RAY = """
+from ray.scripts import scripts
+scripts.ray_constants.ENABLE_RAY_CLUSTER = True
+scripts.services.get_node_ip_address = lambda address=None: "127.0.0.1"
+scripts.main()
+"""
 
 
 def wait_until(find):
@@ -99,7 +106,7 @@ class RayCluster:
         return self._start(f"--address={self.address}", *options)
 
     def _start(self, *options):
-        command = [sys.executable, "-m", "ray.scripts.scripts", "start", *options]
+        command = [sys.executable, "-c", RAY, "start", *options]
         command += ["--node-ip-address=127.0.0.1", "--object-store-memory=300000000"]
         command += ["--min-worker-port=0", "--max-worker-port=0"]
         environment = {**os.environ, "RAY_AUTH_MODE": self._auth_mode}
