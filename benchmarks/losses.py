@@ -145,6 +145,7 @@ def measure_kills(seconds: float, every: float, spares: int, seed: int) -> None:
     run = train(QUORUM, options, steps=steps, every=every, seed=seed)
     gone, met = run.select("gone"), run.select("met")
     assert len(gone) == run.num_kills and all("SIGKILL" in e["reason"] for e in gone)
+    assert len(run.select("begun")) == 1, "steps were taken twice"
     useful = sum(run.measure_rates()) / sum(calm.measure_rates())
     length = met[-1]["time"] - met[0]["time"]
     print(

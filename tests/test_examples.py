@@ -28,6 +28,7 @@ CHOICES = {
     "elastic": 0.97,
     "ensemble": 0.94,
     "gossip": 0.97,
+    "islands": 0.96,
     "mixed": 0.97,
     "onebit_adam": 0.97,
     "parameter_server": 0.97,

@@ -8,7 +8,7 @@ from diamond.dsl.legality.timeline import clause_phases
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import NoCompression
-from diamond.dsl.vocabulary.consistency import Synchronous
+from diamond.dsl.vocabulary.consistency import Scaffold, Synchronous
 from diamond.dsl.vocabulary.members import needs_server
 from diamond.dsl.vocabulary.parallelism import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -69,6 +69,16 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
                 help="leave it out: `backup` of `parameter_server` and the stale rules "
                 "say who is waited for",
             )
+        for phase in clause_phases(block, "consistency"):
+            if isinstance(getattr(phase.term, "correction", None), Scaffold):
+                yield Finding(
+                    "D170",
+                    "`scaffold` compares the steps of all members from one anchor, "
+                    "which a late member does not have",
+                    phase.path,
+                    expected="`correction = proximal`, or no `quorum`",
+                    labels=((path, "the quorum"),),
+                )
         for phase in clause_phases(block, "compression"):
             if isinstance(phase.term, SHARING_CODECS):
                 yield Finding(

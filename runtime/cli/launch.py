@@ -97,7 +97,8 @@ def _parse_resources(
     type=click.FloatRange(min=1),
     metavar="SECONDS",
     help="Restart if no process finishes a step for this long, including compilation. "
-    "By default, there is no limit.",
+    "With --engine actors, replace a member that takes longer for a round. By default, "
+    "there is no limit.",
 )
 @click.option(
     "--restarts",
@@ -106,7 +107,7 @@ def _parse_resources(
     show_default=True,
     metavar="N",
     help="Restart all processes from the last checkpoint when one is lost, at most N "
-    "times. With --engine actors, replace at most N in a row without a meeting.",
+    "times. With --engine actors, replace all N times at most without progress.",
 )
 @click.option(
     "--rejoin",
@@ -235,7 +236,6 @@ def launch(
                 "--resize": resize,
                 "--change": change,
                 "--tensorboard": tensorboard,
-                "--patience": patience,
                 "--rejoin": rejoin,
                 "--print": scheduler,
             }
@@ -244,6 +244,7 @@ def launch(
             from diamond.runtime.cli.launch_actors import launch_actors
 
             command = ["member", file, "--out", str(folder), *_pass_on((), None)]
+            command += ["--patience", str(patience)] if patience else []
             launch_actors(
                 scheme,
                 [*DIAMONDC, *command],

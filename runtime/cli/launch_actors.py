@@ -92,8 +92,8 @@ def launch_actors(
         "checkpoint": result["checkpoint"],
     }
     if result["dropped_gradients"]:
-        rows["lost"] += (
-            f", {result['dropped_gradients']:,} gradients that came too late"
+        rows["dropped"] = (
+            f"{result['dropped_gradients']:,} gradients, late or redundant"
         )
     click.echo(scheme.name)
     for label, text in rows.items():

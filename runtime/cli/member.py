@@ -18,14 +18,17 @@ from diamond.runtime.processes.peer_failure import die_with_parent
 @click.option("--scheme", "text", required=True, help="FILE as the run began with it.")
 @plugins
 @click.option("--parent", type=int, required=True, help="The process to end with.")
+@click.option("--patience", type=float, help="Seconds after which it counts as stuck.")
 def member(
     file: str,
     out: Path,
     text: str,
     parent: int,
+    patience: float | None,
 ) -> int:
     """Train as one member, and meet the others at the table of the parent."""
     die_with_parent(parent)
+    from diamond.runtime.islands.carriers.carrier import WatchedLink
     from diamond.runtime.islands.carriers.processes import connect_to_table
     from diamond.runtime.islands.frames import Message
 
@@ -43,11 +46,12 @@ def member(
             devices = prepare_devices(num_devices, precision=scheme.train.precision)
             session = open_session(scheme, Path(file).parent, engine=None)
             job = Job(session, RunFolder(out))
-            compile_member(job, devices)(job, link)
+            compile_member(job, devices)(
+                job, WatchedLink(link, patience) if patience else link
+            )
         except ConnectionError:
             return PeersLost.exit_code  # the parent has ended the run, or is gone
         except Failure as failure:
-            # Others would fail in the same way, so the run ends.
             reason = {"reason": str(failure), "code": failure.exit_code}
             link.send(Message({"do": "fail", **reason}))
             raise

@@ -88,6 +88,7 @@ def replay(run: Path, engine: str) -> int:
             f"  reference  losses agree within {bound:g} {until}; the last parameters "
             f"differ by {params:.1e}"
         )
-        if precision == "fp64" and (beyond or not params <= bound):
+        has_drifted = precision == "fp64" and (beyond or params > bound)
+        if has_drifted or math.isnan(params):
             raise RunFailed("the run is not what the reference engine computes")
     return 0

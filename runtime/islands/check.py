@@ -52,7 +52,9 @@ def check_scheme(scheme: Scheme, least: int) -> None:
     if needs_server(find_outer_replicas(scheme)):
         problems += _find_server_problems(scheme)
     else:
-        problems += _find_size_problems(scheme, make_rules(scheme, least).fewest)
+        problems += _find_size_problems(
+            scheme, make_rules(scheme, least).smallest_group
+        )
     if problems:
         raise EnvironmentProblem("\n".join(problems))
 

@@ -1,5 +1,7 @@
 """Runs a table or a server: hears the members, and starts others for the lost."""
 
+import heapq
+import itertools
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
@@ -10,6 +12,7 @@ from diamond.runtime.islands.frames import Message
 POLL = 0.05  # seconds between two looks for lost members
 # Seconds after which a run begins without members that do not come, if it may.
 BEGIN_PATIENCE = 60.0
+MAX_PAUSE = 60.0  # seconds before a member is started, if others have failed to start
 REPORTS = ("measured", "saved")
 LOST, TICK, STOP = "lost", "tick", "stop"
 
@@ -18,13 +21,11 @@ Note = Callable[[dict[str, Any]], None]
 
 
 class Coordinator(Protocol):
-    """Decides who does what. It has no clock: what it does follows from its inputs.
+    """Decides who does what. It has no clock: all it does follows from its inputs."""
 
-    Attributes:
-        num_meetings: How often the work of members went into the model.
-    """
-
-    num_meetings: int
+    @property
+    def step(self) -> int:
+        """The step of the run, by the examples that are trained."""
 
     @property
     def deadline(self) -> float:
@@ -93,10 +94,10 @@ def drive(
         note: Is told what members report, why they are lost, and each `Input`, by which
             a run is replayed.
         should_stop: Is asked again and again; it may raise to end the run at once.
-        max_restarts: How often all members may be lost without a meeting between.
+        max_restarts: How often all members may be lost without progress.
 
     Raises:
-        EndedWith: If a member has failed as all others would.
+        EndedWith: If a member has failed in training, or before any progress.
         RunFailed: If no member stays.
     """
 
@@ -106,40 +107,50 @@ def drive(
         note({"event": "heard", **told._asdict()})
         deliver(coordinator, carrier, told, message)
 
-    for member in range(num_members):
-        carrier.start(member)
-    num_started, num_failed, num_meetings, is_stopping = num_members, 0, 0, False
+    numbers, starts = itertools.count(), [carrier.now()] * num_members
+    ready: set[int] = set()  # have compiled, and live
+    farthest, num_failed, pause, is_stopping = coordinator.step, 0, 0.0, False
+    has_trained = False
     while True:
+        while starts and starts[0] <= carrier.now():
+            heapq.heappop(starts)
+            carrier.start(next(numbers))
         if should_stop() and not is_stopping:
             is_stopping = True
             tell(STOP)
-        heard = carrier.receive(min(coordinator.deadline - carrier.now(), POLL))
-        if heard is not None:
+        if heard := carrier.receive(min(coordinator.deadline - carrier.now(), POLL)):
             member, message = heard
             details = dict(message.head)
             said = details.pop("do")
-            if said == "fail":
-                raise EndedWith(details["reason"], details["code"])
             if said == "end":
                 note({"event": "ended", "member": member})
                 return
             if said in REPORTS:
                 note({"event": said, **details})
-            else:
+            elif said != "fail":
+                pause = pause if member in ready else 0.0
+                ready.add(member)
                 tell(said, member, message)
+            elif member in ready or not has_trained:
+                # Else its host is at fault, since others have started: it is only lost.
+                raise EndedWith(details["reason"], details["code"])
         if carrier.now() >= coordinator.deadline:
             tell(TICK)
+        # Steps that are taken again from a checkpoint are no progress.
+        if coordinator.step > farthest:
+            farthest, num_failed, has_trained = coordinator.step, 0, True
         for member, reason in carrier.lost().items():
-            if coordinator.num_meetings > num_meetings:
-                num_failed, num_meetings = 0, coordinator.num_meetings
-            num_failed += 1
+            heapq.heappush(starts, carrier.now() + (0.0 if member in ready else pause))
+            if member not in ready:
+                pause = min(max(2 * pause, 1.0), MAX_PAUSE if has_trained else 1.0)
+            # A host that cannot start a member does not end those that train.
+            num_failed += member in ready or not (ready and has_trained)
+            ready.discard(member)
             # A machine takes many members with it, which is one failure and not many.
             if num_failed > max_restarts * num_members:
                 raise RunFailed(
                     f"member {member} {reason}, and no restart is left: {num_failed} "
-                    "were lost without a meeting between; see --restarts"
+                    "were lost without progress; see --restarts"
                 )
             note({"event": "gone", "member": member, "reason": reason})
             tell(LOST, member)
-            carrier.start(num_started)
-            num_started += 1

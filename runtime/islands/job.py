@@ -64,33 +64,40 @@ class Job:
         metrics = {} if is_empty else program.evaluate(state, data)
         return Message({"do": "measured", "step": step, "metrics": metrics})
 
-    def find_start(self) -> int:
-        """Returns the newest step that was saved, or 0.
+    def find_start(self) -> tuple[int, int]:
+        """Returns the newest step that was saved and its clock, or zeros.
 
         Raises:
             EnvironmentProblem: If it belongs to another scheme or other data.
         """
         step = self.store.latest_step()
-        if step is not None:
-            fingerprint = self.session.data.fingerprint
-            saved = update_digests(self.store.metadata(step), fingerprint)
-            way_out = {"way_out": "give another folder with --out"}
-            check_identity(saved, self._meta | way_out)
-        return step or 0
+        if step is None:
+            return 0, 0
+        saved = update_digests(self.store.metadata(step), self.session.data.fingerprint)
+        check_identity(
+            saved, self._meta | {"way_out": "give another folder with --out"}
+        )
+        return step, saved.get("clock", step)
 
-    def save(self, state: State, step: int) -> None:
-        """Saves a state as that of a step.
+    def save(self, state: State, step: int, clock: int) -> None:
+        """Saves a state, unless that was done.
+
+        Args:
+            state: The state.
+            step: The step of the run, by examples.
+            clock: Steps that were taken, by which exchanges are due.
 
         Raises:
             RunFailed: If it is not finite, or cannot be written.
         """
-        if step in self.store.all_steps():
+        # Fewer members than all may have trained on within one step of the run.
+        is_saved = step in self.store.all_steps()
+        if is_saved and self.store.metadata(step).get("clock", step) == clock:
             return
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state)):
             raise RunFailed(f"the state of step {step:,} is not finite{_ADVICE}")
-        self.store.save(
-            step, state._replace(step=np.asarray(step, np.int32)), self._meta
-        )
+        state = state._replace(step=np.asarray(step, np.int32))
+        self.store.save(step, state, self._meta | {"clock": clock})
         self._run.write_inputs(self.session.inputs)
 
 

@@ -32,7 +32,7 @@ class IslandLaunch:
         folder: The run folder.
         least: The fewest members that go on.
         spares: Members that wait for a place.
-        restarts: How often all members may be lost without a meeting between.
+        restarts: How often all members may be lost without progress.
     """
 
     carrier: contextlib.AbstractContextManager[Carrier]
@@ -63,7 +63,7 @@ def launch_islands(launch: IslandLaunch, progress: Progress) -> dict[str, Any]:
         run = enter(open_run(launch.folder, scheme.name, steps=scheme.train.steps))
         CheckpointStore(run.checkpoints, warn=progress.note).recover()
         job = Job(session, run)
-        if start := job.find_start():
+        if start := job.find_start()[0]:
             progress.note(f"going on from step {start:,}")
         record = enter(open_record(run, scheme, progress))
         started = {"event": "started", "members": num_members, "least": launch.least}

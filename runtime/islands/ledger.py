@@ -56,6 +56,7 @@ class Ledger:
         >>> ledger.deal([0, 1], 2)
         {0: (0, 2), 1: (1, 3)}
         >>> ledger.finish(0)
+        (0, 2)
         >>> ledger.take_back(1)  # it was lost
         >>> ledger.deal([0], 1), ledger.num_left
         ({0: (1,)}, 3)
@@ -89,14 +90,18 @@ class Ledger:
         self._dealt |= lots
         return lots
 
-    def finish(self, place: int) -> None:
-        """Notes that the lots of a place are in the model."""
-        self._dealt.pop(place, None)
+    def finish(self, place: int) -> tuple[int, ...]:
+        """Returns the lots of a place, which are in the model now."""
+        return self._dealt.pop(place, ())
 
     def take_back(self, place: int) -> None:
         """Takes back the lots of a place, to deal them again."""
-        lots = self._dealt.pop(place, ())
-        self._returned[place % len(self._returned)].extend(lots)
+        self.put_back(self.finish(place))
+
+    def put_back(self, lots: Sequence[int]) -> None:
+        """Lets lots be dealt again, before all others."""
+        for lot in lots:
+            self._returned[lot % len(self._returned)].append(lot)
         self._num_dealt -= len(lots)
 
     def close(self) -> int:

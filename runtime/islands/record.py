@@ -63,7 +63,8 @@ class Record:
         """
         kind, step = event["event"], event.get("step", 0)
         try:
-            line = to_json_line({"time": round(time.time(), 3), **event})
+            stamp = {"time": round(time.time(), 3), "serial": self.counts.total()}
+            line = to_json_line(stamp | event)
             print(line, file=self._events, flush=kind != "heard")
         except OSError as error:
             raise RunFailed(

@@ -69,6 +69,10 @@ def select_last_start(events: Events) -> Events:
         raise EnvironmentProblem(
             "the run has not ended: let it end, or stop it by Ctrl-C"
         )
+    if [e.get("serial") for e in trained[-1]] != [*range(len(trained[-1]))]:
+        raise EnvironmentProblem(
+            "lines of the run's events.jsonl are missing or damaged"
+        )
     return trained[-1]
 
 
@@ -99,7 +103,7 @@ def replay_compiled(
     with tempfile.TemporaryDirectory() as folder:
         again = Job(job.session, RunFolder(Path(folder)))
         coordinator = make_coordinator(
-            again, events[0]["least"], lambda: 0, lambda event: None
+            again, events[0]["least"], lambda: (0, 0), lambda event: None
         )
         # In simulated time one member runs at a time, so all can share their devices.
         with ThreadCarrier(lambda member, link: train(again, link), seed=0) as carrier:

@@ -22,14 +22,14 @@ from diamond.runtime.training.session import raise_scheme_problems
 
 
 def make_coordinator(
-    job: Job, least: int, find_start: Callable[[], int], note: Note
+    job: Job, least: int, find_start: Callable[[], tuple[int, int]], note: Note
 ) -> Coordinator:
     """Returns the table or the server of a run.
 
     Args:
         job: What is trained.
         least: The fewest members that go on.
-        find_start: Returns the step to go on from.
+        find_start: As that of `Job`.
         note: Is told what happens, as records for the run's events.
     """
     scheme, plan = job.session.scheme, job.session.plan
@@ -41,7 +41,7 @@ def make_coordinator(
             find_start,
             note,
         )
-    start = find_start()
+    start, _ = find_start()
     model, pacing = ServedModel(job, start), make_pacing(scheme, start)
     return Server(model, pacing, job.schedule, scheme.mesh[0].size, least, note)
 

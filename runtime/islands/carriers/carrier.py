@@ -4,8 +4,9 @@ Between a member and the table, messages arrive in the order in which they were 
 Sending does not wait for their arrival, so their arrays must not be changed afterwards.
 """
 
+import faulthandler
 import queue
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from diamond.runtime.islands.frames import Message
 
@@ -22,6 +23,28 @@ class Link(Protocol):
         Raises:
             ConnectionError: If the table is gone.
         """
+
+
+class WatchedLink(NamedTuple):
+    """Ends the process of a member that works for too long on what it was told.
+
+    Its heartbeat comes from another thread, and goes on while a device or a disk hangs.
+    """
+
+    link: Link
+    seconds: float
+
+    def send(self, message: Message) -> None:
+        """See `Link`."""
+        self.link.send(message)
+
+    def receive(self) -> Message:
+        """See `Link`."""
+        faulthandler.cancel_dump_traceback_later()
+        message = self.link.receive()
+        # It needs no lock of the interpreter, and prints where the member hangs.
+        faulthandler.dump_traceback_later(self.seconds, exit=True)
+        return message
 
 
 class Carrier(Protocol):

@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 import jax
+import numpy as np
 
 from diamond.compiler.islands.crossing import Crossing
 from diamond.compiler.islands.island import Island
@@ -65,6 +66,7 @@ class Member:
                 del self._state
                 shapes = self._island.program.abstract_state
                 self._state = self._job.store.restore_resized(order.step, shapes, axis)
+                self._state = self._state._replace(step=np.array(order.clock, np.int32))
             if order.adopts:
                 message = self._hear()
                 if message.head["do"] != "take":
@@ -80,7 +82,7 @@ class Member:
             if order.newcomers:
                 is_new = order.place in order.newcomers
                 self._state = clear_own(self._state, axis, with_residuals=is_new)
-            optimizer = set_schedule_step(self._state.optimizer, order.schedule_step)
+            optimizer = set_schedule_step(self._state.optimizer, order.step)
             self._state = self._state._replace(optimizer=optimizer)
             message = self._finish_round(self._train_lots(order.lots))
 
@@ -88,7 +90,7 @@ class Member:
         """Takes a step for each lot, and returns the losses."""
         with Prefetcher(lambda i: self._job.read_lot(lots[i]), 0, len(lots)) as batches:
             metrics = [self._take_step(batch) for batch in batches]
-        return [read_loss(each, self._order.schedule_step) for each in metrics]
+        return [read_loss(each, self._order.step) for each in metrics]
 
     def _take_step(self, batch: Batch) -> Any:
         """Takes a step, and returns its metrics."""
@@ -102,7 +104,7 @@ class Member:
                 )
                 return metrics
             except Regrouped:
-                pending = island.postpone_step(pending, self._order.step)
+                pending = island.postpone_step(pending, self._order.clock)
 
     def _exchange(
         self, is_last: bool, crossings: Sequence[Crossing]
@@ -119,14 +121,14 @@ class Member:
 
     def _report(self, mean: Sequence[Array]) -> None:
         """Evaluates and saves for all, with the mean of the copies if they differ."""
-        program, step = self._island.program, self._order.schedule_step
+        program, step = self._island.program, self._order.step
         state = replace_copy(self._state, mean) if mean else self._state
-        if self._order.evaluates:
-            self._link.send(self._job.evaluate(program, state, step))
         if self._order.saves:
             state = clear_own(state, self._axis.name, with_residuals=True)
-            self._job.save(copy_to_all(state, program), step)
+            self._job.save(copy_to_all(state, program), step, self._order.clock)
             self._link.send(Message({"do": "saved", "step": step}))
+        if self._order.evaluates:
+            self._link.send(self._job.evaluate(program, state, step))
 
     def _ask(self, message: Message) -> Message:
         head = {**message.head, "attempt": self._order.attempt}

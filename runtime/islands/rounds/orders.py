@@ -29,7 +29,7 @@ class Rules:
     are_sites: bool = False
 
     @property
-    def fewest(self) -> int:
+    def smallest_group(self) -> int:
         """The fewest members of a meeting."""
         return min(self.least, self.quorum or self.least)
 
@@ -55,10 +55,10 @@ class Order:
         attempt: Names the group's attempt to meet.
         group: The places that are expected, with the own one, in order.
         place: The member's own.
-        step: Steps that the group has taken.
+        clock: Steps that the group has taken, by which exchanges are due.
         lots: The examples to train on, one a step.
         restores: Whether to go to the checkpoint of `step` first, or to the start.
-        schedule_step: The step that the optimizer's schedules are at, by examples.
+        step: The step of the run, by examples; after a loss it is behind the clock.
         reports: Whether the copies' mean is formed after these steps.
         newcomers: The places that have a new member.
         adopts: Whether to take another member's state first.
@@ -71,10 +71,10 @@ class Order:
     attempt: int
     group: tuple[int, ...]
     place: int
-    step: int
+    clock: int
     lots: tuple[int, ...] = ()
     restores: bool = False
-    schedule_step: int = 0
+    step: int = 0
     reports: bool = False
     newcomers: tuple[int, ...] = ()
     adopts: bool = False
@@ -99,7 +99,7 @@ def read_order(message: Message) -> Order:
     """Returns the order that a message has.
 
     Example:
-        >>> order = Order(attempt=1, group=(0, 1), place=0, step=8, lots=(16, 18))
+        >>> order = Order(attempt=1, group=(0, 1), place=0, clock=8, lots=(16, 18))
         >>> read_order(write_order(order)) == order
         True
     """

@@ -41,7 +41,7 @@ class Table:
         rules: What it is set for.
         schedule: How long members train, and when one evaluates and saves.
         meets_at: Step -> whether members exchange anything in it.
-        find_start: Returns the step of the newest checkpoint, or 0.
+        find_start: Returns step and clock of the newest checkpoint, or zeros.
         note: Is told what happens, as records for the run's events.
     """
 
@@ -50,12 +50,12 @@ class Table:
         rules: Rules,
         schedule: Schedule,
         meets_at: Callable[[int], bool],
-        find_start: Callable[[], int],
+        find_start: Callable[[], tuple[int, int]],
         note: Note,
     ) -> None:
         self._rules, self._schedule, self._note = rules, schedule, note
         self._meets_at, self._find_start = meets_at, find_start
-        self.num_meetings, self._is_stopping = 0, False
+        self._is_stopping = False
         self._ledger = Ledger(rules.num_places, 0)
         self._patience = Patience(rules.quorum, rules.grace)
         self._listening: set[int] = set()  # are owed a reply
@@ -70,14 +70,22 @@ class Table:
         self._group: list[int] = []  # who is expected, in the order of places
         self._parts: dict[int, Message] = {}
         self._is_meeting = False  # whether the exchange of this round is still to come
-        self._late: list[int] = []  # have brought a part that was not awaited any more
-        self._behind: set[int] = set()  # of the group, those who were late
+        self._unawaited: list[
+            int
+        ] = []  # have brought a part that was not awaited any more
+        self._late: set[int] = set()  # of the group, those who were late
+        self._missed: dict[int, list[int]] = {}  # lots of meetings without a member
         self._takers: dict[int, int] = {}  # who waits for whose state
         self._heirs: dict[int, Message] = {}  # can end the run; the first one does
         self._since = math.inf  # when there was a quorum, or the first one sat down
         return self._reply(
             (m, Message({"do": "again"})) for m in sorted(self._listening)
         )
+
+    @property
+    def step(self) -> int:
+        """See `Coordinator`."""
+        return self._round.step
 
     @property
     def deadline(self) -> float:
@@ -103,14 +111,14 @@ class Table:
             return self._reply([(member, Message({"do": "again"}))])
         self._patience.note_arrival(member, now)
         if member not in self._group:
-            self._late.append(member)
+            self._unawaited.append(member)
             return []
         if said == "meet" and message.head["attempt"] != self._round.attempt:
             return self._reply([self._regroup(member)])
         self._parts[member] = message
         if (
             said == "meet"
-            and len(self._parts.keys() - self._behind) == self._rules.quorum
+            and len(self._parts.keys() - self._late) == self._rules.quorum
         ):
             self._since = min(self._since, now)
         return self._answer(now)
@@ -132,7 +140,7 @@ class Table:
         for gone in (member, *stranded):
             self._ledger.take_back(self._places.pop(gone))
             self._takers.pop(gone, None)
-        self._late = [m for m in self._late if m in self._places]
+        self._unawaited = [m for m in self._unawaited if m in self._places]
         if len(self._places) < self._rules.least:
             return self._clear()
         remaining = [m for m in self._group if m in self._places]
@@ -159,16 +167,14 @@ class Table:
         if len(self._waiting) < (rules.least if is_due else rules.num_places):
             self._since = now if is_due else self._since
             return []
-        start = self._find_start()
+        start, clock = self._find_start()
         steps, self._since = max(self._schedule.steps, start), math.inf
         self._ledger = Ledger(rules.num_places, steps, start, are_sites=rules.are_sites)
         members = self._seat()
         places = self._list_places(members)
         self._note({"event": "begun", "step": start, "steps": steps, "places": places})
         # All have the state of the checkpoint, which is as good as a mean.
-        self._round = replace(
-            self._round, step=start, schedule_step=start, reports=True
-        )
+        self._round = replace(self._round, clock=clock, step=start, reports=True)
         self._num_steps = 0
         return self._deal(members, (), now)
 
@@ -180,11 +186,12 @@ class Table:
         self._parts, self._since = {}, math.inf
         places, first = self._list_places(self._group), parts[self._group[0]].head
         if not self._is_meeting or first["last"]:
-            for place in places:  # what they did is in the state of all
-                self._ledger.finish(place)
+            lots = [lot for place in places for lot in self._ledger.finish(place)]
+            for member in self._places.keys() - parts:
+                self._missed[member] += lots
         if self._is_meeting:
             if first["last"]:
-                self._is_meeting, clock = False, self._round.step + self._num_steps - 1
+                self._is_meeting, clock = False, self._round.clock + self._num_steps - 1
                 self._note({"event": "exchanged", "clock": clock, "places": places})
             collectives = zip(*map(read_crossings, parts.values()), strict=True)
             answers = [answer(crossings) for crossings in collectives]
@@ -192,8 +199,7 @@ class Table:
                 (member, Message({"do": "answer"}, [each[rank] for each in answers]))
                 for rank, member in enumerate(self._group)
             )
-        self.num_meetings += 1
-        late = self._list_places(m for m in self._group if m in self._behind)
+        late = self._list_places(m for m in self._group if m in self._late)
         met = {
             "event": "met",
             "step": self._ledger.step,
@@ -202,7 +208,7 @@ class Table:
         }
         self._note(met | {"losses": [part.head["losses"] for part in parts.values()]})
         # The late have added their work, but their own copies are out of date.
-        current = [m for m in self._group if m not in self._behind]
+        current = [m for m in self._group if m not in self._late]
         mean = [
             np.mean(copies, axis=0, dtype=np.float64).astype(copies[0].dtype)
             for copies in zip(*(parts[m].arrays for m in current), strict=True)
@@ -214,30 +220,34 @@ class Table:
     ) -> Replies:
         """Begins a round, given who has the agreed state, and perhaps their mean."""
         before, schedule, ledger = self._round, self._schedule, self._ledger
-        restores, newcomers = not self._group, self._seat()
-        takers = [*(m for m in self._group if m in self._behind), *newcomers]
+        restores, clock = not self._group, before.clock + self._num_steps
+        # Only after a meeting: else a newcomer would double what its giver did alone.
+        has_met = self._num_steps > 0 and self._meets_at(clock - 1)
+        newcomers = self._seat() if has_met else []
+        takers = [*(m for m in self._group if m in self._late), *newcomers]
         members = sorted([*current, *takers], key=self._places.__getitem__)
-        step = max(ledger.step, before.schedule_step)
+        step = max(ledger.step, before.step)
         num_left = 0 if self._is_stopping else ledger.num_left // len(members)
         # A run ends with the mean of all copies, for which a last round may be needed.
         if before.reports and not num_left:
             step = step if self._is_stopping else max(step, schedule.steps)
-            end = Order(0, (), 0, before.step, schedule_step=step, restores=restores)
+            end = Order(0, (), 0, clock, step=step, restores=restores)
             end = replace(end, evaluates=True, saves=True, ends=True)
             self._heirs = dict.fromkeys(current, write_order(end, mean))
             self._group = list(current)
             return self._name_heir()
 
-        # The clock counts the steps that were taken: more than `step` after a loss.
-        clock = before.step + self._num_steps
         leg = next((n + 1 for n in range(num_left) if self._meets_at(clock + n)), None)
         self._is_meeting, self._num_steps = leg is not None, leg or num_left
         lots = ledger.deal(self._list_places(members), self._num_steps)
         self._patience.start_round(members, now)
-        self._behind, self._group = set(), members
+        self._missed |= {member: [] for member in members}
+        self._late, self._group = set(), members
         if self._is_meeting:
-            self._behind, self._late = set(self._late), []
-            awaited = {*self._patience.select_awaited(members), *self._behind}
+            self._late, self._unawaited = set(self._unawaited), []
+            awaited = {*self._patience.select_awaited(members), *self._late}
+            if len(awaited) < self._rules.smallest_group:
+                awaited, self._late = {*self._places}, self._places.keys() - members
             self._group = sorted(awaited, key=self._places.__getitem__)
         periods = schedule.evaluate_every, schedule.save_every
         is_last = not num_left or ledger.num_left < len(members)
@@ -245,9 +255,9 @@ class Table:
             attempt=before.attempt + 1,
             group=tuple(self._list_places(self._group)),
             place=0,
-            step=clock,
+            clock=clock,
             restores=restores,
-            schedule_step=step,
+            step=step,
             reports=is_last or any(is_crossed(step, ledger.step, p) for p in periods),
             newcomers=tuple(self._list_places(newcomers)),
         )
@@ -267,7 +277,7 @@ class Table:
                 "newcomers": self._round.newcomers,
             }
         )
-        evaluates, saves = (is_crossed(before.schedule_step, step, p) for p in periods)
+        evaluates, saves = (is_crossed(before.step, step, p) for p in periods)
         replies = []
         for member, (place, own) in zip(members, lots.items(), strict=True):
             order = replace(
@@ -285,7 +295,8 @@ class Table:
             replies.append(
                 (member, write_order(order, mean if member == leader else ()))
             )
-        return self._reply(replies + [self._regroup(m) for m in sorted(self._behind)])
+        arrived = sorted(self._late & self._listening - self._takers.keys())
+        return self._reply(replies + [self._regroup(m) for m in arrived])
 
     def _name_heir(self) -> Replies:
         """Lets one member evaluate and save the last state; the others wait."""
@@ -293,14 +304,23 @@ class Table:
 
     def _shrink(self, members: Sequence[int], now: float) -> Replies:
         """Goes on with a smaller group."""
-        if set(members) <= self._behind:  # nobody is left who has the agreed state
+        blocked, are_all_late = [*self._parts], set(members) <= self._late
+        if are_all_late and not self._is_meeting:
             return self._clear()
-        blocked = [*self._parts]
-        if self._is_meeting and len(members) < self._rules.fewest:
+        is_short = are_all_late or len(members) < self._rules.smallest_group
+        if self._is_meeting and is_short:
             # Too few to meet, so the slow are waited for after all.
-            self._behind |= self._places.keys() - members
+            self._late |= self._places.keys() - members
             members = sorted(self._places, key=self._places.__getitem__)
-            blocked, self._late = blocked + self._late, []
+            blocked, self._unawaited = blocked + self._unawaited, []
+        if are_all_late:
+            # The newest state that is left is the agreed one now, and what it has not
+            # seen is trained again.
+            newest = min(members, key=lambda member: len(self._missed[member]))
+            undone = set(self._missed[newest])
+            self._late.remove(newest)
+            self._ledger.put_back(sorted(undone))
+            self._missed = {m: [*{*self._missed[m]} - undone] for m in members}
         self._group, self._since = list(members), math.inf
         if not self._is_meeting:
             return self._answer(now)
@@ -319,15 +339,15 @@ class Table:
 
     def _regroup(self, member: int) -> tuple[int, Message]:
         """Tells a member with whom it meets, and in which step."""
-        step = self._round.step + self._num_steps - 1
-        order = replace(self._round, place=self._places[member], step=step)
+        clock = self._round.clock + self._num_steps - 1
+        order = replace(self._round, place=self._places[member], clock=clock)
         return member, write_order(order, do="regroup")
 
     def _list_places(self, members: Iterable[int]) -> list[int]:
         return [self._places[member] for member in members]
 
     def _note_place(self, event: str, member: int) -> None:
-        step = self._round.schedule_step
+        step = self._round.step
         self._note({"event": event, "place": self._places[member], "step": step})
 
     def _reply(self, replies: Iterable[tuple[int, Message]]) -> Replies:

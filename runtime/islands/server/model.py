@@ -67,7 +67,7 @@ class ServedModel:
 
     def save(self, step: int) -> None:
         """Writes a checkpoint."""
-        self._job.save(self._state, step)
+        self._job.save(self._state, step, step)
 
     def _read(self, params: Any) -> list[Array]:
         return [np.asarray(x) for x in jax.tree.leaves((params, self._state.variables))]

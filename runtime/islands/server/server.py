@@ -52,7 +52,7 @@ class Server:
         self._model, self._pacing, self._schedule = model, pacing, schedule
         self._num_places, self._least, self._note = num_places, least, note
         self._has_ended = self._has_begun = False
-        self.num_meetings, self.deadline = 0, math.inf
+        self.deadline = math.inf
         self._idle: list[int] = []  # the first has waited longest
         self._places: dict[int, int] = {}
         self._assignments: dict[int, _Assignment] = {}
@@ -61,7 +61,8 @@ class Server:
         self._evaluating: dict[int, Message] = {}
 
     @property
-    def _step(self) -> int:
+    def step(self) -> int:
+        """See `Coordinator`."""
         return self._pacing.version // self._pacing.updates_per_step
 
     def receive(self, member: int, message: Message, now: float) -> Replies:
@@ -85,7 +86,7 @@ class Server:
         if member in self._places:
             place = self._places.pop(member)
             self._pacing.lose(place)
-            self._note({"event": "lost", "place": place, "step": self._step})
+            self._note({"event": "lost", "place": place, "step": self.step})
         return self.tick(now)
 
     def tick(self, now: float) -> Replies:
@@ -96,27 +97,27 @@ class Server:
             self._places[member] = place
             self._pacing.join(place)
             if self._has_begun:
-                self._note({"event": "joined", "place": place, "step": self._step})
+                self._note({"event": "joined", "place": place, "step": self.step})
         present = {*self._places.values()}
         if not self._has_begun:
             if len(present) < self._num_places and now < self.deadline:
                 return []
             self._has_begun, self.deadline = True, math.inf
-            begun = {"event": "begun", "step": self._step, "places": sorted(present)}
+            begun = {"event": "begun", "step": self.step, "places": sorted(present)}
             self._note({**begun, "steps": self._schedule.steps})
 
-        before, schedule = self._step, self._schedule
+        before, schedule = self.step, self._schedule
         is_open = before < self._pacing.steps
         if is_open and self._pushes and self._pacing.complete():
             self._update(before)
-        ends = not self._has_ended and self._step >= self._pacing.steps
+        ends = not self._has_ended and self.step >= self._pacing.steps
         self._has_ended |= ends
-        if ends or is_crossed(before, self._step, schedule.save_every):
-            self._model.save(self._step)
-            self._note({"event": "saved", "step": self._step})
-        if ends or is_crossed(before, self._step, schedule.evaluate_every):
+        if ends or is_crossed(before, self.step, schedule.save_every):
+            self._model.save(self.step)
+            self._note({"event": "saved", "step": self.step})
+        if ends or is_crossed(before, self.step, schedule.evaluate_every):
             # If evaluations take longer than their period, the newest one wins.
-            order = {"do": "evaluate", "step": self._step, "ends": ends}
+            order = {"do": "evaluate", "step": self.step, "ends": ends}
             self._evaluation = Message(order, self._model.read_result())
 
         replies = []
@@ -157,7 +158,7 @@ class Server:
         self._note(
             {
                 "event": "pushed" if counts else "dropped",
-                "step": self._step,
+                "step": self.step,
                 "member": member,
                 "place": place,
                 "lot": assignment.lot,
@@ -169,7 +170,6 @@ class Server:
     def _update(self, step: int) -> None:
         # In the order of lots, so that the sum does not depend on who came first.
         pairs = [self._pushes.pop(lot) for lot in sorted(self._pushes)]
-        self._model.update([push for push, _ in pairs], step, self._step > step)
-        self.num_meetings += 1
-        met = {"event": "met", "step": self._step, "losses": [[x] for _, x in pairs]}
+        self._model.update([push for push, _ in pairs], step, self.step > step)
+        met = {"event": "met", "step": self.step, "losses": [[x] for _, x in pairs]}
         self._note(met | {"places": [push.place for push, _ in pairs]})

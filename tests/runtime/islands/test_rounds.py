@@ -2,6 +2,8 @@
 
 import pytest
 
+from diamond.runtime.failures import RunFailed
+from diamond.runtime.islands.job import Job
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("fp64")
@@ -9,7 +11,6 @@ pytestmark = pytest.mark.usefixtures("fp64")
 DILOCO = write_scheme("""
     consistency = local(every = 2, outer = nesterov, correction = scaffold)
     compression = int8(block = 64)
-    redundancy = quorum(members = 3, grace = 0.2 s)
 """)
 
 
@@ -43,6 +44,13 @@ def test_a_late_member_adds_its_progress_and_not_its_old_parameters(tmp_path) ->
     assert any("a - x" in line for line in run.job.session.plan.equations)
     run.assert_replayed()
 
+    # It has the newest state that is left when all others are lost at once.
+    kills = dict.fromkeys(range(3), 1.02)
+    run = simulate(text, tmp_path / "alone", paces={3: 0.35}, kills=kills)
+    assert len(run.select("begun")) == 1
+    assert [3] in [event["places"] for event in run.select("exchanged")]
+    run.assert_replayed()
+
 
 def test_a_stopped_run_goes_on_and_too_few_go_back_to_its_checkpoint(tmp_path) -> None:
     [saved] = simulate(DILOCO, tmp_path, stop_at=1.0).select("saved")
@@ -51,4 +59,22 @@ def test_a_stopped_run_goes_on_and_too_few_go_back_to_its_checkpoint(tmp_path) -
     assert [event["step"] for event in run.select("begun")] == [saved["step"]] * 2
     first, again = (e for e in run.select("met") if e["step"] == saved["step"] + 2)
     assert first["losses"] == again["losses"]
-    assert run.job.find_start() == STEPS
+    assert run.job.find_start() == (STEPS, STEPS)
+
+
+def test_exchanges_keep_their_period_over_a_loss_and_a_stop(tmp_path) -> None:
+    first = simulate(DILOCO, tmp_path, kills={0: 0.7}, stop_at=1.5)
+    step, clock = first.job.find_start()
+    assert step < clock == first.select("exchanged")[-1]["clock"] + 1
+    assert simulate(DILOCO, tmp_path).select("exchanged")[0]["clock"] == clock + 1
+
+
+def test_members_that_always_die_at_the_end_use_up_their_restarts(
+    tmp_path, monkeypatch
+) -> None:
+    def die(*arguments):
+        raise ConnectionError
+
+    monkeypatch.setattr(Job, "save", die)
+    with pytest.raises(RunFailed, match="13 were lost without progress"):
+        simulate(DILOCO, tmp_path)

@@ -48,7 +48,7 @@ def test_nobody_waits_and_each_example_counts_once(tmp_path) -> None:
 
 def test_a_stopped_run_goes_on_with_the_examples_that_are_left(tmp_path) -> None:
     first = simulate(ASYNCHRONOUS, tmp_path, stop_at=0.8)
-    assert 0 < first.job.find_start() < STEPS
+    assert 0 < first.job.find_start()[0] < STEPS
     second = simulate(ASYNCHRONOUS, tmp_path)
     assert list_lots(first, second) == list(range(4 * STEPS))
     before, after = (run.select("measured")[-1]["metrics"] for run in (first, second))

@@ -3,6 +3,7 @@
 import heapq
 import itertools
 import random
+from collections import Counter
 
 import numpy as np
 import pytest
@@ -31,14 +32,15 @@ class Simulated:
 class Simulation:
     """Members that take a random time for a step, and die when they are told to."""
 
-    def __init__(self, rules, seed, paces=(), deaths=()):
+    def __init__(self, rules, seed, paces=(), deaths=(), latency=0.001):
+        self.latency, self.arrivals = latency, Counter()
         self.random = random.Random(seed)
         self.events = []
         self.table = Table(
             rules,
             Schedule(STEPS),
             lambda step: step % LEG == LEG - 1,
-            lambda: 0,
+            lambda: (0, 0),
             self.events.append,
         )
         self.paces, self.deaths = dict(paces), list(deaths)
@@ -66,7 +68,11 @@ class Simulation:
 
     def reply(self, replies):
         for number, message in replies:
-            self.later(0.001, lambda n=number, said=message: self.hear(n, said))
+            # Any latency, but in order.
+            latency = self.random.uniform(0.001, self.latency)
+            self.arrivals[number] = max(self.arrivals[number], self.now) + latency
+            seconds = self.arrivals[number] - self.now
+            self.later(seconds, lambda n=number, said=message: self.hear(n, said))
 
     def hear(self, number, message):
         member = self.members.get(number)
@@ -112,7 +118,7 @@ class Simulation:
         def end():
             if number in self.members and self.members[number].order is order:
                 self.members[number].own[list(order.lots)] += 1
-                meets = order.lots and (order.step + len(order.lots)) % LEG == 0
+                meets = order.lots and (order.clock + len(order.lots)) % LEG == 0
                 (self.meet if meets else self.finish)(number)
 
         self.later(seconds * len(order.lots), end)
@@ -205,14 +211,23 @@ def test_no_loss_stops_the_others_and_no_example_is_trained_twice(
     seed, deaths, paces, quorum, spares, least
 ) -> None:
     rules = Rules(4, least, quorum=quorum, grace=1.0)
-    simulation = Simulation(rules, seed, paces, deaths)
+    simulation = Simulation(rules, seed, paces, deaths, latency=seed % 3 + 0.001)
     lots, met = simulation.run(4 + spares)
     assert lots.max() == 1
     # What does not fill a last step of all, or is with those that were late, is left.
-    assert lots.sum() >= 4 * STEPS - 2 * 4 * LEG
+    assert lots.sum() >= 4 * STEPS - 3 - (3 * LEG if quorum else 0)
     assert len(met) >= STEPS // LEG
     exchanges = [e for e in simulation.events if e["event"] == "exchanged"]
-    assert min(len(event["places"]) for event in exchanges) >= rules.fewest
+    assert min(len(event["places"]) for event in exchanges) >= rules.smallest_group
+
+
+@pytest.mark.parametrize("seconds", [20.0, 31.0, 45.0])
+def test_the_slow_go_on_where_they_are_when_all_others_are_lost(seconds) -> None:
+    rules, deaths = Rules(4, quorum=2, grace=1.0), [(seconds, 0), (seconds, 1)]
+    simulation = Simulation(rules, 0, {2: 3.0, 3: 3.0}, deaths)
+    lots, _ = simulation.run(4)
+    assert sum(event["event"] == "begun" for event in simulation.events) == 1
+    assert lots.max() == 1 and (lots[: 3 * STEPS] == 1).all()
 
 
 def test_the_examples_of_a_site_wait_for_it() -> None:
