@@ -46,10 +46,10 @@ class StepPieces:
         self.views = {b.exchange.name for b in self.context.exchanges if b.rule.view}
         # Before any exchange, each device has gradients of its own.
         self._num_dims = len(plan.axes)
-        self._gradients: Any = PartitionSpec(*mesh.axis_names)
+        self._gradient_specs: Any = PartitionSpec(*mesh.axis_names)
         if self.context.partition is not None:
             self._num_dims = len(plan.copy_axes)
-            self._gradients = self.context.specs.per_copy
+            self._gradient_specs = self.context.specs.per_copy
         self._first_halves = cache(self._make_first_half)
         self._second_halves = cache(self._make_second_half)
 
@@ -58,7 +58,7 @@ class StepPieces:
         return self._first_halves(frozenset(p for p in due if p[0] in self.views))
 
     def update(self, due: DueExchanges) -> Half:
-        """Returns the second half, which donates its arrays if nothing crosses."""
+        """Returns the second half, which donates the state unless members meet."""
         return self._second_halves(due)
 
     def _make_first_half(self, due: DueExchanges) -> Half:
@@ -83,7 +83,7 @@ class StepPieces:
                 add_dims(variables, len(context.replica_dims.params)),
             )
 
-        out_specs = specs.losses, self._gradients, specs.state.variables
+        out_specs = specs.losses, self._gradient_specs, specs.state.variables
         return self._cut(body, specs.for_batch, out_specs, donates=False)
 
     def _make_second_half(self, due: DueExchanges) -> Half:
@@ -100,7 +100,10 @@ class StepPieces:
             return context.add_replica_dims(local)
 
         return self._cut(
-            body, lambda gradients: self._gradients, context.specs.state, donates=True
+            body,
+            lambda gradients: self._gradient_specs,
+            context.specs.state,
+            donates=True,
         )
 
     def _cut(
@@ -121,10 +124,10 @@ class StepPieces:
         """
         sizes = [(axis.name, axis.size) for axis in self.context.plan.axes]
         cut: CutStep | None = None
-        results: Any = None
+        out_shapes: Any = None
 
         def run(rank: int, exchange: Exchange, arrays: Arrays, other: Any) -> Any:
-            nonlocal cut, results
+            nonlocal cut, out_shapes
             leaves, tree = jax.tree.flatten((arrays, other))
             if cut is None:
                 specs = self.context.specs.state, find_specs(other)
@@ -138,19 +141,19 @@ class StepPieces:
                 ]
                 # With the size that the outermost axis has in the plan, not the mesh.
                 trace = jax.make_jaxpr(body, axis_env=sizes, return_shape=True)
-                traced, results = trace(*jax.tree.unflatten(tree, shards))
+                traced, out_shapes = trace(*jax.tree.unflatten(tree, shards))
                 are_used = [True] * len(traced.jaxpr.outvars)
                 cut = CutStep(
                     dce_jaxpr(traced.jaxpr, are_used, instantiate=True)[0],
                     traced.consts,
                     in_specs,
-                    _list_specs(out_specs, results),
+                    _list_specs(out_specs, out_shapes),
                     sizes[0][0],
                     self._mesh,
                     num_donated=len(jax.tree.leaves(arrays)) if donates else 0,
                 )
             values = cut(leaves, rank, exchange)
-            return jax.tree.unflatten(jax.tree.structure(results), values)
+            return jax.tree.unflatten(jax.tree.structure(out_shapes), values)
 
         return run
 

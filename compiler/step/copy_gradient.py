@@ -57,7 +57,10 @@ from diamond.compiler.step.task import (
     split_aux,
 )
 from diamond.compiler.step.weighted_loss import add_weight_factor
-from diamond.compiler.step.whole_batch import compare_microbatches, gather_over_mesh
+from diamond.compiler.step.whole_batch import (
+    gather_over_mesh,
+    make_gradient_cached_loss,
+)
 
 Residuals = dict[str, Any]
 
@@ -143,7 +146,7 @@ class ShardedModel(NamedTuple):
         if self.zero is not None and self.zero.stage == 3:
             whole = self.zero.all_gather(params)
         assert self.loss is not None
-        loss, batch = compare_microbatches(
+        loss, batch = make_gradient_cached_loss(
             self.loss,
             functools.partial(self._scaled_loss, whole),
             variables,

@@ -55,7 +55,7 @@ def gather_over_mesh(x: jax.Array, axes: Sequence[str]) -> jax.Array:
     return x
 
 
-def compare_microbatches(
+def make_gradient_cached_loss(
     loss: Loss,
     scaled_loss: ScaledLoss,
     variables: Variables,
@@ -71,29 +71,30 @@ def compare_microbatches(
         scaled_loss: The same at the current parameters, scaled for the gradient.
         variables: The model's other variables.
         batch: This device's share.
-        microbatches: Equal parts of it.
+        microbatches: Number of equal parts that the batch is split into.
         axes: Mesh axes to gather over, the outermost first.
-        have_gradients: `Task.gathered`.
+        have_gradients: For each gathered array, whether it depends on the parameters.
 
     Returns:
-        The loss of a microbatch, and the share of the batch, to be cut into these.
+        The loss of one microbatch, and the batch with the cotangents of the outputs
+        added to it, so that they are split along with the examples.
     """
 
     def gather(outputs: Outputs) -> Outputs:
         return {i: gather_over_mesh(x, axes) for i, x in outputs.items()}
 
     def loss_by_outputs(
-        learned: Outputs, variables: Variables, batch: Batch
+        differentiable: Outputs, variables: Variables, batch: Batch
     ) -> tuple[jax.Array, tuple[Metrics, Variables]]:
-        known = iter({**gathered, **learned}.values())
+        known = iter({**gathered, **differentiable}.values())
         with gather_by(lambda _: next(known)):
             return scaled_loss(variables, batch)
 
     def differentiate(
-        learned: Outputs, variables: Variables, batch: Batch
+        differentiable: Outputs, variables: Variables, batch: Batch
     ) -> Gradients:
         gradient, (metrics, variables) = jax.grad(loss_by_outputs, has_aux=True)(
-            learned, variables, batch
+            differentiable, variables, batch
         )
         return metrics, gradient, variables
 
@@ -106,14 +107,17 @@ def compare_microbatches(
         with gather_by(lambda output: _replace_output(output, *next(known))):
             return loss(params, variables, examples)
 
+    # Pass 1: the outputs of all microbatches, without keeping activations.
     num_parts = microbatches * jax.lax.psum(1, tuple(axes))
     outputs = _collect_outputs(scaled_loss, variables, batch, microbatches, num_parts)
     gathered = gather(outputs)
-    learned = {i: x for i, x in gathered.items() if have_gradients[i]}
+    # Pass 2: the gradient of the loss with respect to these outputs.
+    differentiable = {i: x for i, x in gathered.items() if have_gradients[i]}
     _, mean, _ = accumulate_gradients(
-        differentiate, learned, variables, batch, microbatches
+        differentiate, differentiable, variables, batch, microbatches
     )
-    _, transpose = jax.vjp(gather, {i: outputs[i] for i in learned})
+    _, transpose = jax.vjp(gather, {i: outputs[i] for i in differentiable})
+    # A sum again: pass 3, the caller's, takes the mean over microbatches itself.
     [gradients] = transpose({i: x * microbatches for i, x in mean.items()})
     own = {f"{_GRADIENT}.{i}": gradient for i, gradient in gradients.items()}
     return loss_of_microbatch, {**batch, **own}
@@ -132,18 +136,18 @@ def _collect_outputs(
         loss: The loss at the current parameters.
         variables: The model's other variables.
         batch: This device's share.
-        microbatches: Equal parts of it.
+        microbatches: Number of equal parts that the batch is split into.
         num_parts: Microbatches of all devices.
     """
 
     def collect(variables: Variables, batch: Batch) -> tuple[Variables, Outputs]:
         outputs: Outputs = {}
 
-        def note(x: jax.Array) -> jax.Array:
+        def record(x: jax.Array) -> jax.Array:
             outputs[len(outputs)] = x
             return jnp.zeros((num_parts * len(x), *x.shape[1:]), x.dtype)
 
-        with gather_by(note):
+        with gather_by(record):
             _, (_, variables) = loss(variables, batch)
         return variables, outputs
 
@@ -156,7 +160,7 @@ def _collect_outputs(
 def _replace_output(
     output: jax.Array, gathered: jax.Array, gradient: jax.Array | None
 ) -> jax.Array:
-    """Returns what was gathered; the gradient by a device's own output is known."""
+    """Returns `gathered`; the backward pass gives `gradient` to `output`."""
     if gradient is None:
         return gathered
     replace = custom_vjp(lambda output, gathered, gradient: gathered)
@@ -183,14 +187,15 @@ def find_gathered(
         depends on another gathered one.
     """
 
-    def gather(params: Params, is_known: Any, batch: Batch) -> list[jax.Array]:
+    def gather(params: Params, marker: Any, batch: Batch) -> list[jax.Array]:
         outputs: list[jax.Array] = []
 
-        def note(x: jax.Array) -> jax.Array:
+        def record(x: jax.Array) -> jax.Array:
             outputs.append(x)
-            return jnp.where(is_known, x, x)
+            # The marker survives dead-code elimination only if a gather feeds another.
+            return jnp.where(marker, x, x)
 
-        with gather_by(note):
+        with gather_by(record):
             loss(params, batch)
         return outputs
 
@@ -217,6 +222,7 @@ def _is_float(x: Any) -> bool:
 
 
 def _gather_axis(x: jax.Array, axis: str) -> jax.Array:
+    """All-gathers along one axis; the backward pass sums in fp32 at least."""
     scope = f"{SCOPE}{axis}.{EXAMPLES}"
 
     def all_gather(x: jax.Array) -> jax.Array:

@@ -83,7 +83,7 @@ def check_size(num_bytes: int) -> None:
 def find_forbidden_characters(source: Source) -> list[Diagnostic]:
     r"""Reports control characters, also in comments and strings.
 
-    It stops at one more than the parser reports, which shows that there are more.
+    Returns `MAX_ERRORS + 1` at most, so the parser can tell that some were omitted.
 
     Example:
         >>> find_forbidden_characters(Source("a", "# \0"))[0].message
@@ -127,7 +127,8 @@ def prepare_tokens(raw: Sequence[Token], end: int) -> tuple[Tokens, list[Diagnos
         is_call = following is not None and following.type == "LPAR"
         problem = find_problem(token, is_value and not is_call)
         items.append(_replace_bad_token(token) if problem else token)
-        problems += [problem] if problem else []
+        if problem:
+            problems.append(problem)
         if token.type == "BAD_STRING" and not _is_closed(token):
             unclosed_strings.add(span_of(token).start)
     items = _drop_inner_breaks(items)

@@ -23,12 +23,11 @@ from diamond.runtime.data.dataset import Note, ignore
 from diamond.runtime.data.paths import CACHE, find_file, make_cache
 from diamond.runtime.failures import DataError, reason_of
 
-# Bytes that are encoded into one file, and as one text.
-PART_SIZE = 32 * 2**20
-TEXT_SIZE = 2**16
+PART_SIZE = 32 * 2**20  # bytes of text per cache file
+TEXT_SIZE = 2**16  # bytes per string that the tokenizer is given
 
 Bytes = NDArray[np.uint8]
-Numbers = NDArray[np.unsignedinteger]
+TokenIds = NDArray[np.unsignedinteger]
 
 
 class Tokens(NamedTuple):
@@ -41,7 +40,7 @@ class Tokens(NamedTuple):
         definition: The `tokenizer.json`.
     """
 
-    tokens: Numbers
+    tokens: TokenIds
     vocabulary: int
     separator: int | None
     definition: str
@@ -73,57 +72,70 @@ def encode_documents(
         encoder = Tokenizer.from_buffer(definition)
     except Exception as error:  # the library raises no class of its own
         raise DataError(f"{path} is no tokenizer: {error}") from error
+    # A tokenizer.json may carry both, which would drop most of each long text.
+    encoder.no_truncation()
+    encoder.no_padding()
+    settings = encoder.to_str().encode()
     vocabulary = encoder.get_vocab_size(with_added_tokens=True)
-    kind = np.uint16 if vocabulary <= 2**16 else np.uint32
-    end: Numbers = np.empty(0, kind)
+    dtype = np.uint16 if vocabulary <= 2**16 else np.uint32
+    end: TokenIds = np.empty(0, dtype)
     if separator is not None:
-        number = encoder.token_to_id(separator)
-        if number is None:
+        separator_id = encoder.token_to_id(separator)
+        if separator_id is None:
             advice = did_you_mean(separator, encoder.get_vocab())
             raise DataError(
                 f"{path} has no token `{separator}` for `separator`"
                 + (f": {advice}" if advice else "")
             )
-        end = np.array([number], kind)
-    parts: list[Numbers] = []
+        end = np.array([separator_id], dtype)
+    parts: list[TokenIds] = []
     try:
         # Other processes wait, and then read what this one has encoded.
         with files.lock_folder(make_cache(root)):
             for document in documents:
                 for start in range(0, len(document), PART_SIZE):
-                    text = document[start : start + PART_SIZE].tobytes()
-                    name = hashlib.sha256(definition + b"\0" + text).hexdigest()[:16]
+                    first, stop = (_align(document, start + n) for n in (0, PART_SIZE))
+                    text = document[first:stop].tobytes()
+                    name = hashlib.sha256(settings + b"\0" + text).hexdigest()[:16]
                     path = root / CACHE / f"{name}.npy"
-                    parts.append(_encode_once(encoder, text, kind, path, note))
+                    parts.append(_encode_once(encoder, text, dtype, path, note))
                 parts.append(end)
     except OSError as error:
         raise DataError(
             f"{root / CACHE} cannot be written: {reason_of(error)}; tokens are kept "
             "there, to be encoded once"
         ) from error
-    number = None if separator is None else int(end[0])
+    separator_id = None if separator is None else int(end[0])
     tokens = np.concatenate([end[:0], *parts])
-    return Tokens(tokens, vocabulary, number, definition.decode())
+    return Tokens(tokens, vocabulary, separator_id, definition.decode())
 
 
 def _encode_once(
-    encoder: Tokenizer, text: bytes, kind: type, path: Path, note: Note
-) -> Numbers:
-    with contextlib.suppress(OSError, ValueError):  # encoded anew
+    encoder: Tokenizer, text: bytes, dtype: type, path: Path, note: Note
+) -> TokenIds:
+    with contextlib.suppress(OSError, ValueError, EOFError):  # missing or damaged
         # A token of 4 bytes for each byte of text at most, after a header.
         data = files.read_plain(path.parent, path.name, 4 * PART_SIZE + 2**10)
-        saved: Numbers = np.load(io.BytesIO(data))
+        saved: TokenIds = np.load(io.BytesIO(data))
         return saved
     if len(text) >= TEXT_SIZE:  # else there might be a line for each of many files
         note(f"encoding {len(text) / 1e6:.1f} MB of text, once")
     encodings = encoder.encode_batch(list(_split(text)), add_special_tokens=False)
-    tokens: Numbers = np.array(
-        [i for encoding in encodings for i in encoding.ids], kind
+    tokens: TokenIds = np.array(
+        [i for encoding in encodings for i in encoding.ids], dtype
     )
     file = io.BytesIO()
     np.save(file, tokens)
     files.replace_plain(path.parent, path.name, file.getvalue())
     return tokens
+
+
+def _align(text: bytes | Bytes, offset: int) -> int:
+    """Moves an offset back to the first byte of its character in UTF-8."""
+    for start in range(offset, offset - 4, -1):
+        if not 0 < start < len(text) or text[start] & 0xC0 != 0x80:
+            return start
+    return offset  # this is no UTF-8
 
 
 def _split(text: bytes) -> Iterator[str]:
@@ -132,6 +144,6 @@ def _split(text: bytes) -> Iterator[str]:
     while start < len(text):
         end = text.rfind(b"\n", start, start + TEXT_SIZE) + 1
         if end <= start:
-            end = start + TEXT_SIZE
+            end = _align(text, start + TEXT_SIZE)
         yield text[start:end].decode("utf-8", "replace")
         start = end

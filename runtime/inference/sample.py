@@ -153,6 +153,8 @@ class _Subwords:
         from tokenizers import Tokenizer
 
         self._tokenizer: Any = Tokenizer.from_str(definition)
+        self._tokenizer.no_truncation()
+        self._tokenizer.no_padding()
         self.vocabulary: int = self._tokenizer.get_vocab_size()
         self._end = separator and self._tokenizer.token_to_id(separator)
 

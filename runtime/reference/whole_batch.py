@@ -14,19 +14,19 @@ import jax
 
 from diamond.compiler.step.task import EXAMPLE_PLACES, ModelVariables, Task, gather_by
 
-# What losses are computed along, the outermost first.
+# Names of the mapped axes, the outermost first.
 MEMBERS, PARTS, MICROBATCHES = "members", "parts", "microbatches"
 
 
 def gather_over_members(task: Task) -> Task:
-    """Returns a task whose training loss gathers over what members are computed along.
+    """Returns a task whose loss all-gathers over microbatches, parts and members.
 
-    They are computed together where a model has batch statistics, so that a loss that
-    compares examples is taken as one with such a model, if need be without variables.
+    Members are computed jointly only for models with batch statistics. A loss that
+    gathers needs that path too, so a model without variables gets a dummy one.
     """
     if not task.gathered:
         return task
-    variables = task.variables or _make_no_variables(task)
+    variables = task.variables or _make_dummy_variables(task)
 
     def make_loss(names: tuple[str, ...], *groups: Any) -> Callable[..., Any]:
         loss = variables.loss(names, *groups)
@@ -45,7 +45,7 @@ def gather_over_members(task: Task) -> Task:
     return task._replace(variables=variables._replace(loss=make_loss))
 
 
-def _make_no_variables(task: Task) -> ModelVariables:
+def _make_dummy_variables(task: Task) -> ModelVariables:
     value: Callable[..., Any] = task.loss_and_aux or task.weighted_loss or task.loss
 
     def loss(params: Any, variables: Any, batch: Any) -> tuple[Any, Any]:

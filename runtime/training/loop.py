@@ -141,9 +141,9 @@ class _Loop:
         saved_steps: The steps that were saved.
         left_out: The batches that the run leaves out, since a step was not finite.
         restore: Step -> the state of its checkpoint; None for the initial state.
-        pending: Steps whose losses were not fetched yet, with these and other metrics.
+        pending: (step, metrics) pairs that are not fetched from the devices yet.
         saved_step: The step of the newest checkpoint, or None.
-        unrated_examples: Examples of the steps dispatched since the last rate.
+        examples_since_lap: Examples of the steps dispatched since the last rate.
     """
 
     engine: Engine
@@ -167,7 +167,7 @@ class _Loop:
     pending: list[tuple[int, Any]] = field(default_factory=list)
     saved_step: int | None = None
     batch_size: int = 0
-    unrated_examples: int = 0
+    examples_since_lap: int = 0
     examples_per_second: float = 0.0
 
     def run(self, state: Any) -> TrainingResult:
@@ -179,20 +179,20 @@ class _Loop:
                 f"`{non_finite}` in the checkpoint of step {first} is not finite: move"
                 f" {self.store.path(first)} away, or give another folder with --out"
             )
-        if keep := self.schedule.keep:
-            self.store.best_step = find_best(self.evaluations, keep, self.saved_steps)
         self.progress.start(first, steps)
         self.batch_size = next(iter(self.dataset.example_shapes().values())).shape[0]
         while True:
+            # Again after a roll-back: the best step may have failed to be saved.
+            if keep := self.schedule.keep:
+                best_step = find_best(self.evaluations, keep, self.saved_steps)
+                self.store.best_step = best_step
             try:
                 state, (metrics, *sites) = self._take_steps(state)
                 break
             except NotFinite as error:
-                if self.schedule.non_finite == "stop":
-                    raise
                 failure = error.with_traceback(None)  # which holds the old state
             del state
-            state = self._go_back(failure)
+            state = self._roll_back(failure)
         self.progress.stop()
         step = int(state.step)
         best = self.evaluations.get(self.store.best_step or 0, {})
@@ -259,7 +259,7 @@ class _Loop:
     def _read_batch(self, step: int) -> Batch:
         return self.dataset.batch_at(self.left_out.find_batch(step))
 
-    def _go_back(self, failure: NotFinite) -> Any:
+    def _roll_back(self, failure: NotFinite) -> Any:
         """Returns the state of the newest checkpoint, to go on with other batches."""
         saved, all_since = self.saved_step or 0, self.schedule.non_finite == "roll_back"
         added = self.left_out.add(saved, failure, all_since=all_since)
@@ -267,7 +267,7 @@ class _Loop:
             f"{failure}: going on from step {saved} without the {len(added)} batches "
             "before it"
         )
-        self.pending, self.unrated_examples = [], 0
+        self.pending, self.examples_since_lap = [], 0
         self.evaluations = {n: m for n, m in self.evaluations.items() if n <= saved}
         self.log.rewind(saved)
         self.log.write({"step": saved, "left_out": added})
@@ -288,7 +288,7 @@ class _Loop:
                     stack.enter_context(self.listener.nothing_to_save())
             state, output = self.engine.step(state, batch)
         loss = output["loss"]
-        self.unrated_examples += self.batch_size
+        self.examples_since_lap += self.batch_size
         if self.pending:
             jax.block_until_ready(self.pending[-1])
             self.progress.advance(step)
@@ -317,10 +317,10 @@ class _Loop:
             if not math.isfinite(value):
                 raise self._not_finite(f"the loss of step {step}", step)
         self.pending = []
-        finished = self.unrated_examples - in_flight
+        finished = self.examples_since_lap - in_flight
         if finished:  # else the last rate stands
             self.examples_per_second = finished / self.stopwatch.lap()
-            self.unrated_examples = in_flight
+            self.examples_since_lap = in_flight
         loss, rate = float(np.mean(values)), self.examples_per_second
         aux = zip(names[1:], (float(np.mean(other)) for other in others), strict=True)
         record = {"step": steps[-1], "loss": loss}
@@ -329,7 +329,7 @@ class _Loop:
         self.progress.measure(loss, rate)
 
     def _evaluate(self, state: Any) -> list[dict[str, float]]:
-        """Returns metrics of held-out data, and of each site; saves what is kept."""
+        """Returns held-out metrics, overall and by site; saves a new best state."""
         self._log_losses()
         with fail_together(self.peers):
             data = self.dataset.held_out()

@@ -14,8 +14,8 @@ Evaluation uses the mean of the copies, as for every rule, and not the paper's c
 
 Cost: one mean of the parameters every H steps; one copy of the parameters for c.
 Special cases: `rho = 0` leaves the copies alone.
-Pitfalls: at curvature h and learning rate e it is stable only if e h < 2, rho < 2 and 2
-rho/N < (2 - e h)(2 - rho): rho <= 1 is not sufficient.
+Pitfalls: under SGD at curvature h and learning rate e, with q = (1 - e h)^H, it is
+stable only if 2 q rho/N < (1 + q)(2 - rho). For e h < 2, rho <= 1 is sufficient.
 
 References: S. Zhang, A. Choromanska, Y. LeCun, Deep learning with Elastic Averaging
 SGD, arXiv 1412.6651, 2014, its synchronous form; rho = 0.9 is its beta, rho/N its
@@ -82,8 +82,8 @@ def elastic(*, every: int = 10, rho: float = 0.9, wire: Wire) -> Rule:
             mean = jax.tree.map(lambda m, s: m - s, mean, shift)
         pulled = jax.tree.map(lambda x, c: x - pull * (x - c), params, centre)
         centre = jax.tree.map(lambda c, m: c + rho * m, centre, mean)
-        is_reset = None if is_left is None else jnp.zeros_like(is_left)
-        return pulled, ElasticState(centre, is_reset)
+        cleared = None if is_left is None else jnp.zeros_like(is_left)
+        return pulled, ElasticState(centre, cleared)
 
     def on_outer_move(state: ElasticState) -> ElasticState:
         if state.is_left is None:

@@ -1,5 +1,6 @@
-"""`local` with fragments = P, delay = D or merge = A: fragments in turn, with a delay.
+"""Streaming DiLoCo: exchanges P fragments in turn, and merges each D steps later.
 
+x_i are a member's parameters, a is the anchor, and A is the argument `merge`.
 Fragment p of the model (see `fragments`) is sent every H steps, H/P steps after the
 previous fragment. At the end of such a step
     d_p = mean_i (a_p - x_i,p)

@@ -73,3 +73,31 @@ def test_tokens_only_attend_to_their_own_document(root: Path, remat: str) -> Non
     np.testing.assert_allclose(logits[:, 4:], changed[:, 4:], rtol=1e-5)
     # The second document gives what it gives alone: rotary positions are relative.
     np.testing.assert_allclose(logits[:, 4:], model(row[:, 4:]), rtol=1e-4, atol=1e-5)
+
+
+def test_a_tokenizer_that_truncates_and_pads_loses_nothing(root: Path) -> None:
+    whole = opened(root).train_text.tolist()
+    tokenizer = tokenizers.Tokenizer.from_file(str(root / "t.json"))
+    tokenizer.enable_truncation(5)
+    tokenizer.enable_padding(length=5)
+    tokenizer.save(str(root / "t.json"))
+    assert opened(root).train_text.tolist() == whole
+
+
+@pytest.mark.parametrize("size", ["PART_SIZE", "TEXT_SIZE"])
+def test_no_character_is_cut_in_two(
+    root: Path, monkeypatch: pytest.MonkeyPatch, size: str
+) -> None:
+    monkeypatch.setattr(f"diamond.runtime.data.tokens.{size}", 8)
+    model = tokenizers.models.BPE(
+        {"<eos>": 0, "<unk>": 1, "語": 2}, [], unk_token="<unk>"
+    )
+    tokenizers.Tokenizer(model).save(str(root / "t.json"))
+    (root / "1.txt").write_text("語" * 20, encoding="utf-8")
+    assert opened(root).train_text.tolist()[:21] == [2] * 20 + [0]
+
+
+def test_an_empty_file_of_tokens_is_encoded_again(root: Path) -> None:
+    whole = opened(root).train_text.tolist()
+    next(root.glob(".diamond/*.npy")).write_bytes(b"")
+    assert opened(root).train_text.tolist() == whole

@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import pytest
 
+from diamond.dsl.vocabulary import Best
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import RunFailed
 from diamond.runtime.training.loop import train
@@ -62,6 +63,22 @@ def test_a_later_start_leaves_out_the_same_batches(tmp_path) -> None:
     run(tmp_path, WithBadBatch(), "skip")
     found = run(tmp_path, WithBadBatch(), "skip", steps=30)
     assert found.tobytes() == expected([12, 13], 30).tobytes()
+
+
+def test_a_step_that_could_not_be_saved_is_not_the_best(tmp_path) -> None:
+    losses = [2.0, 1.0, 3.0, 3.0, 3.0]  # at steps 5, 10, 10 again, 15 and 20
+
+    def evaluate(state, data):
+        if losses[0] == 1.0:
+            state.params["x"] = state.params["x"] * np.inf
+        return [{"loss": losses.pop(0)}]
+
+    schedule = TrainingSchedule(
+        20, evaluate_every=5, checkpoint_every=5, non_finite="skip", keep=Best()
+    )
+    with open_run(tmp_path, "drift") as opened:
+        train(Drift(), Numbers(), schedule, opened, evaluate=evaluate)
+    assert opened.saved_steps() == (5, 15, 20)
 
 
 def test_it_stops_by_default_and_where_no_batch_helps(tmp_path) -> None:
