@@ -149,3 +149,8 @@ def bind_cpu_collectives(interface: str) -> None:
         return xla_bridge.make_cpu_client(collectives=gloo)
 
     backend.register_backend_factory("cpu", client, priority=0, fail_quietly=False)
+
+
+def varying_axes(array: Any) -> frozenset[str]:
+    """Returns the axes over which `shard_map` knows an array to vary (`check_vma`)."""
+    return frozenset(jax.typeof(array).manual_axis_type.varying)

@@ -63,7 +63,10 @@ def explain(plan: Plan) -> str:
         ("one step", plan.equations),
         ("bytes that a device sends", format_table(_wire(plan))),
         *(
-            (f"all that leaves a member of `{axis.name}`", _list_leaving(plan, axis))
+            (
+                f"all that leaves a member of `{axis.name}` in its steps",
+                _list_leaving(plan, axis),
+            )
             for axis in plan.axes
             if axis.examples or isinstance(axis.strategy, vocabulary.Features)
         ),

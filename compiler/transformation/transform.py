@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diamond.compiler.compat import varying_axes
 from diamond.compiler.exchange.contract import (
     ExchangeContext,
     Leaves,
@@ -105,6 +106,8 @@ class ExchangeTerms(NamedTuple):
         _check_params(pair.rule, params)
         self._check_size()
         leaves, tree = jax.tree.flatten(values)
+        if pair.rule.subject == "gradients":
+            _check_not_summed(leaves, self.axis)
         x = leaves if params is None else jax.tree.leaves(params)
         updates = state.updates + 1
         leaves, state = _exchange_if_due(leaves, state, pair, x, updates)
@@ -250,6 +253,17 @@ def _check_params(rule: Rule, params: Tree) -> None:
         raise ValueError(
             "this exchange keeps the parameters of past steps: call "
             "`gradients, state = exchange.update(gradients, state, params)`"
+        )
+
+
+def _check_not_summed(gradients: Leaves, axis: str) -> None:
+    # A member's index varies over the axis exactly where `check_vma` is on.
+    is_tracked = axis in varying_axes(jax.lax.axis_index(axis))
+    if is_tracked and not any(axis in varying_axes(leaf) for leaf in gradients):
+        raise ValueError(
+            f"these gradients are equal over `{axis}`: for parameters that all devices "
+            "share, `jax.grad` has summed them already, uncompressed; give `shard_map` "
+            "`check_vma=False`"
         )
 
 

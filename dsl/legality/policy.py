@@ -57,6 +57,18 @@ def _check_segment(
             f"`local(every = {policy.every})`, or a longer period",
             "every",
         )
+    for name in ("evaluate", "checkpoint"):
+        # Both take the parameters of every site as they are, exchanged or not.
+        steps = getattr(scheme.train, name)
+        is_aligned = steps is None or (type(steps) is int and steps % period == 0)
+        if not is_aligned and max(policy.every, policy.examples) > 1:
+            yield _refuse(
+                f"`{name}` would show the parameters of a site between two exchanges "
+                f"over `{segment.axis}`",
+                ("train", name),
+                f"a multiple of {period} steps",
+                "every" if policy.every > 1 else "examples",
+            )
     batch = getattr(scheme.data, "batch", None)
     examples = None if batch is None else batch // num_sites * period
     if policy.examples > 1 and (examples is None or examples < policy.examples):
