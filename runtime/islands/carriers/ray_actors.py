@@ -12,6 +12,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -27,6 +28,7 @@ from diamond.runtime.islands.frames import Message
 
 # Seconds until a member without a node is first reported, and then again.
 FIRST_NOTE, NEXT_NOTE = 15.0, 60.0
+PLACEMENT_RETRIES = 2
 
 
 class _Member(threading.Thread):
@@ -44,14 +46,16 @@ class _Member(threading.Thread):
         self._number, self._heartbeat = number, spec.heartbeat
         self._resources, self._inbox, self._note = resources, inbox, note
         others = dict(resources)
-        self._actor = ray.remote(
+        actor_class = ray.remote(
             num_cpus=others.pop("CPU"),
             num_gpus=others.pop("GPU", 0),
             memory=others.pop("memory", None),
             resources=others,
             scheduling_strategy="SPREAD",  # so that a node takes few members with it
             max_concurrency=3,  # to send, to receive and to stop
-        )(Island).remote(number, spec)
+        )(Island)
+        self._make_actor = partial(actor_class.remote, number, spec)
+        self._actor = self._make_actor()
         self.outbox: queue.Queue[Message | None] = queue.Queue()
         self.is_dismissed = False
 
@@ -77,7 +81,7 @@ class _Member(threading.Thread):
 
     def _listen(self) -> str:
         """Passes on what the member says, and returns why it is gone."""
-        node = self._wait_for_node()
+        node = self._place()
         if problem := self._get(self._actor.start.remote(), START_TIMEOUT):
             return (
                 f"cannot start on {node}: {problem}; all nodes must share the working "
@@ -92,6 +96,18 @@ class _Member(threading.Thread):
                 # Ray's arrays are read-only, and would hold on to its object store.
                 heard = Message(heard.head, [np.array(x) for x in heard.arrays])
                 self._inbox.put(self._number, heard)
+
+    def _place(self) -> str:
+        """Returns the member's node, once it has one."""
+        # Until Ray gives a lost node up it places actors there, which then die with it.
+        for _ in range(PLACEMENT_RETRIES):
+            try:
+                return self._wait_for_node()
+            except ray.exceptions.ActorDiedError as error:
+                reason = _describe_error(error)
+                self._note(f"member {self._number} is placed again ({reason})")
+                self._actor = self._make_actor()
+        return self._wait_for_node()
 
     def _wait_for_node(self) -> str:
         """Waits without a limit, since a node may yet come, but not in silence."""
@@ -246,5 +262,6 @@ def _describe_lack(
 def _describe_error(error: Exception) -> str:
     """Returns the cause in an error of Ray, which follows the actor's description."""
     if isinstance(error, ray.exceptions.RayActorError | ray.exceptions.RayTaskError):
-        return str(error).strip().splitlines()[-1].partition(". ")[0].strip(". \t")
+        text = str(error).partition("The actor never ran")[0]  # which is no cause
+        return text.strip().splitlines()[-1].partition(". ")[0].strip(". \t")
     return reason_of(error)
