@@ -29,11 +29,13 @@ ENDLESS = ("--set", "train.steps=1000000")
 
 
 @pytest.fixture(params=["processes", "ray"])
-def start_run(request, tmp_path):
+def start_run(request, tmp_path, monkeypatch):
     """Launches the scheme into `run`, and kills the launcher after the test."""
     engine = ["--engine", "actors"]
     if request.param == "ray":
-        engine += ["--ray", request.getfixturevalue("cluster").address]
+        # So that `auto` finds no other cluster of this machine.
+        monkeypatch.setenv("RAY_ADDRESS", request.getfixturevalue("cluster").address)
+        engine += ["--ray", "auto"]
 
     def start(*options):
         scheme = scheme_in(tmp_path, SCHEME)
