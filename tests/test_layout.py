@@ -14,6 +14,7 @@ ORDER = ("grammar", "dsl", "compiler", "runtime")
 # The folders and files inside each, from the ground up: one may import those before it.
 ROOMS = {
     "dsl": (
+        "records",
         "diagnostics",
         "vocabulary",
         "plugins",

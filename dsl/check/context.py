@@ -9,6 +9,7 @@ from typing import Final, Literal, TypeVar
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.legality.finding import SchemePath as SchemePath
+from diamond.dsl.records import record
 from diamond.dsl.syntax import tree
 
 T = TypeVar("T")
@@ -32,7 +33,7 @@ class TooManyErrors(Exception):
     """Raised at error number `MAX_DIAGNOSTICS`, to stop the check."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Where:
     """The argument or setting that a value belongs to, for messages.
 

@@ -2,13 +2,13 @@
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 
 from diamond.dsl.check.context import Context, SchemePath, Unreadable, Where
 from diamond.dsl.check.presets import suggest_preset, suggest_term
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import SYNONYMS, did_you_mean, join_words, shorten
+from diamond.dsl.records import record
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
 from diamond.dsl.vocabulary.arguments import (
@@ -37,7 +37,7 @@ NOUNS = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Owner:
     """The term or block whose arguments are read.
 

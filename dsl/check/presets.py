@@ -5,12 +5,12 @@ A preset is a known algorithm as a file in `dsl/presets/`, with a `replicas` blo
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import cache
-from importlib.resources import files
+from pathlib import Path
 
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import find_nearest
+from diamond.dsl.records import record
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse, parse_statement
 from diamond.dsl.syntax.printer import format_node
@@ -19,7 +19,7 @@ from diamond.dsl.vocabulary.scheme import Replicas
 from diamond.dsl.vocabulary.tables import find_term
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Preset:
     """A known algorithm: its name, and one line for the reference page."""
 
@@ -53,7 +53,7 @@ def load_preset(name: str) -> tree.Block | None:
     """
     if all(preset.name != name for preset in PRESETS):
         return None
-    path = files("diamond.dsl").joinpath("presets", f"{name}.diamond")
+    path = Path(__file__).parent.with_name("presets") / f"{name}.diamond"
     file, problems = parse(Source(f"{name}.diamond", path.read_text(encoding="utf-8")))
     assert file is not None and not problems, problems
     [block] = file.items

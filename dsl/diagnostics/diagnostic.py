@@ -1,12 +1,12 @@
 """Diagnostics: what is wrong with a scheme, where, and what to do about it."""
 
-from dataclasses import dataclass
 from typing import Literal
 
 from diamond.dsl.diagnostics.source import Source, Span
+from diamond.dsl.records import record
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Label:
     """Another place that a diagnostic points at, with a message."""
 
@@ -14,7 +14,7 @@ class Label:
     message: str
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Diagnostic:
     """An error or a warning, with its place in the text.
 

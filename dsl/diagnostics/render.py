@@ -2,12 +2,12 @@
 
 import unicodedata
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Any
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.diagnostics.wording import format_count
+from diamond.dsl.records import record
 
 RESET = "\x1b[0m"
 STYLES = {
@@ -23,7 +23,7 @@ MAX_LINE = 120
 DIRECTIONS = ("LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Mark:
     """A span to underline, with the texts beside and below the line.
 

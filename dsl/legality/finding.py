@@ -2,12 +2,12 @@
 
 import difflib
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label, SchemeError
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.phases import Scheduled
 from diamond.dsl.vocabulary.scheme import Replicas
 
@@ -19,7 +19,7 @@ PartLabel: TypeAlias = tuple[SchemePath, str]
 CLAUSES = ("centralization", "consistency", "compression")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Finding:
     """One broken rule, and the part of the scheme that breaks it.
 

@@ -2,11 +2,11 @@
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
 from itertools import combinations
 from typing import TypeVar
 
 from diamond.dsl.legality.finding import CLAUSES, SchemePath, phase_path
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import phases_of
@@ -15,7 +15,7 @@ from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
 Kind = TypeVar("Kind")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ClausePhase:
     """A term of one clause, with its path and the steps `start <= step < stop`.
 
@@ -34,7 +34,7 @@ class ClausePhase:
         return int(self.path[-1]) if self.path[-1].isdigit() else 0
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Segment:
     """A range of steps in which none of the selected clauses of an axis changes.
 

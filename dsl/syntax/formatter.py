@@ -2,10 +2,10 @@
 
 import bisect
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
+from diamond.dsl.records import record
 from diamond.dsl.syntax.grammar import span_of
 from diamond.dsl.syntax.lexer import lex
 from diamond.dsl.syntax.parser import parse
@@ -68,7 +68,7 @@ def format_tree(file: File) -> str:
     return "\n".join("".join(f"{line}\n" for line in part) for part in parts)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Child:
     """The lines of a node, which include the comments in the spans `owned`."""
 
@@ -77,7 +77,7 @@ class _Child:
     lines: list[str]
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class _Piece:
     """Lines of output, and the range of source lines that they come from.
 

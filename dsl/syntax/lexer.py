@@ -3,7 +3,6 @@
 import re
 import unicodedata
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import islice, zip_longest
 from pathlib import PurePath
 
@@ -12,6 +11,7 @@ from lark import Token
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, DiagnosticError
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.diagnostics.wording import shorten
+from diamond.dsl.records import record
 from diamond.dsl.syntax.grammar import raw_tokens, read_number, span_of
 from diamond.dsl.vocabulary.arguments import to_identifier
 from diamond.dsl.vocabulary.units import canonical_unit
@@ -32,7 +32,7 @@ SWALLOW_BREAKS = frozenset({"COMMA", "LPAR", "LSQB", "NEWLINE"})
 CLOSERS = {"RPAR": "LPAR", "RSQB": "LSQB", "RBRACE": "LBRACE"}
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Tokens:
     """The tokens of a file, and what the parser needs to recover from errors.
 

@@ -4,13 +4,12 @@ A wrong token whose intended meaning is clear gets a `TokenFix`, so that the par
 continue as if the right one had been written.
 """
 
-from dataclasses import dataclass
-
 from lark import Token
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean, shorten
+from diamond.dsl.records import record
 from diamond.dsl.syntax.grammar import span_of
 from diamond.dsl.syntax.lexer import CLOSERS, Tokens, describe_character
 from diamond.dsl.vocabulary.arguments import fields_of
@@ -20,7 +19,7 @@ from diamond.dsl.vocabulary.tables import FAMILIES, find_block_form, find_term
 END = Token("$END", "")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ParserState:
     """The state of the parser at an error.
 
@@ -311,7 +310,7 @@ def _suggest_header(state: ParserState) -> str | None:
     return did_you_mean(word, ["let"])
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class TokenFix:
     """A wrong token that clearly stands for another one.
 

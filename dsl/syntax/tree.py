@@ -9,12 +9,11 @@ value     = number [unit] | "string" | true | false | auto | name | call
 length    = number [unit] | name [unit]
 """
 
-from dataclasses import dataclass
-
 from diamond.dsl.diagnostics.source import Span
+from diamond.dsl.records import record
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Name:
     """An identifier: a word of the language, a constant, or an axis."""
 
@@ -22,7 +21,7 @@ class Name:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Number:
     """A number as written; `unit` is the unit's text, such as `Gbit/s`, or None.
 
@@ -36,7 +35,7 @@ class Number:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class String:
     """A string, without its quotes."""
 
@@ -44,7 +43,7 @@ class String:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Boolean:
     """`true` or `false`."""
 
@@ -52,14 +51,14 @@ class Boolean:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class AutoWord:
     """The word `auto`."""
 
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Setting:
     """`name = value`: a setting of a block, or an argument of a call."""
 
@@ -68,7 +67,7 @@ class Setting:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class CallNode:
     """A term with its arguments in parentheses, `local(every = 50)`."""
 
@@ -77,7 +76,7 @@ class CallNode:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ListNode:
     """Values in brackets, `["*norm*", "head/*"]`."""
 
@@ -85,7 +84,7 @@ class ListNode:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Measured:
     """A constant with a unit, `n steps`, as the length of a phase."""
 
@@ -97,7 +96,7 @@ class Measured:
 Length = Number | Name | Measured
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ScheduleNode:
     """`X for N steps, then Y`: values with their lengths; the last length is None."""
 
@@ -108,7 +107,7 @@ class ScheduleNode:
 Value = Number | String | Boolean | AutoWord | Name | CallNode | ListNode | ScheduleNode
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Let:
     """`let name = value`: a constant for the rest of the file."""
 
@@ -117,7 +116,7 @@ class Let:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Include:
     """`include preset`: the settings of a preset, which the block can override."""
 
@@ -125,7 +124,7 @@ class Include:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class LinkSetting:
     """`link axis = bandwidth[, latency]` in `hardware`."""
 
@@ -134,7 +133,7 @@ class LinkSetting:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class StrategySetting:
     """`strategy over axis` in `parallelism`."""
 
@@ -143,7 +142,7 @@ class StrategySetting:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ShardRule:
     """`shard "pattern" (name, ...)` in `parallelism`."""
 
@@ -155,7 +154,7 @@ class ShardRule:
 Statement = Setting | Include | LinkSetting | StrategySetting | ShardRule
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Block:
     """A block; `label` is the name after the word, `over` the axis after `over`."""
 
@@ -166,7 +165,7 @@ class Block:
     span: Span
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class File:
     """A whole file. The formatter keeps the comments; the tree does not."""
 

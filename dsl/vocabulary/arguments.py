@@ -11,9 +11,10 @@ import re
 import types
 import typing
 from collections.abc import Iterable, Iterator
-from dataclasses import MISSING, dataclass
+from dataclasses import MISSING
 from typing import Any, Literal
 
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.phases import Scheduled
 
 Unit = Literal["steps", "epochs", "bytes", "bits_per_second", "seconds", "ratio"]
@@ -22,7 +23,7 @@ MAX_INT64 = 2**63 - 1
 RESERVED = frozenset({"let", "include", "link"})
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ArgumentSpec:
     """The values that an argument of a term accepts.
 
@@ -71,7 +72,7 @@ def arg(doc: str, *, default: Any = MISSING, **spec: Any) -> Any:
     """Declares an argument of a term, with the attributes of `ArgumentSpec`.
 
     Example:
-        >>> @dataclass(frozen=True, slots=True)
+        >>> @record
         ... class Nap(Term):
         ...     every: int = arg("steps between naps", unit="steps", minimum=1)
         >>> Nap(every=3)
@@ -81,7 +82,7 @@ def arg(doc: str, *, default: Any = MISSING, **spec: Any) -> Any:
     return dataclasses.field(default=default, metadata=metadata)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Field:
     """An argument with its name, type hint and default (MISSING if it is required)."""
 
@@ -120,8 +121,6 @@ class Term:
         ValueError: If an argument is out of range, or not one of its choices.
         TypeError: If an argument has the wrong type.
     """
-
-    __slots__ = ()
 
     def __post_init__(self) -> None:
         for field in fields_of(type(self)):

@@ -1,17 +1,14 @@
 """Centralization: who talks to whom over an axis."""
 
-from dataclasses import dataclass
-
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
 
 class Centralization(Term):
     """Who talks to whom: what `centralization` takes."""
 
-    __slots__ = ()
 
-
-@dataclass(frozen=True, slots=True)
+@record
 class AllReduce(Centralization):
     """Every copy gets the reduction over all copies."""
 
@@ -43,7 +40,7 @@ class AllReduce(Centralization):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ParameterServer(Centralization):
     """Members own shards of the parameters and the optimizer's state."""
 
@@ -58,7 +55,7 @@ class ParameterServer(Centralization):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Gossip(Centralization):
     """Each copy only averages with its neighbours."""
 

@@ -1,8 +1,8 @@
 """Compression: how values are encoded when they are exchanged over an axis."""
 
-from dataclasses import dataclass
 from typing import Any
 
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
 
@@ -47,15 +47,13 @@ def _density(default: float) -> Any:
 class Compression(Term):
     """A codec: what `compression` takes."""
 
-    __slots__ = ()
 
-
-@dataclass(frozen=True, slots=True)
+@record
 class NoCompression(Compression):
     """Sends values uncompressed."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Cast(Compression):
     """Sends values in a narrower floating-point type."""
 
@@ -72,7 +70,7 @@ class Cast(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Int8(Compression):
     """Sends values as 8-bit integers with one scale per block."""
 
@@ -81,7 +79,7 @@ class Int8(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Int4(Compression):
     """Sends values as 4-bit integers, two to a byte, with one scale per block."""
 
@@ -90,7 +88,7 @@ class Int4(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Qsgd(Compression):
     """Rounds values at random to fractions of a bucket's norm."""
 
@@ -99,7 +97,7 @@ class Qsgd(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Ternary(Compression):
     """Sends values as -1, 0 or 1 times a shared scale (TernGrad)."""
 
@@ -109,7 +107,7 @@ class Ternary(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Sign(Compression):
     """Sends only signs, with one scale per block (signSGD, EF-signSGD)."""
 
@@ -118,7 +116,7 @@ class Sign(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class OneBit(Compression):
     """1-bit Adam: sends momentum as signs once the variance is frozen."""
 
@@ -128,7 +126,7 @@ class OneBit(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class TopK(Compression):
     """Sends only the largest values, with their indices."""
 
@@ -137,7 +135,7 @@ class TopK(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class RandomK(Compression):
     """Sends values at random indices, which all members share."""
 
@@ -146,7 +144,7 @@ class RandomK(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Dgc(Compression):
     """Deep gradient compression: top-k with momentum correction and a warm-up."""
 
@@ -158,7 +156,7 @@ class Dgc(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class PowerSgd(Compression):
     """Sends low-rank factors."""
 
@@ -170,7 +168,7 @@ class PowerSgd(Compression):
     exclude: tuple[str, ...] = _exclude()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Gradiveq(Compression):
     """Sends coefficients in a learned linear basis."""
 

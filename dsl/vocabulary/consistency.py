@@ -1,7 +1,6 @@
 """Consistency: what the copies over an axis exchange, and when."""
 
-from dataclasses import dataclass
-
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
 _STREAMING = ((..., "douillard2025streaming"),)
@@ -10,21 +9,17 @@ _STREAMING = ((..., "douillard2025streaming"),)
 class Consistency(Term):
     """A rule: what `consistency` takes."""
 
-    __slots__ = ()
-
 
 class Outer(Term):
     """An outer optimizer: what `outer` of `local` takes."""
 
-    __slots__ = ()
 
-
-@dataclass(frozen=True, slots=True)
+@record
 class Average(Outer):
     """Outer step: replace the copies by their average (local SGD)."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Nesterov(Outer):
     """Outer step: Nesterov momentum on the averaged displacement (DiLoCo)."""
 
@@ -34,7 +29,7 @@ class Nesterov(Outer):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class SlowMo(Outer):
     """Outer step: slow momentum on the averaged pseudo-gradient."""
 
@@ -44,7 +39,7 @@ class SlowMo(Outer):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Bmuf(Outer):
     """Outer step: block-wise model update filtering."""
 
@@ -63,34 +58,32 @@ class Bmuf(Outer):
 class Correction(Term):
     """Against the drift of copies with unequal data: what `correction` takes."""
 
-    __slots__ = ()
 
-
-@dataclass(frozen=True, slots=True)
+@record
 class Scaffold(Correction):
     """Removes from each step what the copy drifted from the others before."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Proximal(Correction):
     """Adds a penalty on the distance from the last exchange to the loss (FedProx)."""
 
     mu: float = arg("weight of the penalty", default=0.01, minimum=0.0)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Synchronous(Consistency):
     """Averages gradients over the axis at every step."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Pipelined(Consistency):
     """Averages gradients, and applies them `delay` steps later (Pipe-SGD)."""
 
     delay: int = arg("steps of delay", default=1, unit="steps", minimum=1)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Delays(Term):
     """A distribution of simulated delays, with a seed."""
 
@@ -103,7 +96,7 @@ class Delays(Term):
     seed: int = arg("seed of the distribution", default=0, minimum=0)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class StaleSynchronous(Consistency):
     """No copy runs more than `bound` steps ahead of the slowest (SSP)."""
 
@@ -115,7 +108,7 @@ class StaleSynchronous(Consistency):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Asynchronous(Consistency):
     """Gradients are applied as they arrive, up to `max_staleness` steps old."""
 
@@ -132,14 +125,14 @@ class Asynchronous(Consistency):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Hogwild(Consistency):
     """Simulates updates without locks, coordinate by coordinate."""
 
     max_staleness: int = arg("maximum age in steps", default=2, unit="steps", minimum=0)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Local(Consistency):
     """Copies take `every` steps alone, then are averaged (local SGD, DiLoCo)."""
 
@@ -186,7 +179,7 @@ class Local(Consistency):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Elastic(Consistency):
     """Pulls the copies and a centre towards each other every few steps (EASGD)."""
 

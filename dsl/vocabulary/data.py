@@ -1,13 +1,12 @@
 """Training data from tables and from folders of images."""
 
-from dataclasses import dataclass
-
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.partition import Partition, partition_argument
 from diamond.dsl.vocabulary.training import held_out_argument
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Table(Term):
     """Columns of Parquet, Arrow, CSV, JSON lines or libsvm files, for an `mlp`."""
 
@@ -67,12 +66,12 @@ class Table(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Flip(Term):
     """Mirrors half of the images, left to right."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Crop(Term):
     """Moves each image by up to `pad` pixels in both directions, with black edges."""
 
@@ -82,7 +81,7 @@ class Crop(Term):
 Augmentation = Flip | Crop
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Images(Term):
     """Images of any size and format, in a folder for each class."""
 

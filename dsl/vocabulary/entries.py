@@ -1,10 +1,11 @@
 """What a row of `tables` says of its term."""
 
-from dataclasses import dataclass
 from typing import Literal
 
+from diamond.dsl.records import record
 
-@dataclass(frozen=True, slots=True)
+
+@record
 class TermEntry:
     """A term of a family, such as `gossip` of the centralizations.
 
@@ -21,7 +22,7 @@ class TermEntry:
     cites: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class CodecEntry(TermEntry):
     """A codec, with the properties that decide what it can be combined with.
 
@@ -49,7 +50,7 @@ class CodecEntry(TermEntry):
     shares_state: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class RuleEntry(TermEntry):
     """A consistency rule, with the properties that decide what it can be combined with.
 

@@ -1,8 +1,8 @@
 """What evaluations decide: which checkpoint a run keeps, and when it stops."""
 
-from dataclasses import dataclass
 from typing import Any
 
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
 LOWER, HIGHER = "lower", "higher"
@@ -25,7 +25,7 @@ def better_argument() -> Any:
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Best(Term):
     """The checkpoint with the best metric of the held-out examples."""
 
@@ -33,7 +33,7 @@ class Best(Term):
     better: str | None = better_argument()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Patience(Term):
     """Stops the run when a metric has not improved for some evaluations."""
 
@@ -42,7 +42,7 @@ class Patience(Term):
     better: str | None = better_argument()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Ema(Term):
     """An exponential moving average of the parameters, one step after another."""
 

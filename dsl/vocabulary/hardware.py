@@ -1,11 +1,10 @@
 """What `hardware` says beside its links: how often hosts are lost."""
 
-from dataclasses import dataclass
-
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Hosts(Term):
     """Each member of the outermost axis is lost at random times, without notice."""
 
@@ -19,7 +18,7 @@ class Hosts(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Hardware(Term):
     """The settings of the block `hardware`."""
 

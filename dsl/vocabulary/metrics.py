@@ -1,43 +1,42 @@
 """Metrics of the held-out examples, in addition to the loss."""
 
-from dataclasses import dataclass
-
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Accuracy(Term):
     """Share of correct predictions."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class TopKAccuracy(Term):
     """Share of examples whose class is among the `k` most probable ones."""
 
     k: int = arg("number of classes", default=5, minimum=1)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class F1(Term):
     """F1, the harmonic mean of precision and recall, averaged over the classes."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Auroc(Term):
     """Area under the ROC curve of each class against the rest, averaged."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Perplexity(Term):
     """Exponential of the cross entropy."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class MeanAbsoluteError(Term):
     """Mean absolute difference between outputs and targets."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class R2(Term):
     """Share of the targets' variance that the outputs explain."""
 

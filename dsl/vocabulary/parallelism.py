@@ -1,12 +1,11 @@
 """Parallelism: how one model is sharded over an axis, and other roles of an axis."""
 
-from dataclasses import dataclass
-
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.compression import Compression, NoCompression
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Zero(Term):
     """Shards optimizer state, gradients and parameters, depending on the stage."""
 
@@ -19,12 +18,12 @@ class Zero(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Tensor(Term):
     """Shards weights along their logical dims (heads, mlp, vocab)."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Sequence(Term):
     """Splits the tokens of each sequence over the axis."""
 
@@ -36,7 +35,7 @@ class Sequence(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Pipeline(Term):
     """Splits blocks into stages over the axis, and batches into microbatches."""
 
@@ -55,7 +54,7 @@ class Pipeline(Term):
     chunks: int = arg("chunks of blocks per stage", default=1, minimum=1)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Expert(Term):
     """Replaces feed-forward layers by mixtures of experts, spread over the axis."""
 
@@ -70,12 +69,12 @@ class Expert(Term):
     balance: float = arg("weight of the load-balancing loss", default=0.01, minimum=0.0)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Features(Term):
     """Splits the columns of the data, and the matching rows of the first layer."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Ensemble(Term):
     """Trains independent members, and combines their predictions."""
 
@@ -90,10 +89,8 @@ class Ensemble(Term):
 class Redundancy(Term):
     """Against members that are late: what `redundancy` takes."""
 
-    __slots__ = ()
 
-
-@dataclass(frozen=True, slots=True)
+@record
 class Quorum(Redundancy):
     """Members meet without the late, whose work counts when it comes.
 
@@ -109,7 +106,7 @@ class Quorum(Redundancy):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Coded(Redundancy):
     """Gradient coding: groups compute the same gradient, and one of each is enough."""
 

@@ -1,15 +1,13 @@
 """Partitions: which examples each site trains on."""
 
-from dataclasses import dataclass
 from typing import Any
 
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
 
 class Partition(Term):
     """How examples lie at sites: what `partition` takes."""
-
-    __slots__ = ()
 
 
 def partition_argument() -> Any:
@@ -21,24 +19,24 @@ def partition_argument() -> Any:
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Even(Partition):
     """Every site has as many examples as the others, drawn at random."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Files(Partition):
     """Every site has files of its own: `{site}` in a name stands for its number."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ByColumn(Partition):
     """Every site has the rows of a table with one value of a column."""
 
     name: str = arg("column with as many values as there are sites", may_be_word=True)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Labels(Partition):
     """Every site has examples of a few classes only."""
 
@@ -46,7 +44,7 @@ class Labels(Partition):
     seed: int = arg("seed of the classes' order", default=0, minimum=0)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Dirichlet(Partition):
     """Sites have shares of each class that are drawn from a Dirichlet distribution."""
 

@@ -1,12 +1,13 @@
 """Schedules, which are values that change during a run, epochs, and the word `auto`."""
 
-from dataclasses import dataclass
 from typing import Generic, TypeVar, cast
+
+from diamond.dsl.records import record
 
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Auto:
     """The word `auto`, with which the planner chooses a value."""
 
@@ -39,7 +40,7 @@ class Epochs(int):
         return hash(("epochs", int(self)))
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Scheduled(Generic[T]):
     """`X for N steps, then Y`: values, each with its number of steps.
 
@@ -62,7 +63,7 @@ class Scheduled(Generic[T]):
             raise ValueError("each phase except the last must have at least 1 step")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Phase(Generic[T]):
     """A value with the steps at which it is active: `start <= step < stop`.
 

@@ -39,7 +39,6 @@ class PluginTerm(Term):
         return {name: getattr(self, name) for name in names}
 
 
-@dataclass(frozen=True, slots=True)
 class PluginModel(PluginTerm):
     """A function `(..., rngs) -> module`, or the class of an nnx module."""
 
@@ -50,7 +49,6 @@ class PluginModel(PluginTerm):
         return self.function(**self.arguments(), rngs=rngs)
 
 
-@dataclass(frozen=True, slots=True)
 class PluginLoss(PluginTerm):
     """A function `(model, batch, ...) -> loss`."""
 
@@ -61,7 +59,6 @@ class PluginLoss(PluginTerm):
         return self.function(model, batch, **self.arguments())
 
 
-@dataclass(frozen=True, slots=True)
 class PluginData(PluginTerm):
     """A function that returns a dataset."""
 

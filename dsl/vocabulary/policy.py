@@ -1,12 +1,11 @@
 """The policy of a site: what may leave it when it trains with others."""
 
-from dataclasses import dataclass
-
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.compression import Compression
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Policy(Term):
     """What a site allows to leave it; a scheme that sends more is refused."""
 

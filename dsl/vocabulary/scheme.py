@@ -1,9 +1,10 @@
 """The scheme: everything that a `.diamond` file declares, as one immutable value."""
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary import arguments, training
 from diamond.dsl.vocabulary.arguments import Term, arg, find_name_violation
 from diamond.dsl.vocabulary.centralization import AllReduce
@@ -48,7 +49,7 @@ Loss = (
 Strategy = Zero | Tensor | Sequence | Pipeline | Expert | Features | Ensemble
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Train(Term):
     """How the model is trained."""
 
@@ -145,7 +146,7 @@ class Train(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Distill(Term):
     """One model that is trained on what the members of an ensemble predict."""
 
@@ -172,7 +173,7 @@ class Distill(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Axis(Term):
     """A named dim of the device mesh."""
 
@@ -180,7 +181,7 @@ class Axis(Term):
     size: int = arg("devices along the axis", minimum=1)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Link(Term):
     """The network that an axis crosses."""
 
@@ -196,7 +197,7 @@ class Link(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Parallel(Term):
     """A strategy laid over an axis."""
 
@@ -204,7 +205,7 @@ class Parallel(Term):
     axis: str = arg("name of the axis", identifier=True)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Shard(Term):
     """What the dims of some parameters mean, for a tensor axis to cut them."""
 
@@ -217,7 +218,7 @@ class Shard(Term):
             raise ValueError("`dims` of `Shard` must name a dim at least")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Replicas(Term):
     """Copies of the model over an axis, and how they agree."""
 
@@ -245,7 +246,7 @@ class Replicas(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Scheme:
     """A training scheme: what is trained, and how the work is spread.
 

@@ -5,9 +5,9 @@ implemented by the compiler.
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Literal
 
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary import (
     centralization,
     consistency,
@@ -269,7 +269,7 @@ def term_name(term: object) -> str:
     raise ValueError(f"{type(term).__name__} is not a term of the language")
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class BlockForm:
     """The syntax of a block: its head, and the statements in its braces.
 

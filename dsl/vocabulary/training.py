@@ -1,14 +1,14 @@
 """Model, data, loss, and the optimizer."""
 
-from dataclasses import dataclass
 from typing import Any
 
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.partition import Partition, partition_argument
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Mlp(Term):
     """A multilayer perceptron: dense layers with an activation between them."""
 
@@ -31,7 +31,7 @@ class Mlp(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ConvNet(Term):
     """A small convolutional network for images: convolutions, pooling, dense head."""
 
@@ -52,7 +52,7 @@ class ConvNet(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class ResNet(Term):
     """A residual network for images: pairs of convolutions beside a way past them."""
 
@@ -77,14 +77,14 @@ class ResNet(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class LinearScaling(Term):
     """Rotary positions divided by a factor, for a longer context than trained on."""
 
     factor: float = arg("divisor of the positions", minimum=1.0)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Llama3Scaling(Term):
     """Slow rotations are divided by a factor and fast ones are not, as in Llama 3.1."""
 
@@ -102,7 +102,7 @@ class Llama3Scaling(Term):
     context: int = arg("tokens of the shorter context", default=8192, minimum=1)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Transformer(Term):
     """A decoder-only transformer over tokens."""
 
@@ -175,7 +175,7 @@ class Transformer(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Lora(Term):
     """Trains small factors beside each linear map but the head, and nothing else."""
 
@@ -198,7 +198,7 @@ def held_out_argument(default: float) -> Any:
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Digits(Term):
     """The 1,797 handwritten digits of scikit-learn: 8 x 8 images in ten classes."""
 
@@ -207,7 +207,7 @@ class Digits(Term):
     partition: Partition | None = partition_argument()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Text(Term):
     """Text files; the Python standard library's source where none is named."""
 
@@ -225,7 +225,7 @@ class Text(Term):
     held_out: float = held_out_argument(0.05)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Arrays(Term):
     """Inputs and targets from .npz or .npy files under the scheme's folder."""
 
@@ -245,7 +245,7 @@ class Arrays(Term):
     partition: Partition | None = partition_argument()
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class CrossEntropy(Term):
     """Mean negative log-likelihood of the target classes, in nats."""
 
@@ -273,17 +273,17 @@ class CrossEntropy(Term):
         return self.weights is not None or self.ignore is not None
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class BinaryCrossEntropy(Term):
     """Mean negative log-likelihood of labels 0 and 1, one or several per example."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class MeanSquaredError(Term):
     """Mean squared difference between outputs and targets."""
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Huber(Term):
     """Half the squared difference, but linear above `delta`, for data with outliers."""
 
@@ -294,7 +294,7 @@ class Huber(Term):
     )
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Call:
     """An optax optimizer or schedule by its name, with named arguments.
 

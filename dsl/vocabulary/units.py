@@ -1,11 +1,11 @@
 """Units of numbers, and their conversion to the base unit."""
 
 import math
-from dataclasses import dataclass
 from fractions import Fraction
 from typing import NamedTuple
 
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import MAX_INT64, Unit
 
 _DECIMAL = {"": 1, "k": 1000, "M": 1000**2, "G": 1000**3, "T": 1000**4}
@@ -51,7 +51,7 @@ MEASURES: dict[Unit, Measure] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class UnitMismatch:
     """Why the unit of a number is invalid.
 

@@ -5,6 +5,7 @@ import click
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.cli import options
+from diamond.runtime.cli.garbage import freeze_imports
 from diamond.runtime.cli.output import exit_code_of, print_diagnostics, print_json
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import find_refusals, load_policy
@@ -32,9 +33,10 @@ def check(
 
     Reports every error of every file, with its place and how to fix it.
     """
-    from diamond.dsl.diagnostics.render import to_json
-    from diamond.dsl.load import load_source
-    from diamond.dsl.syntax.source_file import read_source
+    with freeze_imports():
+        from diamond.dsl.diagnostics.render import to_json
+        from diamond.dsl.load import load_source
+        from diamond.dsl.syntax.source_file import read_source
 
     site_policy = load_policy(policy)
     results = []

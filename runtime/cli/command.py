@@ -5,6 +5,7 @@ from importlib import import_module
 
 import click
 
+from diamond.runtime.cli.garbage import freeze_imports
 from diamond.runtime.cli.guard import exit_now, run_guarded
 from diamond.runtime.cli.output import ignore_closed_stream, print_note
 from diamond.runtime.cli.tracebacks import keep_tracebacks
@@ -71,7 +72,8 @@ class Subcommands(click.Group):
         """Imports a subcommand; returns None if it does not exist."""
         if name not in self.NAMES + self.INTERNAL:
             return None
-        module = import_module(f"diamond.runtime.cli.{name}")
+        with freeze_imports():
+            module = import_module(f"diamond.runtime.cli.{name}")
         command: click.Command = getattr(module, name)
         return command
 

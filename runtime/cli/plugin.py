@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from diamond.runtime.cli.garbage import collect_at_exit
 from diamond.runtime.failures import EnvironmentProblem
 
 FILES = "diamond.plugins"
@@ -22,6 +23,7 @@ def _load(
         path = Path(file)
         if path.suffix != ".py" or not path.is_file():
             raise EnvironmentProblem(f"--plugin {file} is not a Python file")
+        collect_at_exit()
         # Like `python FILE`, so that it can import modules from its folder.
         sys.path.insert(0, str(path.resolve().parent))
         spec = importlib.util.spec_from_file_location(path.stem, path)

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from diamond.runtime.cli import options
+from diamond.runtime.cli.garbage import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.failures import EnvironmentProblem, PeersLost, PortTaken
@@ -53,7 +54,8 @@ class ProcessOptions:
                     "--interface is only for runs with several processes"
                 )
             return ALONE
-        from diamond.runtime.processes.join import join_cluster
+        with freeze_imports():
+            from diamond.runtime.processes.join import join_cluster
 
         report_aborts(heartbeat.give_reason, exit_with_failure)
         try:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from diamond.runtime.cli import options
+from diamond.runtime.cli.garbage import freeze_imports
 from diamond.runtime.cli.guard import report_reason
 from diamond.runtime.cli.output import print_json
 from diamond.runtime.cli.plugin import plugins
@@ -99,11 +100,14 @@ def run(
         folder = Path("runs") / scheme.name if out is None else out
         peers = process.join(f"{scheme.name} in {folder.resolve().name}", progress)
 
-        from diamond.runtime.bar import open_progress
-        from diamond.runtime.progress import NoProgress
-        from diamond.runtime.training.run import run_session
-        from diamond.runtime.training.session import open_session
-        from diamond.runtime.training.tensorboard import tensorboard as open_tensorboard
+        with freeze_imports():
+            from diamond.runtime.bar import open_progress
+            from diamond.runtime.progress import NoProgress
+            from diamond.runtime.training.run import run_session
+            from diamond.runtime.training.session import open_session
+            from diamond.runtime.training.tensorboard import (
+                tensorboard as open_tensorboard,
+            )
 
         progress.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
         session = open_session(

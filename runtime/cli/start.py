@@ -13,6 +13,9 @@ def main() -> None:
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 
-    from diamond.runtime.cli.command import main as run_command
+    from diamond.runtime.cli.garbage import freeze_imports
+
+    with freeze_imports():
+        from diamond.runtime.cli.command import main as run_command
 
     run_command()

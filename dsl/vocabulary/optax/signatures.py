@@ -7,10 +7,11 @@ from the installed optax, and lists what it omits.
 
 import json
 from collections.abc import Sequence
-from dataclasses import MISSING, dataclass
+from dataclasses import MISSING
 from pathlib import Path
 from typing import Any, Literal
 
+from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import ArgumentSpec, Field
 from diamond.dsl.vocabulary.optax.ranges import ANY, OWN_RANGES, RANGES
 
@@ -20,7 +21,7 @@ HINTS = {"integer": int, "boolean": bool, "string": str}
 ALIASES = {"learning_rate": "lr"}
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Parameter:
     """An argument of an optax function.
 
@@ -56,7 +57,7 @@ class Parameter:
         return Field(self.short_name, spec, HINTS.get(self.kind, float), default)
 
 
-@dataclass(frozen=True, slots=True)
+@record
 class Signature:
     """An optimizer or a schedule: its name, arguments and module.
 
