@@ -38,6 +38,7 @@ def _names(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
+# These give an array another name or shape, and need no memory.
 _RENAMES = _names("""
     reshape squeeze expand_dims bitcast_convert_type name optimization_barrier
     copy stop_gradient
@@ -190,6 +191,7 @@ def _flatten(
             for var, literal in zip(equation.invars, is_literal, strict=True)
         ]
         literals = {v for v, literal in zip(inputs, is_literal, strict=True) if literal}
+        # XLA inlines calls before it fuses, so their borders keep nothing in memory.
         inner = _called_jaxpr(equation)
         if inner is not None:
             local = {v: _Value() for v in inner.constvars}
@@ -221,12 +223,14 @@ def _peak_in_body(
 ) -> tuple[int, list[_Value]]:
     """Returns the live bytes in a loop or branch, and the inputs it overwrites."""
     params, name = equation.params, equation.primitive.name
+    # Only one branch runs, so all of them share their memory.
     if name == "cond":
         return max(
             estimate_peak_bytes(_get_jaxpr(b), [], size) for b in params["branches"]
         ), []
     if name == "scan":
         body, (first, num) = _get_jaxpr(params["jaxpr"]), scan_counts(params)
+        # A body takes constants, carry and slices, and returns the carry first.
         pairs = list(zip(body.outvars[:num], body.invars[first:], strict=False))
         return estimate_peak_bytes(body, pairs, size), inputs[first : first + num]
     if name == "while":
@@ -250,6 +254,7 @@ def _join_sums(ops: list[_Operation]) -> list[_Operation]:
             before is not None
             and op.name in _SUMS
             and before.name == op.name
+            # A sum of a sum has to wait for it.
             and not set(op.inputs) & set(before.outputs)
         ):
             before.inputs += op.inputs
@@ -267,6 +272,7 @@ def _find_dependencies(ops: list[_Operation]) -> None:
             ancestors |= value.ancestors
             stored_ancestors |= value.stored_ancestors
         for value in op.outputs:
+            # A first guess, since `_fuse` needs these sets to decide.
             is_stored = op.name not in _FUSIBLE or (
                 op.name in _EXPENSIVE and len(value.readers) > 1
             )
@@ -280,6 +286,7 @@ def _fuse(ops: list[_Operation], direct: set[_Value]) -> None:
         for value in op.outputs if op.name in _FUSIBLE else ():
             is_wide = _is_wide(op, value)
             value.is_recomputed = _can_fuse(ops, op, value, is_wide)
+            # A result is stored even if its readers compute it again.
             value.is_fused = value.is_recomputed and not value.is_result
             value.is_recomputed &= not (is_wide and value in direct)
 
@@ -296,6 +303,7 @@ def _can_fuse(
 ) -> bool:
     """Whether all readers of a value can compute it themselves."""
     readers = [ops[index] for index in value.readers]
+    # A matrix product reads its operands in either order of dims.
     is_transpose = op.name == "transpose"
     if not all(
         r.name in _FUSIBLE or (is_transpose and r.name == "dot_general")
@@ -334,22 +342,26 @@ def _find_reads(ops: list[_Operation], value: _Value) -> int:
 
 
 def _find_last_read(ops: list[_Operation], value: _Value) -> int:
+    # The highest bit is the last reader; a value without one is freed at once.
     return max(value.defined_at, _find_reads(ops, value).bit_length() - 1)
 
 
 def _needs_copy(ops: list[_Operation], new: _Value, old: _Value) -> bool:
     """Whether an operation may read the old value after the new one is written."""
+    # XLA may reorder: only what the new value depends on is sure to run before it.
     return new.defined_at >= 0 and bool(_find_reads(ops, old) & ~new.ancestors)
 
 
 def _find_peak(ops: list[_Operation], copies: list[tuple[int, int]]) -> int:
     ends: defaultdict[int, int] = defaultdict(int)
+    # Copies of the old state count from the start of the step.
     live = sum(size for size, _ in copies)
     for size, last in copies:
         ends[last] += size
     peak = live
     for index, op in enumerate(ops):
         for value in op.outputs:
+            # Results are not temporary memory: the caller counts them.
             if not (value.is_fused or value.is_result):
                 live += value.bytes
                 ends[_find_last_read(ops, value)] += value.bytes

@@ -227,8 +227,8 @@ class Program:
         """
         _check_alive(state.params)
         replicas = [axis for axis in self.plan.axes if axis.holds_copies]
-        place = np.unravel_index(member, [axis.size for axis in replicas])
-        pairs = zip(place, replicas, strict=True)
+        ranks = np.unravel_index(member, [axis.size for axis in replicas])
+        pairs = zip(ranks, replicas, strict=True)
         loose = tuple(int(index) for index, axis in pairs if axis.is_loose)
         return jax.tree.map(lambda leaf: np.asarray(leaf)[loose], state.params)
 

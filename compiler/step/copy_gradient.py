@@ -35,10 +35,7 @@ from diamond.compiler.parallelism.zero_compressed import (
 )
 from diamond.compiler.plan import MeshAxis, TensorSpec, local_tensor
 from diamond.compiler.plan.scopes import SCOPE, strategy_scope
-from diamond.compiler.step.clip_and_accumulate import (
-    Gradients,
-    accumulate_gradients,
-)
+from diamond.compiler.step.clip_and_accumulate import Gradients, accumulate_gradients
 from diamond.compiler.step.local_loss import Loss, make_local_loss
 from diamond.compiler.step.model_variables import (
     Variables,
@@ -130,6 +127,7 @@ class ShardedModel(NamedTuple):
             codec whole, for `reduce_compressed`), and the variables afterwards.
         """
         if self.task.weighted_loss is not None:
+            # Parts of a batch differ in weight, so a mean of their means would be off.
             parts = self.microbatches * count_microbatches(self.axes)
             batch = add_weight_factor(batch, self.axes, self.task, parts)
         if self.task.variables is not None:
@@ -142,6 +140,7 @@ class ShardedModel(NamedTuple):
         if self.microbatches == 1:
             with gather_by(lambda x: gather_over_mesh(x, axes)):
                 return self._sum_gradients(params, variables, batch)
+        # A microbatch is compared with all others, so their outputs are needed first.
         whole = params
         if self.zero is not None and self.zero.stage == 3:
             whole = self.zero.all_gather(params)
@@ -161,14 +160,15 @@ class ShardedModel(NamedTuple):
         self, params: Params, variables: Variables, batch: Batch
     ) -> Gradients:
         """Returns the gradients of `value_and_grad`, for a batch that is prepared."""
-        if self.zero is None:
-            result = self._whole_gradients(params, variables, batch)
-        elif self.zero.stage < 3:
-            result = self._zero_1_or_2(self.zero, params, variables, batch)
-        else:
+        if self.zero is not None and self.zero.stage == 3:
             result = self._zero_3(self.zero, params, variables, batch)
+        elif self.zero is not None and self.compressed is None:
+            result = self._zero_1_or_2(self.zero, params, variables, batch)
+        else:  # with a codec, `reduce_compressed` reduces them later
+            result = self._whole_gradients(params, variables, batch)
         loss, gradients, variables = result
         if self.groups.sequence is not None:
+            # Each device has seen a part of the tokens; `scale` makes the sum a mean.
             gradients = self.groups.sequence.sum(gradients)
         if self.groups.expert is not None:
             # An expert's gradient is complete: the all-to-all has brought it the tokens
@@ -194,8 +194,6 @@ class ShardedModel(NamedTuple):
         self, zero: ZeroGroup, params: Params, variables: Variables, batch: Batch
     ) -> Gradients:
         """Returns gradients of stages 1 and 2, where parameters are kept whole."""
-        if self.compressed is not None:
-            return self._whole_gradients(params, variables, batch)
         if zero.stage == 1:
             loss, gradients, variables = self._whole_gradients(params, variables, batch)
             return loss, zero.reduce_scatter(gradients), variables
@@ -263,6 +261,7 @@ class ShardedModel(NamedTuple):
             shards: Params, variables: Variables, batch: Batch
         ) -> Gradients:
             leaves, tree = jax.tree.flatten(shards)
+            # Whole along the axis of `zero` only: other strategies still cut them.
             sizes = {axis.name: axis.size for axis in self.axes} | {zero.axis: 1}
             slots = [
                 jnp.zeros(local_tensor(tensor, sizes).shape, leaf.dtype)

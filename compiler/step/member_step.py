@@ -54,6 +54,7 @@ def init_state(
     mixers = model.init_residuals(params)
     for bound in exchanges:
         selected, server = select_leaves(leaves, bound), bound.mixer.server
+        # Agreements that follow each other may share a key, and with it their state.
         mixers.setdefault(bound.mixer_key, bound.mixer.init(selected))
         # Under a server a mean is one shard; a rule that keeps means has to know.
         mean = selected if server is None else [server.own_shard(selected)]
@@ -124,6 +125,7 @@ def find_gradient_point(
             viewed = bound.rule.view(selected, local.rules[bound.rule_key])
             if viewed is not selected:
                 point = _replace_leaves(point, bound, viewed)
+    # None spares stages 1 and 2 of `zero` a gather of what they keep whole anyway.
     return None if point is leaves else jax.tree.unflatten(tree, point)
 
 
@@ -197,6 +199,7 @@ def update_and_exchange(
             pulled = pushed.mixer.server.pull(shard, select_leaves(x, pushed))
             leaves = _replace_leaves(x, pushed, pulled)
     values = values._replace(leaves=_correct_params(leaves, local, rules))
+    # At a correcting turn nothing crosses, and the anchor stays.
     parameter_exchanges = [p for p in parameter_exchanges if p[1] != CORRECTING]
 
     # 4. `x` is where the step began: rules measure from there how far a copy came.

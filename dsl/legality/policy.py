@@ -72,9 +72,9 @@ def _check_segment(
     batch = getattr(scheme.data, "batch", None)
     examples = None if batch is None else batch // num_sites * period
     if policy.examples > 1 and (examples is None or examples < policy.examples):
-        found = "an unknown number of" if examples is None else f"{examples:,}"
+        amount = "an unknown number of" if examples is None else f"{examples:,}"
         yield _refuse(
-            f"a site trains on {found} examples between two exchanges over "
+            f"a site trains on {amount} examples between two exchanges over "
             f"`{segment.axis}`, and the policy asks for {policy.examples:,}",
             path,
             "a longer period, or a larger `batch`",

@@ -27,11 +27,11 @@ class PluginTerm(Term):
 
     Attributes:
         function: The function.
-        given: The names of its parameters that are not arguments of the term.
+        reserved: The names of its parameters that are not arguments of the term.
     """
 
     function: ClassVar[Callable[..., Any]]
-    given: ClassVar[tuple[str, ...]] = ()
+    reserved: ClassVar[tuple[str, ...]] = ()
 
     def arguments(self) -> dict[str, Any]:
         """Returns the arguments for the function, by name."""
@@ -42,7 +42,7 @@ class PluginTerm(Term):
 class PluginModel(PluginTerm):
     """A function `(..., rngs) -> module`, or the class of an nnx module."""
 
-    given: ClassVar = ("self", "rngs")
+    reserved: ClassVar = ("self", "rngs")
 
     def make_module(self, rngs: Any) -> Any:
         """Returns the module."""
@@ -52,7 +52,7 @@ class PluginModel(PluginTerm):
 class PluginLoss(PluginTerm):
     """A function `(model, batch, ...) -> loss`."""
 
-    given: ClassVar = ("model", "batch")
+    reserved: ClassVar = ("model", "batch")
 
     def compute(self, model: Any, batch: Any) -> Any:
         """Returns the loss."""
@@ -87,7 +87,7 @@ def make_term(function: Callable[..., Any], base: type[PluginTerm]) -> type[Plug
     hints = typing.get_type_hints(called)
     fields = []
     for name, parameter in inspect.signature(called).parameters.items():
-        if name in base.given or parameter.kind in (
+        if name in base.reserved or parameter.kind in (
             inspect.Parameter.VAR_POSITIONAL,
             inspect.Parameter.VAR_KEYWORD,
         ):

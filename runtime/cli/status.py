@@ -36,11 +36,11 @@ def status(runs: tuple[Path, ...], output_format: str) -> int:
     from diamond.runtime.training.run_folder import list_runs
     from diamond.runtime.training.status import read_status
 
-    found = [read_status(folder) for folder in runs or list_runs(Path("runs"))]
+    statuses = [read_status(folder) for folder in runs or list_runs(Path("runs"))]
     if output_format == "json":
-        print_json([asdict(each) for each in found])
+        print_json([asdict(each) for each in statuses])
     else:
-        click.echo("\n".join(format_table([TITLES, *map(_format_row, found)])))
+        click.echo("\n".join(format_table([TITLES, *map(_format_row, statuses)])))
     return 0
 
 

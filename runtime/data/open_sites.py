@@ -92,12 +92,12 @@ def open_scheme_data(
         assert isinstance(data, ArrayDataset)
         return divide_examples(data, partition, num_sites)
     # Rounded outwards: several processes may share a site.
-    here = range(
+    local_sites = range(
         rank * num_sites // num_processes,
         -(-(rank + 1) * num_sites // num_processes),
     )
     terms = tuple(
-        _find_site_term(scheme.data, site, num_sites) if site in here else None
+        _find_site_term(scheme.data, site, num_sites) if site in local_sites else None
         for site in range(num_sites)
     )
     if isinstance(scheme.data, Table):
@@ -138,8 +138,8 @@ def _find_parties(
     axis = find_party_axis(scheme)
     assert axis is not None, "`check_parties` refuses a key without parties"
     sizes = [each.size for each in scheme.mesh]
-    place = scheme.mesh.index(axis)
-    num_devices, inside = math.prod(sizes), math.prod(sizes[place + 1 :])
+    index = scheme.mesh.index(axis)
+    num_devices, inside = math.prod(sizes), math.prod(sizes[index + 1 :])
     devices = range(
         rank * num_devices // num_processes, (rank + 1) * num_devices // num_processes
     )
@@ -271,7 +271,9 @@ def _combine(
     for _, each in known:
         digests |= each["digests"]
         checksums |= each["checksums"]
-    here = [part.fingerprint.preprocessing for part in parts if part is not None]
+    preprocessings = [
+        part.fingerprint.preprocessing for part in parts if part is not None
+    ]
     files = {
         name: file
         for part in parts
@@ -282,5 +284,5 @@ def _combine(
         parts,
         counts,
         None if None in classes else max(classes),
-        Fingerprint(digests, checksums, files, preprocessing=here[0]),
+        Fingerprint(digests, checksums, files, preprocessing=preprocessings[0]),
     )

@@ -77,8 +77,8 @@ def _read_array(file: Path, name: str) -> Array:
         array = np.load(file, allow_pickle=False)
         if isinstance(array, np.lib.npyio.NpzFile):
             array = array[name]
-        found: Array = array
-        return found
+        examples: Array = array
+        return examples
     except KeyError:
         raise DataError(f"{file} has no array `{name}`") from None
     except READ_ERRORS as error:
@@ -95,8 +95,8 @@ def _read_images(run: TrainedRun, data: Images, source: Path) -> NewExamples:
 
     paths = [source]
     if source.is_dir():
-        found = sorted(path for path in source.rglob("*") if path.is_file())
-        paths = drop_hidden(found, source)
+        files = sorted(path for path in source.rglob("*") if path.is_file())
+        paths = drop_hidden(files, source)
     if not paths:
         raise DataError(f"{source} has no images")
     height, width = data.size
@@ -125,12 +125,12 @@ def _read_table(run: TrainedRun, data: Table, source: Path) -> NewExamples:
             "the columns of this model lie at several parties: pass its inputs as an "
             "array"
         )
-    made = run.read_preprocessing()
-    layout = Layout(*map(freeze, made["layout"]))
-    inputs = Inputs(data, layout, Survey(*map(freeze, made["survey"])))
+    preprocessing = run.read_preprocessing()
+    layout = Layout(*map(freeze, preprocessing["layout"]))
+    inputs = Inputs(data, layout, Survey(*map(freeze, preprocessing["survey"])))
     source = source.resolve()  # files behind links out of its folder would be refused
     blocks = open_blocks(source.parent, glob.escape(source.name))
     if not blocks:
         raise DataError(f"{source} has no rows")
     rows = read_new_rows(inputs, blocks)
-    return NewExamples(len(rows), lambda part: rows[part], made["classes"])
+    return NewExamples(len(rows), lambda part: rows[part], preprocessing["classes"])

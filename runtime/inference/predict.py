@@ -54,18 +54,18 @@ def predict_examples(
         for start in range(0, examples.num_examples, EXAMPLES_AT_ONCE)
     ]
     outputs = np.concatenate(parts)
-    found = {"files": np.array(examples.files)} if examples.files else {}
+    columns = {"files": np.array(examples.files)} if examples.files else {}
     names, loss = np.array(examples.classes), run.scheme.train.loss
     has_classes = isinstance(loss, CrossEntropy | BinaryCrossEntropy)
     if run.has_own_loss or not has_classes:
-        return {**found, "predictions": outputs}
+        return {**columns, "predictions": outputs}
     if isinstance(loss, BinaryCrossEntropy):
         if len(names):
-            found["classes"] = names[(outputs[:, 0] > 0).astype(int)]
+            columns["classes"] = names[(outputs[:, 0] > 0).astype(int)]
             names = names[1:]  # the probabilities are those of the second class
-        found["probabilities"] = np.asarray(jax.nn.sigmoid(outputs))
+        columns["probabilities"] = np.asarray(jax.nn.sigmoid(outputs))
     else:
         classes = outputs.argmax(-1)
-        found["classes"] = names[classes] if len(names) else classes
-        found["probabilities"] = np.asarray(jax.nn.softmax(outputs, axis=-1))
-    return {**found, "names": names} if len(names) else found
+        columns["classes"] = names[classes] if len(names) else classes
+        columns["probabilities"] = np.asarray(jax.nn.softmax(outputs, axis=-1))
+    return {**columns, "names": names} if len(names) else columns

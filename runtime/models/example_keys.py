@@ -41,8 +41,8 @@ def make_example_keys(
         >>> bool((whole[2:] == second_half).all())
         True
     """
-    place = jnp.broadcast_to(jnp.asarray(first, jnp.uint32), (*keys.shape[:-1], 1))
-    data = jnp.concatenate([keys, place], axis=-1)
+    index = jnp.broadcast_to(jnp.asarray(first, jnp.uint32), (*keys.shape[:-1], 1))
+    data = jnp.concatenate([keys, index], axis=-1)
     wrapped: jax.Array = jax.random.wrap_key_data(data, impl=_define_keys(num_examples))
     return wrapped
 
@@ -68,8 +68,8 @@ def _define_keys(num_examples: int) -> Hashable:
 
     def split(data: jax.Array, shape: Shape) -> jax.Array:
         keys = jax.random.key_data(jax.random.split(wrap(data), shape))
-        place = jnp.broadcast_to(data[KEY_WORDS:], (*shape, 1))
-        return jnp.concatenate([keys, place], axis=-1)
+        index = jnp.broadcast_to(data[KEY_WORDS:], (*shape, 1))
+        return jnp.concatenate([keys, index], axis=-1)
 
     def random_bits(data: jax.Array, bit_width: int, shape: Shape) -> jax.Array:
         if shape[:1] != (num_examples,):
@@ -81,8 +81,8 @@ def _define_keys(num_examples: int) -> Hashable:
             )
         dtype = jnp.dtype(f"uint{bit_width}")
 
-        def draw_row(place: jax.Array) -> jax.Array:
-            key = jax.random.fold_in(wrap(data), place)
+        def draw_row(index: jax.Array) -> jax.Array:
+            key = jax.random.fold_in(wrap(data), index)
             return jax.random.bits(key, shape[1:], dtype)
 
         places = data[KEY_WORDS] + jnp.arange(num_examples, dtype=jnp.uint32)

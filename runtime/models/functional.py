@@ -255,20 +255,20 @@ def _split_shapes(factory: ModuleFactory) -> _Parts | None:
     Returns None where the module holds plain arrays: their values are needed, and
     nnx takes them for static attributes while JAX traces.
     """
-    found: list[_Parts] = []  # a graph is no array, which `eval_shape` could return
+    traced: list[_Parts] = []  # a graph is no array, which `eval_shape` could return
 
     def split() -> tuple[Any, Any, Any]:
         module = factory(nnx.Rngs(0))
         nodes = [node for _, node in nnx.iter_graph(module)]
         parts = _split(module)
         if not any(isinstance(node, jax.Array | np.ndarray) for node in nodes):
-            found.append(parts)
+            traced.append(parts)
         return parts.params, parts.variables, parts.constants
 
     params, variables, constants = jax.eval_shape(split)
-    if not found:
+    if not traced:
         return None
-    return _Parts(found[0].graph, params, variables, constants, found[0].statistics)
+    return _Parts(traced[0].graph, params, variables, constants, traced[0].statistics)
 
 
 def _init_variables(factory: ModuleFactory, shapes: _Parts) -> Any:

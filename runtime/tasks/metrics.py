@@ -142,16 +142,16 @@ def compute_metrics(
         >>> compute_metrics([MeanAbsoluteError()], None, y + 0.5, y, 0.25)
         {'mean_absolute_error': 0.5}
     """
-    found = {}
+    scores = {}
     for metric in metrics:
         name = name_metric(metric)
         if isinstance(metric, Perplexity):
-            found[name] = perplexity(mean_loss)
+            scores[name] = perplexity(mean_loss)
         elif isinstance(metric, MeanAbsoluteError | R2):
-            found[name] = _score_numbers(metric, outputs, targets)
+            scores[name] = _score_numbers(metric, outputs, targets)
         else:
-            found[name] = _score_classes(metric, loss, outputs, targets)
-    return found
+            scores[name] = _score_classes(metric, loss, outputs, targets)
+    return scores
 
 
 def perplexity(mean_loss: float) -> float:

@@ -175,8 +175,10 @@ def warmup_stable_decay(
     stable = optax.constant_schedule(peak)
     up = optax.linear_schedule(0.0, peak, warmup) if warmup else stable
     down = optax.linear_schedule(peak, end, decay_steps)
-    turn = max(total_steps - decay_steps, warmup)
-    return cast(Schedule, optax.join_schedules([up, stable, down], [warmup, turn]))
+    decay_start = max(total_steps - decay_steps, warmup)
+    return cast(
+        Schedule, optax.join_schedules([up, stable, down], [warmup, decay_start])
+    )
 
 
 def cosine(peak: float, end: float = 0.0, *, total_steps: int) -> Schedule:

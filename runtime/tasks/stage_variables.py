@@ -50,19 +50,21 @@ def find_unfit_variable(model: nnx.Module | ModuleFactory) -> str | None:
                 return f"`{_join(path)}` is outside of `embed`, `blocks` and `head`"
         return None
 
-    found: str | None = inspect_module(model, read)
-    return found
+    reason: str | None = inspect_module(model, read)
+    return reason
 
 
 def _list_training_settings(block: Any) -> list[tuple[Any, ...]]:
     """Lists what a block does in training alone, which its outputs do not tell."""
-    found: list[tuple[Any, ...]] = []
+    settings: list[tuple[Any, ...]] = []
     for path, layer in nnx.iter_graph(block):
         if isinstance(layer, nnx.Dropout):
-            found.append((path, layer.rate, layer.broadcast_dims, layer.deterministic))
+            settings.append(
+                (path, layer.rate, layer.broadcast_dims, layer.deterministic)
+            )
         elif isinstance(layer, nnx.BatchNorm):
-            found.append((path, layer.momentum, layer.use_running_average))
-    return found
+            settings.append((path, layer.momentum, layer.use_running_average))
+    return settings
 
 
 def _join(path: tuple[Any, ...]) -> str:

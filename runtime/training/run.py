@@ -132,9 +132,9 @@ def _distill(
             student = compile_student(*teachers, mesh_devices)
     meta = describe_student(scheme, meta, session.data.fingerprint.digests)
     data, scheme = _local_data(session, student.engine), student_of(scheme)
-    steps, made = scheme.train.steps, session.data.fingerprint.preprocessing
+    steps, preprocessing = scheme.train.steps, session.data.fingerprint.preprocessing
     with open_run(run.student(step), scheme.name, peers, steps) as folder:
-        peers.run_on_first(lambda: folder.write_inputs(made))
+        peers.run_on_first(lambda: folder.write_inputs(preprocessing))
         return train(
             student,
             data,

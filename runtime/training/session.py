@@ -95,8 +95,8 @@ class Session:
     @property
     def inputs(self) -> dict[str, Any]:
         """What the run folder keeps for predictions, text and `export`."""
-        made = dict(self.data.fingerprint.preprocessing)
-        return made | ({"pretrained": self.pretrained} if self.pretrained else {})
+        inputs = dict(self.data.fingerprint.preprocessing)
+        return inputs | ({"pretrained": self.pretrained} if self.pretrained else {})
 
     @cached_property
     def plan(self) -> Plan:

@@ -151,12 +151,12 @@ def _check_tensors(
     slots: Mapping[str, _Slot], tensors: Mapping[str, Tensor], name: str
 ) -> None:
     wanted = {path: str(list(slot.shape)) for path, slot in slots.items()}
-    given = {path: str(list(tensor.shape)) for path, tensor in tensors.items()}
+    stored = {path: str(list(tensor.shape)) for path, tensor in tensors.items()}
     lines = [
         f"  {path}: the model has {wanted.get(path, 'nothing')}, the file "
-        f"{given.get(path, 'nothing')}"
-        for path in dict.fromkeys([*wanted, *given])
-        if wanted.get(path) != given.get(path)
+        f"{stored.get(path, 'nothing')}"
+        for path in dict.fromkeys([*wanted, *stored])
+        if wanted.get(path) != stored.get(path)
     ]
     if len(lines) > MOST_SHOWN:
         lines[MOST_SHOWN:] = [f"  and {len(lines) - MOST_SHOWN} more"]

@@ -17,7 +17,7 @@ from diamond.compiler.parallelism.stages.table import Table
 from diamond.compiler.parallelism.stages.ticks import Branch, TickRange
 
 
-class Sums(NamedTuple):
+class StageSums(NamedTuple):
     """Sums over microbatches: the loss, and gradients of the ends and of the blocks."""
 
     loss: jax.Array
@@ -52,7 +52,7 @@ class Variables(NamedTuple):
 class Carry(NamedTuple):
     """The state that the loop over ticks carries."""
 
-    sums: Sums
+    sums: StageSums
     buffers: Buffers
     variables: Variables
 
@@ -107,7 +107,9 @@ class Stage(NamedTuple):
             _empty_buffer(rows.gradients, activation),
             [_empty_buffer(rows.kept, shape) for shape in kept_shapes],
         )
-        return Carry(Sums(jnp.zeros((), loss.dtype), *zeros), buffers, self.variables)
+        return Carry(
+            StageSums(jnp.zeros((), loss.dtype), *zeros), buffers, self.variables
+        )
 
     def make_branches(self, span: TickRange) -> list[Worker]:
         """Returns the function for each kind of work in a loop of ticks."""
@@ -192,7 +194,7 @@ class Stage(NamedTuple):
 
     def _add_loss(
         self, branch: Branch, carry: Carry, row: StageTick, output: BlockOutput
-    ) -> tuple[Sums, Any, BlockOutput]:
+    ) -> tuple[StageSums, Any, BlockOutput]:
         """Adds to the loss; returns variables and the gradients of a chunk's outputs.
 
         The variables are those outside the blocks. The last chunk gets the gradient of
@@ -203,7 +205,7 @@ class Stage(NamedTuple):
         mean = 1 / self.table.microbatches
         y, aux_loss = output
 
-        def take_loss() -> tuple[Sums, Any, jax.Array]:
+        def take_loss() -> tuple[StageSums, Any, jax.Array]:
             loss, pull, left = jax.vjp(
                 lambda p, y: self.stack.head_loss(p, variables, y, microbatch),
                 self.ends,
@@ -215,7 +217,7 @@ class Stage(NamedTuple):
             new_sums = sums._replace(loss=sums.loss + loss * mean, ends=total)
             return new_sums, left, by_output
 
-        def read_gradient() -> tuple[Sums, Any, jax.Array]:
+        def read_gradient() -> tuple[StageSums, Any, jax.Array]:
             return sums, variables, _read_slot(carry.buffers.gradients, row.gradient)
 
         is_last = row.position == self._last_position
@@ -231,15 +233,15 @@ class Stage(NamedTuple):
     def _add_embedding_gradients(
         self,
         branch: Branch,
-        sums: Sums,
+        sums: StageSums,
         variables: Any,
         row: StageTick,
         by_input: jax.Array,
-    ) -> tuple[Sums, Any]:
+    ) -> tuple[StageSums, Any]:
         """Adds the embedding's gradient, if the chunk is the first one."""
         microbatch = self._microbatch(row.microbatch)
 
-        def add_gradients() -> tuple[Sums, Any]:
+        def add_gradients() -> tuple[StageSums, Any]:
             _, pull, left = jax.vjp(
                 lambda p: self.stack.embed(p, variables, microbatch),
                 self.ends,
@@ -253,7 +255,9 @@ class Stage(NamedTuple):
             is_first, branch.first(add_gradients), lambda: (sums, variables)
         )
 
-    def _add_block_gradients(self, sums: Sums, row: StageTick, blocks: Any) -> Sums:
+    def _add_block_gradients(
+        self, sums: StageSums, row: StageTick, blocks: Any
+    ) -> StageSums:
         """Adds the gradient of a chunk to the rows of its blocks."""
 
         def add(total: jax.Array, gradient: jax.Array) -> jax.Array:

@@ -99,8 +99,8 @@ def match_columns(patterns: Iterable[str], names: Iterable[str], use: str) -> li
     names, matches = list(names), {}
     for pattern in patterns:
         expression = re.compile(re.escape(pattern).replace(r"\*", ".*"), re.DOTALL)
-        found = [name for name in names if expression.fullmatch(name)]
-        if not found:
+        matching = [name for name in names if expression.fullmatch(name)]
+        if not matching:
             advice = did_you_mean(pattern, names)
             listed = join_words(map(shorten, names[:MAX_LISTED]), "and")
             more = ", among others" if len(names) > MAX_LISTED else ""
@@ -108,7 +108,7 @@ def match_columns(patterns: Iterable[str], names: Iterable[str], use: str) -> li
                 f"`{use}` names `{pattern}`, but the table has no such column; "
                 + (advice or f"it has {listed}{more}")
             )
-        matches.update(dict.fromkeys(found))
+        matches.update(dict.fromkeys(matching))
     return list(matches)
 
 

@@ -57,8 +57,8 @@ class Inputs(NamedTuple):
         is_finite = np.isfinite(numbers)
         if is_finite.all():
             return
-        row, place = np.argwhere(~is_finite)[0]
-        name = self.layout.find_name(place)
+        row, column = np.argwhere(~is_finite)[0]
+        name = self.layout.find_name(column)
         if np.isinf(numbers).any():
             raise DataError(
                 f"{block.file.path}: column `{name}` holds a number that is not finite "

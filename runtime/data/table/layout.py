@@ -48,10 +48,10 @@ class Layout(NamedTuple):
         """The width of the inputs without categories."""
         return sum(max(width, 1) for width in self.widths)
 
-    def find_name(self, place: int) -> str:
+    def find_name(self, index: int) -> str:
         """Returns the column that gives a certain number of the inputs."""
         ends = np.cumsum([max(width, 1) for width in self.widths])
-        return self.numbers[int(np.searchsorted(ends, place, "right"))]
+        return self.numbers[int(np.searchsorted(ends, index, "right"))]
 
     def read_numbers(self, block: Block) -> Floats:
         """Returns the columns of numbers of a block as `[rows, num_numbers]`."""

@@ -35,7 +35,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary import Gossip, NoCompression
 from diamond.runtime.reference import compression, exchange
-from diamond.runtime.reference.centralization.topologies import Row, rows
+from diamond.runtime.reference.centralization.topologies import MixingRow, rows
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import (
@@ -158,7 +158,7 @@ def mix_members(
     return [_mix_with_codec(row, decoded, own, c) for row, own, c in triples]
 
 
-def _mix_plain(row: Row, values: list[Leaves], own: Leaves) -> Leaves:
+def _mix_plain(row: MixingRow, values: list[Leaves], own: Leaves) -> Leaves:
     mixed = [row.own * leaf for leaf in own]
     for peer, weight in row.peers:
         mixed = _add_scaled(mixed, weight, values[peer])
@@ -166,7 +166,7 @@ def _mix_plain(row: Row, values: list[Leaves], own: Leaves) -> Leaves:
 
 
 def _mix_with_codec(
-    row: Row, decoded: list[Leaves], own: Leaves, decoded_own: Leaves
+    row: MixingRow, decoded: list[Leaves], own: Leaves, decoded_own: Leaves
 ) -> Leaves:
     mixed = own
     for peer, weight in row.peers:

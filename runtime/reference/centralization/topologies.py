@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 
-class Row(NamedTuple):
+class MixingRow(NamedTuple):
     """One row of the mixing matrix.
 
     Attributes:
@@ -29,40 +29,40 @@ class Row(NamedTuple):
     peers: tuple[tuple[int, float], ...]
 
 
-def rows(topology: str, size: int, number: int) -> list[Row]:
+def rows(topology: str, size: int, number: int) -> list[MixingRow]:
     """Returns the rows of the mixing matrix in mixing number `number`.
 
     Example:
         >>> rows("hypercube", 4, 1)[1]
-        Row(own=0.5, peers=((3, 0.5),))
+        MixingRow(own=0.5, peers=((3, 0.5),))
     """
     if size == 1:
-        return [Row(1.0, ())]
+        return [MixingRow(1.0, ())]
     return [TOPOLOGIES[topology](size, number, i) for i in range(size)]
 
 
-def _complete(size: int, number: int, i: int) -> Row:
+def _complete(size: int, number: int, i: int) -> MixingRow:
     others = tuple((j, 1 / size) for j in range(size) if j != i)
-    return Row(1 / size, others)
+    return MixingRow(1 / size, others)
 
 
-def _ring(size: int, number: int, i: int) -> Row:
+def _ring(size: int, number: int, i: int) -> MixingRow:
     if size == 2:
         return _half_of(1 - i)
-    return Row(1 / 3, (((i - 1) % size, 1 / 3), ((i + 1) % size, 1 / 3)))
+    return MixingRow(1 / 3, (((i - 1) % size, 1 / 3), ((i + 1) % size, 1 / 3)))
 
 
-def _exponential(size: int, number: int, i: int) -> Row:
+def _exponential(size: int, number: int, i: int) -> MixingRow:
     rounds = (size - 1).bit_length()
     return _half_of((i - 2 ** (number % rounds)) % size)
 
 
-def _hypercube(size: int, number: int, i: int) -> Row:
+def _hypercube(size: int, number: int, i: int) -> MixingRow:
     dims = size.bit_length() - 1
     return _half_of(i ^ 2 ** (number % dims))
 
 
-def _pairs(size: int, number: int, i: int) -> Row:
+def _pairs(size: int, number: int, i: int) -> MixingRow:
     last = size - 1
     turn = number % last
     if i == last:
@@ -71,17 +71,17 @@ def _pairs(size: int, number: int, i: int) -> Row:
     return _half_of(last if opponent == i else opponent)
 
 
-def _chain(size: int, number: int, i: int) -> Row:
+def _chain(size: int, number: int, i: int) -> MixingRow:
     neighbours = [j for j in (i - 1, i + 1) if 0 <= j < size]
     weights = {j: 1 / (3 if 0 < j < size - 1 else 2) for j in (i, *neighbours)}
-    return Row(weights[i], tuple((j, weights[j]) for j in neighbours))
+    return MixingRow(weights[i], tuple((j, weights[j]) for j in neighbours))
 
 
-def _half_of(peer: int) -> Row:
-    return Row(0.5, ((peer, 0.5),))
+def _half_of(peer: int) -> MixingRow:
+    return MixingRow(0.5, ((peer, 0.5),))
 
 
-TOPOLOGIES: dict[str, Callable[[int, int, int], Row]] = {
+TOPOLOGIES: dict[str, Callable[[int, int, int], MixingRow]] = {
     "complete": _complete,
     "ring": _ring,
     "exponential": _exponential,
