@@ -9,7 +9,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from importlib import metadata
 from pathlib import Path
 
@@ -18,6 +18,7 @@ from hypothesis import settings
 
 from diamond.dsl.vocabulary.tables import FAMILIES
 from tests.helpers.changes import changed_modules, is_about
+from tests.helpers.deadline import skip_after
 
 # Nothing is timed in a test; a failure prints what it takes to see it again.
 settings.register_profile("diamond", deadline=None, print_blob=True)
@@ -99,7 +100,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--within",
         type=float,
         metavar="SECONDS",
-        help="skip the tests that are not begun by then",
+        help="skip the tests that are not done by then",
     )
 
 
@@ -131,11 +132,17 @@ def pytest_collection_modifyitems(
 STARTED = time.monotonic()
 
 
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skips what would begin too late."""
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    """Skips what is not done in time."""
     within = item.config.getoption("--within")
-    if within is not None and time.monotonic() - STARTED > within:
-        pytest.skip(f"not begun within {within:g} s: `make test` runs it")
+    if within is None:
+        return (yield)
+    with skip_after(STARTED + within - time.monotonic()):
+        return (yield)
+
+
+pytest_runtest_setup = pytest_runtest_call  # fixtures train, too
 
 
 @pytest.fixture
