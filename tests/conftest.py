@@ -39,10 +39,16 @@ flags += ["--xla_cpu_parallel_codegen_split_count=1"]
 if metadata.version("jaxlib").startswith("0.10."):  # later ones do not know it
     flags.append("--xla_cpu_use_fusion_emitters=false")
 os.environ.setdefault("XLA_FLAGS", " ".join(flags))
+# Else each operation carries ten frames of Python's stack through all of XLA's passes.
+os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")
+
+# Without bytecode, each command that a test starts would compile our sources again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 # Tracing makes many small objects that live on: looking for garbage among them as often
 # as Python does by default takes a tenth of all tests' time.
-gc.set_threshold(20_000)
+gc.set_threshold(100_000)
 
 # What one test compiled the others read: in this process, in another worker, and in
 # commands that tests start, all of which inherit these. A folder that is named outside
@@ -66,16 +72,21 @@ for number, usual in (
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """Forgets what the tests of a file compiled, which would grow to gigabytes.
+def pytest_runtest_teardown() -> None:
+    """Forgets what was compiled before it grows to gigabytes, and no sooner."""
+    if "jax" in sys.modules:
+        from tests.helpers.compiled import forget_if_many
 
-    Nothing that is left then is looked at in later searches for garbage.
-    """
-    if nextitem is None or nextitem.path != item.path:
-        if "jax" in sys.modules:
-            sys.modules["jax"].clear_caches()
-        gc.collect()
-        gc.freeze()
+        forget_if_many()
+
+
+def pytest_collection_finish() -> None:
+    """Keeps modules and tests out of later searches for garbage."""
+    gc.freeze()
+    if "jax" in sys.modules:
+        from tests.helpers.compiled import share_mlir_context
+
+        share_mlir_context()
 
 
 @pytest.fixture(autouse=True)

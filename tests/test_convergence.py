@@ -3,7 +3,6 @@
 import functools
 import warnings
 
-import jax
 import pytest
 
 from benchmarks.convergence import BASELINES, CASES, Case, accuracy
@@ -25,5 +24,4 @@ def test_it_loses_a_point_at_most(case: Case) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)
         found = accuracy(case)
-    jax.clear_caches()
     assert found >= _baseline(optimizer) - MOST_LOST

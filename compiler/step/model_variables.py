@@ -58,7 +58,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 def init_variables(task: Task) -> Callable[[jax.Array], Variables]:
     """Returns a function of a key that makes a model's variables, or None."""
-    return task.variables.init if task.variables else lambda key: None
+    return task.variables.init if task.variables else _init_nothing
+
+
+def _init_nothing(key: jax.Array) -> None:
+    """One function for all models without variables, so that JAX compiles it once."""
 
 
 def make_training_loss(

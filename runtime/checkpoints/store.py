@@ -22,6 +22,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import jax
 from orbax.checkpoint.experimental import v1 as ocp
 
 from diamond.compiler.program.explain import format_quantity
@@ -159,9 +160,15 @@ class CheckpointStore(CheckpointReader):
                 if old_step != self.best_step:
                     _remove(self.path(old_step))
 
+        context = ocp.Context()
+        if jax.process_count() == 1:
+            # Orbax takes a slice of an array from each replica, by a program that it
+            # compiles for each shape and device. That pays only for large arrays.
+            context.array.saving.min_slice_bytes_for_replica_parallel = 2**20
         with explain_io_errors(f"the checkpoint of step {step} could not be written"):
             self._peers.run_on_first(make_folder)
-            ocp.save(path / STATE, leaves.to_arrays(state))
+            with context:
+                ocp.save(path / STATE, leaves.to_arrays(state))
             self._peers.all_gather("saved")  # the parts of all processes are there
             self._peers.run_on_first(complete)
         return path

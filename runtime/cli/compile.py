@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from diamond.runtime.cli import options
+from diamond.runtime.cli.garbage import freeze_imports
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme
 
@@ -54,7 +55,8 @@ def compile(
         click.echo(emit_scheme(scheme, in_full=True), nl=False)
         return 0
 
-    from diamond.runtime.training.session import open_session
+    with freeze_imports():
+        from diamond.runtime.training.session import open_session
 
     session = open_session(
         scheme,

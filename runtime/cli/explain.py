@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from diamond.runtime.cli import options
+from diamond.runtime.cli.garbage import freeze_imports
 from diamond.runtime.cli.output import print_json
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme
@@ -58,10 +59,11 @@ def explain(
         return _explain_code(file, output_format)
     scheme, places = load_scheme(file, overrides)
 
-    from diamond.compiler.plan.text import plan_to_data
-    from diamond.compiler.program.interruptions import interruptions_to_data
-    from diamond.runtime.data.sites import SiteDataset
-    from diamond.runtime.training.session import open_session
+    with freeze_imports():
+        from diamond.compiler.plan.text import plan_to_data
+        from diamond.compiler.program.interruptions import interruptions_to_data
+        from diamond.runtime.data.sites import SiteDataset
+        from diamond.runtime.training.session import open_session
 
     certify = certify or devices is not None
     session = open_session(

@@ -1,5 +1,6 @@
 """The handwritten digits of scikit-learn, which need no download."""
 
+import functools
 import hashlib
 from importlib.metadata import distribution
 
@@ -24,9 +25,7 @@ def open_digits(term: Digits, seed: int) -> ArrayDataset:
         >>> data.batch_at(0)["x"].shape, len(data.held_out()["y"])
         ((4, 8, 8, 1), 359)
     """
-    # Importing scikit-learn for this one file would take a second.
-    path = distribution("scikit-learn").locate_file(FILE)
-    table = np.loadtxt(str(path), delimiter=",", dtype=np.float32)
+    table = _read_table()
     images = table[:, :-1].reshape(-1, 8, 8, 1) / 16
     labels = table[:, -1].astype(np.int32)
     train_rows, held_out_rows = [], []
@@ -45,3 +44,10 @@ def open_digits(term: Digits, seed: int) -> ArrayDataset:
         CLASSES,
         Fingerprint({CONTENTS: digest}),
     )
+
+
+@functools.cache
+def _read_table() -> np.ndarray:
+    # Importing scikit-learn for this one file would take a second.
+    path = distribution("scikit-learn").locate_file(FILE)
+    return np.loadtxt(str(path), delimiter=",", dtype=np.float32)

@@ -1,6 +1,7 @@
 """Datasets of text, whose tokens are its bytes or those of a tokenizer."""
 
 import dataclasses
+import functools
 import hashlib
 import os
 import sysconfig
@@ -159,7 +160,11 @@ def open_text(
 
 def read_standard_library() -> Bytes:
     """Returns the source of Python's standard library, the first 8 MiB by file name."""
-    root = Path(sysconfig.get_path("stdlib"))
+    return _read_sources(Path(sysconfig.get_path("stdlib")))
+
+
+@functools.lru_cache(maxsize=1)
+def _read_sources(root: Path) -> Bytes:
     paths: list[Path] = []
     for folder, subfolders, names in os.walk(root):
         # Changed in place, which keeps `os.walk` out of the others.

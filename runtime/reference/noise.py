@@ -24,11 +24,13 @@ numbers in order,
 
 import zlib
 from enum import Enum
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 Words = NDArray[np.uint32]
+WORD = 2**32 - 1
 GOLDEN = np.uint32(0x9E3779B9)
 
 
@@ -70,7 +72,7 @@ def seed_of(use: Use, axis: str, seed: int = 0, outside: int = 0) -> int:
 
 def fold_in(seed: int, number: int) -> int:
     """Returns the seed of a part, such as a leaf."""
-    return int(_mix(_word(seed) + _word(number))[0])
+    return int(_mix((int(seed) + int(number)) & WORD))
 
 
 def bits(seed: int, count: int, member: int, n: int) -> Words:
@@ -80,10 +82,9 @@ def bits(seed: int, count: int, member: int, n: int) -> Words:
         >>> bits(seed=1, count=0, member=2, n=2).dtype
         dtype('uint32')
     """
-    key = _mix(_word(seed))
-    key = _mix(key + _word(count))
-    key = _mix(key + _word(member))
-    return _mix((np.arange(n, dtype=np.uint32) * GOLDEN) ^ key)
+    key = fold_in(fold_in(fold_in(0, seed), count), member)
+    words: Words = _mix((np.arange(n, dtype=np.uint32) * GOLDEN) ^ key)
+    return words
 
 
 def uniform(seed: int, count: int, member: int, n: int) -> NDArray[np.float32]:
@@ -98,11 +99,8 @@ def uniform(seed: int, count: int, member: int, n: int) -> NDArray[np.float32]:
     return (words >> np.uint32(8)).astype(np.float32) * np.float32(2.0**-24)
 
 
-def _word(number: int) -> Words:
-    return np.array([number % 2**32], np.uint32)
-
-
-def _mix(h: Words) -> Words:
-    h = (h ^ (h >> np.uint32(16))) * np.uint32(0x7FEB352D)
-    h = (h ^ (h >> np.uint32(15))) * np.uint32(0x846CA68B)
-    return h ^ (h >> np.uint32(16))
+def _mix(h: Any) -> Any:
+    """Hashes an array of words, or one word as an int, which is much faster."""
+    h = (h ^ (h >> 16)) * 0x7FEB352D & WORD
+    h = (h ^ (h >> 15)) * 0x846CA68B & WORD
+    return h ^ (h >> 16)

@@ -1,7 +1,9 @@
 """Builds the task of a built-in model, and the shards of it that devices compute."""
 
+import functools
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 import jax
 import optax
@@ -15,13 +17,13 @@ from diamond.compiler.step.task import Batch, Params, Task
 from diamond.dsl.legality.timeline import active_strategies
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline
 from diamond.dsl.vocabulary.plugins import PluginData
-from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.training import Digits, Text, Transformer
+from diamond.dsl.vocabulary.scheme import Model, Scheme, Train
+from diamond.dsl.vocabulary.training import Digits, Lora, Text, Transformer
 from diamond.dsl.vocabulary.traits import predicts_numbers
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.open_sites import open_scheme_data
 from diamond.runtime.data.text import TextDataset
-from diamond.runtime.models import Functional, ModuleFactory, functional, module_factory
+from diamond.runtime.models import Functional, functional, module_factory
 from diamond.runtime.models.functional import with_precision
 from diamond.runtime.models.stacked import make_transformer_parts, with_stacked_blocks
 from diamond.runtime.tasks.build_task import UserLoss, build_task, make_mean_loss
@@ -29,6 +31,24 @@ from diamond.runtime.tasks.losses import example_losses, make_model_loss
 from diamond.runtime.tasks.model_variables import ModelLoss, add_model_variables
 from diamond.runtime.tasks.precision import widen_to_fp64
 from diamond.runtime.tasks.targets import are_tokens, count_outputs
+
+# JAX finds what it has traced and compiled by the identity of functions. So schemes
+# that train the same model get the same functions, as when several are compared.
+CACHE_SIZE = 32
+
+
+class _ModelSpec(NamedTuple):
+    """All that a built-in model depends on; see `module_factory`."""
+
+    term: Model
+    inputs: tuple[int, ...]
+    num_outputs: int
+    has_tokens: bool
+    remat: str
+    experts: Expert | None
+    separator: int | None
+    adapt: Lora | None
+    has_x64: bool  # decides the types of arrays that name none
 
 
 def find_experts(scheme: Scheme) -> Expert | None:
@@ -69,37 +89,66 @@ def make_built_in_task(
     # Numbers may be whole without being tokens.
     has_tokens = are_tokens(shapes) and not predicts_numbers(train.loss)
 
-    def make_part(axes: ModelAxes) -> ModuleFactory:
-        return module_factory(
-            term,
-            shapes["x"].shape[1:],
-            num_outputs,
-            tokens=has_tokens,
-            axes=axes,
-            remat=train.remat,
-            experts=experts,
-            separator=data.separator if isinstance(data, TextDataset) else None,
-            adapt=train.adapt,
-        )
+    model = _ModelSpec(
+        term,
+        shapes["x"].shape[1:],
+        num_outputs,
+        has_tokens,
+        train.remat,
+        experts,
+        data.separator if isinstance(data, TextDataset) else None,
+        train.adapt,
+        jax.config.read("jax_enable_x64"),
+    )
+    pipelines = active_strategies(scheme, Pipeline)
+    stages = next(((axis.size, each.chunks) for axis, each in pipelines), None)
+    # The caller's functions may read what changes, so they are traced anew.
+    build = _build_once if loss is None and optimizer is None else _build_model_task
+    return build(model, train, stages, loss, optimizer)
 
-    whole = functional(make_part(UNSHARDED))
+
+@functools.lru_cache(maxsize=CACHE_SIZE)
+def _make_part(model: _ModelSpec, axes: ModelAxes) -> Functional:
+    """Returns one device's part of a model."""
+    factory = module_factory(
+        model.term,
+        model.inputs,
+        model.num_outputs,
+        tokens=model.has_tokens,
+        axes=axes,
+        remat=model.remat,
+        experts=model.experts,
+        separator=model.separator,
+        adapt=model.adapt,
+    )
+    return functional(factory)
+
+
+def _build_model_task(
+    model: _ModelSpec,
+    train: Train,
+    stages: tuple[int, int] | None,
+    loss: UserLoss | None,
+    optimizer: optax.GradientTransformation | None,
+) -> Task:
+    term, num_outputs, experts = model.term, model.num_outputs, model.experts
+    whole = _make_part(model, UNSHARDED)
     if loss is not None:  # the caller's loss calls the whole model, not a shard
         task = build_task(train, whole, loss, optimizer)
         return add_model_variables(
             task, train, whole, lambda axes: (whole, loss), is_own_loss=True
         )
 
-    pipeline = next(active_strategies(scheme, Pipeline), None)
-    if pipeline is not None:
-        axis, stages = pipeline
+    if stages is not None:
+        num_stages, num_chunks = stages
         if not isinstance(term, Transformer):
             raise ValueError("`pipeline` needs the blocks of a `transformer`")
-        if term.layers % (axis.size * stages.chunks):
+        if term.layers % (num_stages * num_chunks):
             raise ValueError(
-                f"{term.layers} blocks cannot be cut into {axis.size} stages of "
-                f"{stages.chunks} equal chunks each"
+                f"{term.layers} blocks cannot be cut into {num_stages} stages of "
+                f"{num_chunks} equal chunks each"
             )
-        order = order_stacked_blocks(term.layers, axis.size, stages.chunks)
+        order = order_stacked_blocks(term.layers, num_stages, num_chunks)
 
         def pipeline_parts(
             axes: ModelAxes, statistics_axes: tuple[str, ...] = ()
@@ -118,7 +167,7 @@ def make_built_in_task(
         )
 
     def sharded_loss(axes: ModelAxes) -> Callable[[Params, Batch], jax.Array]:
-        part = with_precision(functional(make_part(axes)), train.precision)
+        part = with_precision(_make_part(model, axes), train.precision)
         losses = example_losses(train.loss, num_outputs, axes.tensor)
         loss = make_mean_loss(part, losses)
         if train.precision == "fp64":
@@ -128,7 +177,10 @@ def make_built_in_task(
     task = build_task(train, whole, None, optimizer)._replace(sharded_loss=sharded_loss)
 
     def make_trained_part(axes: ModelAxes) -> tuple[Functional, ModelLoss]:
-        part = whole if axes == UNSHARDED else functional(make_part(axes))
+        part = _make_part(model, axes)
         return part, make_model_loss(train, num_outputs, axes.tensor)
 
     return add_model_variables(task, train, whole, make_trained_part)
+
+
+_build_once = functools.lru_cache(maxsize=CACHE_SIZE)(_build_model_task)

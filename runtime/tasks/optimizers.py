@@ -17,6 +17,7 @@ from diamond.dsl.vocabulary.training import Call
 Schedule = Callable[[Any], jax.Array]
 
 
+@functools.lru_cache(maxsize=32)  # the same functions are traced and compiled once
 def build_optimizer(call: Call, total_steps: int) -> optax.GradientTransformation:
     """Returns the optax optimizer that a call names.
 

@@ -1,5 +1,6 @@
 """The precision of a task: fp32, fp64, or bf16 with parameters kept in fp32."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -55,17 +56,9 @@ def compute_in_fp64(task: Task) -> Task:
     def with_wide_batch(function: Callable[..., Any]) -> Callable[..., Any]:
         return lambda x, batch, *groups: function(x, widen_to_fp64(batch), *groups)
 
-    def init(key: jax.Array) -> Params:
-        if not jax.config.read("jax_enable_x64"):
-            raise ValueError(
-                "the scheme asks for `precision = fp64`, and JAX is without it: set "
-                '`jax.config.update("jax_enable_x64", True)` first'
-            )
-        return widen_to_fp64(task.init(key))
-
     predictions = task.predictions
     return task._replace(
-        init=init,
+        init=_widen_init(task.init),
         loss=with_wide_batch(task.loss),
         measure=with_wide_batch(task.measure),
         predictions=predictions
@@ -76,6 +69,19 @@ def compute_in_fp64(task: Task) -> Task:
         ),
         routed_loss=task.routed_loss and with_wide_batch(task.routed_loss),
     )
+
+
+@functools.lru_cache(maxsize=32)  # tasks of one model compile it once
+def _widen_init(draw: Callable[[jax.Array], Params]) -> Callable[[jax.Array], Params]:
+    def init(key: jax.Array) -> Params:
+        if not jax.config.read("jax_enable_x64"):
+            raise ValueError(
+                "the scheme asks for `precision = fp64`, and JAX is without it: set "
+                '`jax.config.update("jax_enable_x64", True)` first'
+            )
+        return widen_to_fp64(draw(key))
+
+    return init
 
 
 def compute_in_bf16(task: Task) -> Task:

@@ -36,12 +36,6 @@ LARGEST_SHARE = 1e-5
 MOST_BEYOND = 16
 
 
-@pytest.fixture(autouse=True)
-def _forget_programs():
-    yield
-    jax.clear_caches()
-
-
 def test_catalogue_in_fp64() -> None:
     _check_fp64(catalogue("fp64"))
 

@@ -33,7 +33,6 @@ OUTER = {"consistency": Local(every=2, outer=Nesterov())}
 def _in_fp64() -> Iterator[None]:
     with jax.enable_x64(True):
         yield
-    jax.clear_caches()
 
 
 def is_frozen(params: Any) -> Any:

@@ -83,7 +83,6 @@ CASES = {
 def _in_fp64() -> Iterator[None]:
     with jax.enable_x64(True):
         yield
-    jax.clear_caches()
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.exchange.wire import Wire, mesh_wire
+from diamond.compiler.step.state import add_dims, drop_dims
 
 AXIS = "host"
 
@@ -24,7 +25,8 @@ def over_members(function: Callable[..., Any], *stacked: Any) -> Any:
         The results, with the members as their first dim.
     """
     size = jax.tree.leaves(stacked)[0].shape[0]
-    return jax.tree.map(jax.numpy.asarray, _compiled(function, size)(*stacked))
+    # In NumPy: JAX would compile a program for each thing that a test does with them.
+    return jax.tree.map(np.asarray, _compiled(function, size)(*stacked))
 
 
 def exchange_rounds(
@@ -45,16 +47,12 @@ def exchange_rounds(
         What each exchange makes, and the last state, with the members as first dim.
     """
     turns = {turn: functools.partial(exchange, turn) for turn in cycle}
-    made, state = [], _on_host(over_members(init, rounds[0]))
+    made, state = [], over_members(init, rounds[0])
     for number, values in enumerate(rounds):
         run = turns[cycle[number % len(cycle)]]
-        result, state = _on_host(over_members(run, values, state))
+        result, state = over_members(run, values, state)
         made.append(result)
     return made, state
-
-
-def _on_host(tree: Any) -> Any:
-    return jax.tree.map(np.asarray, tree)
 
 
 @functools.lru_cache(maxsize=8)
@@ -64,8 +62,8 @@ def _compiled(function: Callable[..., Any], size: int) -> Callable[..., Any]:
     wire: Wire = mesh_wire(AXIS, size)
 
     def body(*trees: Any) -> Any:
-        mine = jax.tree.map(lambda leaf: leaf[0], trees)
-        return jax.tree.map(lambda leaf: leaf[None], function(wire, *mine))
+        mine = drop_dims(trees, 1)
+        return add_dims(function(wire, *mine), 1)
 
     spec = PartitionSpec(AXIS)
     mapped = jax.shard_map(

@@ -65,12 +65,6 @@ LAID: dict[str, Axes] = {
 RARE = ("one", "replicas", "gossip", "features")
 
 
-@pytest.fixture(autouse=True)
-def _forget_programs():
-    yield
-    jax.clear_caches()
-
-
 def _pair(scheme: Scheme) -> Pair:
     return Pair(columns_program(scheme), ReferenceEngine(scheme, columns_task(scheme)))
 

@@ -57,12 +57,6 @@ LANE = ("lane", 2, EXPERT)
 FEW = dataclasses.replace(MODEL, layers=1)
 
 
-@pytest.fixture(autouse=True)
-def _forget_programs():
-    yield
-    jax.clear_caches()
-
-
 def _hold(scheme: Scheme) -> None:
     """Trains ten steps beside the reference engine."""
     tolerance = TOLERANCES[scheme.train.precision]

@@ -57,12 +57,6 @@ LAID: dict[str, tuple[tuple[str, int, Any], ...]] = {
 }
 
 
-@pytest.fixture(autouse=True)
-def _forget_programs():
-    yield
-    jax.clear_caches()
-
-
 def _hold(scheme: Scheme) -> None:
     """Trains ten steps beside the reference engine."""
     tolerance = {"fp64": 1e-10, "fp32": 1e-5}[scheme.train.precision]

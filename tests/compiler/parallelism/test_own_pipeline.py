@@ -59,7 +59,6 @@ SCHEME = staged_scheme(TERMS["one_f_one_b"], 2)
 def _in_fp64() -> Iterator[None]:
     with jax.enable_x64(True):
         yield
-    jax.clear_caches()
 
 
 def compiled(own: Own, schedule: str, *outer: Any, **train: Any) -> Program:

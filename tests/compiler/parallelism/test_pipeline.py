@@ -21,12 +21,6 @@ from tests.helpers.shards import tokens_at
 STEPS = 3
 
 
-@pytest.fixture(autouse=True)
-def _forget_programs():
-    yield
-    jax.clear_caches()
-
-
 def _hold(scheme: Scheme) -> None:
     """Trains some steps beside the reference engine, from the reference's state."""
     with jax.enable_x64(True):

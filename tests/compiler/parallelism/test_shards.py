@@ -33,12 +33,6 @@ TOLERANCES = {"fp64": 1e-10, "fp32": 1e-5}
 PARTS = 20
 
 
-@pytest.fixture(autouse=True)
-def _forget_programs():
-    yield
-    jax.clear_caches()
-
-
 def _hold(scheme: Scheme) -> None:
     """Trains ten steps beside the reference engine."""
     tolerance = TOLERANCES[scheme.train.precision]

@@ -49,12 +49,6 @@ OF_COLUMNS = columns.columns_program, columns.columns_task, columns.images_at
 Kind = tuple[Callable[..., Any], Callable[..., Any], Callable[..., Any]]
 
 
-@pytest.fixture(autouse=True)
-def _forget_programs():
-    yield
-    jax.clear_caches()
-
-
 def _hold(kind: Kind, scheme: Scheme) -> Program:
     """Trains some steps beside the reference engine, which joins whole layers."""
     compiled, task_of, batch_at = kind

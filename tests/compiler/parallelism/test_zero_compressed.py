@@ -49,12 +49,6 @@ DRAWING = ("host", 2, Zero(3, QSGD))
 PLAIN = NoCompression()
 
 
-@pytest.fixture(autouse=True)
-def _forget_programs():
-    yield
-    jax.clear_caches()
-
-
 class Kind(NamedTuple):
     """How schemes over one model are compiled, and what they are trained on."""
 

@@ -40,7 +40,6 @@ PIPE = Pipeline("one_f_one_b", microbatches=2)
 def _in_fp64() -> Iterator[None]:
     with jax.enable_x64(True):
         yield
-    jax.clear_caches()
 
 
 def own_program() -> Program:

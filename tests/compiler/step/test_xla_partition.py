@@ -71,7 +71,6 @@ OWN = {
 def _in_fp64() -> Iterator[None]:
     with jax.enable_x64(True):
         yield
-    jax.clear_caches()
 
 
 def compiled(own: Own, devices: int, *outer: Any, **train: Any) -> Program:

@@ -224,3 +224,15 @@ def test_real_targets_have_no_cross_entropy() -> None:
     task = make_task(Scheme("s", Mlp(width=4), scheme.data, train), Real())
     batch = {"x": jnp.ones((4, 3)), "y": jnp.ones((4, 3))}
     assert list(holds_together(task, batch)) == ["loss"]
+
+
+def test_schemes_of_one_model_share_functions_but_not_those_of_the_caller() -> None:
+    task = make_task(DIGITS)
+    assert make_task(replace(DIGITS, name="other")).loss is task.loss
+    assert make_task(replace(DIGITS, train=Train(steps=3))).init is task.init
+    assert make_task(replace(DIGITS, model=Mlp(width=4))).init is not task.init
+
+    def loss(model, batch):
+        return model(batch["x"]).mean()
+
+    assert make_task(DIGITS, loss=loss).loss is not make_task(DIGITS, loss=loss).loss

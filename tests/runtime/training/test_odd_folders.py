@@ -64,11 +64,12 @@ def whole(tmp_path_factory):
     return folder
 
 
+def late(number, frame):
+    raise AssertionError("it hangs")
+
+
 @pytest.fixture
 def in_time():
-    def late(number, frame):
-        raise AssertionError("it hangs")
-
     before = signal.signal(signal.SIGALRM, late)
     yield
     signal.alarm(0)
@@ -77,7 +78,8 @@ def in_time():
 
 def outcome(folder):
     """Returns how a run ends that takes a folder up: `goes on`, or its exit code."""
-    signal.alarm(60)
+    if signal.getsignal(signal.SIGALRM) is late:  # `make quick` has its own alarm
+        signal.alarm(60)
     try:
         CheckpointReader(folder / "checkpoints", warn=str).latest_step()
     except Failure as failure:
