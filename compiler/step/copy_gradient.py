@@ -127,7 +127,6 @@ class ShardedModel(NamedTuple):
             codec whole, for `reduce_compressed`), and the variables afterwards.
         """
         if self.task.weighted_loss is not None:
-            # Parts of a batch differ in weight, so a mean of their means would be off.
             parts = self.microbatches * count_microbatches(self.axes)
             batch = add_weight_factor(batch, self.axes, self.task, parts)
         if self.task.variables is not None:
