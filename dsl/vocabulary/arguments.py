@@ -124,6 +124,8 @@ class Term:
 
     def __post_init__(self) -> None:
         for field in fields_of(type(self)):
+            if field.item is not None:
+                freeze_list(self, field.name)
             value, name = getattr(self, field.name), f"`{field.name}`"
             if not matches_hint(value, field.hint):
                 raise TypeError(
@@ -133,6 +135,14 @@ class Term:
             problem = find_violation(value, field.spec)
             if problem:
                 raise ValueError(f"{name} of `{type(self).__name__}` {problem}")
+
+
+def freeze_list(term: object, name: str) -> None:
+    """Replaces a list or an array in a frozen dataclass by a tuple."""
+    value = getattr(term, name)
+    items = value.tolist() if hasattr(value, "tolist") else value
+    if isinstance(items, list):
+        object.__setattr__(term, name, tuple(items))
 
 
 def _explain_type(value: object, field: Field) -> str:
@@ -146,9 +156,7 @@ def _explain_type(value: object, field: Field) -> str:
         item = next(x for x in value if not matches_hint(x, field.item.hint))
         return f"a tuple of {_explain_type(item, field.item)}"
     text = f"{expected}, not {type(value).__name__}"
-    # A single item, a list or an array, instead of a tuple.
-    value = value.tolist() if hasattr(value, "tolist") else value
-    items = tuple(value) if isinstance(value, list) else (value,)
+    items = (value,)  # a single item instead of a tuple
     if matches_hint(items, field.hint) and find_violation(items, field.spec) is None:
         return f"{text}: write `{field.name}={items!r}`"
     return text

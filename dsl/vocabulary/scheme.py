@@ -285,6 +285,7 @@ class Scheme:
                 actual = type(value).__name__
                 raise TypeError(f"`{name}` of a scheme must be a {name}, not {actual}")
         for name, kind in REPEATED_PARTS.items():
+            arguments.freeze_list(self, name)
             parts = getattr(self, name)
             if not (
                 isinstance(parts, tuple) and all(isinstance(p, kind) for p in parts)

@@ -51,7 +51,6 @@ from diamond.dsl.vocabulary.metrics import F1
         (lambda: Replicas("a", compression=Local(every=1)), "not Local"),
         (lambda: Replicas("a", compression=None), "not NoneType"),
         (lambda: Call("adam", (("lr", None),)), "`lr` of `adam` must be a number"),
-        (lambda: Int8(exclude=["a"]), "tuple of str, not list: write `exclude=('a',)`"),
         (lambda: Int8(exclude="a"), "tuple of str, not str: write `exclude=('a',)`"),
         (
             lambda: Local(1, Nesterov),
@@ -61,10 +60,10 @@ from diamond.dsl.vocabulary.metrics import F1
         (lambda: Int8(exclude=("a", 1)), "must be a tuple of str, not int"),
         (lambda: Train(metrics=(F1,)), "not the class F1: call it, `F1(...)`"),
         (
-            lambda: CrossEntropy(weights=np.ones(2)),
-            "not ndarray: write `weights=(1.0, 1.0)`",
+            lambda: CrossEntropy(weights=np.ones((2, 2))),
+            "must be a tuple of float, not list",
         ),
-        (lambda: Scheme("a", mesh=[Axis("b", 1)]), "must be a tuple of Axis"),
+        (lambda: Scheme("a", mesh=["b"]), "must be a tuple of Axis"),
         (lambda: Scheme("a", model=Digits()), "must be a model"),
     ],
 )
@@ -107,6 +106,12 @@ def test_wrong_values(make: Any, message: str) -> None:
     with pytest.raises(ValueError) as error:
         make()
     assert message in str(error.value)
+
+
+def test_lists_and_arrays_become_tuples() -> None:
+    assert Train(metrics=[F1()]) == Train(metrics=(F1(),))
+    assert CrossEntropy(weights=np.ones(2, np.float32)).weights == (1.0, 1.0)
+    assert Scheme("a", mesh=[Axis("b", 1)]).mesh == (Axis("b", 1),)
 
 
 def test_whole_numbers_pass_for_fractions() -> None:
