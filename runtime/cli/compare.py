@@ -144,7 +144,7 @@ def compare(
     elif rows:
         click.echo("\n".join(_format_rows(rows)))
     if rows and plot:
-        _draw_rows(rows, plot)
+        _draw_rows(rows, plot, link)
     return exit_code
 
 
@@ -236,16 +236,21 @@ def _read_costs(rows: Sequence[Row]) -> tuple[str, list[float | None]]:
     )
 
 
-def _draw_rows(rows: Sequence[Row], to: Path) -> None:
+def _draw_rows(rows: Sequence[Row], to: Path, link: str | None) -> None:
     from diamond.runtime.cli.plot import explain_missing_matplotlib
 
     with explain_missing_matplotlib():
         from diamond.runtime.training.plot import plot_bars
     unit, costs = _read_costs(rows)
-    labels = {"s": "time on the wire", "B": f"sent over {_name_axis(rows)}"}
+    axis = _name_axis(rows)
+    links = f"link of {axis}: {link}" if link else "links: `hardware` of each scheme"
+    labels = {
+        "s": f"time on the wire, mean of a step\n{links}",
+        "B": f"sent over {axis}, mean of a step",
+    }
     pairs = zip(_name_rows(rows), costs, strict=True)
     known = {name: cost for name, cost in pairs if cost is not None}
-    plot_bars(known, f"{labels[unit]}, mean of a step", unit, to)
+    plot_bars(known, labels[unit], unit, to)
 
 
 def _name_axis(rows: Sequence[Row]) -> str:

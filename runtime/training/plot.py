@@ -114,6 +114,7 @@ def plot_runs(folders: Sequence[Path], to: Path, axis: str | None = None) -> Non
                 plot.set_xscale("log")
             else:
                 plot.set_xlim(left=0)
+                plot.locator_params(axis="x", nbins=5)  # units make labels wide
             plot.xaxis.set_major_formatter(formatter)
             plot.set_xlabel(label)
         losses = [p.loss for curve in curves for p in curve.training + curve.held_out]

@@ -57,6 +57,7 @@ def test_a_picture_of_the_costs(call, scheme, tmp_path):
         assert label in text
     call("compare", scheme, *tries, "--link", "1 Mbit/s, 20 ms")
     assert "time on the wire" in picture.read_text()
+    assert "link of site: 1 Mbit/s, 20 ms" in picture.read_text()
 
 
 def test_a_link_without_latency_is_noted(call, scheme):

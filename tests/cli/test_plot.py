@@ -34,6 +34,7 @@ def test_runs_in_one_picture(call, folder, tmp_path):
     text = picture.read_text()
     for label in (str(folder), "steps", "time of training", "over `site`"):
         assert label in text
+    assert 2 <= text.count("B</text>") <= 6  # more labels of bytes run together
     call("plot", folder, "--axis", "chip", "--to", picture)
     assert "over `chip`" in picture.read_text()
 
