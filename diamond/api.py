@@ -168,7 +168,7 @@ def run(
     loss: Callable[[Any, Mapping[str, jax.Array]], Any] | None = None,
     optimizer: optax.GradientTransformation | None = None,
     data: Dataset | None = None,
-    progress: bool | None = None,
+    progress: bool = True,
     change: bool = False,
     log: Log | None = None,
 ) -> TrainingResult:
@@ -194,8 +194,8 @@ def run(
         loss: Your own loss, as for `compile`; the scheme's where not given.
         optimizer: Your own optax transformation; the scheme's where not given.
         data: Your own, as `diamond.dataset` makes it; the scheme's where not given.
-        progress: Whether to show on stderr how it goes; where that is a terminal if not
-            given.
+        progress: Whether to show on stderr how it goes, as `diamondc run` does: a bar
+            in a terminal, and plain lines elsewhere.
         change: Whether to resume although settings of the scheme have changed, such as
             the learning rate or the batch size.
         log: Your own `(metrics, step)`, such as `wandb.log` or `mlflow.log_metrics`;
@@ -230,8 +230,7 @@ def run(
         peers, reporter = launched
     else:
         peers = find_peers(HEARTBEAT)
-        is_shown = sys.stderr.isatty() if progress is None else progress
-        is_shown &= peers.rank == 0
+        is_shown = progress and peers.rank == 0
         reporter = open_progress(sys.stderr) if is_shown else NoProgress()
     session = open_session(
         scheme,
@@ -240,6 +239,7 @@ def run(
         peers=peers,
         own=OwnParts(model, loss, optimizer),
         own_data=data,
+        note=reporter.note,
     )
     try:
         result = run_session(

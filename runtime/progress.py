@@ -32,7 +32,7 @@ class Progress(Protocol):
 
 
 class NoProgress:
-    """Reports nothing, as when training is started from Python."""
+    """Reports nothing, as in all processes but the first."""
 
     def start(self, done: int, total: int) -> None:
         """See `Progress`."""

@@ -86,6 +86,16 @@ def test_digits_are_no_text(tmp_path) -> None:
         call("sample", tmp_path / "run")
 
 
+def test_a_run_reports_without_a_terminal(tmp_path, capsys) -> None:
+    scheme = diamond.Scheme(
+        "a", diamond.Mlp(width=8), diamond.Digits(), diamond.Train(steps=1)
+    )
+    diamond.run(scheme, tmp_path / "run", progress=False)
+    assert not capsys.readouterr().err
+    diamond.run(scheme, tmp_path / "run")
+    assert "nothing is left to train" in capsys.readouterr().err
+
+
 def test_the_best_model_is_used_where_it_is_kept(tmp_path) -> None:
     # The highest loss is that of the first evaluation.
     keep = diamond.Best(metric="loss", better="higher")
