@@ -12,7 +12,9 @@ from diamond.runtime.inference.predict import predict_examples
 from diamond.runtime.inference.sample import sample_text
 
 
-def export(out: str | Path, to: str | Path, *, adapter: bool = False) -> int:
+def export(
+    out: str | Path, to: str | Path, *, adapter: bool = False, dtype: str | None = None
+) -> int:
     """Writes the weights of a run to a file, as `diamondc export` does.
 
     They are the best ones where `keep` of the scheme keeps these, and else the newest.
@@ -24,6 +26,8 @@ def export(out: str | Path, to: str | Path, *, adapter: bool = False) -> int:
             the model is a `transformer`.
         adapter: Whether to write what `adapt` has trained alone; a folder is then for
             the library `peft`.
+        dtype: `fp32`, `bf16` or `fp16`, to round the weights to. By default they keep
+            the type of the run's parameters, whatever `pretrained` had.
 
     Returns:
         The step of the weights.
@@ -42,7 +46,7 @@ def export(out: str | Path, to: str | Path, *, adapter: bool = False) -> int:
         >>> diamond.export(out + "/run", out + "/weights.safetensors")
         2
     """
-    return export_weights(Path(out), Path(to), adapter=adapter)
+    return export_weights(Path(out), Path(to), adapter=adapter, dtype=dtype)
 
 
 def predict(

@@ -28,9 +28,17 @@ from diamond.runtime.cli.plugin import plugins
     is_flag=True,
     help="Write what train.adapt has trained alone; a folder is for the library peft.",
 )
+@click.option(
+    "--dtype",
+    type=click.Choice(["fp32", "bf16", "fp16"]),
+    help="Round the weights to this type. By default they keep that of the run's "
+    "parameters, whatever train.pretrained had.",
+)
 @plugins
 @options.output_format
-def export(run: Path, to: Path, adapter: bool, output_format: str) -> int:
+def export(
+    run: Path, to: Path, adapter: bool, dtype: str | None, output_format: str
+) -> int:
     """Write the weights of a run to a file.
 
     They are the best ones if train.keep keeps these, and else the newest. Where copies
@@ -40,7 +48,7 @@ def export(run: Path, to: Path, adapter: bool, output_format: str) -> int:
     """
     from diamond.runtime.inference.export import export_weights
 
-    step = export_weights(run, to, adapter=adapter)
+    step = export_weights(run, to, adapter=adapter, dtype=dtype)
     if output_format == "json":
         print_json({"step": step, "file": str(to)})
     else:

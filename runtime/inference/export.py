@@ -3,6 +3,9 @@
 import json
 from pathlib import Path
 
+import ml_dtypes
+import numpy as np
+
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -21,11 +24,15 @@ from diamond.runtime.weights.pretrained_files import (
     TOKENIZER_CONFIG,
     decode_files,
 )
-from diamond.runtime.weights.safetensors import SUFFIX, write_tensors
+from diamond.runtime.weights.safetensors import SUFFIX, Tensors, write_tensors
 from diamond.runtime.weights.start import TOKENIZER
 
+DTYPES = {"fp32": np.float32, "bf16": ml_dtypes.bfloat16, "fp16": np.float16}
 
-def export_weights(folder: Path, to: Path, *, adapter: bool = False) -> int:
+
+def export_weights(
+    folder: Path, to: Path, *, adapter: bool = False, dtype: str | None = None
+) -> int:
     """Writes the weights of a run to a file; returns the step they are of.
 
     They are those of `read_run`. Each is named by its path in the model, such as
@@ -37,11 +44,16 @@ def export_weights(folder: Path, to: Path, *, adapter: bool = False) -> int:
         to: A .safetensors file; or a folder for `transformers`, where the model is a
             `transformer`. They are replaced if they exist.
         adapter: Whether to write the adapters alone.
+        dtype: One of `DTYPES`; None for the type of the run's parameters.
 
     Raises:
         EnvironmentProblem: If the folder holds no run, or the file cannot be written.
-        SchemeProblem: If `transformers` has no such model.
+        SchemeProblem: If `transformers` has no such model, or a weight is too large
+            for `dtype`.
+        ValueError: If there is no such `dtype`.
     """
+    if dtype is not None and dtype not in DTYPES:
+        raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
     run = read_run(folder)
     scheme, tensors = run.scheme, run.tensors
     term = scheme.train.adapt
@@ -49,6 +61,8 @@ def export_weights(folder: Path, to: Path, *, adapter: bool = False) -> int:
         raise EnvironmentProblem(f"`{scheme.name}` has no `adapt`, and so no adapter")
     if term is not None and not adapter:
         tensors = merge_adapters(tensors, term)
+    if dtype is not None:  # after the merge, to round once
+        tensors = _cast_tensors(tensors, dtype)
     try:
         if adapter and isinstance(scheme.model, Transformer) and not to.suffix:
             write_adapter(scheme, tensors, to)
@@ -76,6 +90,16 @@ def export_weights(folder: Path, to: Path, *, adapter: bool = False) -> int:
             f"{to} cannot be written: {reason_of(error)}"
         ) from error
     return run.step
+
+
+def _cast_tensors(tensors: Tensors, dtype: str) -> Tensors:
+    try:
+        with np.errstate(over="raise"):
+            return {name: x.astype(DTYPES[dtype]) for name, x in tensors.items()}
+    except FloatingPointError as error:
+        raise SchemeProblem(
+            f"a weight is too large for {dtype}: take bf16, or the type of the run"
+        ) from error
 
 
 def _has_experts(scheme: Scheme) -> bool:

@@ -12,6 +12,7 @@ import diamond
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.failures import DataError, SchemeProblem
 from diamond.runtime.inference.new_examples import read_new_examples
+from diamond.runtime.inference.sample import _Subwords
 from diamond.runtime.inference.trained_run import read_run
 
 
@@ -67,7 +68,7 @@ def test_numbers_of_an_archive(tmp_path) -> None:
         call("predict", tmp_path / "run", tmp_path / "b.npz", "--to", tmp_path / "y")
 
 
-def test_text_goes_on_from_the_prompt(tmp_path) -> None:
+def test_a_transformer_is_sampled_and_exported(tmp_path) -> None:
     term = diamond.Transformer(layers=1, width=8, heads=2, context=8)
     scheme = diamond.Scheme("a", term, diamond.Text(batch=4), diamond.Train(steps=2))
     diamond.run(scheme, tmp_path / "run")
@@ -75,6 +76,16 @@ def test_text_goes_on_from_the_prompt(tmp_path) -> None:
     text = call(*sample)
     assert text.startswith("x = ")
     assert text == call(*sample) != call(*sample, "--seed", 1)
+    for options, name, header in [
+        ((), "float32", b'"F32"'),
+        (("--dtype", "bf16"), "bfloat16", b'"BF16"'),
+    ]:
+        to = tmp_path / name
+        call("export", tmp_path / "run", "--to", to, *options)
+        assert json.loads((to / "config.json").read_text())["dtype"] == name
+        assert header in (to / "model.safetensors").read_bytes()
+    with pytest.raises(ValueError, match="one of fp32, bf16, fp16, not 'half'"):
+        diamond.export(tmp_path / "run", to, dtype="half")
 
 
 def test_digits_are_no_text(tmp_path) -> None:
@@ -235,3 +246,15 @@ def test_text_of_a_tokenizer(tmp_path) -> None:
     diamond.export(tmp_path / "run", tmp_path / "model")
     settings = json.loads((tmp_path / "model/generation_config.json").read_text())
     assert settings == {"eos_token_id": coder.token_to_id("<end>")}
+
+
+def test_a_prompt_has_a_bos_token_only_where_it_is_written() -> None:
+    tokenizers = pytest.importorskip("tokenizers", reason="needs tokenizers")
+    coder = tokenizers.Tokenizer(tokenizers.models.WordLevel({"<s>": 0, "a": 1}, "a"))
+    coder.add_special_tokens(["<s>"])
+    coder.post_processor = tokenizers.processors.TemplateProcessing(
+        single="<s> $A", special_tokens=[("<s>", 0)]
+    )
+    encode = _Subwords(coder.to_str(), None).encode
+    assert encode("a") == [1]
+    assert encode("<s>a") == coder.encode("a").ids == [0, 1]
