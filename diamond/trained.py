@@ -1,6 +1,6 @@
 """The Python interface to the model of a run: its weights, predictions and text."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -51,7 +51,7 @@ def export(
 
 def predict(
     out: str | Path,
-    inputs: str | Path | ArrayLike,
+    inputs: str | Path | Sequence[str | Path] | ArrayLike,
     *,
     model: nnx.Module | Callable[[nnx.Rngs], nnx.Module] | None = None,
 ) -> dict[str, NDArray[Any]]:
@@ -59,9 +59,9 @@ def predict(
 
     Args:
         out: The run folder.
-        inputs: New examples: a folder of images or a table, as the run was trained on,
-            which get the preprocessing of the training; or an array, or its .npy or
-            .npz file.
+        inputs: New examples: a folder of images, a list of their paths or a table, as
+            the run was trained on, which get the preprocessing of the training; or an
+            array, or its .npy or .npz file. Pixels are uint8, or from 0 to 1.
         model: Your own model, where the run was trained with one.
 
     Returns:
@@ -84,8 +84,7 @@ def predict(
         >>> diamond.predict(out, numpy.zeros((5, 8, 8, 1)))["classes"].shape
         (5,)
     """
-    source = Path(inputs) if isinstance(inputs, str) else inputs
-    return predict_examples(Path(out), source, model)
+    return predict_examples(Path(out), inputs, model)
 
 
 def sample(

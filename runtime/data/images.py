@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
+from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.vocabulary.data import Augmentation, Flip, Images
 from diamond.runtime import files
 from diamond.runtime.data.blocks import BlockRows
@@ -44,6 +45,8 @@ IMAGES_AT_ONCE = 256
 MAX_MEASURED = 100
 # Streams of random numbers below this are for the order of examples.
 AUGMENT = 1 << 61
+# Formats that Pillow only writes or identifies.
+UNREADABLE = ("BUFR", "GRIB", "HDF5", "MPEG", "PALM", "PDF")
 READ_ERRORS = (OSError, ValueError, SyntaxError, Image.DecompressionBombError)
 
 Pixels = NDArray[np.uint8]
@@ -95,7 +98,7 @@ def open_images(
         DataError: If there are no images, or one cannot be read.
     """
     folder = root / term.files
-    paths = drop_hidden(find_files(root, f"{term.files}/*/**/*"), folder)
+    paths = select_images(find_files(root, f"{term.files}/*/**/*"), folder, note)
     names = [path.relative_to(folder).parts[0] for path in paths]
     classes, labels = np.unique(names, return_inverse=True)
     if not paths:
@@ -141,18 +144,30 @@ def _note_enlarged(paths: Sequence[Path], size: tuple[int, int], note: Note) -> 
             return
 
 
-def drop_hidden(paths: Sequence[Path], folder: Path) -> list[Path]:
-    """Returns the files of a folder that are not hidden, nor in a hidden folder.
+def select_images(
+    paths: Sequence[Path], folder: Path, note: Note = ignore
+) -> list[Path]:
+    """Returns the files of a folder that have an image's extension and are not hidden.
 
     Example:
-        >>> drop_hidden([Path("a/.b/c.png"), Path("a/d.png")], Path("a"))
-        [PosixPath('a/d.png')]
+        >>> names = "a/.b/c.png", "a/d.PNG", "a/Thumbs.db"
+        >>> select_images([Path(name) for name in names], Path("a"))
+        [PosixPath('a/d.PNG')]
     """
-    return [
+    # Not by their contents, or a damaged image would be left out, too.
+    formats = Image.registered_extensions()
+    suffixes = {suffix for suffix, name in formats.items() if name not in UNREADABLE}
+    visible = [
         path
         for path in paths
         if not any(part[0] == "." for part in path.relative_to(folder).parts)
     ]
+    if others := [path for path in visible if path.suffix.lower() not in suffixes]:
+        note(
+            f"leaving out {format_count(len(others), 'file')} without the extension of "
+            f"an image, such as {others[0]}"
+        )
+    return [path for path in visible if path.suffix.lower() in suffixes]
 
 
 def _decode_once(

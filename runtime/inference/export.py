@@ -13,7 +13,6 @@ from diamond.dsl.vocabulary.training import Text, Transformer
 from diamond.runtime.failures import EnvironmentProblem, SchemeProblem, reason_of
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_of_adapter, merge_adapters
-from diamond.runtime.training.run_folder import INPUTS
 from diamond.runtime.weights.hugging_face import (
     parse_without_code,
     write_adapter,
@@ -114,7 +113,7 @@ def _list_other_files(run: TrainedRun) -> dict[str, bytes]:
     """
     data = run.scheme.data
     tokenizer = data.tokenizer if isinstance(data, Text) else None
-    if tokenizer is None and not (run.folder / INPUTS).exists():
+    if tokenizer is None and not run.has_preprocessing:
         return {}
     inputs, files = run.read_preprocessing(), {}
     originals = decode_files(inputs.get("pretrained", {}))

@@ -5,19 +5,19 @@ from typing import Any
 
 import jax
 import numpy as np
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.training import BinaryCrossEntropy, CrossEntropy
 from diamond.runtime.failures import SchemeProblem, reason_of
 from diamond.runtime.inference.build_model import build_model
-from diamond.runtime.inference.new_examples import read_new_examples
+from diamond.runtime.inference.new_examples import Source, read_new_examples
 from diamond.runtime.inference.trained_run import read_run
 
 EXAMPLES_AT_ONCE = 1024
 
 
 def predict_examples(
-    folder: Path, inputs: Path | ArrayLike, model: Any = None
+    folder: Path, inputs: Source, model: Any = None
 ) -> dict[str, NDArray[Any]]:
     """Returns what the model of a run predicts for new examples.
 

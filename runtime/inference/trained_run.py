@@ -46,6 +46,11 @@ class TrainedRun(NamedTuple):
     tensors: Tensors
     has_own_loss: bool
 
+    @property
+    def has_preprocessing(self) -> bool:
+        """Whether the run folder says how the inputs were made."""
+        return (self.folder / INPUTS).exists()
+
     def read_preprocessing(self) -> dict[str, Any]:
         """Returns how the inputs were made in training; see `Fingerprint`.
 

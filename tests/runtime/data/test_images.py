@@ -36,6 +36,14 @@ def test_a_folder_is_a_class(root: Path) -> None:
     assert data.classes == 2
 
 
+def test_other_files_are_left_out(root: Path) -> None:
+    (root / "photos/cat/Thumbs.db").write_text("no image")
+    (root / "photos/cat/00.png").rename(root / "photos/cat/00.PNG")
+    notes: list[str] = []
+    assert open_data(TERM, root, note=notes.append).num_examples == 20
+    assert notes[0].startswith("leaving out 1 file without the extension of an image")
+
+
 def test_enlarging_is_noted_once(root: Path) -> None:
     notes: list[str] = []
     open_data(replace(TERM, size=(12, 17)), root, note=notes.append)

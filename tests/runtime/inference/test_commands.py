@@ -164,6 +164,16 @@ def test_images_are_scaled_as_in_training(tmp_path) -> None:
     assert title == "file,class,blue,red"
     expected = [f"{tmp_path}/new/blue.jpg,blue", f"{tmp_path}/new/red.jpg,red"]
     assert [",".join(row.split(",")[:2]) for row in rows] == expected
+    paths = [tmp_path / "photos/red/0.png", f"{tmp_path}/photos/blue/0.png"]
+    of_files = diamond.predict(tmp_path / "run", paths)["probabilities"]
+    pixels = np.stack([image.new("RGB", (4, 4), name) for name in ("red", "blue")])
+    for array in (pixels, pixels / 255):
+        found = diamond.predict(tmp_path / "run", array)
+        assert found["classes"].tolist() == ["red", "blue"]
+        np.testing.assert_array_equal(found["probabilities"], of_files)
+    for array, message in ((pixels * 1.0, "from 0 to 255"), (pixels[0], "has shape")):
+        with pytest.raises(DataError, match=message):
+            diamond.predict(tmp_path / "run", array)
 
 
 def test_rows_get_the_scales_and_categories_of_the_training(tmp_path) -> None:
