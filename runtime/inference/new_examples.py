@@ -1,6 +1,7 @@
 """Reads new examples for a model, as those of its training were read."""
 
 import glob
+from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,6 +14,7 @@ from diamond.dsl.vocabulary.data import Images, Table
 from diamond.dsl.vocabulary.training import Arrays
 from diamond.runtime.data.arrays import READ_ERRORS
 from diamond.runtime.data.open import explain_missing_library
+from diamond.runtime.data.paths import CACHE
 from diamond.runtime.failures import DataError, reason_of
 from diamond.runtime.inference.trained_run import TrainedRun
 
@@ -78,13 +80,21 @@ def _take_rows(run: TrainedRun, array: Array, name: str) -> NewExamples:
     if array.dtype.kind not in "iubf" or not array.ndim or not len(array):
         raise DataError(f"{name} holds no rows of numbers")
     data = run.scheme.data
-    made = run.read_preprocessing() if run.has_preprocessing else {}
-    classes = made.get("classes", ())
-    if made and isinstance(data, Images):
+    preprocessing = run.read_preprocessing() if run.has_preprocessing else {}
+    classes = preprocessing.get("classes", ())
+    if preprocessing and isinstance(data, Images):
         _check_pixels(array, data, name)
         white = np.float32(255 if array.dtype == np.uint8 else 1)
         return NewExamples(
             len(array), lambda rows: array[rows].astype(np.float32) / white, classes
+        )
+    if "parties" in preprocessing and array.shape[1:] != (
+        len(preprocessing["parties"]) * preprocessing["width"],
+    ):
+        raise DataError(
+            f"{name} has shape {list(array.shape)}, and the model takes "
+            f"{preprocessing['width']} scaled inputs of each party, padded with zeros: "
+            "pass the file of a table with the columns of all parties instead"
         )
     kind = np.int32 if array.dtype.kind in "iub" else np.float32
     return NewExamples(len(array), lambda rows: array[rows].astype(kind), classes)
@@ -155,17 +165,42 @@ def _read_table(run: TrainedRun, data: Table, source: Path) -> NewExamples:
     from diamond.runtime.data.table.source import open_blocks
     from diamond.runtime.data.table.survey import Survey
 
-    if data.key is not None:
-        raise DataError(
-            "the columns of this model lie at several parties: pass its inputs as an "
-            "array"
-        )
     preprocessing = run.read_preprocessing()
-    layout = Layout(*map(freeze, preprocessing["layout"]))
-    inputs = Inputs(data, layout, Survey(*map(freeze, preprocessing["survey"])))
+    parts = [
+        Inputs(data, Layout(*freeze(each["layout"])), Survey(*freeze(each["survey"])))
+        for each in (
+            [preprocessing]
+            if data.key is None
+            else _read_parties(run, preprocessing["parties"])
+        )
+    ]
+    names = Counter(n for p in parts for n in {*p.layout.numbers, *p.layout.categories})
+    if twice := [name for name, count in names.items() if count > 1]:
+        raise DataError(
+            f"several parties have a column `{min(twice)}`, which one table cannot "
+            "tell apart: train with different names"
+        )
     source = source.resolve()  # files behind links out of its folder would be refused
     blocks = open_blocks(source.parent, glob.escape(source.name))
     if not blocks:
         raise DataError(f"{source} has no rows")
-    rows = read_new_rows(inputs, blocks)
+    columns = [read_new_rows(inputs, blocks) for inputs in parts]
+    width = max(inputs.width for inputs in parts)  # of each party; see `join_tables`
+    rows = np.hstack([np.pad(x, ((0, 0), (0, width - x.shape[1]))) for x in columns])
     return NewExamples(len(rows), lambda part: rows[part], preprocessing["classes"])
+
+
+def _read_parties(run: TrainedRun, parties: Sequence[Any]) -> list[Any]:
+    """Returns the preprocessing of each party, given it or the name of its file."""
+    files = {i: Path(x).name for i, x in enumerate(parties) if isinstance(x, str)}
+    missing = [name for name in files.values() if not (run.folder / name).exists()]
+    if missing:
+        raise DataError(
+            "predictions need the means and categories that each party has kept to "
+            f"itself, in `{CACHE}` beside its scheme: if they agree, copy "
+            f"{' and '.join(missing)} from there to {run.folder}"
+        )
+    return [
+        run.read_preprocessing(files[i]) if i in files else preprocessing
+        for i, preprocessing in enumerate(parties)
+    ]

@@ -51,18 +51,21 @@ class TrainedRun(NamedTuple):
         """Whether the run folder says how the inputs were made."""
         return (self.folder / INPUTS).exists()
 
-    def read_preprocessing(self) -> dict[str, Any]:
+    def read_preprocessing(self, name: str = INPUTS) -> dict[str, Any]:
         """Returns how the inputs were made in training; see `Fingerprint`.
+
+        Args:
+            name: The file in the run folder; a party may have one of its own.
 
         Raises:
             EnvironmentProblem: If the run does not know it.
         """
         try:
-            data = files.read_plain(self.folder, INPUTS, MAX_INPUTS)
+            data = files.read_plain(self.folder, name, MAX_INPUTS)
             return files.check_type(dict, files.parse_json(data))
         except (OSError, ValueError, TypeError) as error:
             raise EnvironmentProblem(
-                f"{self.folder / INPUTS} cannot be read: {reason_of(error)}; start the "
+                f"{self.folder / name} cannot be read: {reason_of(error)}; start the "
                 "run again, which writes it"
             ) from error
 

@@ -4,7 +4,9 @@ Each party opens its own files, and tells the others
 
 1. the names of its columns, and a digest of each key;
 2. the columns that all need, such as the targets, of the examples that all have;
-3. how many inputs it has, and digests of its files.
+3. which inputs it has, and digests of its files.
+
+Its means and categories, which predictions need, stay in a file of its own.
 
 The examples stand in the order of the party that has the targets. So the result is that
 of its table with the columns of the others beside.
@@ -13,6 +15,7 @@ of its table with the columns of the others beside.
 import contextlib
 import dataclasses
 import hashlib
+import json
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -27,7 +30,7 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.scheme import Loss
 from diamond.runtime.data.dataset import Fingerprint, GatherResults, Note, ignore
 from diamond.runtime.data.examples import ArrayDataset
-from diamond.runtime.data.paths import name_contents
+from diamond.runtime.data.paths import CACHE, make_cache, name_contents
 from diamond.runtime.data.table.columns import (
     find_kind,
     list_columns,
@@ -44,7 +47,8 @@ from diamond.runtime.data.table.source import (
     digest_ends,
     open_blocks,
 )
-from diamond.runtime.failures import DataError
+from diamond.runtime.failures import DataError, reason_of
+from diamond.runtime.files import replace_plain
 
 # Bytes of a key's digest: two of a million keys are equal by chance once in 10^17 runs.
 DIGEST_SIZE = 12
@@ -167,12 +171,25 @@ def join_tables(
         assert isinstance(part, ArrayDataset)
         parts[party] = part
         contents = {name_contents(path, root): digest_ends(path) for path in paths}
-        return [part.arrays["x"].shape[1], contents]
+        is_private = survey.survey.means or survey.survey.categories
+        may_tell = len(parties) == num_parties or not is_private
+        preprocessing = part.fingerprint.preprocessing if may_tell else None
+        return [part.arrays["x"].shape[1], contents, preprocessing]
 
-    widths, contents = zip(*call_for_parties(open_examples, JOINED), strict=True)
+    widths, contents, public = zip(
+        *call_for_parties(open_examples, JOINED), strict=True
+    )
+    # In the name, so that the file of other data or settings is not taken for it.
+    identity = repr((dataclasses.replace(term, batch=1), contents, order))
+    digest = hashlib.sha256(identity.encode()).hexdigest()[:16]
+    preprocessing = [
+        each or f"party{party}-{digest}.json" for party, each in enumerate(public)
+    ]
     inputs = np.zeros((len(order), num_parties, max(widths)), np.float32)
     for party, part in parts.items():
         inputs[:, party, : widths[party]] = part.arrays["x"]
+        if public[party] is None:
+            _save_preprocessing(part.fingerprint, root, preprocessing[party], note)
     first = parts[parties[0]]
     return dataclasses.replace(
         first,
@@ -184,8 +201,22 @@ def join_tables(
                 for part in parts.values()
                 for name, file in part.fingerprint.files.items()
             },
+            preprocessing={
+                "parties": preprocessing,
+                "width": max(widths),
+                "classes": first.fingerprint.preprocessing["classes"],
+            },
         ),
     )
+
+
+def _save_preprocessing(own: Fingerprint, root: Path, name: str, note: Note) -> None:
+    """Writes a party's means and categories beside its scheme: all read the run."""
+    try:
+        replace_plain(make_cache(root), name, json.dumps(own.preprocessing).encode())
+    except OSError as error:
+        path = root / CACHE / name
+        note(f"{path}, which predictions need, cannot be written: {reason_of(error)}")
 
 
 @contextlib.contextmanager

@@ -14,7 +14,10 @@ from diamond.dsl.vocabulary import Features, Mlp, Parallel, Scheme, Table, Train
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.data import DataError
 from diamond.runtime.data.open_sites import open_scheme_data
+from diamond.runtime.inference.new_examples import read_new_examples
+from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.processes.peers import CoordinatedPeers, gather_results
+from diamond.runtime.training.run_folder import RunFolder
 from diamond.runtime.training.session import open_session
 from tests.runtime.processes.stores import Texts, in_threads
 
@@ -107,6 +110,31 @@ def test_each_process_opens_the_files_of_its_party(root: Path) -> None:
         columns = slice(2 * party, 2 * party + 2)
         np.testing.assert_array_equal(own["x"][:, columns], expected["x"][:, columns])
         assert not np.delete(own["x"], columns, axis=1).any()
+
+
+@pytest.mark.parametrize(
+    ("processes", "scale"), [(1, "standard"), (2, "none"), (2, "standard")]
+)
+def test_new_rows_have_all_columns(root: Path, processes: int, scale: str) -> None:
+    scheme, store = scheme_of(replace(TERM, inputs=(), scale=scale)), Texts()
+
+    def open_party(rank: int) -> Any:
+        peers = CoordinatedPeers(store, rank, processes)
+        gather = functools.partial(gather_results, peers)
+        return open_scheme_data(scheme, root, rank, processes, gather_results=gather)
+
+    made = in_threads(processes, open_party)[0].fingerprint.preprocessing
+    RunFolder(root).write_inputs(made)
+    run = TrainedRun(root, scheme, 0, {}, has_own_loss=False)
+    if (processes, scale) == (2, "standard"):
+        assert "survey" not in repr(made)
+        with pytest.raises(DataError, match=r"copy party0-\w+.json and party1-"):
+            read_new_examples(run, root / "joined.csv")
+        shutil.copytree(root / ".diamond", root, dirs_exist_ok=True)
+    found = read_new_examples(run, root / "joined.csv").read(slice(None))
+    np.testing.assert_array_equal(found, diamond.open_data(scheme, root).arrays["x"])
+    with pytest.raises(DataError, match="takes 3 scaled inputs of each party"):
+        read_new_examples(run, np.zeros((1, 5)))
 
 
 def test_a_party_with_fewer_columns_gets_zeros(root: Path) -> None:
