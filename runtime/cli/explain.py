@@ -62,16 +62,20 @@ def explain(
     with freeze_imports():
         from diamond.compiler.plan.text import plan_to_data
         from diamond.compiler.program.interruptions import interruptions_to_data
+        from diamond.runtime.data.open_sites import open_present_sites
         from diamond.runtime.data.sites import SiteDataset
-        from diamond.runtime.training.session import open_session
+        from diamond.runtime.training.session import open_session, raise_scheme_problems
 
     certify = certify or devices is not None
+    with raise_scheme_problems():
+        present = open_present_sites(scheme, Path(file).parent)
     session = open_session(
         scheme,
         Path(file).parent,
         engine="mesh" if certify else None,
         num_devices=devices,
         are_virtual=devices is not None,
+        own_data=present,
     )
     with places.locate_refusals():
         certificate = session.certify() if certify else None
@@ -88,7 +92,10 @@ def explain(
     if scheme.interruptions is not None:
         data["interruptions"] = interruptions_to_data(session.scheme)
     if isinstance(session.data, SiteDataset):
-        data["sites"] = [site._asdict() for site in session.data.counts]
+        data["sites"] = [
+            None if index in session.data.absent else site._asdict()
+            for index, site in enumerate(session.data.counts)
+        ]
     if certificate:
         data["certificate"] = [row._asdict() for row in certificate.rows]
         data["certificate_left_out"] = list(certificate.left_out)

@@ -8,9 +8,15 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.sites import SiteCounts
 
 MAX_CLASSES = 4  # in a row of the table
+ABSENT = (
+    "?: its files are not here, and figures assume those of the first site that is;",
+    "   further classes or categories there make the model and its messages larger",
+)
 
 
-def describe_sites(counts: Sequence[SiteCounts], axis: str) -> str:
+def describe_sites(
+    counts: Sequence[SiteCounts], axis: str, absent: Sequence[int] = ()
+) -> str:
     """Returns a table of the examples and classes of each member of an axis.
 
     Example:
@@ -21,6 +27,9 @@ def describe_sites(counts: Sequence[SiteCounts], axis: str) -> str:
     """
     rows = [[axis, "to train on", "held out", "classes", "most common"]]
     for index, site in enumerate(counts):
+        if index in absent:
+            rows.append([str(index), "?", "?", "?", "?"])
+            continue
         most_common = [
             f"{label}: {number / site.train:.0%}".replace("%", " %")
             for label, number in list(site.classes.items())[:MAX_CLASSES]
@@ -28,7 +37,7 @@ def describe_sites(counts: Sequence[SiteCounts], axis: str) -> str:
         numbers = f"{site.train:,}", f"{site.held_out:,}", str(len(site.classes) or "")
         rows.append([str(index), *numbers, ", ".join(most_common)])
     title = f"examples of each member of `{axis}`"
-    return "\n".join([title, *(f"  {line}" for line in format_table(rows))])
+    return "\n  ".join([title, *format_table(rows), *(ABSENT if absent else ())])
 
 
 def describe_parties(term: Table) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from diamond.dsl.legality.parallelism.features import find_party_axis
+from diamond.dsl.legality.parallelism.features import PARTY, find_party_axis
 from diamond.dsl.legality.sites import SITE, count_sites
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
@@ -100,6 +100,65 @@ def open_scheme_data(
         _find_site_term(scheme.data, site, num_sites) if site in local_sites else None
         for site in range(num_sites)
     )
+    return _open_sites(scheme, terms, root, note, gather_results)
+
+
+def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
+    """Opens data to plan with, where only some sites have their files here.
+
+    Returns:
+        The data, in which the first site that is here stands in for the absent ones;
+        None if there is no such site, or none is absent.
+
+    Raises:
+        DataError: If the data cannot be used, or the files of a party are absent.
+    """
+    term = scheme.data
+    if isinstance(term, Table) and term.key is not None:
+        for party in _find_parties(scheme, 0, 1)[0]:
+            if _is_absent(root, pattern := term.files.replace(PARTY, str(party))):
+                raise DataError(
+                    f"no file matches `{pattern}` in {root.absolute()}, and the model "
+                    f"depends on the columns of party {party}: put a table there with "
+                    "these columns, your keys and made-up values"
+                )
+    if term is None or not isinstance(getattr(term, "partition", None), Files):
+        return None
+    settings = [getattr(term, field.name) for field in dataclasses.fields(term)]
+    patterns = [text for text in settings if isinstance(text, str) and SITE in text]
+    sites = range(count_sites(scheme))
+    absent = tuple(
+        site
+        for site in sites
+        if all(_is_absent(root, text.replace(SITE, str(site))) for text in patterns)
+    )
+    if len(absent) in (0, len(sites)):
+        return None
+    terms = [
+        None if s in absent else _find_site_term(term, s, len(sites)) for s in sites
+    ]
+    opened = _open_sites(scheme, terms, root, ignore, call_alone).parts
+    first = next(part for part in opened if part is not None)
+    parts = tuple(first if part is None else part for part in opened)
+    data = _combine(parts, [_describe_part(part) for part in parts])
+    return dataclasses.replace(data, absent=absent)
+
+
+def _is_absent(root: Path, pattern: str) -> bool:
+    try:
+        return not any(root.glob(pattern))
+    except (ValueError, OSError):
+        return False  # an error where it is opened
+
+
+def _open_sites(
+    scheme: Scheme,
+    terms: Sequence[Data | None],
+    root: Path,
+    note: Note,
+    gather_results: GatherResults,
+) -> SiteDataset:
+    """Opens the files of the sites that have a term."""
     if isinstance(scheme.data, Table):
         parts = _open_site_tables(scheme, terms, root, note, gather_results)
     else:
@@ -224,7 +283,8 @@ def _open_site_tables(
     for of_process in gather_results(survey_sites):
         surveys = [a or b for a, b in zip(surveys, of_process, strict=True)]
     first = next(site for site, table in enumerate(tables) if table is not None)
-    whole = tables[first].merge_sites(surveys)
+    # A site has no survey only in `open_present_sites`.
+    whole = tables[first].merge_sites([each or surveys[first] for each in surveys])
     notes = iter([note])  # the classes of all sites are the same
     return _map_sites(lambda table: table.open(whole, next(notes, ignore)), tables)
 

@@ -36,12 +36,14 @@ class SiteDataset:
         counts: The numbers of examples of each site.
         classes: The number of classes over all sites; None where targets are numbers.
         fingerprint: What identifies the data of all sites.
+        absent: Sites whose data are those of another, which is enough to plan.
     """
 
     parts: tuple[Dataset | None, ...]
     counts: tuple[SiteCounts, ...]
     classes: int | None
     fingerprint: Fingerprint
+    absent: tuple[int, ...] = ()
 
     @property
     def is_whole(self) -> bool:
@@ -102,7 +104,9 @@ def read_classes(data: ArrayDataset) -> Integers | None:
     targets = data.arrays["y"][np.arange(len(data.arrays["y"]))]
     if is_one_hot(targets):
         return np.asarray(np.argmax(targets, axis=-1))
-    if data.classes is None or targets.size != len(targets):
+    # A model of yes or no has one output, so that its data count no classes.
+    has_classes = data.classes is not None or np.isin(targets, (0, 1)).all()
+    if not has_classes or targets.size != len(targets):
         return None
     return np.asarray(targets.reshape(len(targets)), np.int64)
 

@@ -122,7 +122,8 @@ class Session:
         axis = find_site_axis(self.scheme)
         if axis is None or not isinstance(self.data, SiteDataset):
             return text
-        return f"{text}\n\n{describe_sites(self.data.counts, axis.name)}"
+        sites = describe_sites(self.data.counts, axis.name, self.data.absent)
+        return f"{text}\n\n{sites}"
 
     @cached_property
     def program(self) -> Program:

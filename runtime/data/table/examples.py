@@ -152,7 +152,8 @@ class Examples:
 
     def count_classes(self, targets: Iterable[tuple[Any, int]]) -> dict[int, int]:
         """Returns the examples of each class, given those with each target."""
-        if not self.classes.num_classes:
+        are_binary = all(target in (0, 1) for target, _ in self._survey.targets)
+        if not (self.classes.num_classes or self.classes.values or are_binary):
             return {}
         places = {value: place for place, value in enumerate(self.classes.values)}
         return {

@@ -11,6 +11,7 @@ import pytest
 
 import diamond
 from diamond.dsl.vocabulary import (
+    BinaryCrossEntropy,
     ByColumn,
     CrossEntropy,
     Dirichlet,
@@ -116,6 +117,15 @@ def test_missing_numbers_become_the_mean_of_all_sites(root: Path) -> None:
     scheme = scheme_of(replace(term, missing="mean"), loss=MeanSquaredError())
     data = diamond.open_data(scheme, root)
     assert data.parts[1].arrays["x"].tolist() == [[4.0], [4.0]]
+
+
+@pytest.mark.parametrize("values", [("no", "yes"), (0, 1)])
+def test_yes_and_no_are_counted(root: Path, size: None, values: Any) -> None:
+    for site in range(SITES):
+        columns = {"age": range(ROWS), "sick": np.repeat(values, [30, 10])}
+        write(root / f"site{site}" / "a.parquet", columns)
+    scheme = scheme_of(replace(TERM, categories=()), loss=BinaryCrossEntropy())
+    assert diamond.open_data(scheme, root).counts[0].classes == {0: 30, 1: 10}
 
 
 def open_apart(root: Path, scheme: Scheme) -> list[Any]:
