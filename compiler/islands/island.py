@@ -103,7 +103,11 @@ class Island:
         names = tuple(axis.name for axis in plan.axes)
         mesh = make_mesh(sizes, names, list(devices)[: math.prod(sizes)])
         executables = Executables(plan, task, mesh, self._share_batch(1))
-        own = replace(plan, batch=plan.batch // self._axis.size)
+        own = replace(
+            plan,
+            axes=(replace(self._axis, size=1), *inner),
+            batch=plan.batch // self._axis.size,
+        )
         self.program = Program(scheme, task, own, mesh, executables)
         self._pieces = StepPieces(plan, task, mesh)
         self._smaller: dict[Any, tuple[StepPieces, Any]] = {}
@@ -149,7 +153,10 @@ class Island:
             exchange: Sends the member's parts of collectives, and returns what it gets.
         """
         state, step = pending.state, int(pending.state.step)
-        due = due_exchanges(self._plan, step)
+        if not is_meeting(self._plan, due_exchanges(self._plan, step)):
+            group = self.everybody
+        # By the group's own plan: fewer members have a shorter cycle of partners.
+        due = due_exchanges(self._find_plan(group), step)
         arrays, metrics = self._finish(pending, due, group, exchange)
         mean, average = state.average, self.program.executables.average
         if average is not None:
@@ -159,7 +166,6 @@ class Island:
     def warm_up(self, batch: Batch, groups: Sequence[Group]) -> None:
         """Compiles all steps for some groups, by meeting copies of oneself."""
         state = self.program.init(jax.random.key(0))
-        dues = distinct_due_exchanges(self._plan)
         for group in groups:
 
             def echo(
@@ -167,10 +173,15 @@ class Island:
             ) -> list[Array]:
                 return [answer([part] * len(g))[0] for part in parts]
 
-            for due in dues:
+            for due in distinct_due_exchanges(self._find_plan(group)):
                 pending = self._begin(state, batch, group[0], due)
                 arrays, _ = self._finish(pending, due, group, echo)
                 state = State(state.step, *arrays, state.average)
+
+    def _find_plan(self, group: Group) -> Plan:
+        if group == self.everybody:
+            return self._plan
+        return self._build_smaller(group)[0].context.plan
 
     def _start_agreements(self, state: State, step: int) -> State:
         begun = newly_begun(self._plan, step)

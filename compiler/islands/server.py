@@ -179,7 +179,8 @@ def describe_pushes(scheme: Scheme, plan: Plan) -> str:
         return ""
     traffic = Traffic(scheme, plan)
     return (
-        f"with --engine actors, for each gradient of a member of {block.axis}\n"
+        f"with --engine actors, a real server replaces all that crosses {block.axis}; "
+        "for each gradient\n"
         f"  pushed to the server  {traffic.push_bytes:,} B\n"
         f"  pulled from it        {traffic.pull_bytes:,} B"
     )

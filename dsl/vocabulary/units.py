@@ -45,7 +45,7 @@ MEASURES: dict[Unit, Measure] = {
     "steps": Measure("a number of steps", "`50` or `50 steps`", True),
     "epochs": Measure("a number of epochs", "`10 epochs`", False),
     "ratio": Measure("a fraction", "`0.01` or `1 %`", True),
-    "seconds": Measure("a time", "`30 ms` or `5 us`", False),
+    "seconds": Measure("a time", "`30 ms`, `5 min` or `6 h`", False),
     "bits_per_second": Measure("a bandwidth", "`1 Gbit/s` or `400 Gbit/s`", False),
     "bytes": Measure("a size", "`4 GiB` or `512 MB`", False),
 }

@@ -212,7 +212,10 @@ def check_identity(
         )
         subject = "data"
     ways_out = [now.get("way_out", "give another folder with --out")]
-    if subject == "scheme" and "way_out" not in now:
+    if "engine" in names:
+        if before.get("engine") == "server":
+            subject = "scheme and `diamondc launch --engine actors`,"
+    elif subject == "scheme" and "way_out" not in now:
         ways_out.append("accept the change with --change")
     if len(lines) == 1 and find_resized_axis(saved, now):
         ways_out.append("let its copies come and go with --resize")

@@ -204,6 +204,10 @@ def launch(
     elastic = None
     if Path(file).suffix == ".py":
         _refuse(
+            {"--engine actors": engine == "actors"},
+            "needs a .diamond file: bring your own model, loss and data by --plugin",
+        )
+        _refuse(
             {
                 "--hosts MIN:MAX": min_hosts < max_hosts,
                 "--set": overrides,
@@ -213,7 +217,6 @@ def launch(
                 "--resize": resize,
                 "--change": change,
                 "--tensorboard": tensorboard,
-                "--engine": engine != "mesh",
                 "--print": scheduler,
             },
             "is only for schemes: pass it to diamond.run in the script",

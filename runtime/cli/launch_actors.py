@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.emit import emit
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime import lock
@@ -88,7 +89,7 @@ def launch_actors(
     rows = {
         "steps": f"{result['steps']:,}",
         "held-out": format_metrics(result["metrics"]),
-        "lost": f"{result['lost_members']:,} members",
+        "lost": format_count(result["lost_members"], "member"),
         "checkpoint": result["checkpoint"],
     }
     if result["dropped_gradients"]:

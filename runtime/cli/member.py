@@ -2,6 +2,7 @@
 
 import math
 import os
+import platform
 from pathlib import Path
 
 import click
@@ -33,6 +34,9 @@ def member(
     from diamond.runtime.islands.frames import Message
 
     with connect_to_table(os.environ) as link:
+        link.send(
+            Message({"do": "running", "host": platform.node(), "pid": os.getpid()})
+        )
         try:
             from diamond.dsl.load import load_text
             from diamond.runtime.devices import prepare_devices

@@ -35,6 +35,7 @@ def replay(run: Path, engine: str) -> int:
 
     A run of launch --engine actors depends on who was late or lost, and when. Its log
     has that, and this command follows it in one process, with all losses and newcomers.
+    The run must not have gone on from a checkpoint.
 
     It exits with 3 if the compiled steps do not end at the same bits, or if the
     reference engine differs in fp64. In lower precisions two correct runs drift apart,

@@ -13,7 +13,7 @@ POLL = 0.05  # seconds between two looks for lost members
 # Seconds after which a run begins without members that do not come, if it may.
 BEGIN_PATIENCE = 60.0
 MAX_PAUSE = 60.0  # seconds before a member is started, if others have failed to start
-REPORTS = ("measured", "saved")
+REPORTS = ("running", "measured", "saved")
 LOST, TICK, STOP = "lost", "tick", "stop"
 
 Replies = list[tuple[int, Message]]
@@ -126,7 +126,7 @@ def drive(
                 note({"event": "ended", "member": member})
                 return
             if said in REPORTS:
-                note({"event": said, **details})
+                note({"event": said, "member": member, **details})
             elif said != "fail":
                 pause = pause if member in ready else 0.0
                 ready.add(member)

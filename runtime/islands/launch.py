@@ -64,7 +64,9 @@ def launch_islands(launch: IslandLaunch, progress: Progress) -> dict[str, Any]:
         CheckpointStore(run.checkpoints, warn=progress.note).recover()
         job = Job(session, run)
         if start := job.find_start()[0]:
-            progress.note(f"going on from step {start:,}")
+            is_done = start >= scheme.train.steps
+            rest = ": it is only evaluated, unless you raise `train.steps`" * is_done
+            progress.note(f"going on from step {start:,}{rest}")
         record = enter(open_record(run, scheme, progress))
         started = {"event": "started", "members": num_members, "least": launch.least}
         record.note(
@@ -76,7 +78,8 @@ def launch_islands(launch: IslandLaunch, progress: Progress) -> dict[str, Any]:
 
         def should_stop() -> bool:
             if signals.count > 1 or (signals.count and not record.num_steps):
-                raise Interrupted("stopped without saving", signals.signal_number or 0)
+                when = "without saving" if record.num_steps else "before any step"
+                raise Interrupted(f"stopped {when}", signals.signal_number or 0)
             return bool(signals.count)
 
         drive(

@@ -84,6 +84,8 @@ class Record:
                 self.num_steps = event["steps"]
                 self._losses, self._logged = [], time.monotonic()
                 self._progress.start(step, self.num_steps)
+            case "running":
+                say("member {member} is process {pid} on {host}".format(**event))
             case "gone":
                 say(f"member {event['member']} {event['reason']}; another one starts")
             case "lost":

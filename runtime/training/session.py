@@ -228,6 +228,11 @@ def open_session(
         >>> open_session(scheme, Path(".")).plan.num_parameters
         610
     """
+    if engine not in ("mesh", "reference", None):
+        raise EnvironmentProblem(
+            f"`engine` is `mesh` or `reference`, not `{engine}`; actors are started "
+            "by `diamondc launch FILE.diamond --engine actors`"
+        )
     num_members, num_processes = mesh_size(scheme), peers.num_processes
     if num_devices not in (None, num_members):
         raise EnvironmentProblem(

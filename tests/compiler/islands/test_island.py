@@ -83,7 +83,7 @@ def train_islands(scheme, task, program):
 
 
 CASES = {
-    "two phases": [(4, Synchronous(), Int8(block=8))],
+    "two phases": [(3, Synchronous(), Int8(block=8))],
     "fragments": [(2, Local(every=2, fragments=2, delay=1), Sign())],
     "gossip": [(4, Local(every=2), Int8(block=8, feedback=False), Gossip())],
     "factors": [(2, Synchronous(), PowerSgd(rank=1)), (2, Synchronous(), Int8())],

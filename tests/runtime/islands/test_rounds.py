@@ -78,3 +78,12 @@ def test_members_that_always_die_at_the_end_use_up_their_restarts(
     monkeypatch.setattr(Job, "save", die)
     with pytest.raises(RunFailed, match="13 were lost without progress"):
         simulate(DILOCO, tmp_path)
+
+
+def test_fewer_members_gossip_in_a_cycle_of_their_own(tmp_path) -> None:
+    text = write_scheme(
+        "centralization = gossip", data="digits { batch = 6 }", mesh="mesh { site = 3 }"
+    )
+    run = simulate(text, tmp_path, kills={0: 0.5}, paces={3: 1.0})
+    assert sum(len(event["places"]) == 2 for event in run.select("met")) >= 2
+    run.assert_replayed()

@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import pytest
 
+import diamond
 from diamond.compiler.islands.server import Push
 from diamond.dsl.load import load_text
 from diamond.runtime.failures import EnvironmentProblem, RunFailed
@@ -14,7 +15,7 @@ from diamond.runtime.islands.check import check_scheme
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_reference
 from diamond.runtime.islands.server.model import ServedModel
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_folder import RunFolder, open_run
 from diamond.runtime.training.session import open_session
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
 
@@ -47,12 +48,17 @@ def test_nobody_waits_and_each_example_counts_once(tmp_path) -> None:
 
 
 def test_a_stopped_run_goes_on_with_the_examples_that_are_left(tmp_path) -> None:
-    first = simulate(ASYNCHRONOUS, tmp_path, stop_at=0.8)
+    with open_run(tmp_path, "stopped"):
+        first = simulate(ASYNCHRONOUS, tmp_path, stop_at=0.8)
     assert 0 < first.job.find_start()[0] < STEPS
     second = simulate(ASYNCHRONOUS, tmp_path)
     assert list_lots(first, second) == list(range(4 * STEPS))
     before, after = (run.select("measured")[-1]["metrics"] for run in (first, second))
     assert after["loss"] < before["loss"]
+    for engine in ("mesh", "actors"):
+        with pytest.raises(EnvironmentProblem, match="--engine actors") as error:
+            diamond.run(first.job.session.scheme, tmp_path, engine=engine, change=True)
+        assert "change" not in str(error.value)
 
 
 def test_nobody_is_further_ahead_than_the_bound(tmp_path) -> None:
