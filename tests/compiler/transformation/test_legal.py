@@ -166,10 +166,10 @@ def test_what_a_scheme_s_local_takes_besides_is_named(name) -> None:
         exchange.local(AXIS, every=6, evry=2)
 
 
-@pytest.mark.parametrize("given", ["norm/*", ["norm/*"]])
-def test_patterns_that_are_no_tuple_are_written_out(given) -> None:
+def test_patterns_that_are_no_tuple_are_written_out() -> None:
+    assert Int8(exclude=["norm/*"]) == Int8(exclude=("norm/*",))
     with pytest.raises(TypeError, match=r"write `exclude=\('norm/\*',\)`"):
-        exchange.synchronous(AXIS, compression=Int8(exclude=given))
+        exchange.synchronous(AXIS, compression=Int8(exclude="norm/*"))
 
 
 def _run_over(mesh, axis, **manual):
