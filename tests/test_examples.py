@@ -192,8 +192,11 @@ def test_a_model_of_ones_own_trains_in_stages_as_on_one_device() -> None:
     assert losses["in_stages"] < 0.5
 
 
-def test_hospitals_learn_from_each_other(tmp_path) -> None:
-    accuracy = _load("hospitals").main(tmp_path)
+@pytest.mark.parametrize(
+    "disease", ["cancer", pytest.param("diabetes", marks=pytest.mark.slow)]
+)
+def test_hospitals_learn_from_each_other(tmp_path, disease) -> None:
+    accuracy = _load("hospitals").main(tmp_path, disease)
     alone = [accuracy[f"hospital{site}"] for site in range(4)]
     assert accuracy["together"] > max(alone) + 0.02
     assert accuracy["together"] > accuracy["all"] - 0.02
