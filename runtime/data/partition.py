@@ -92,7 +92,7 @@ def divide_examples(
                 "classes, but the targets are not one class an example: use "
                 "`partition = even`"
             )
-        groups, num_groups = classes, data.classes or int(classes.max()) + 1
+        groups, num_groups = classes, data.classes or int(np.max(classes)) + 1
     for draw in range(MAX_DRAWS):
         shares = SHARES[type(term)](term, num_groups, num_sites, draw)
         training, held_out = (
