@@ -17,6 +17,11 @@ DILOCO = write_scheme("""
 def test_members_end_where_the_program_over_all_devices_ends(tmp_path) -> None:
     run = simulate(DILOCO, tmp_path)
     run.assert_equal_to_mesh()
+    # The mesh engine can go on from there.
+    assert (
+        run.job.store.restore(STEPS, run.job.session.program.abstract_state).step
+        == STEPS
+    )
     [exchange] = run.job.session.plan.exchanges
     planned = sum(message.operand_bytes for message in exchange.messages) * STEPS // 2
     heard = [e for e in run.select("heard") if (e["kind"], e["member"]) == ("meet", 2)]
