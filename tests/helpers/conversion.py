@@ -75,6 +75,9 @@ def converted(pair: Pair, reference: ReferenceState) -> State:
         copies(lambda m: _optimizer(pair, reference, m), layout.optimizer),
         rules,
         {**mixers, **_lost(pair, reference)},
+        copies(reference.variables.__getitem__, layout.params)
+        if reference.variables
+        else None,
     )
 
 
