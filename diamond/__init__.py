@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from diamond.dsl.vocabulary.partition import *
     from diamond.dsl.vocabulary.scheme import student_of as student_of
     from diamond.dsl.vocabulary.training import *
-    from diamond.runtime.data.own_data import dataset as dataset
+    from diamond.runtime.data.user_data import dataset as dataset
     from diamond.runtime.training.tensorboard import tensorboard as tensorboard
     from diamond.trained import export as export
     from diamond.trained import predict as predict
@@ -80,7 +80,7 @@ _HOMES = {
     "data": "diamond.dsl.plugins",
     "loss": "diamond.dsl.plugins",
     "model": "diamond.dsl.plugins",
-    "dataset": "diamond.runtime.data.own_data",
+    "dataset": "diamond.runtime.data.user_data",
     "read_transformer": "diamond.dsl.vocabulary.hugging_face",
     "preset": "diamond.dsl.check.include",
     "tensorboard": "diamond.runtime.training.tensorboard",

@@ -22,14 +22,14 @@ from diamond.runtime.bar import open_progress
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.options import HEARTBEAT
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.epochs import convert_epochs
+from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_sites import open_scheme_data
-from diamond.runtime.data.own_data import measure_batch
+from diamond.runtime.data.user_data import infer_batch_shapes
 from diamond.runtime.failures import Failure, Interrupted
 from diamond.runtime.processes.join import find_peers
 from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.progress import NoProgress
-from diamond.runtime.tasks.own_parts import OwnParts
+from diamond.runtime.tasks.user_parts import UserParts
 from diamond.runtime.training.metrics import Log
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run import run_session
@@ -127,8 +127,8 @@ def compile(
         )
     data = open_data(scheme, root) if batch is None else None
     scheme = convert_epochs(scheme, data)
-    shapes = measure_batch(batch or {}) if data is None else data.example_shapes()
-    own = OwnParts(model, loss, optimizer).with_plugins(scheme)
+    shapes = infer_batch_shapes(batch or {}) if data is None else data.example_shapes()
+    own = UserParts(model, loss, optimizer).with_plugins(scheme)
     task = own.make_task(scheme, data, shapes, _batch_reader(batch, data))
     task = start_from_weights(task, scheme, Path(root))
     return build(scheme, task, shapes, devices, overlap=overlap)
@@ -237,7 +237,7 @@ def run(
         Path(root),
         engine=engine,
         peers=peers,
-        own=OwnParts(model, loss, optimizer),
+        own=UserParts(model, loss, optimizer),
         own_data=data,
         note=reporter.note,
     )

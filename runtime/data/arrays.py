@@ -22,11 +22,11 @@ from diamond.dsl.vocabulary.training import (
     CrossEntropy,
 )
 from diamond.dsl.vocabulary.traits import predicts_numbers
+from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
-from diamond.runtime.data.dataset import Fingerprint, Note, ignore
-from diamond.runtime.data.examples import ArrayDataset
+from diamond.runtime.data.dataset import Fingerprint, LogFn, no_log
 from diamond.runtime.data.paths import (
-    MAX_READ_WHOLE,
+    MAX_EAGER_BYTES,
     find_file,
     legacy_digest,
     name_contents,
@@ -56,20 +56,20 @@ def open_arrays(
     root: Path,
     seed: int,
     loss: Loss = DEFAULT_LOSS,
-    note: Note = ignore,
+    log: LogFn = no_log,
 ) -> ArrayDataset:
     """Opens two arrays of a .npz file, or two .npy files.
 
     Integers become int32 and other numbers float32, batch by batch. For a cross
     entropy, targets are classes if they are whole numbers, starting at 0, or one-hot. A
-    .npy file above `MAX_READ_WHOLE` is read in blocks when they are needed.
+    .npy file above `MAX_EAGER_BYTES` is read in blocks when they are needed.
 
     Args:
         term: The files.
         root: The scheme's folder.
         seed: Seed of the order of examples.
         loss: The scheme's loss, which decides whether targets are classes.
-        note: Reports in which scale inputs are, where they are large.
+        log: Reports in which scale inputs are, where they are large.
 
     Raises:
         DataError: If a file or a key is missing, a file holds Python objects, the
@@ -111,7 +111,7 @@ def open_arrays(
         low, high = _find_range(inputs.rows)
         if max(-low, high) > USUAL_SCALE:
             # Whoever divides new pixels by 255 gets predictions that mean nothing.
-            note(f"{inputs.name} runs from {low:g} to {high:g}: so must new inputs")
+            log(f"{inputs.name} runs from {low:g} to {high:g}: so must new inputs")
     return ArrayDataset(
         {"x": inputs.rows, "y": targets.rows},
         train_rows,
@@ -186,7 +186,7 @@ def _read_npy(term: Arrays, paths: Sequence[Path]) -> tuple[Column, Column]:
         with _explain_read_errors(path), path.open("rb") as file:
             # Mapped to parse the header; nothing is read through the map.
             header = np.lib.format.open_memmap(path, mode="r")
-            if header.nbytes > MAX_READ_WHOLE and header.flags.c_contiguous:
+            if header.nbytes > MAX_EAGER_BYTES and header.flags.c_contiguous:
                 digest = f"{header.dtype}{list(header.shape)}"
                 return Column(name, BlockRows(path, header), digest)
             digest = hashlib.file_digest(file, "sha256").hexdigest()

@@ -12,7 +12,7 @@ from diamond.runtime.data.blocks import BlockChecksums
 
 Batch = dict[str, NDArray[np.generic]]
 # Reports in a line what takes long, such as converting files.
-Note = Callable[[str], None]
+LogFn = Callable[[str], None]
 # Calls a function in each process, and returns the results of all, which are JSON.
 # If one raises, all do.
 GatherResults = Callable[[Callable[[], Any]], list[Any]]
@@ -24,7 +24,7 @@ WEIGHT = "w"
 CONTENTS = "data contents"
 
 
-def ignore(text: str) -> None:
+def no_log(text: str) -> None:
     """Reports nothing."""
 
 

@@ -23,18 +23,18 @@ from PIL import Image, ImageOps
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.vocabulary.data import Augmentation, Flip, Images
 from diamond.runtime import files
+from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
     CONTENTS,
     Batch,
     Fingerprint,
-    Note,
-    ignore,
+    LogFn,
     list_classes,
+    no_log,
 )
-from diamond.runtime.data.examples import ArrayDataset
-from diamond.runtime.data.paths import CACHE, MAX_READ_WHOLE, find_files, make_cache
+from diamond.runtime.data.paths import CACHE, MAX_EAGER_BYTES, find_files, make_cache
 from diamond.runtime.data.sampling import random_bits, split_held_out
 from diamond.runtime.failures import DataError, reason_of
 
@@ -84,7 +84,7 @@ class ImageDataset(ArrayDataset):
 
 
 def open_images(
-    term: Images, root: Path, seed: int, note: Note = ignore
+    term: Images, root: Path, seed: int, log: LogFn = no_log
 ) -> ImageDataset:
     """Opens images: `x` is `[batch, height, width, 3]`, `y` the number of the folder.
 
@@ -92,21 +92,21 @@ def open_images(
         term: The folder, the size, and how images are changed.
         root: The scheme's folder.
         seed: Seed of the order of examples and of the changes.
-        note: Reports classes, that images are decoded, and that they are enlarged.
+        log: Reports classes, that images are decoded, and that they are enlarged.
 
     Raises:
         DataError: If there are no images, or one cannot be read.
     """
     folder = root / term.files
-    paths = select_images(find_files(root, f"{term.files}/*/**/*"), folder, note)
+    paths = select_images(find_files(root, f"{term.files}/*/**/*"), folder, log)
     names = [path.relative_to(folder).parts[0] for path in paths]
     classes, labels = np.unique(names, return_inverse=True)
     if not paths:
         raise DataError(f"{folder} has no folders of images, one for each class")
-    note(list_classes(classes.tolist()))
+    log(list_classes(classes.tolist()))
     height, width = term.size
-    _note_enlarged(paths, (height, width), note)
-    pixels = _decode_once(paths, (height, width), root, note)
+    _note_enlarged(paths, (height, width), log)
+    pixels = _decode_once(paths, (height, width), root, log)
     train_rows, held_out_rows = split_held_out(len(paths), term.held_out)
     is_large = isinstance(pixels, BlockRows)
     digest = hashlib.sha256("\0".join([*names, *(p.name for p in paths)]).encode())
@@ -128,7 +128,7 @@ def open_images(
     )
 
 
-def _note_enlarged(paths: Sequence[Path], size: tuple[int, int], note: Note) -> None:
+def _note_enlarged(paths: Sequence[Path], size: tuple[int, int], log: LogFn) -> None:
     """Notes once that images are smaller than what a model gets, by some of them."""
     for path in paths[:: len(paths) // MAX_MEASURED + 1]:
         try:
@@ -137,7 +137,7 @@ def _note_enlarged(paths: Sequence[Path], size: tuple[int, int], note: Note) -> 
         except READ_ERRORS:
             continue  # an error where it is decoded
         if height < size[0] or width < size[1]:
-            note(
+            log(
                 f"images are enlarged to `size`, {size[0]} x {size[1]}: {path.name} "
                 f"has {height} x {width} pixels"
             )
@@ -145,7 +145,7 @@ def _note_enlarged(paths: Sequence[Path], size: tuple[int, int], note: Note) -> 
 
 
 def select_images(
-    paths: Sequence[Path], folder: Path, note: Note = ignore
+    paths: Sequence[Path], folder: Path, log: LogFn = no_log
 ) -> list[Path]:
     """Returns the files of a folder that have an image's extension and are not hidden.
 
@@ -163,7 +163,7 @@ def select_images(
         if not any(part[0] == "." for part in path.relative_to(folder).parts)
     ]
     if others := [path for path in visible if path.suffix.lower() not in suffixes]:
-        note(
+        log(
             f"leaving out {format_count(len(others), 'file')} without the extension of "
             f"an image, such as {others[0]}"
         )
@@ -171,7 +171,7 @@ def select_images(
 
 
 def _decode_once(
-    paths: Sequence[Path], size: tuple[int, int], root: Path, note: Note
+    paths: Sequence[Path], size: tuple[int, int], root: Path, log: LogFn
 ) -> Pixels | BlockRows:
     """Returns all images as `[images, height, width, 3]`, decoding what is missing."""
     stats = [
@@ -184,17 +184,17 @@ def _decode_once(
         descriptor = files.open_plain(path.parent, path.name, os.O_RDWR | os.O_CREAT)
         with os.fdopen(descriptor, "r+b") as file:
             fcntl.flock(file, fcntl.LOCK_EX)  # other processes wait
-            _write_missing(file, paths, size, note)
+            _write_missing(file, paths, size, log)
     except OSError as error:
         raise DataError(f"{path} cannot be written: {reason_of(error)}") from error
     array = np.lib.format.open_memmap(path, mode="r")
     # Large arrays are not mapped, for the reasons in `blocks.py`.
-    is_large = array.nbytes > MAX_READ_WHOLE
+    is_large = array.nbytes > MAX_EAGER_BYTES
     return BlockRows(path, array, paths) if is_large else np.array(array)
 
 
 def _write_missing(
-    file: BinaryIO, paths: Sequence[Path], size: tuple[int, int], note: Note
+    file: BinaryIO, paths: Sequence[Path], size: tuple[int, int], log: LogFn
 ) -> None:
     """Writes the images that a .npy file lacks, after those that it has."""
     shape = (len(paths), *size, CHANNELS)
@@ -210,7 +210,7 @@ def _write_missing(
         file.write(header.getvalue())
     file.seek(start + num_written * image_size)
     if num_written < len(paths):
-        note(f"decoding {len(paths) - num_written:,} images, once")
+        log(f"decoding {len(paths) - num_written:,} images, once")
     with ThreadPoolExecutor() as pool:
         for first in range(num_written, len(paths), IMAGES_AT_ONCE):
             part = paths[first : first + IMAGES_AT_ONCE]

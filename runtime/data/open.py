@@ -8,13 +8,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from diamond.dsl.load import verify_scheme
+from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.data import Images, Table
 from diamond.dsl.vocabulary.plugins import PluginData
-from diamond.dsl.vocabulary.scheme import Data, Loss, Model
+from diamond.dsl.vocabulary.scheme import Data, Loss, Model, has_epochs, replace_epochs
 from diamond.dsl.vocabulary.tables import check_implementations
 from diamond.dsl.vocabulary.training import Arrays, Digits, Text, Transformer
 from diamond.runtime.data.arrays import DEFAULT_LOSS, open_arrays
-from diamond.runtime.data.dataset import Dataset, Note, ignore
+from diamond.runtime.data.dataset import Dataset, LogFn, no_log
 from diamond.runtime.data.digits import open_digits
 from diamond.runtime.data.text import open_text
 from diamond.runtime.failures import DataError
@@ -33,7 +35,7 @@ class Surroundings(NamedTuple):
     seed: int
     model: Model | None
     loss: Loss
-    note: Note
+    log: LogFn
 
     @property
     def context(self) -> int:
@@ -45,27 +47,27 @@ class Surroundings(NamedTuple):
 
 def _open_text(term: Text, around: Surroundings) -> Dataset:
     with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
-        return open_text(term, around.root, around.seed, around.context, around.note)
+        return open_text(term, around.root, around.seed, around.context, around.log)
 
 
 def survey_data(
-    term: Table, root: Path, seed: int, loss: Loss, note: Note
+    term: Table, root: Path, seed: int, loss: Loss, log: LogFn
 ) -> "SurveyedTable":
     """Finds what the rows of a table have in common; see `survey_table`."""
     with explain_missing_library("table", "pyarrow"):
         from diamond.runtime.data.table.open import survey_table
-    return survey_table(term, root, seed, loss, note)
+    return survey_table(term, root, seed, loss, log)
 
 
 def _open_table(term: Table, around: Surroundings) -> Dataset:
-    table = survey_data(term, around.root, around.seed, around.loss, around.note)
-    return table.open(note=around.note)
+    table = survey_data(term, around.root, around.seed, around.loss, around.log)
+    return table.open(log=around.log)
 
 
 def _open_images(term: Images, around: Surroundings) -> Dataset:
     with explain_missing_library("images", "Pillow"):
         from diamond.runtime.data.images import open_images
-    return open_images(term, around.root, around.seed, around.note)
+    return open_images(term, around.root, around.seed, around.log)
 
 
 @contextlib.contextmanager
@@ -88,7 +90,7 @@ READERS: dict[type, Callable[[Any, Surroundings], Dataset]] = {
     Digits: lambda term, around: open_digits(term, around.seed),
     Text: _open_text,
     Arrays: lambda term, around: open_arrays(
-        term, around.root, around.seed, around.loss, around.note
+        term, around.root, around.seed, around.loss, around.log
     ),
     Table: _open_table,
     Images: _open_images,
@@ -109,7 +111,7 @@ def open_data(
     seed: int = 0,
     model: Model | None = None,
     loss: Loss = DEFAULT_LOSS,
-    note: Note = ignore,
+    log: LogFn = no_log,
 ) -> Dataset:
     """Opens the data of a scheme.
 
@@ -119,7 +121,7 @@ def open_data(
         seed: Seed of the order of examples; the held-out ones do not depend on it.
         model: The scheme's model, whose `context` is the length of a window of text.
         loss: The scheme's loss, which decides whether targets of arrays are classes.
-        note: Reports what takes long, such as converting files.
+        log: Reports what takes long, such as converting files.
 
     Raises:
         DataError: If the data cannot be used.
@@ -132,4 +134,37 @@ def open_data(
     if isinstance(term, PluginData):
         dataset: Dataset = term.open()
         return dataset
-    return READERS[type(term)](term, Surroundings(root, seed, model, loss, note))
+    return READERS[type(term)](term, Surroundings(root, seed, model, loss, log))
+
+
+def convert_epochs(scheme: Scheme, data: Dataset | None) -> Scheme:
+    """Returns a scheme with numbers of steps in place of epochs.
+
+    Args:
+        scheme: The scheme.
+        data: The data; None if there is only an example batch.
+
+    Raises:
+        ValueError: If the data has no epochs.
+        SchemeError: If the scheme cannot be trained for this number of steps.
+
+    Example:
+        >>> from pathlib import Path
+        >>> from diamond.dsl.vocabulary import Digits, Epochs, Train
+        >>> from diamond.runtime.data import open_data
+        >>> scheme = Scheme("tiny", data=Digits(batch=32), train=Train(steps=Epochs(2)))
+        >>> convert_epochs(scheme, open_data(scheme.data, Path("."))).train.steps
+        90
+    """
+    if not has_epochs(scheme):
+        return scheme
+    num_examples = data and data.num_examples
+    if data is None or num_examples is None:
+        raise ValueError(
+            "the data has no epochs, since nothing says how many examples there are: "
+            "give numbers of steps instead"
+        )
+    batch = next(iter(data.example_shapes().values())).shape[0]
+    scheme = replace_epochs(scheme, num_examples / batch)
+    verify_scheme(scheme)
+    return scheme

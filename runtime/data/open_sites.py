@@ -12,20 +12,20 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
 from diamond.dsl.vocabulary.scheme import Data, Scheme
 from diamond.dsl.vocabulary.tables import term_name
+from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     Dataset,
     Fingerprint,
     GatherResults,
-    Note,
-    ignore,
+    LogFn,
+    no_log,
 )
-from diamond.runtime.data.examples import ArrayDataset
 from diamond.runtime.data.open import (
     explain_missing_library,
     open_data,
     survey_data,
 )
-from diamond.runtime.data.partition import divide_examples
+from diamond.runtime.data.partition import partition_dataset
 from diamond.runtime.data.sites import (
     SiteCounts,
     SiteDataset,
@@ -47,20 +47,20 @@ def open_scheme_data(
     root: Path,
     rank: int = 0,
     num_processes: int = 1,
-    note: Note = ignore,
+    log: LogFn = no_log,
     gather_results: GatherResults = call_alone,
 ) -> Dataset:
     """Opens the data that a scheme names.
 
     With `partition = files` a process opens the files of its own sites and no others;
-    see `agree_on_sites`. With a `key` it opens those of its own parties.
+    see `sync_site_metadata`. With a `key` it opens those of its own parties.
 
     Args:
         scheme: The scheme, with data.
         root: The scheme's folder, which must contain all files.
         rank: The number of this process.
         num_processes: The number of processes, which share the sites in order.
-        note: Reports what takes long, such as converting files.
+        log: Reports what takes long, such as converting files.
         gather_results: See `GatherResults`.
 
     Raises:
@@ -81,16 +81,16 @@ def open_scheme_data(
         with explain_missing_library("table", "pyarrow"):
             from diamond.runtime.data.table.join import join_tables
         return join_tables(
-            scheme.data, root, seed, loss, parties, num_parties, note, gather_results
+            scheme.data, root, seed, loss, parties, num_parties, log, gather_results
         )
     if partition is None:
-        return _open_term(scheme, scheme.data, root, note)
+        return _open_term(scheme, scheme.data, root, log)
     if not isinstance(partition, Files):
         if isinstance(scheme.data, Table):
-            return _divide_table(scheme, scheme.data, partition, root, note)
-        data = _open_term(scheme, scheme.data, root, note)
+            return _divide_table(scheme, scheme.data, partition, root, log)
+        data = _open_term(scheme, scheme.data, root, log)
         assert isinstance(data, ArrayDataset)
-        return divide_examples(data, partition, num_sites)
+        return partition_dataset(data, partition, num_sites)
     # Rounded outwards: several processes may share a site.
     local_sites = range(
         rank * num_sites // num_processes,
@@ -100,7 +100,7 @@ def open_scheme_data(
         _find_site_term(scheme.data, site, num_sites) if site in local_sites else None
         for site in range(num_sites)
     )
-    return _open_sites(scheme, terms, root, note, gather_results)
+    return _open_sites(scheme, terms, root, log, gather_results)
 
 
 def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
@@ -137,7 +137,7 @@ def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
     terms = [
         None if s in absent else _find_site_term(term, s, len(sites)) for s in sites
     ]
-    opened = _open_sites(scheme, terms, root, ignore, call_alone).parts
+    opened = _open_sites(scheme, terms, root, no_log, call_alone).parts
     first = next(part for part in opened if part is not None)
     parts = tuple(first if part is None else part for part in opened)
     data = _combine(parts, [_describe_part(part) for part in parts])
@@ -155,18 +155,20 @@ def _open_sites(
     scheme: Scheme,
     terms: Sequence[Data | None],
     root: Path,
-    note: Note,
+    log: LogFn,
     gather_results: GatherResults,
 ) -> SiteDataset:
     """Opens the files of the sites that have a term."""
     if isinstance(scheme.data, Table):
-        parts = _open_site_tables(scheme, terms, root, note, gather_results)
+        parts = _open_site_tables(scheme, terms, root, log, gather_results)
     else:
-        parts = _map_sites(lambda term: _open_term(scheme, term, root, note), terms)
+        parts = _map_sites(lambda term: _open_term(scheme, term, root, log), terms)
     return _combine(parts, [_describe_part(part) for part in parts])
 
 
-def agree_on_sites(data: Dataset, all_gather: Callable[[Any], list[Any]]) -> Dataset:
+def sync_site_metadata(
+    data: Dataset, all_gather: Callable[[Any], list[Any]]
+) -> Dataset:
     """Adds to a dataset what other processes know of their sites.
 
     These are numbers of examples, classes and shapes, and digests of the files.
@@ -178,7 +180,7 @@ def agree_on_sites(data: Dataset, all_gather: Callable[[Any], list[Any]]) -> Dat
     Raises:
         DataError: If the examples of the sites have different shapes.
     """
-    if not isinstance(data, SiteDataset) or data.is_whole:
+    if not isinstance(data, SiteDataset) or data.has_all_sites:
         return data
     descriptions = [_describe_part(part) for part in data.parts]
     for of_process in all_gather(descriptions):
@@ -205,16 +207,16 @@ def _find_parties(
     return sorted({device // inside % axis.size for device in devices}), axis.size
 
 
-def _open_term(scheme: Scheme, term: Data, root: Path, note: Note) -> Dataset:
+def _open_term(scheme: Scheme, term: Data, root: Path, log: LogFn) -> Dataset:
     train = scheme.train
-    return open_data(term, root, train.seed, scheme.model, train.loss, note)
+    return open_data(term, root, train.seed, scheme.model, train.loss, log)
 
 
 def _divide_table(
-    scheme: Scheme, term: Table, partition: Partition, root: Path, note: Note
+    scheme: Scheme, term: Table, partition: Partition, root: Path, log: LogFn
 ) -> Dataset:
     """Divides the rows of a table in memory among the sites."""
-    table = survey_data(term, root, scheme.train.seed, scheme.train.loss, note)
+    table = survey_data(term, root, scheme.train.seed, scheme.train.loss, log)
     if table.is_large:
         raise DataError(
             f"`partition = {term_name(partition)}` cannot divide a table that is so "
@@ -232,10 +234,10 @@ def _divide_table(
                 f"size of the mesh's axis to {len(values)}, or use `partition = even`"
             )
         more = ", and so on" if len(values) > len(listed) else ""
-        note(f"site {', '.join(listed)}{more}")
-    data = table.open(note=note)
+        log(f"site {', '.join(listed)}{more}")
+    data = table.open(log=log)
     assert isinstance(data, ArrayDataset)
-    return divide_examples(data, partition, num_sites, sites)
+    return partition_dataset(data, partition, num_sites, sites)
 
 
 def _find_site_term(term: Any, site: int, num_sites: int) -> Data:
@@ -266,7 +268,7 @@ def _open_site_tables(
     scheme: Scheme,
     terms: Sequence[Data | None],
     root: Path,
-    note: Note,
+    log: LogFn,
     gather_results: GatherResults,
 ) -> Parts[Dataset]:
     """Opens the tables of sites, which agree on classes, categories and scales."""
@@ -275,7 +277,7 @@ def _open_site_tables(
 
     def survey_sites() -> list[Any]:
         tables.extend(
-            _map_sites(lambda term: survey_data(term, root, seed, loss, note), terms)
+            _map_sites(lambda term: survey_data(term, root, seed, loss, log), terms)
         )
         return [table and table.describe() for table in tables]
 
@@ -285,8 +287,8 @@ def _open_site_tables(
     first = next(site for site, table in enumerate(tables) if table is not None)
     # A site has no survey only in `open_present_sites`.
     whole = tables[first].merge_sites([each or surveys[first] for each in surveys])
-    notes = iter([note])  # the classes of all sites are the same
-    return _map_sites(lambda table: table.open(whole, next(notes, ignore)), tables)
+    notes = iter([log])  # the classes of all sites are the same
+    return _map_sites(lambda table: table.open(whole, next(notes, no_log)), tables)
 
 
 def _describe_part(part: Dataset | None) -> dict[str, Any] | None:

@@ -36,7 +36,7 @@ from diamond.dsl.vocabulary.partition import (
     Partition,
 )
 from diamond.dsl.vocabulary.tables import check_implementations, term_name
-from diamond.runtime.data.examples import ArrayDataset
+from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.sampling import (
     Integers,
     random_bits,
@@ -51,7 +51,7 @@ Shares = NDArray[np.float64]
 MAX_DRAWS = 1000
 
 
-def divide_examples(
+def partition_dataset(
     data: ArrayDataset,
     term: Partition,
     num_sites: int,
@@ -72,7 +72,7 @@ def divide_examples(
     Example:
         >>> from diamond.dsl.vocabulary import Digits
         >>> from diamond.runtime.data.digits import open_digits
-        >>> data = divide_examples(open_digits(Digits(batch=8), 0), Labels(3), 4)
+        >>> data = partition_dataset(open_digits(Digits(batch=8), 0), Labels(3), 4)
         >>> [len(site.classes) for site in data.counts]
         [3, 3, 3, 3]
     """

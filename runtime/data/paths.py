@@ -17,7 +17,7 @@ from diamond.runtime.failures import DataError
 CACHE = ".diamond"
 # Arrays up to this size are read into memory, larger ones in blocks. Checkpoints have a
 # digest of the former, and type and shape of the latter: changing it would break them.
-MAX_READ_WHOLE = 64 * 2**20
+MAX_EAGER_BYTES = 64 * 2**20
 
 
 def make_cache(root: Path) -> Path:
@@ -104,14 +104,14 @@ def name_contents(path: Path, root: Path) -> str:
 def legacy_digest(paths: Sequence[Path], root: Path) -> str:
     """Returns the single digest that older checkpoints have of all arrays.
 
-    Of files above `MAX_READ_WHOLE` it covers size and time of change only.
+    Of files above `MAX_EAGER_BYTES` it covers size and time of change only.
     """
     digest = hashlib.sha256()
     for path in paths:
         status = path.stat()
         header = f"{path.relative_to(root).as_posix()}\0{status.st_size}\0"
         digest.update(header.encode("utf-8", "surrogateescape"))
-        is_small = status.st_size <= MAX_READ_WHOLE
+        is_small = status.st_size <= MAX_EAGER_BYTES
         changed = str(status.st_mtime_ns).encode()
         digest.update(path.read_bytes() if is_small else changed)
     return digest.hexdigest()

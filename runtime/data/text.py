@@ -18,8 +18,8 @@ from diamond.runtime.data.dataset import (
     CONTENTS,
     Batch,
     Fingerprint,
-    Note,
-    ignore,
+    LogFn,
+    no_log,
 )
 from diamond.runtime.data.paths import find_files, name_contents
 from diamond.runtime.data.sampling import Integers, random_bits, split_held_out
@@ -94,7 +94,7 @@ class TextDataset:
 
 
 def open_text(
-    term: Text, root: Path, seed: int, context: int, note: Note = ignore
+    term: Text, root: Path, seed: int, context: int, log: LogFn = no_log
 ) -> TextDataset:
     """Opens the text files that a term names, by default Python's standard library.
 
@@ -130,7 +130,7 @@ def open_text(
         from diamond.runtime.data.tokens import encode_documents
 
         text, vocabulary, separator, definition = encode_documents(
-            texts, term.tokenizer, term.separator, root, note
+            texts, term.tokenizer, term.separator, root, log
         )
         digest.update(text.data)
         preprocessing = {"tokenizer": definition, "separator": separator}

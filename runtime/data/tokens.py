@@ -19,7 +19,7 @@ from tokenizers import Tokenizer
 
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.runtime import files
-from diamond.runtime.data.dataset import Note, ignore
+from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.paths import CACHE, find_file, make_cache
 from diamond.runtime.failures import DataError, reason_of
 
@@ -51,7 +51,7 @@ def encode_documents(
     tokenizer: str,
     separator: str | None,
     root: Path,
-    note: Note = ignore,
+    log: LogFn = no_log,
 ) -> Tokens:
     """Encodes documents, or reads what was encoded before.
 
@@ -60,7 +60,7 @@ def encode_documents(
         tokenizer: The name of a `tokenizer.json`.
         separator: The token to put after each document.
         root: The scheme's folder.
-        note: Reports that text is encoded.
+        log: Reports that text is encoded.
 
     Raises:
         DataError: If the tokenizer cannot be read, or lacks the separator.
@@ -98,7 +98,7 @@ def encode_documents(
                     text = document[first:stop].tobytes()
                     name = hashlib.sha256(settings + b"\0" + text).hexdigest()[:16]
                     path = root / CACHE / f"{name}.npy"
-                    parts.append(_encode_once(encoder, text, dtype, path, note))
+                    parts.append(_encode_once(encoder, text, dtype, path, log))
                 parts.append(end)
     except OSError as error:
         raise DataError(
@@ -111,7 +111,7 @@ def encode_documents(
 
 
 def _encode_once(
-    encoder: Tokenizer, text: bytes, dtype: type, path: Path, note: Note
+    encoder: Tokenizer, text: bytes, dtype: type, path: Path, log: LogFn
 ) -> TokenIds:
     with contextlib.suppress(OSError, ValueError, EOFError):  # missing or damaged
         # A token of 4 bytes for each byte of text at most, after a header.
@@ -119,7 +119,7 @@ def _encode_once(
         saved: TokenIds = np.load(io.BytesIO(data))
         return saved
     if len(text) >= TEXT_SIZE:  # else there might be a line for each of many files
-        note(f"encoding {len(text) / 1e6:.1f} MB of text, once")
+        log(f"encoding {len(text) / 1e6:.1f} MB of text, once")
     encodings = encoder.encode_batch(list(_split(text)), add_special_tokens=False)
     tokens: TokenIds = np.array(
         [i for encoding in encodings for i in encoding.ids], dtype

@@ -9,9 +9,8 @@ from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.training import BinaryCrossEntropy, CrossEntropy
 from diamond.runtime.failures import SchemeProblem, reason_of
-from diamond.runtime.inference.build_model import build_model
 from diamond.runtime.inference.new_examples import Source, read_new_examples
-from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.inference.trained_run import build_model, read_run
 
 EXAMPLES_AT_ONCE = 1024
 
@@ -57,7 +56,7 @@ def predict_examples(
     columns = {"files": np.array(examples.files)} if examples.files else {}
     names, loss = np.array(examples.classes), run.scheme.train.loss
     has_classes = isinstance(loss, CrossEntropy | BinaryCrossEntropy)
-    if run.has_own_loss or not has_classes:
+    if run.has_user_loss or not has_classes:
         return {**columns, "predictions": outputs}
     if isinstance(loss, BinaryCrossEntropy):
         if len(names):

@@ -19,8 +19,7 @@ from diamond.dsl.vocabulary.training import Text, Transformer
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.text import VOCABULARY
 from diamond.runtime.failures import SchemeProblem
-from diamond.runtime.inference.build_model import build_model
-from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.inference.trained_run import build_model, read_run
 from diamond.runtime.models.functional import Functional
 
 # What stands for a character of which some bytes are missing.
@@ -105,11 +104,11 @@ def sample_text(
         raise SchemeProblem(
             f"`{run.scheme.name}` is no `transformer` trained on `text`"
         )
-    coder: _Bytes | _Subwords = _Bytes()
+    coder: _Bytes | _SubwordTokenizer = _Bytes()
     if data.tokenizer is not None:
         with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
             definition = run.read_preprocessing()["tokenizer"]
-            coder = _Subwords(definition, data.separator)
+            coder = _SubwordTokenizer(definition, data.separator)
     model, params = build_model(run)
     known = coder.encode(prompt)
     tokens = sample_tokens(
@@ -146,7 +145,7 @@ class _Bytes:
         yield decoder.decode(b"", final=True)
 
 
-class _Subwords:
+class _SubwordTokenizer:
     """Text whose tokens are those of a tokenizer."""
 
     def __init__(self, definition: str, separator: str | None) -> None:

@@ -16,11 +16,17 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.legality.timeline import active_strategies
 from diamond.dsl.load import load_text
 from diamond.dsl.syntax.printer import format_term
-from diamond.dsl.vocabulary.parallelism import Ensemble, Pipeline
+from diamond.dsl.vocabulary.parallelism import Ensemble, Expert, Pipeline
+from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.training import Transformer
 from diamond.runtime import files
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.failures import EnvironmentProblem, reason_of
+from diamond.runtime.failures import EnvironmentProblem, SchemeProblem, reason_of
+from diamond.runtime.models import functional, module_factory
+from diamond.runtime.models.adapters import merge_adapters
+from diamond.runtime.models.functional import Functional
+from diamond.runtime.models.variables import nest
 from diamond.runtime.training.evaluations import find_best
 from diamond.runtime.training.metrics import list_evaluations, read_records
 from diamond.runtime.training.run_folder import INPUTS, RunFolder
@@ -37,14 +43,14 @@ class TrainedRun(NamedTuple):
         scheme: Its scheme.
         step: The step of the weights.
         tensors: The weights by their names, such as `layers.0.kernel`.
-        has_own_loss: Whether the loss was the caller's own, and not the scheme's.
+        has_user_loss: Whether the loss was the caller's own, and not the scheme's.
     """
 
     folder: Path
     scheme: Scheme
     step: int
     tensors: Tensors
-    has_own_loss: bool
+    has_user_loss: bool
 
     @property
     def has_preprocessing(self) -> bool:
@@ -109,8 +115,8 @@ def read_run(folder: Path) -> TrainedRun:
         if engine == "mesh":  # a server has one copy
             array = _average_copies(scheme, array)
         tensors |= _split_blocks(scheme, path, array)
-    has_own_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
-    return TrainedRun(folder, scheme, step, tensors, has_own_loss)
+    has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
+    return TrainedRun(folder, scheme, step, tensors, has_user_loss)
 
 
 def _average_copies(scheme: Scheme, array: NDArray[Any]) -> NDArray[Any]:
@@ -137,3 +143,55 @@ def _split_blocks(scheme: Scheme, path: str, array: NDArray[Any]) -> Tensors:
     order = order_stacked_blocks(len(array), axis.size, term.chunks)
     rest = path.removeprefix(f"{BLOCKS}/").replace("/", ".")
     return {f"{BLOCKS}.{i}.{rest}": array[j] for j, i in enumerate(order)}
+
+
+class TrainedModel(NamedTuple):
+    """The model of a run.
+
+    Attributes:
+        functions: The model as pure functions.
+        params: Its parameters and batch statistics, in NumPy.
+    """
+
+    functions: Functional
+    params: Any
+
+
+def build_model(
+    run: TrainedRun, inputs: tuple[int, ...] = (), own: Any = None
+) -> TrainedModel:
+    """Returns the model of a run.
+
+    Args:
+        run: The run.
+        inputs: The shape of one example, where the model is no `transformer`.
+        own: The model, where it was the caller's own.
+
+    Raises:
+        SchemeProblem: If the scheme names no model and none is given, or it has
+            experts.
+    """
+    scheme, tensors = run.scheme, run.tensors
+    term, adapt = scheme.model, scheme.train.adapt
+    if term is None and own is None:
+        raise SchemeProblem(
+            f"`{scheme.name}` was trained with a model of your own: pass it to "
+            "`diamond.predict` in Python"
+        )
+    if any(isinstance(each.strategy, Expert) for each in scheme.parallelism):
+        raise SchemeProblem("mixtures of experts route whole batches, and are not here")
+    if adapt is not None:
+        tensors = merge_adapters(tensors, adapt)
+    if own is not None:
+        model = functional(own)
+    elif isinstance(term, PluginModel):
+        model = functional(term.make_module)
+    else:
+        assert term is not None
+        is_transformer = isinstance(term, Transformer)
+        outputs = tensors["embed" if is_transformer else "head.bias"].shape[0]
+        shape = (term.context,) if isinstance(term, Transformer) else inputs
+        factory = module_factory(term, shape, outputs, tokens=is_transformer)
+        model = functional(factory)
+    params = nest({tuple(name.split(".")): array for name, array in tensors.items()})
+    return TrainedModel(model, params)

@@ -27,7 +27,7 @@ from diamond.runtime.models.build import apply_with_metrics, apply_with_penalty
 from diamond.runtime.models.functional import with_precision
 from diamond.runtime.tasks.losses import (
     ExampleLosses,
-    example_losses,
+    make_example_losses,
     mean_loss,
     weigh,
 )
@@ -113,7 +113,7 @@ def _build_with_scheme_loss(
     train: Train, model: Functional, optimizer: optax.GradientTransformation
 ) -> Task:
     term = train.loss
-    losses = example_losses(train.loss)
+    losses = make_example_losses(train.loss)
     model = with_precision(model, train.precision)
     loss = make_mean_loss(model, losses)
 

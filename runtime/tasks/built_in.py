@@ -27,7 +27,7 @@ from diamond.runtime.models import Functional, functional, module_factory
 from diamond.runtime.models.functional import with_precision
 from diamond.runtime.models.stacked import make_transformer_parts, with_stacked_blocks
 from diamond.runtime.tasks.build_task import UserLoss, build_task, make_mean_loss
-from diamond.runtime.tasks.losses import example_losses, make_model_loss
+from diamond.runtime.tasks.losses import make_example_losses, make_model_loss
 from diamond.runtime.tasks.model_variables import ModelLoss, add_model_variables
 from diamond.runtime.tasks.precision import widen_to_fp64
 from diamond.runtime.tasks.targets import are_tokens, count_outputs
@@ -136,7 +136,7 @@ def _build_model_task(
     if loss is not None:  # the caller's loss calls the whole model, not a shard
         task = build_task(train, whole, loss, optimizer)
         return add_model_variables(
-            task, train, whole, lambda axes: (whole, loss), is_own_loss=True
+            task, train, whole, lambda axes: (whole, loss), is_user_loss=True
         )
 
     if stages is not None:
@@ -153,7 +153,7 @@ def _build_model_task(
         def pipeline_parts(
             axes: ModelAxes, statistics_axes: tuple[str, ...] = ()
         ) -> PipelineParts:
-            losses = example_losses(train.loss, num_outputs, axes.tensor)
+            losses = make_example_losses(train.loss, num_outputs, axes.tensor)
             return make_transformer_parts(
                 term, num_outputs, losses, train, axes, experts, statistics_axes
             )
@@ -168,7 +168,7 @@ def _build_model_task(
 
     def sharded_loss(axes: ModelAxes) -> Callable[[Params, Batch], jax.Array]:
         part = with_precision(_make_part(model, axes), train.precision)
-        losses = example_losses(train.loss, num_outputs, axes.tensor)
+        losses = make_example_losses(train.loss, num_outputs, axes.tensor)
         loss = make_mean_loss(part, losses)
         if train.precision == "fp64":
             return lambda params, batch: loss(params, widen_to_fp64(batch))

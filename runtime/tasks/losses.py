@@ -22,7 +22,7 @@ from diamond.runtime.tasks.targets import to_classes
 ExampleLosses = Callable[[jax.Array, jax.Array], jax.Array | Mean]
 
 
-def example_losses(
+def make_example_losses(
     term: Loss, num_outputs: int | None = None, group: Group | None = None
 ) -> ExampleLosses:
     """Returns (outputs, targets) -> one loss an example, for a loss of the language.
@@ -37,7 +37,7 @@ def example_losses(
 
     Example:
         >>> from diamond.dsl.vocabulary.training import MeanSquaredError
-        >>> losses = example_losses(MeanSquaredError())
+        >>> losses = make_example_losses(MeanSquaredError())
         >>> losses(jnp.ones((2, 1)), jnp.array([1.0, 3.0])).tolist()
         [0.0, 4.0]
     """
@@ -77,10 +77,10 @@ def make_model_loss(
 
     Args:
         train: The loss, and the precision that the model gets its inputs in.
-        num_outputs: As in `example_losses`.
+        num_outputs: As in `make_example_losses`.
         group: Likewise.
     """
-    losses = example_losses(train.loss, num_outputs, group)
+    losses = make_example_losses(train.loss, num_outputs, group)
     is_bf16 = train.precision == "bf16"
 
     def loss(model: Any, batch: Mapping[str, jax.Array]) -> Any:

@@ -42,13 +42,13 @@ from diamond.runtime.tasks.targets import to_classes
 Array = NDArray[Any]
 
 
-def add_metrics(task: Task, train: Train, *, is_own_loss: bool = False) -> Task:
+def add_metrics(task: Task, train: Train, *, is_user_loss: bool = False) -> Task:
     """Adds the metrics of a scheme to a task.
 
     Args:
         task: The task.
         train: The metrics, and the loss.
-        is_own_loss: Whether the loss is the caller's own. Then the metrics compare the
+        is_user_loss: Whether the loss is the caller's own. Then the metrics compare the
             model's outputs for `x` with `y`.
 
     Raises:
@@ -56,7 +56,7 @@ def add_metrics(task: Task, train: Train, *, is_own_loss: bool = False) -> Task:
     """
     if not train.metrics:
         return task
-    if is_own_loss:
+    if is_user_loss:
         make_module = task.module
         assert make_module is not None
 

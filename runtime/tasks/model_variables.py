@@ -25,7 +25,7 @@ def add_model_variables(
     model: Functional,
     make_part: Callable[[ModelAxes], tuple[Functional, ModelLoss]],
     *,
-    is_own_loss: bool = False,
+    is_user_loss: bool = False,
 ) -> Task:
     """Returns a task whose model's other variables change while it trains.
 
@@ -35,12 +35,12 @@ def add_model_variables(
         model: The model. The task stays as it is if all its variables are parameters.
         make_part: The groups that cut layers up -> one device's part of the model, and
             its loss, `(module, batch) -> scalar` or a `Mean`.
-        is_own_loss: Whether the loss is the caller's, and not the scheme's.
+        is_user_loss: Whether the loss is the caller's, and not the scheme's.
     """
     whole = model.variables
     if whole is None:
         return task
-    rounding = make_rounding(train.precision, is_own_loss)
+    rounding = make_rounding(train.precision, is_user_loss)
 
     def init(key: jax.Array) -> Any:
         variables = whole.init(key)

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from diamond.compiler.parallelism.layers.precision import round_to_bf16, widen_to_fp32
 from diamond.compiler.step.task import Batch, Mean, Params, Task, split_aux
 from diamond.runtime.models import Functional
-from diamond.runtime.tasks.own_pipeline import Rounding
+from diamond.runtime.tasks.user_pipeline import Rounding
 
 # The dtypes that a model's own parameters may have; for fp64 fp32 is widened.
 PARAMETER_DTYPES = {
@@ -20,7 +20,7 @@ PARAMETER_DTYPES = {
 }
 
 
-def make_rounding(precision: str, is_own_loss: bool) -> Rounding:
+def make_rounding(precision: str, is_user_loss: bool) -> Rounding:
     """Returns the casts of `build_task` one by one, for the stages of a pipeline."""
 
     def keep(value: Any) -> Any:
@@ -28,7 +28,7 @@ def make_rounding(precision: str, is_own_loss: bool) -> Rounding:
 
     if precision == "bf16":
         # A loss of the language rounds what the model reads, and no targets.
-        batch = (lambda b: round_to_bf16(dict(b))) if is_own_loss else keep
+        batch = (lambda b: round_to_bf16(dict(b))) if is_user_loss else keep
         return Rounding(round_to_bf16, batch, widen_to_fp32)
     widen = widen_to_fp64 if precision == "fp64" else keep
     return Rounding(widen, widen, keep)

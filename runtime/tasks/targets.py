@@ -18,8 +18,8 @@ from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Arrays, CrossEntropy, Transformer
 from diamond.dsl.vocabulary.traits import predicts_numbers
 from diamond.runtime.data import Dataset
+from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
-from diamond.runtime.data.examples import ArrayDataset
 from diamond.runtime.data.sites import SiteDataset
 
 NO_CLASS = -(2**31)  # replaces targets that are not a class: their loss is NaN

@@ -27,15 +27,15 @@ from diamond.runtime.tasks.build_task import UserLoss, build_task
 from diamond.runtime.tasks.built_in import find_experts, make_built_in_task
 from diamond.runtime.tasks.losses import make_model_loss
 from diamond.runtime.tasks.model_variables import add_model_variables
-from diamond.runtime.tasks.own_pipeline import (
+from diamond.runtime.tasks.pipeline_checks import find_unsupported_variable
+from diamond.runtime.tasks.precision import make_rounding
+from diamond.runtime.tasks.targets import balance_classes
+from diamond.runtime.tasks.user_pipeline import (
     check_stages,
     describe_module,
     make_stage_parts,
     split_module,
 )
-from diamond.runtime.tasks.precision import make_rounding
-from diamond.runtime.tasks.stage_variables import find_unfit_variable
-from diamond.runtime.tasks.targets import balance_classes
 
 
 def make_task(
@@ -117,7 +117,7 @@ def _make_task(
             train,
             whole,
             lambda axes: (whole, user_loss),
-            is_own_loss=loss is not None,
+            is_user_loss=loss is not None,
         )
         return name_dims(scheme, task)
     if shapes is None and data is not None:
@@ -140,7 +140,7 @@ def _make_pipeline_task(
     if findings:
         raise Refusal(findings)
     train, module, (axis, term) = scheme.train, split_module(model), pipeline
-    unfit = find_unfit_variable(model)
+    unfit = find_unsupported_variable(model)
     if unfit is not None:
         raise ValueError(
             f"`pipeline over {axis.name}` takes dropout and batch statistics within "
@@ -150,7 +150,7 @@ def _make_pipeline_task(
     order = order_stacked_blocks(module.num_blocks, axis.size, term.chunks)
     stacked = with_stacked_blocks(module.whole, order)
     task = build_task(train, stacked, loss, optimizer, module.num_blocks)
-    rounding = make_rounding(train.precision, is_own_loss=loss is not None)
+    rounding = make_rounding(train.precision, is_user_loss=loss is not None)
     user_loss = make_model_loss(train) if loss is None else loss
 
     def pipeline_parts(
@@ -165,5 +165,5 @@ def _make_pipeline_task(
         train,
         stacked,
         lambda axes: (stacked, user_loss),
-        is_own_loss=loss is not None,
+        is_user_loss=loss is not None,
     )

@@ -34,11 +34,10 @@ from diamond.runtime.checkpoints.identity import (
     describe_settings,
 )
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.dataset import Note, ignore
-from diamond.runtime.data.describe_sites import describe_parties, describe_sites
-from diamond.runtime.data.epochs import convert_epochs
-from diamond.runtime.data.open_sites import agree_on_sites, open_scheme_data
-from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.data.open import convert_epochs
+from diamond.runtime.data.open_sites import open_scheme_data, sync_site_metadata
+from diamond.runtime.data.sites import SiteDataset, describe_parties, describe_sites
 from diamond.runtime.failures import (
     EnvironmentProblem,
     Failure,
@@ -53,8 +52,8 @@ from diamond.runtime.processes.peers import (
     gather_results,
 )
 from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.own_parts import SCHEME_ALONE, OwnParts
 from diamond.runtime.tasks.task import make_task
+from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.training.daily_limit import DailyLimit, make_daily_limit
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.sent_bytes import check_sent_bytes
@@ -195,9 +194,9 @@ def open_session(
     are_virtual: bool = False,
     peers: Peers = ALONE,
     overlap: bool | None = None,
-    own: OwnParts = SCHEME_ALONE,
+    own: UserParts = NO_USER_PARTS,
     own_data: Dataset | None = None,
-    note: Note = ignore,
+    note: LogFn = no_log,
 ) -> Session:
     """Prepares the devices, opens a scheme's data and makes its task.
 
@@ -271,7 +270,7 @@ def open_session(
                 scheme, root, peers.rank, num_processes, note, gather
             )
         assert data is not None
-    data = agree_on_sites(data, peers.all_gather)
+    data = sync_site_metadata(data, peers.all_gather)
     with raise_scheme_problems():
         scheme = convert_epochs(scheme, data)
     if num_processes > 1:
@@ -292,7 +291,7 @@ def open_session(
             raise SchemeProblem(
                 "`distill` trains models of the language: leave it out, or take one"
             )
-        is_whole = not isinstance(data, SiteDataset) or data.is_whole
+        is_whole = not isinstance(data, SiteDataset) or data.has_all_sites
         read_batch = (lambda: data.batch_at(0)) if is_whole else None
         task = own.make_task(scheme, data, shapes, read_batch)
         task = start_from_weights(task, scheme, root)

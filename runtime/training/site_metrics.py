@@ -43,9 +43,9 @@ def make_evaluation(
     Raises:
         SchemeProblem: If a metric needs the examples of all sites in one place.
     """
-    if not isinstance(data, SiteDataset) or (task.is_joint and data.is_whole):
+    if not isinstance(data, SiteDataset) or (task.is_joint and data.has_all_sites):
         return None
-    if data.is_whole:
+    if data.has_all_sites:
         return partial(_evaluate_whole, engine, data.held_out_by_site())
     is_evaluated = any(site.held_out for site in data.counts)
     if is_evaluated and (task.is_joint or task.score is not None):

@@ -19,7 +19,7 @@ from typing import Any, BinaryIO
 import pyarrow as pa
 
 from diamond.runtime import files
-from diamond.runtime.data.dataset import Note
+from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.paths import CACHE, make_cache
 from diamond.runtime.data.table.arrow import ArrowBlocks
 from diamond.runtime.data.table.contract import Blocks, TextFormat
@@ -49,7 +49,7 @@ class ParsedBlocks:
 
 
 def open_text_blocks(
-    path: Path, text: TextFormat, root: Path, note: Note, *, is_large: bool
+    path: Path, text: TextFormat, root: Path, log: LogFn, *, is_large: bool
 ) -> list[Blocks]:
     """Opens a text file, after converting it if it is large.
 
@@ -57,7 +57,7 @@ def open_text_blocks(
         path: The file.
         text: Its format.
         root: The scheme's folder, under which converted text is kept.
-        note: Reports that it is converted.
+        log: Reports that it is converted.
         is_large: Whether to convert it.
 
     Raises:
@@ -72,12 +72,12 @@ def open_text_blocks(
         make_cache(root)
         files.make_folder(folder)
         with files.lock_folder(folder):
-            for part in _convert(path, text, folder, note):
+            for part in _convert(path, text, folder, log):
                 try:
                     ArrowBlocks(part)
                 except pa.ArrowException:
                     part.unlink()  # damaged since it was written: it is made anew
-            return [ArrowBlocks(part) for part in _convert(path, text, folder, note)]
+            return [ArrowBlocks(part) for part in _convert(path, text, folder, log)]
     except OSError as error:
         raise DataError(
             f"{path} cannot be converted in {folder}: {reason_of(error)}; large text "
@@ -85,7 +85,7 @@ def open_text_blocks(
         ) from error
 
 
-def _convert(path: Path, text: TextFormat, folder: Path, note: Note) -> list[Path]:
+def _convert(path: Path, text: TextFormat, folder: Path, log: LogFn) -> list[Path]:
     """Returns the converted parts of a file, after writing those that are missing."""
     saved = {int(part.stem.split("-")[0]): part for part in folder.glob("*-*.arrow")}
     parts: list[Path] = []
@@ -105,7 +105,7 @@ def _convert(path: Path, text: TextFormat, folder: Path, note: Note) -> list[Pat
             if part is None:
                 if not pending:
                     left = (size - start) / 1e6
-                    note(f"converting {left:,.0f} MB of {path.name} to Arrow, once")
+                    log(f"converting {left:,.0f} MB of {path.name} to Arrow, once")
                 file.seek(start)
                 records = _read_records(file, text.has_quotes)
                 part = folder / f"{start}-{start + len(records)}.arrow"

@@ -28,8 +28,8 @@ from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.parallelism.features import PARTY, list_shared_columns
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.scheme import Loss
-from diamond.runtime.data.dataset import Fingerprint, GatherResults, Note, ignore
-from diamond.runtime.data.examples import ArrayDataset
+from diamond.runtime.data.array_dataset import ArrayDataset
+from diamond.runtime.data.dataset import Fingerprint, GatherResults, LogFn, no_log
 from diamond.runtime.data.paths import CACHE, make_cache, name_contents
 from diamond.runtime.data.table.columns import (
     find_kind,
@@ -90,7 +90,7 @@ def join_tables(
     loss: Loss,
     parties: Sequence[int],
     num_parties: int,
-    note: Note,
+    log: LogFn,
     gather_results: GatherResults,
 ) -> ArrayDataset:
     """Opens the tables of several parties, each with some columns of all examples.
@@ -105,7 +105,7 @@ def join_tables(
         loss: The scheme's loss, which decides whether targets are classes.
         parties: The parties whose files this process opens.
         num_parties: The number of all parties.
-        note: Reports rows that are left out.
+        log: Reports rows that are left out.
         gather_results: See `GatherResults`.
 
     Raises:
@@ -137,14 +137,14 @@ def join_tables(
 
     def open_party(party: int) -> list[Any]:
         pattern = term.files.replace(PARTY, str(party))
-        files[party] = _open_files(root, pattern, key, note)
+        files[party] = _open_files(root, pattern, key, log)
         return [list(list_columns(files[party].blocks)), files[party].digests]
 
     names, digests = zip(*call_for_parties(open_party), strict=True)
     owners = _find_owners(term, names)
     common = set(digests[0]).intersection(*digests[1:])
     order = [digest for digest in digests[owners[term.target]] if digest in common]
-    _note_left_out(key, order, digests, files, note)
+    _note_left_out(key, order, digests, files, log)
 
     def share_columns(party: int) -> dict[str, list[Any]]:
         own = [name for name, owner in owners.items() if owner == party]
@@ -154,7 +154,7 @@ def join_tables(
         return {name: _list_values(table[name]) for name in own}
 
     shared = dict(ChainMap(*call_for_parties(share_columns)))
-    notes = iter([note])  # the classes of all parties are the same
+    notes = iter([log])  # the classes of all parties are the same
     parts: dict[int, ArrayDataset] = {}
 
     def open_examples(party: int) -> list[Any]:
@@ -167,7 +167,7 @@ def join_tables(
         rows = [Block(joined, 0, len(order), is_held_out=False)]
         survey = survey_blocks(rows, own_term, root, seed, loss)
         _check_size(len(order), survey.layout.num_numbers)
-        part = survey.open(note=next(notes, ignore))
+        part = survey.open(log=next(notes, no_log))
         assert isinstance(part, ArrayDataset)
         parts[party] = part
         contents = {name_contents(path, root): digest_ends(path) for path in paths}
@@ -189,7 +189,7 @@ def join_tables(
     for party, part in parts.items():
         inputs[:, party, : widths[party]] = part.arrays["x"]
         if public[party] is None:
-            _save_preprocessing(part.fingerprint, root, preprocessing[party], note)
+            _save_preprocessing(part.fingerprint, root, preprocessing[party], log)
     first = parts[parties[0]]
     return dataclasses.replace(
         first,
@@ -210,13 +210,13 @@ def join_tables(
     )
 
 
-def _save_preprocessing(own: Fingerprint, root: Path, name: str, note: Note) -> None:
+def _save_preprocessing(own: Fingerprint, root: Path, name: str, log: LogFn) -> None:
     """Writes a party's means and categories beside its scheme: all read the run."""
     try:
         replace_plain(make_cache(root), name, json.dumps(own.preprocessing).encode())
     except OSError as error:
         path = root / CACHE / name
-        note(f"{path}, which predictions need, cannot be written: {reason_of(error)}")
+        log(f"{path}, which predictions need, cannot be written: {reason_of(error)}")
 
 
 @contextlib.contextmanager
@@ -235,14 +235,14 @@ def _check_size(num_rows: int, num_columns: int) -> None:
         )
 
 
-def _open_files(root: Path, pattern: str, key: str, note: Note) -> PartyFiles:
+def _open_files(root: Path, pattern: str, key: str, log: LogFn) -> PartyFiles:
     """Opens the files of a party, and reads the key of each row.
 
     Raises:
         DataError: If a row has none, or that of another row. The message names rows and
             no keys, since the other parties get it, too.
     """
-    blocks = open_blocks(root, pattern, note)
+    blocks = open_blocks(root, pattern, log)
     if not blocks:
         raise DataError(f"the files of `{pattern}` have no rows")
     match_columns([key], list_columns(blocks), "key")
@@ -301,7 +301,7 @@ def _note_left_out(
     order: Sequence[str],
     digests: Sequence[Sequence[str]],
     files: Mapping[int, PartyFiles],
-    note: Note,
+    log: LogFn,
 ) -> None:
     """Reports rows that other parties do not have; of the files here, with their keys.
 
@@ -324,7 +324,7 @@ def _note_left_out(
             missing = [value for value, digest in pairs if digest not in common]
             more = " and others" if num_missing > MAX_NAMED else ""
             named = f": {', '.join(missing[:MAX_NAMED])}{more}"
-        note(
+        log(
             f"party {party} leaves out {format_count(num_missing, 'row')} of "
             f"{len(of_party):,}, whose `{key}` is not at all parties{named}"
         )

@@ -14,8 +14,8 @@ import pyarrow.compute as pc
 
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.scheme import Loss
-from diamond.runtime.data.dataset import Dataset, Note, ignore, list_classes
-from diamond.runtime.data.examples import ArrayDataset
+from diamond.runtime.data.array_dataset import ArrayDataset
+from diamond.runtime.data.dataset import Dataset, LogFn, list_classes, no_log
 from diamond.runtime.data.paths import CACHE, make_cache
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.columns import read_texts
@@ -68,12 +68,12 @@ class SurveyedTable(NamedTuple):
         """Whether the table is streamed."""
         return _is_large(self.blocks, self.layout)
 
-    def open(self, whole: Survey | None = None, note: Note = ignore) -> Dataset:
+    def open(self, whole: Survey | None = None, log: LogFn = no_log) -> Dataset:
         """Returns the examples.
 
         Args:
             whole: What the rows of all sites have in common, of which this is one.
-            note: Reports which class is which.
+            log: Reports which class is which.
 
         Raises:
             DataError: If the rows lack what the scheme asks of them.
@@ -85,7 +85,7 @@ class SurveyedTable(NamedTuple):
             self.blocks, term, self.loss, layout, self.split, whole, self.root
         )
         if examples.classes.values:
-            note(list_classes(examples.classes.values))
+            log(list_classes(examples.classes.values))
         if not self.is_large:
             return _read_whole(examples, term, self.seed)
         by_class = examples.count_classes(self.survey.targets)
@@ -133,7 +133,7 @@ class SurveyedTable(NamedTuple):
 
 
 def survey_table(
-    term: Table, root: Path, seed: int, loss: Loss, note: Note = ignore
+    term: Table, root: Path, seed: int, loss: Loss, log: LogFn = no_log
 ) -> SurveyedTable:
     """Finds the files of a table, and what its rows have in common.
 
@@ -145,19 +145,19 @@ def survey_table(
         root: The scheme's folder.
         seed: Seed of the order of examples.
         loss: The scheme's loss, which decides whether targets are classes.
-        note: Reports what takes long.
+        log: Reports what takes long.
 
     Raises:
         DataError: If a file cannot be read, or a column is missing or of another type.
     """
-    blocks = open_blocks(root, term.files, note)
+    blocks = open_blocks(root, term.files, log)
     if isinstance(term.held_out, str):
-        held_out = open_blocks(root, term.held_out, note, is_held_out=True)
+        held_out = open_blocks(root, term.held_out, log, is_held_out=True)
         twice = {b.file.path for b in blocks} & {b.file.path for b in held_out}
         if twice:
             raise DataError(f"{min(twice)} is in both `files` and `held_out`")
         blocks += held_out
-    return survey_blocks(blocks, term, root, seed, loss, note)
+    return survey_blocks(blocks, term, root, seed, loss, log)
 
 
 def survey_blocks(
@@ -166,7 +166,7 @@ def survey_blocks(
     root: Path,
     seed: int,
     loss: Loss,
-    note: Note = ignore,
+    log: LogFn = no_log,
 ) -> SurveyedTable:
     """Finds what the rows of some blocks have in common; see `survey_table`."""
     if not blocks:
@@ -178,7 +178,7 @@ def survey_blocks(
     if saved is None:
         if is_large:
             num_rows = sum(block.num_rows for block in blocks)
-            note(f"reading {num_rows:,} rows once, for what the scheme asks of them")
+            log(f"reading {num_rows:,} rows once, for what the scheme asks of them")
         saved = survey_rows(blocks, term, layout, split_rows(blocks, term))
         if cache:
             _save(cache, *saved)

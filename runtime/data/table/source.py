@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.runtime.data.dataset import Note, ignore
+from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.paths import find_files
 from diamond.runtime.data.table.contract import Blocks, TextFormat
 from diamond.runtime.data.table.convert import MAX_PARSED, open_text_blocks
@@ -87,7 +87,7 @@ class Block(NamedTuple):
 
 
 def open_blocks(
-    root: Path, pattern: str, note: Note = ignore, *, is_held_out: bool = False
+    root: Path, pattern: str, log: LogFn = no_log, *, is_held_out: bool = False
 ) -> list[Block]:
     """Opens the files that a pattern matches, in the order of their names.
 
@@ -109,7 +109,7 @@ def open_blocks(
         try:
             if isinstance(reader, TextFormat):
                 is_large = text_size > MAX_PARSED
-                parts = open_text_blocks(path, reader, root, note, is_large=is_large)
+                parts = open_text_blocks(path, reader, root, log, is_large=is_large)
                 state = None  # read whole already
             else:
                 state = find_state(path)

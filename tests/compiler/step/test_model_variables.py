@@ -34,7 +34,7 @@ from diamond.dsl.vocabulary import (
     Zero,
 )
 from diamond.runtime.checkpoints.store import CheckpointStore
-from diamond.runtime.tasks.stage_variables import find_unfit_variable
+from diamond.runtime.tasks.pipeline_checks import find_unsupported_variable
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.training.distillation import make_distillation_task
 from tests.helpers.training_layers import (
@@ -348,7 +348,7 @@ def test_stages_of_a_pipeline_are_the_whole_model(term: Pipeline) -> None:
 def test_variables_that_stages_cannot_have_are_named(change: Any, why: str) -> None:
     model = Layered(nnx.Rngs(0))
     change(model, nnx.Rngs(1))
-    assert find_unfit_variable(model) == why
+    assert find_unsupported_variable(model) == why
 
 
 def test_members_of_an_ensemble_have_their_own() -> None:

@@ -36,14 +36,14 @@ def test_rows_stay_together(tmp_path: Path) -> None:
 
 def test_large_inputs_are_told(tmp_path: Path) -> None:
     notes: list[str] = []
-    open_arrays(saved(tmp_path, x=X, y=Y), tmp_path, seed=0, note=notes.append)
+    open_arrays(saved(tmp_path, x=X, y=Y), tmp_path, seed=0, log=notes.append)
     assert notes == ["`x` of d.npz runs from 0 to 59: so must new inputs"]
-    open_arrays(saved(tmp_path, x=X / 9, y=Y), tmp_path, seed=0, note=notes.append)
+    open_arrays(saved(tmp_path, x=X / 9, y=Y), tmp_path, seed=0, log=notes.append)
     open_arrays(
         saved(tmp_path, x=X.astype(int), y=X.astype(int)),
         tmp_path,
         seed=0,
-        note=notes.append,
+        log=notes.append,
     )
     assert len(notes) == 1
 
@@ -58,7 +58,7 @@ def test_types_are_those_that_jax_uses(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("whole", [2**20, 0], ids=["whole", "in blocks"])
 def test_two_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, whole: int) -> None:
-    monkeypatch.setattr("diamond.runtime.data.arrays.MAX_READ_WHOLE", whole)
+    monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", whole)
     np.save(tmp_path / "x.npy", X)
     np.save(tmp_path / "y.npy", X[:, :2])
     term = Arrays(file="x.npy", targets="y.npy", batch=5)
@@ -83,7 +83,7 @@ def test_a_small_file_that_is_cut_short_is_in_memory(tmp_path: Path) -> None:
 def test_classes_of_a_large_file_are_counted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("diamond.runtime.data.arrays.MAX_READ_WHOLE", 0)
+    monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0)
     monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_SIZE", 32)
     np.save(tmp_path / "x.npy", X)
     np.save(tmp_path / "y.npy", Y)
@@ -97,7 +97,7 @@ def test_classes_of_a_large_file_are_counted(
 def test_columns_of_a_large_file_are_rows_all_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("diamond.runtime.data.arrays.MAX_READ_WHOLE", 0)
+    monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0)
     np.save(tmp_path / "x.npy", np.asfortranarray(X))
     np.save(tmp_path / "y.npy", X)
     term = Arrays(file="x.npy", targets="y.npy", batch=5)

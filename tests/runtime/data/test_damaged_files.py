@@ -128,8 +128,8 @@ def size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
         for name in (
             "table.open.MAX_IN_MEMORY",
             "table.source.MAX_PARSED",
-            "arrays.MAX_READ_WHOLE",
-            "images.MAX_READ_WHOLE",
+            "arrays.MAX_EAGER_BYTES",
+            "images.MAX_EAGER_BYTES",
             "table.order.WINDOW",  # so that the first step reads only some blocks
         ):
             monkeypatch.setattr(f"diamond.runtime.data.{name}", 0)

@@ -40,17 +40,17 @@ def test_other_files_are_left_out(root: Path) -> None:
     (root / "photos/cat/Thumbs.db").write_text("no image")
     (root / "photos/cat/00.png").rename(root / "photos/cat/00.PNG")
     notes: list[str] = []
-    assert open_data(TERM, root, note=notes.append).num_examples == 20
+    assert open_data(TERM, root, log=notes.append).num_examples == 20
     assert notes[0].startswith("leaving out 1 file without the extension of an image")
 
 
 def test_enlarging_is_noted_once(root: Path) -> None:
     notes: list[str] = []
-    open_data(replace(TERM, size=(12, 17)), root, note=notes.append)
+    open_data(replace(TERM, size=(12, 17)), root, log=notes.append)
     [enlarged] = [text for text in notes if "enlarged" in text]
     assert enlarged.endswith("12 x 17: 00.png has 12 x 16 pixels")
     notes.clear()
-    open_data(replace(TERM, size=(12, 16)), root, note=notes.append)
+    open_data(replace(TERM, size=(12, 16)), root, log=notes.append)
     assert not [text for text in notes if "enlarged" in text]
 
 
@@ -105,7 +105,7 @@ def test_images_are_decoded_once_and_go_on_where_they_were(
     np.testing.assert_array_equal(open_data(TERM, root).batch_at(0)["x"], first["x"])
     assert not decoded
     notes: list[str] = []
-    open_data(replace(TERM, size=(2, 2)), root, note=notes.append)
+    open_data(replace(TERM, size=(2, 2)), root, log=notes.append)
     assert notes == ["class 0 is `cat`, 1 is `dog`", "decoding 20 images, once"]
     last.write_bytes(whole[:60])
     with pytest.raises(DataError, match=r"19.png cannot be read as an image"):

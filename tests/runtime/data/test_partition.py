@@ -11,7 +11,7 @@ from diamond.dsl.vocabulary import Arrays, Digits, Dirichlet, Even, Labels
 from diamond.runtime.data import DataError
 from diamond.runtime.data.arrays import open_arrays
 from diamond.runtime.data.digits import open_digits
-from diamond.runtime.data.partition import SHARES, divide_examples
+from diamond.runtime.data.partition import SHARES, partition_dataset
 
 PINNED = [[0.07640379, 0.51173034, 0.41186587], [0.09886287, 0.49502983, 0.4061073]]
 PARTITIONS = (Even(), Labels(classes=2), Dirichlet(alpha=0.1), Dirichlet(alpha=10.0))
@@ -19,7 +19,7 @@ PARTITIONS = (Even(), Labels(classes=2), Dirichlet(alpha=0.1), Dirichlet(alpha=1
 
 @functools.cache
 def divide(partition, sites=8, batch=64):
-    return divide_examples(open_digits(Digits(batch=batch), 0), partition, sites)
+    return partition_dataset(open_digits(Digits(batch=batch), 0), partition, sites)
 
 
 @pytest.mark.parametrize("partition", PARTITIONS)
@@ -90,12 +90,12 @@ def test_one_hot_classes_and_numbers(tmp_path):
     arrays = {"x": np.ones((40, 2)), "y": np.eye(4)[classes], "z": classes + 0.5}
     np.savez(tmp_path / "a.npz", **arrays)
     data = open_arrays(Arrays("a.npz", 8), tmp_path, 0)
-    sites = divide_examples(data, Labels(1), 4).counts
+    sites = partition_dataset(data, Labels(1), 4).counts
     assert [len(site.classes) for site in sites] == [1] * 4
     numbers = open_arrays(Arrays("a.npz", 8, targets="z"), tmp_path, 0)
     with pytest.raises(DataError, match="use `partition = even`"):
-        divide_examples(numbers, Labels(1), 4)
-    sites = divide_examples(numbers, Even(), 4).counts
+        partition_dataset(numbers, Labels(1), 4)
+    sites = partition_dataset(numbers, Even(), 4).counts
     assert [(site.train, site.classes) for site in sites] == [(9, {})] * 4
 
 

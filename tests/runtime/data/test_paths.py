@@ -94,7 +94,7 @@ def test_the_digest_of_earlier_versions_stays(
     assert legacy_digest(paths, root) == (
         "add914db1f504d5564e3d4a09c49c140351a99b111b9212d53afc95ea0958379"
     )
-    monkeypatch.setattr("diamond.runtime.data.paths.MAX_READ_WHOLE", 0)
+    monkeypatch.setattr("diamond.runtime.data.paths.MAX_EAGER_BYTES", 0)
     for path in paths:
         os.utime(path, ns=(0, 5))
     assert legacy_digest(paths, root) == (

@@ -12,7 +12,7 @@ import diamond
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.failures import DataError, SchemeProblem
 from diamond.runtime.inference.new_examples import read_new_examples
-from diamond.runtime.inference.sample import _Subwords
+from diamond.runtime.inference.sample import _SubwordTokenizer
 from diamond.runtime.inference.trained_run import read_run
 
 
@@ -265,6 +265,6 @@ def test_a_prompt_has_a_bos_token_only_where_it_is_written() -> None:
     coder.post_processor = tokenizers.processors.TemplateProcessing(
         single="<s> $A", special_tokens=[("<s>", 0)]
     )
-    encode = _Subwords(coder.to_str(), None).encode
+    encode = _SubwordTokenizer(coder.to_str(), None).encode
     assert encode("a") == [1]
     assert encode("<s>a") == coder.encode("a").ids == [0, 1]

@@ -8,7 +8,7 @@ import pytest
 
 from diamond.dsl.vocabulary import CrossEntropy
 from diamond.runtime.tasks import losses as module
-from diamond.runtime.tasks.losses import example_losses
+from diamond.runtime.tasks.losses import make_example_losses
 
 binary_cross_entropy = jax.jit(module.binary_cross_entropy)
 cross_entropy = jax.jit(module.cross_entropy)
@@ -98,7 +98,7 @@ def test_smoothing_is_a_target_of_all_classes() -> None:
     targets = jnp.array([0, 3, 1, 1, 2])
     labels = optax.smooth_labels(jax.nn.one_hot(targets, 4), 0.1)
     expected = optax.softmax_cross_entropy(logits, labels)
-    losses = jax.jit(example_losses(CrossEntropy(smoothing=0.1)))
+    losses = jax.jit(make_example_losses(CrossEntropy(smoothing=0.1)))
     np.testing.assert_allclose(losses(logits, targets), expected, rtol=1e-5)
 
 
@@ -106,7 +106,7 @@ def test_targets_weigh_what_their_class_does_and_nothing_if_ignored() -> None:
     logits = jax.random.normal(jax.random.key(0), (2, 3, 4))
     targets = jnp.array([[0, 3, -100], [1, -100, -100]])
     each = optax.softmax_cross_entropy_with_integer_labels(logits, targets % 4)
-    losses = jax.jit(example_losses(CrossEntropy((1, 2, 3, 5), ignore=-100)))
+    losses = jax.jit(make_example_losses(CrossEntropy((1, 2, 3, 5), ignore=-100)))
     total, weight = losses(logits, targets)
     expected = [each[0, 0] + 5 * each[0, 1], 2 * each[1, 0]]
     np.testing.assert_allclose(total, jnp.array(expected), rtol=1e-5)

@@ -125,7 +125,7 @@ def test_new_rows_have_all_columns(root: Path, processes: int, scale: str) -> No
 
     made = in_threads(processes, open_party)[0].fingerprint.preprocessing
     RunFolder(root).write_inputs(made)
-    run = TrainedRun(root, scheme, 0, {}, has_own_loss=False)
+    run = TrainedRun(root, scheme, 0, {}, has_user_loss=False)
     if (processes, scale) == (2, "standard"):
         assert "survey" not in repr(made)
         with pytest.raises(DataError, match=r"copy party0-\w+.json and party1-"):
@@ -153,7 +153,7 @@ def test_what_a_party_tells_is_explained(root: Path) -> None:
 
 def test_rows_that_not_all_parties_have_are_reported(root: Path) -> None:
     notes: list[str] = []
-    open_scheme_data(scheme_of(TERM), root, note=notes.append)
+    open_scheme_data(scheme_of(TERM), root, log=notes.append)
     assert notes[0].startswith("party 0 leaves out 10 rows of 50, whose `patient` is")
     assert notes[1].startswith("party 1 leaves out 10 rows of 50, whose `patient` is")
     named = notes[0].partition("parties: ")[2].partition(" and others")[0].split(", ")

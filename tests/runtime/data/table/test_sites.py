@@ -27,7 +27,7 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.data import DataError
-from diamond.runtime.data.open_sites import agree_on_sites, open_scheme_data
+from diamond.runtime.data.open_sites import open_scheme_data, sync_site_metadata
 from diamond.runtime.processes.peers import CoordinatedPeers, gather_results
 from tests.runtime.processes.stores import Texts, in_threads
 
@@ -140,7 +140,7 @@ def open_apart(root: Path, scheme: Scheme) -> list[Any]:
         data = open_scheme_data(
             scheme, root / f"alone{rank}", rank, SITES, gather_results=gather
         )
-        return agree_on_sites(data, peers.all_gather)
+        return sync_site_metadata(data, peers.all_gather)
 
     return in_threads(SITES, open_site)
 

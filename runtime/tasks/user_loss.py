@@ -49,7 +49,7 @@ Shapes = Mapping[str, jax.ShapeDtypeStruct]
 ReadBatch = Callable[[], Mapping[str, Any]]
 
 
-def check_own_loss(
+def check_user_loss(
     task: Task,
     exact_task: Task,
     scheme: Scheme,

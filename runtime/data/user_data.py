@@ -9,6 +9,7 @@ import jax
 import numpy as np
 from numpy.typing import ArrayLike
 
+from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
     CONTENTS,
@@ -16,7 +17,6 @@ from diamond.runtime.data.dataset import (
     Dataset,
     Fingerprint,
 )
-from diamond.runtime.data.examples import ArrayDataset
 from diamond.runtime.data.sampling import split_held_out
 from diamond.runtime.failures import DataError
 
@@ -186,14 +186,14 @@ def _fingerprint(arrays: Batch, settings: Mapping[str, object] = {}) -> Fingerpr
     return Fingerprint({CONTENTS: digest.hexdigest(), **fields})
 
 
-def measure_batch(batch: Arrays) -> dict[str, jax.ShapeDtypeStruct]:
+def infer_batch_shapes(batch: Arrays) -> dict[str, jax.ShapeDtypeStruct]:
     """Returns the shapes of a batch, with the element types that jax gives it.
 
     Raises:
         ValueError: If its arrays have no examples, or unequal numbers of them.
 
     Example:
-        >>> measure_batch({"x": np.ones((4, 2))})["x"].shape
+        >>> infer_batch_shapes({"x": np.ones((4, 2))})["x"].shape
         (4, 2)
     """
     sizes = {name: np.shape(array)[:1] for name, array in batch.items()}

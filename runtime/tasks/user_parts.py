@@ -19,15 +19,15 @@ from diamond.runtime.models import ModuleFactory
 from diamond.runtime.models.functional import take_part
 from diamond.runtime.tasks.build_task import UserLoss
 from diamond.runtime.tasks.metrics import add_metrics
-from diamond.runtime.tasks.own_loss import ReadBatch, check_own_loss
 from diamond.runtime.tasks.task import make_task
+from diamond.runtime.tasks.user_loss import ReadBatch, check_user_loss
 
 Shapes = Mapping[str, jax.ShapeDtypeStruct]
 Settings = (bool, int, float, str)
 
 
 @dataclass(frozen=True, slots=True)
-class OwnParts:
+class UserParts:
     """A model, a loss and an optimizer of the caller's own; the scheme's where None.
 
     Attributes:
@@ -40,7 +40,7 @@ class OwnParts:
     loss: UserLoss | None = None
     optimizer: optax.GradientTransformation | None = None
 
-    def with_plugins(self, scheme: Scheme) -> "OwnParts":
+    def with_plugins(self, scheme: Scheme) -> "UserParts":
         """Adds the functions that a scheme names, where the caller brings nothing."""
         model, loss = self.model, self.loss
         if model is None and isinstance(scheme.model, PluginModel):
@@ -77,8 +77,8 @@ class OwnParts:
         if scheme.train.precision == "bf16":
             exact = replace(scheme, train=replace(scheme.train, precision="fp32"))
             exact_task = make_task(exact, data, **parts, shapes=shapes)
-        task = check_own_loss(task, exact_task, scheme, shapes, read_batch)
-        return add_metrics(task, scheme.train, is_own_loss=True)
+        task = check_user_loss(task, exact_task, scheme, shapes, read_batch)
+        return add_metrics(task, scheme.train, is_user_loss=True)
 
     def describe(self, task: Task) -> dict[str, str]:
         """Describes the parts for checkpoints, by the settings that they replace.
@@ -101,7 +101,7 @@ class OwnParts:
         return fields
 
 
-SCHEME_ALONE = OwnParts()
+NO_USER_PARTS = UserParts()
 
 
 def _check_batch(task: Task, shapes: Shapes) -> None:

@@ -6,10 +6,10 @@ from flax import nnx
 
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.runtime.models import ModuleFactory
-from diamond.runtime.tasks.own_pipeline import inspect_module
+from diamond.runtime.tasks.user_pipeline import inspect_module
 
 
-def find_unfit_variable(model: nnx.Module | ModuleFactory) -> str | None:
+def find_unsupported_variable(model: nnx.Module | ModuleFactory) -> str | None:
     """Says which variable of a module its stages cannot have, or returns None.
 
     Stages have the random streams and the batch statistics of their own parts. These
@@ -17,7 +17,7 @@ def find_unfit_variable(model: nnx.Module | ModuleFactory) -> str | None:
     make of other variables of their own may depend on the order.
 
     Example:
-        >>> find_unfit_variable(nnx.Dict(count=nnx.Variable(0)))
+        >>> find_unsupported_variable(nnx.Dict(count=nnx.Variable(0)))
         '`count` is a `Variable`'
     """
 
