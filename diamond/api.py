@@ -25,7 +25,7 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_sites import open_scheme_data
 from diamond.runtime.data.user_data import infer_batch_shapes
-from diamond.runtime.failures import Failure, Interrupted
+from diamond.runtime.failures import Failure, RunInterruptedError
 from diamond.runtime.processes.join import find_peers
 from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.progress import NoProgress
@@ -247,7 +247,7 @@ def run(
         )
         program = session.program if engine == "mesh" else None
         return dataclasses.replace(result, program=program)
-    except Interrupted as interruption:
+    except RunInterruptedError as interruption:
         if interruption.exit_code == 128 + signal.SIGINT:
             raise KeyboardInterrupt(str(interruption)) from None
         raise

@@ -10,7 +10,7 @@ import re
 import sys
 from typing import TYPE_CHECKING
 
-from diamond.runtime.failures import EnvironmentProblem, PeersLost
+from diamond.runtime.failures import PeerLostError, SetupError
 
 if TYPE_CHECKING:
     import jax
@@ -43,8 +43,8 @@ def prepare_devices(
             beside the next steps. GPUs need none.
 
     Raises:
-        EnvironmentProblem: If there are too few devices.
-        PeersLost: If another process has too few, and this one has enough.
+        SetupError: If there are too few devices.
+        PeerLostError: If another process has too few, and this one has enough.
 
     Example:
         >>> len(prepare_devices(1))
@@ -76,7 +76,7 @@ def prepare_devices(
         platforms = os.environ.get("JAX_PLATFORMS")
         variable = f" (JAX_PLATFORMS={platforms})" if platforms else ""
         reason = f": {error}" if str(error) else ""
-        raise EnvironmentProblem(f"JAX finds no device{variable}{reason}") from error
+        raise SetupError(f"JAX finds no device{variable}{reason}") from error
     platform = devices[0].platform
     num_local *= 2 if with_twins and platform == "cpu" else 1
     by_process = [
@@ -85,9 +85,11 @@ def prepare_devices(
     fewest = min(map(len, by_process))
     if len(by_process[jax.process_index()]) >= num_local > fewest:
         other = min(range(processes), key=lambda i: len(by_process[i]))
-        raise PeersLost(f"process {other} has {fewest} devices, and needs {num_local}")
+        raise PeerLostError(
+            f"process {other} has {fewest} devices, and needs {num_local}"
+        )
     if fewest < num_local:
-        raise EnvironmentProblem(_too_few(num_local, fewest, platform, processes))
+        raise SetupError(_too_few(num_local, fewest, platform, processes))
     return [device for local in by_process for device in local[:num_local]]
 
 

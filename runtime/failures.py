@@ -21,39 +21,39 @@ class Failure(Exception):
     exit_code = 3
 
 
-class SchemeProblem(Failure):
+class InvalidSchemeError(Failure):
     """The scheme has an error that only the shapes of its model or data show."""
 
     exit_code = 1
 
 
-class EnvironmentProblem(Failure):
+class SetupError(Failure):
     """The call or the machine does not fit: devices, folders, versions, flags."""
 
     exit_code = 2
 
 
-class PortTaken(EnvironmentProblem):
+class PortInUseError(SetupError):
     """Another program uses the port at which processes should meet."""
 
 
-class RunFailed(Failure):
+class RunError(Failure):
     """The run itself went wrong: the loss is not finite, the disk is full."""
 
     exit_code = 3
 
 
-class DataError(RunFailed, ValueError):
+class DataError(RunError, ValueError):
     """The data cannot be read, or have changed."""
 
 
-class Uncertified(Failure):
+class UncertifiedError(Failure):
     """The compiled program sends something else than the plan says: a bug of ours."""
 
     exit_code = 70
 
 
-class Interrupted(Failure):
+class RunInterruptedError(Failure):
     """A signal has stopped the run, which was saved."""
 
     def __init__(self, message: str, signal_number: int) -> None:
@@ -65,7 +65,7 @@ class Interrupted(Failure):
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def heeded_signals() -> list[signal.Signals]:
+def list_stop_signals() -> list[signal.Signals]:
     """Returns the stop signals that this process does not ignore.
 
     `nohup` starts a process that ignores SIGHUP, and a shell script starts processes in
@@ -74,19 +74,19 @@ def heeded_signals() -> list[signal.Signals]:
     return [s for s in STOP_SIGNALS if signal.getsignal(s) != signal.SIG_IGN]
 
 
-class PeersLost(Failure):
+class PeerLostError(Failure):
     """Another process of the run is gone; the same command goes on."""
 
     exit_code = 75
 
 
-class Aborted(Failure):
+class NativeAbortError(Failure):
     """Native code has aborted the process: a bug, of ours or of a library."""
 
     exit_code = 128 + signal.SIGABRT
 
 
-class EndedWith(Failure):
+class ChildExitError(Failure):
     """A supervised process has ended with an exit code, which is the command's, too."""
 
     def __init__(self, message: str, exit_code: int) -> None:
@@ -94,11 +94,11 @@ class EndedWith(Failure):
         self.exit_code = exit_code
 
 
-def reason_of(error: Exception) -> str:
+def format_reason(error: Exception) -> str:
     """Returns the reason of an error in one line, to follow a colon in a message.
 
     Example:
-        >>> reason_of(FileNotFoundError(2, "No such file or directory", "notes"))
+        >>> format_reason(FileNotFoundError(2, "No such file or directory", "notes"))
         'no such file or directory'
     """
     if isinstance(error, OSError) and error.strerror:
@@ -109,7 +109,9 @@ def reason_of(error: Exception) -> str:
     return os.strerror(int(code[1])).lower() if code else text.splitlines()[0]
 
 
-ADVICE = "take a smaller batch, a smaller model or, for text, a shorter context"
+OUT_OF_MEMORY_ADVICE = (
+    "take a smaller batch, a smaller model or, for text, a shorter context"
+)
 # Compared by name, so that this module need not import jax.
 _JAX_ERRORS = ("XlaRuntimeError", "JaxRuntimeError")
 _MEMORY_MESSAGES = ("resource_exhausted", "out of memory")
@@ -137,7 +139,7 @@ def explain_out_of_memory(plan: "Callable[[], Plan]") -> Iterator[None]:
         plan: Returns the plan; called only if memory runs out.
 
     Raises:
-        RunFailed: In place of an error for which `is_out_of_memory`.
+        RunError: In place of an error for which `is_out_of_memory`.
     """
     try:
         yield
@@ -150,8 +152,8 @@ def explain_out_of_memory(plan: "Callable[[], Plan]") -> Iterator[None]:
         from diamond.compiler.program.explain import format_quantity
 
         lines = [
-            f"out of memory: {ADVICE}",
+            f"out of memory: {OUT_OF_MEMORY_ADVICE}",
             "what the plan bills a device, besides what a step computes on the way:",
             *(f"  {x.name}: {format_quantity(x.bytes, 'B')}" for x in plan().memory),
         ]
-        raise RunFailed("\n".join(lines)) from error
+        raise RunError("\n".join(lines)) from error

@@ -24,7 +24,7 @@ _ODD_ERRORS = {errno.ELOOP, errno.ENOTDIR, errno.ENXIO}
 _SAFE_FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
-def open_plain(
+def open_regular(
     folder: Path, name: str, flags: int = os.O_RDONLY, *, may_share: bool = False
 ) -> int:
     """Opens a plain file in a folder and returns its descriptor.
@@ -43,7 +43,7 @@ def open_plain(
         >>> import tempfile
         >>> folder = Path(tempfile.mkdtemp())
         >>> (folder / "link").symlink_to("/dev/zero")
-        >>> open_plain(folder, "link")
+        >>> open_regular(folder, "link")
         Traceback (most recent call last):
         OSError: [Errno 22] is no plain file of this folder: 'link'
     """
@@ -71,31 +71,31 @@ def open_plain(
     return descriptor
 
 
-def read_plain(folder: Path, name: str, max_bytes: int) -> bytes:
+def read_regular(folder: Path, name: str, max_bytes: int) -> bytes:
     """Returns the content of a plain file in a folder.
 
     Raises:
-        OSError: As `open_plain`, or if the file has more than `max_bytes`.
+        OSError: As `open_regular`, or if the file has more than `max_bytes`.
     """
-    with os.fdopen(open_plain(folder, name), "rb") as file:
+    with os.fdopen(open_regular(folder, name), "rb") as file:
         data = file.read(max_bytes + 1)
     if len(data) > max_bytes:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), name)
     return data
 
 
-def replace_plain(folder: Path, name: str, data: bytes) -> None:
+def write_atomic(folder: Path, name: str, data: bytes) -> None:
     """Creates or replaces a file of a folder, whole or not at all.
 
     Raises:
         OSError: If it cannot be written, or exists and is no plain file.
     """
     with contextlib.suppress(FileNotFoundError):
-        os.close(open_plain(folder, name))
+        os.close(open_regular(folder, name))
     partial = folder / f"{name}{PARTIAL}"
     partial.unlink(missing_ok=True)  # left by a write that was cut short, or a link
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-    with os.fdopen(open_plain(folder, partial.name, flags), "wb") as file:
+    with os.fdopen(open_regular(folder, partial.name, flags), "wb") as file:
         file.write(data)
         file.flush()
         os.fsync(file.fileno())

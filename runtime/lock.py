@@ -17,13 +17,14 @@ import os
 import platform
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.failures import EnvironmentProblem
-from diamond.runtime.files import open_plain, parse_json, replace_plain
+from diamond.runtime.failures import SetupError
+from diamond.runtime.files import open_regular, parse_json, write_atomic
 
-NAME = "run.lock"
+RUN_LOCK = "run.lock"
 # Held by `diamondc launch` from the first restart on, while no process may train.
 RESTARTS = "restarts.lock"
 MAX_BYTES = 4096
@@ -32,87 +33,90 @@ HEARTBEAT = 15.0
 STALE = 2 * HEARTBEAT
 
 
-class RunLock:
-    """Holds a folder for this process while the `with` block runs.
+@contextlib.contextmanager
+def hold_lock(folder: Path, name: str = RUN_LOCK) -> Iterator[None]:
+    """Locks a run directory for the duration of the `with` block.
+
+    Args:
+        folder: An existing directory.
+        name: Name of the lock file, which is created if necessary.
 
     Raises:
-        EnvironmentProblem: If another process holds it, naming that process.
+        SetupError: If another process holds the lock. The call does not wait for it.
 
     Example:
         >>> import tempfile
         >>> folder = Path(tempfile.mkdtemp())
-        >>> with RunLock(folder):
+        >>> with hold_lock(folder):
         ...     (folder / "run.lock").exists()
         True
     """
+    descriptor = None
+    while descriptor is None:
+        descriptor = _try_acquire(folder, name)
+    released = threading.Event()
 
-    def __init__(self, folder: Path, name: str = NAME) -> None:
-        self._folder, self._name = folder, name
-        self._is_released = threading.Event()
-
-    def __enter__(self) -> "RunLock":
-        while not self._try_acquire():
-            pass  # the file was replaced meanwhile, so the lock is on an old one
-        threading.Thread(target=self._renew, daemon=True).start()
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._is_released.set()
-        os.ftruncate(self._descriptor, 0)
-        os.close(self._descriptor)
-
-    def _try_acquire(self) -> bool:
-        """Acquires the lock; returns False if it must be tried again on a new file."""
-        flags = os.O_RDWR | os.O_CREAT
-        descriptor = open_plain(self._folder, self._name, flags, may_share=True)
-        with contextlib.ExitStack() as stack:
-            stack.callback(os.close, descriptor)
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                for _ in range(10):
-                    if owner := _read_owner(descriptor):
-                        break
-                    time.sleep(0.05)  # the owner locks the file before it writes it
-                raise EnvironmentProblem(self._describe_owner(owner)) from None
-            owner, host = _read_owner(descriptor), platform.node()
-            age = time.time() - os.fstat(descriptor).st_mtime
-            # This kernel may know nothing of locks of another host.
-            if owner.get("host", host) != host and abs(age) < STALE:
-                raise EnvironmentProblem(self._describe_owner(owner))
-            locked, current = os.fstat(descriptor), (self._folder / self._name).lstat()
-            if not os.path.samestat(locked, current):
-                return False
-            if locked.st_nlink > 1:
-                # A backup by hard links shares the file and must not change, so the
-                # folder gets a new one. Only the holder of the lock on the old file may
-                # replace it: else a run that goes on under that lock would lose it.
-                replace_plain(self._folder, self._name, b"")
-                return False
-            started = time.strftime("%Y-%m-%d %H:%M:%S %z")
-            owner = {"host": host, "pid": os.getpid(), "started": started}
-            text = json.dumps(owner).encode()
-            os.pwrite(descriptor, text, 0)
-            os.ftruncate(descriptor, len(text))
-            stack.pop_all()
-        self._descriptor = descriptor
-        return True
-
-    def _renew(self) -> None:
-        while not self._is_released.wait(HEARTBEAT):
+    def refresh_mtime() -> None:
+        while not released.wait(HEARTBEAT):
             with contextlib.suppress(OSError):
-                os.utime(self._folder / self._name, follow_symlinks=False)
+                os.utime(folder / name, follow_symlinks=False)
 
-    def _describe_owner(self, owner: dict[str, Any]) -> str:
-        return (
-            f"{self._folder} is in use by process {owner.get('pid', 'unknown')}"
-            f" on {owner.get('host', 'an unknown host')},"
-            f" started {owner.get('started', 'just now')};"
-            " wait for it to end, or give another folder with --out"
-        )
+    threading.Thread(target=refresh_mtime, daemon=True).start()
+    try:
+        yield
+    finally:
+        released.set()
+        # Clear the owner so that other hosts need not wait for the lease to expire.
+        os.ftruncate(descriptor, 0)
+        os.close(descriptor)
 
 
-def find_owner(folder: Path, name: str = NAME) -> dict[str, Any] | None:
+def _try_acquire(folder: Path, name: str) -> int | None:
+    """Returns the locked descriptor, or None to retry because the file was replaced."""
+    descriptor = open_regular(folder, name, os.O_RDWR | os.O_CREAT, may_share=True)
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, descriptor)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            # The owner locks the file before writing to it, so it may still be empty.
+            for _ in range(10):
+                if owner := _read_owner(descriptor):
+                    break
+                time.sleep(0.05)
+            raise _make_in_use_error(folder, owner) from None
+        owner, host = _read_owner(descriptor), platform.node()
+        status = os.fstat(descriptor)
+        age = time.time() - status.st_mtime
+        # `flock` may not see a lock taken on another host, so check the lease as well.
+        if owner.get("host", host) != host and abs(age) < STALE:
+            raise _make_in_use_error(folder, owner)
+        if not os.path.samestat(status, (folder / name).lstat()):
+            return None
+        if status.st_nlink > 1:
+            # A hard-link backup shares this file and must not change. Replacing it is
+            # only safe while we hold its lock: otherwise a live run could lose its own.
+            write_atomic(folder, name, b"")
+            return None
+        started = time.strftime("%Y-%m-%d %H:%M:%S %z")
+        owner = {"host": host, "pid": os.getpid(), "started": started}
+        text = json.dumps(owner).encode()
+        os.pwrite(descriptor, text, 0)
+        os.ftruncate(descriptor, len(text))
+        stack.pop_all()  # Keep the descriptor open: closing it releases the lock.
+    return descriptor
+
+
+def _make_in_use_error(folder: Path, owner: dict[str, Any]) -> SetupError:
+    return SetupError(
+        f"{folder} is in use by process {owner.get('pid', 'unknown')}"
+        f" on {owner.get('host', 'an unknown host')},"
+        f" started {owner.get('started', 'just now')};"
+        " wait for it to end, or give another folder with --out"
+    )
+
+
+def find_owner(folder: Path, name: str = RUN_LOCK) -> dict[str, Any] | None:
     """Returns host, process and start of the run that holds a folder, or None.
 
     It takes no lock itself, since a run that starts meanwhile would find it.
@@ -120,14 +124,14 @@ def find_owner(folder: Path, name: str = NAME) -> dict[str, Any] | None:
     Example:
         >>> import tempfile
         >>> folder = Path(tempfile.mkdtemp())
-        >>> with RunLock(folder):
+        >>> with hold_lock(folder):
         ...     find_owner(folder)["pid"] == os.getpid()
         True
         >>> find_owner(folder) is None
         True
     """
     try:
-        descriptor = open_plain(folder, name)
+        descriptor = open_regular(folder, name)
     except FileNotFoundError:
         return None
     with os.fdopen(descriptor):

@@ -9,7 +9,7 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.progress import NoProgress
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run import run_session
@@ -89,7 +89,7 @@ def test_a_student_goes_on_too_and_takes_up_a_finished_ensemble(tmp_path) -> Non
     assert again is not None
     assert _are_equal(arrays({"checkpoint": again.checkpoint}), end)
     assert again.metrics == student.metrics
-    with pytest.raises(EnvironmentProblem, match=r"distill\.weight: saved 0\.5"):
+    with pytest.raises(SetupError, match=r"distill\.weight: saved 0\.5"):
         _run(_distilling(0.25), tmp_path / "whole")
 
 

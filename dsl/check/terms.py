@@ -20,7 +20,7 @@ from diamond.dsl.check.messages import (
 )
 from diamond.dsl.check.values import (
     read_optimizer,
-    read_plain,
+    read_regular,
     report_no_list,
     report_wrong_unit,
 )
@@ -73,7 +73,7 @@ def read_value(node: tree.Value, field: Field, where: Where, ctx: Context) -> An
     if field.item is not None and is_list:
         value = _read_list(node, field, field.item, where, ctx)
     else:
-        value = read_plain(node, field, where, ctx)
+        value = read_regular(node, field, where, ctx)
     if (
         value is not UNREADABLE
         and not field.spec.is_implemented

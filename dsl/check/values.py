@@ -42,7 +42,7 @@ Plain = int | float | bool | str
 TRUTHS = {"yes": "true", "on": "true", "no": "false", "off": "false"}
 
 
-def read_plain(
+def read_regular(
     node: tree.Value, field: Field, where: Where, ctx: Context
 ) -> Plain | Unreadable:
     """Reads a number, a truth value, a word or a string; reports any other value."""
@@ -259,4 +259,4 @@ def read_parameter(
         return report_auto(node.span, where, None, parameter.is_required, ctx)
     if parameter.kind == "schedule" and not isinstance(node, tree.Number):
         return read_optimizer(node, where, ctx, SCHEDULES)
-    return read_plain(node, parameter.field, where, ctx)
+    return read_regular(node, parameter.field, where, ctx)

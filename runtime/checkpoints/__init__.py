@@ -1,6 +1,8 @@
 """Checkpoints: whole or not at all, and held against their digests."""
 
 from diamond.runtime.checkpoints.leaves import abstract_state as abstract_state
-from diamond.runtime.checkpoints.manifest import DamagedCheckpoint as DamagedCheckpoint
+from diamond.runtime.checkpoints.manifest import (
+    CorruptCheckpointError as CorruptCheckpointError,
+)
 from diamond.runtime.checkpoints.reader import CheckpointReader as CheckpointReader
 from diamond.runtime.checkpoints.store import CheckpointStore as CheckpointStore

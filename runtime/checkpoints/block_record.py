@@ -18,12 +18,12 @@ import numpy as np
 
 from diamond.runtime import files
 from diamond.runtime.data.blocks import BlockChecksums, Checksums
-from diamond.runtime.failures import EnvironmentProblem, RunFailed, reason_of
+from diamond.runtime.failures import RunError, SetupError, format_reason
 
 MAX_BYTES = 2**30
 
 
-class BlockRecord:
+class ChecksumStore:
     """The checksums of what one process reads.
 
     Args:
@@ -39,10 +39,10 @@ class BlockRecord:
         >>> _ = (folder / "a").write_bytes(b"abc")
         >>> file = BlockFile(folder / "a")
         >>> _ = file.read(0)
-        >>> BlockRecord(folder / "blocks", 0, {"a": file}).write()
+        >>> ChecksumStore(folder / "blocks", 0, {"a": file}).write()
         >>> _ = (folder / "a").write_bytes(b"abd")
         >>> again = BlockFile(folder / "a")
-        >>> BlockRecord(folder / "blocks", 0, {"a": again}).load()
+        >>> ChecksumStore(folder / "blocks", 0, {"a": again}).load()
         >>> again.read(0)
         Traceback (most recent call last):
         ...
@@ -61,7 +61,7 @@ class BlockRecord:
 
         Raises:
             DataError: If a block that was read already has changed.
-            EnvironmentProblem: If a record cannot be read.
+            SetupError: If a record cannot be read.
         """
         if not self._files:
             return
@@ -69,20 +69,20 @@ class BlockRecord:
         try:
             files.make_folder(path)
             for path in sorted(self._folder.glob("*.npz")):
-                data = files.read_plain(self._folder, path.name, MAX_BYTES)
+                data = files.read_regular(self._folder, path.name, MAX_BYTES)
                 for name, checksums in _parse(path, data).items():
                     if name in self._files:
                         self._files[name].expect(checksums)
         except OSError as error:
-            raise EnvironmentProblem(
-                f"{path} cannot be read: {reason_of(error)}"
+            raise SetupError(
+                f"{path} cannot be read: {format_reason(error)}"
             ) from error
 
     def write(self) -> None:
         """Writes the checksums of all blocks that were read so far.
 
         Raises:
-            RunFailed: If it cannot be written.
+            RunError: If it cannot be written.
         """
         if not self._files:
             return
@@ -91,10 +91,10 @@ class BlockRecord:
         np.savez(data, **checksums)
         try:
             files.make_folder(self._folder)
-            files.replace_plain(self._folder, name, data.getvalue())
+            files.write_atomic(self._folder, name, data.getvalue())
         except OSError as error:
-            raise RunFailed(
-                f"{self._folder / name} cannot be written: {reason_of(error)}"
+            raise RunError(
+                f"{self._folder / name} cannot be written: {format_reason(error)}"
             ) from error
 
 
@@ -111,8 +111,9 @@ def _parse(path: Path, data: bytes) -> dict[str, Checksums]:
         if any(x.dtype != np.uint32 or x.ndim != 1 for x in checksums.values()):
             raise ValueError("it holds something else than checksums")
     except Exception as error:  # NumPy and zipfile do not document what they raise
-        raise EnvironmentProblem(
-            f"{path} cannot be read: {reason_of(error)}; delete it to go on without "
+        raise SetupError(
+            f"{path} cannot be read: {format_reason(error)}; delete it to go on "
+            f"without "
             "knowing whether the data have changed"
         ) from error
     return checksums

@@ -30,7 +30,7 @@ from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.checkpoints.layout import MESH, drop_layout, has_other_layout
 from diamond.runtime.data.dataset import CONTENTS, Fingerprint
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 
 LIBRARIES = ("diamondc", "jax", "jaxlib", "flax", "optax", "numpy", "orbax-checkpoint")
 OPTIMIZER = "train.optimizer"
@@ -120,7 +120,7 @@ def describe_settings(scheme: Scheme, fingerprint: Fingerprint) -> dict[str, str
     }
 
 
-def update_digests(saved: Meta, fingerprint: Fingerprint) -> Meta:
+def migrate_digests(saved: Meta, fingerprint: Fingerprint) -> Meta:
     """Returns a checkpoint's description with the digests that it would have today.
 
     Older checkpoints have a single digest of all arrays. If the data still have it,
@@ -187,7 +187,7 @@ def check_identity(
         A line for each setting that differs.
 
     Raises:
-        EnvironmentProblem: If it would not, with the fields that differ.
+        SetupError: If it would not, with the fields that differ.
     """
     before, after = (drop_layout(_read_texts(m, "fields")) for m in (saved, now))
     if may_resize and find_resized_axis(saved, now):
@@ -221,7 +221,7 @@ def check_identity(
         ways_out.append("let its copies come and go with --resize")
     advice = ", ".join([f"go on with the {subject} as it was", *ways_out[:-1]])
     advice += f", or {ways_out[-1]}"
-    raise EnvironmentProblem("\n".join([title, *lines, advice]))
+    raise SetupError("\n".join([title, *lines, advice]))
 
 
 def note_changes(saved: Meta, now: Meta, note: Callable[[str], None]) -> None:

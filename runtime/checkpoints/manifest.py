@@ -19,7 +19,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from diamond.runtime import files
-from diamond.runtime.failures import EnvironmentProblem, RunFailed, reason_of
+from diamond.runtime.failures import RunError, SetupError, format_reason
 from diamond.runtime.files import check_type
 
 NAME = "MANIFEST.json"
@@ -33,7 +33,7 @@ MAY_LEAD = f", and may lead {OUTSIDE}"
 DAMAGE = {errno.ENOENT, errno.ENOTDIR, errno.EINVAL, errno.EFBIG, errno.ENAMETOOLONG}
 
 
-class DamagedCheckpoint(RunFailed):
+class CorruptCheckpointError(RunError):
     """A file of a checkpoint has changed since it was written; the message names it."""
 
 
@@ -93,7 +93,7 @@ def record_files(folder: Path, under: str) -> tuple[FileRecord, ...]:
 
 def write_manifest(manifest: Manifest, folder: Path) -> None:
     """Writes the manifest beside the files it lists, which completes the step."""
-    files.replace_plain(folder, NAME, _encode(manifest))
+    files.write_atomic(folder, NAME, _encode(manifest))
     sync_folder(folder)
     sync_folder(folder.parent)
 
@@ -102,19 +102,19 @@ def read_manifest(folder: Path) -> Manifest:
     """Reads the manifest of a step.
 
     Raises:
-        DamagedCheckpoint: If it has changed since it was written.
-        EnvironmentProblem: If it cannot be read now.
+        CorruptCheckpointError: If it has changed since it was written.
+        SetupError: If it cannot be read now.
     """
     path = folder / NAME
     with _explain_read_errors(path):
-        data = files.read_plain(folder, NAME, MAX_BYTES)
+        data = files.read_regular(folder, NAME, MAX_BYTES)
     try:
         manifest = _decode(data)
         is_unchanged = _encode(manifest) == data
     except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise DamagedCheckpoint(f"{path}: the manifest cannot be read") from error
+        raise CorruptCheckpointError(f"{path}: the manifest cannot be read") from error
     if not is_unchanged:
-        raise DamagedCheckpoint(f"{path}: the manifest is not what was written")
+        raise CorruptCheckpointError(f"{path}: the manifest is not what was written")
     return manifest
 
 
@@ -122,9 +122,9 @@ def check_files(manifest: Manifest, folder: Path, under: str) -> None:
     """Compares every file of `folder / under` with its record.
 
     Raises:
-        DamagedCheckpoint: If a file is missing, differs, is no plain file or has no
-            record, naming the first.
-        EnvironmentProblem: If one cannot be read now.
+        CorruptCheckpointError: If a file is missing, differs, is no plain file or has
+            no record, naming the first.
+        SetupError: If one cannot be read now.
     """
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda record: _check_file(folder, record), manifest.files))
@@ -134,7 +134,7 @@ def check_files(manifest: Manifest, folder: Path, under: str) -> None:
         files.check_folder(folder / under)
         for path in _list_files(folder / under):
             if path not in recorded:  # Orbax might read it
-                raise DamagedCheckpoint(f"{path}: the manifest names no such file")
+                raise CorruptCheckpointError(f"{path}: the manifest names no such file")
 
 
 def sync_folder(folder: Path) -> None:
@@ -155,16 +155,16 @@ def _list_files(folder: Path) -> Iterator[Path]:
         elif stat.S_ISREG(mode):
             yield path
         else:
-            raise DamagedCheckpoint(f"{path}: {files.ODD}{MAY_LEAD}")
+            raise CorruptCheckpointError(f"{path}: {files.ODD}{MAY_LEAD}")
 
 
 def _check_file(folder: Path, record: FileRecord) -> None:
     path, relative = folder / record.path, PurePosixPath(record.path)
     if relative.is_absolute() or ".." in relative.parts or not relative.parts:
-        raise DamagedCheckpoint(f"{path}: the manifest names a file {OUTSIDE}")
+        raise CorruptCheckpointError(f"{path}: the manifest names a file {OUTSIDE}")
     with (
         _explain_read_errors(path),
-        os.fdopen(files.open_plain(folder, record.path), "rb") as file,
+        os.fdopen(files.open_regular(folder, record.path), "rb") as file,
     ):
         # The size first, so that a huge file is not read to its end.
         if os.fstat(file.fileno()).st_size != record.bytes:
@@ -173,7 +173,7 @@ def _check_file(folder: Path, record: FileRecord) -> None:
             difference = "SHA-256"
         else:
             return
-    raise DamagedCheckpoint(
+    raise CorruptCheckpointError(
         f"{path}: the file is not what was written ({difference} differs)"
     )
 
@@ -184,16 +184,16 @@ def _explain_read_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except ValueError as error:  # no file can have such a name
-        raise DamagedCheckpoint(f"{path}: cannot be read") from error
+        raise CorruptCheckpointError(f"{path}: cannot be read") from error
     except OSError as error:
-        reason = reason_of(error)
+        reason = format_reason(error)
         if error.errno not in DAMAGE:
-            raise EnvironmentProblem(
+            raise SetupError(
                 f"{path} cannot be read: {reason}; its step may be whole: start again"
                 " once it can be read, or move the step away to go on from an older one"
             ) from error
         warning = MAY_LEAD if reason == files.ODD else ""
-        raise DamagedCheckpoint(f"{path}: {reason}{warning}") from error
+        raise CorruptCheckpointError(f"{path}: {reason}{warning}") from error
 
 
 def _encode(manifest: Manifest) -> bytes:

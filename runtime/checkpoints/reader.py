@@ -20,14 +20,14 @@ from diamond.compiler.plan import Plan
 from diamond.compiler.program.executables import put_global_array
 from diamond.runtime import files
 from diamond.runtime.checkpoints import leaves, manifest, reshard, resize
-from diamond.runtime.checkpoints.manifest import DamagedCheckpoint, LeafRecord
+from diamond.runtime.checkpoints.manifest import CorruptCheckpointError, LeafRecord
 from diamond.runtime.checkpoints.reshard import find_key
 from diamond.runtime.failures import (
-    EnvironmentProblem,
     Failure,
-    RunFailed,
+    RunError,
+    SetupError,
+    format_reason,
     is_out_of_memory,
-    reason_of,
 )
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.peer_failure import as_peer_failure
@@ -82,11 +82,11 @@ class CheckpointReader:
         Damaged steps are skipped with a warning that names the file.
 
         Raises:
-            RunFailed: If every step is damaged, or the folder cannot be read.
-            EnvironmentProblem: If a file cannot be read now, damaged or not.
+            RunError: If every step is damaged, or the folder cannot be read.
+            SetupError: If a file cannot be read now, damaged or not.
         """
 
-        def warn(step: int, damage: DamagedCheckpoint) -> None:
+        def warn(step: int, damage: CorruptCheckpointError) -> None:
             self._warn(f"the checkpoint of step {step} is damaged: {damage}")
 
         return self._peers.run_on_first(lambda: self._find_newest_undamaged(warn))
@@ -124,13 +124,13 @@ class CheckpointReader:
                 restored to the shardings of its leaves.
 
         Raises:
-            DamagedCheckpoint: If a file has changed since it was written.
-            EnvironmentProblem: If the saved state has other arrays than `abstract`, or
+            CorruptCheckpointError: If a file has changed since it was written.
+            SetupError: If the saved state has other arrays than `abstract`, or
                 JAX would narrow them.
         """
         saved, wanted = self._read_leaves(step), leaves.record_leaves(abstract)
         if saved != wanted:
-            raise EnvironmentProblem(_describe_difference(saved, wanted))
+            raise SetupError(_describe_difference(saved, wanted))
         arrays = self._load(step, leaves.to_targets(abstract))
         return leaves.from_arrays(abstract, arrays)
 
@@ -146,13 +146,13 @@ class CheckpointReader:
             axis: The outermost axis of the mesh, whose size has changed.
 
         Raises:
-            DamagedCheckpoint: As `restore`.
-            EnvironmentProblem: If anything but the number of copies differs.
+            CorruptCheckpointError: As `restore`.
+            SetupError: If anything but the number of copies differs.
         """
         saved, wanted = self._read_leaves(step), leaves.record_leaves(abstract)
         targets = leaves.to_targets(abstract)
         names = {leaf.name for leaf in wanted}
-        per_copy = resize.find_per_copy_names(abstract, axis)
+        per_copy = resize.find_per_replica_names(abstract, axis)
         shared = names - per_copy
         residuals = resize.find_residuals(abstract, axis)
         # Residuals at servers are added to others, and need not be in the new state.
@@ -161,7 +161,7 @@ class CheckpointReader:
             [leaf for leaf in saved if leaf.name in shared]
             != [leaf for leaf in wanted if leaf.name in shared]
         ):
-            raise EnvironmentProblem(_describe_difference(saved, wanted))
+            raise SetupError(_describe_difference(saved, wanted))
         # Shared arrays are restored to their devices. The others have another shape
         # there than in the checkpoint, and are restored to the host first.
         host_targets = resize.make_host_targets(saved, shared, targets)
@@ -171,8 +171,8 @@ class CheckpointReader:
         copy_targets = {name: targets[name] for name in targets if name in per_copy}
         try:
             arrays |= resize.resize_arrays(copies, copy_targets, residuals)
-        except resize.ShapeMismatch as error:
-            raise EnvironmentProblem(_describe_difference(saved, wanted)) from error
+        except resize.ResizeError as error:
+            raise SetupError(_describe_difference(saved, wanted)) from error
         return leaves.from_arrays(abstract, arrays)
 
     def restore_resharded(
@@ -190,8 +190,8 @@ class CheckpointReader:
             after: The plan of `abstract`.
 
         Raises:
-            DamagedCheckpoint: As `restore`.
-            EnvironmentProblem: If an array cannot be converted.
+            CorruptCheckpointError: As `restore`.
+            SetupError: If an array cannot be converted.
         """
         records = self._read_leaves(step), leaves.record_leaves(abstract)
         saved, wanted = ({leaf.name: leaf for leaf in state} for state in records)
@@ -199,7 +199,7 @@ class CheckpointReader:
         moved = {name for name in saved | wanted if resharding.concerns(name)}
         rest = (saved.keys() | wanted.keys()) - moved
         if any(saved.get(name) != wanted.get(name) for name in rest):
-            raise EnvironmentProblem(_describe_difference(*records))
+            raise SetupError(_describe_difference(*records))
         targets = leaves.to_targets(abstract)
         host = resize.make_host_targets(records[0], saved.keys() - moved, targets)
         direct = {name: targets[name] for name in targets.keys() - moved}
@@ -215,11 +215,11 @@ class CheckpointReader:
         try:
             for name in sorted(targets.keys() & moved):
                 if name not in old.keys() | residuals:
-                    raise reshard.CannotReshard(name)
+                    raise reshard.ReshardError(name)
                 array = None if name in residuals else old[name]
                 arrays[name] = resharding.convert(name, array, targets[name])
-        except reshard.CannotReshard as error:
-            raise EnvironmentProblem(
+        except reshard.ReshardError as error:
+            raise SetupError(
                 f"`{error}` of the checkpoint belongs to the devices that it was saved "
                 "from: go on with the same mesh and parallelism, or give another "
                 "folder with --out"
@@ -244,8 +244,8 @@ class CheckpointReader:
             The state, and the keys of what begins anew, such as `rules/site.0`.
 
         Raises:
-            DamagedCheckpoint: As `restore`.
-            EnvironmentProblem: If other arrays differ.
+            CorruptCheckpointError: As `restore`.
+            SetupError: If other arrays differ.
         """
         records = self._read_leaves(step), leaves.record_leaves(abstract)
         saved, wanted = ({leaf.name: leaf for leaf in state} for state in records)
@@ -254,7 +254,7 @@ class CheckpointReader:
         counts = {name for name in differing if name.endswith("/count")}
         begun = {find_key(name) for name in differing - counts}
         if not all(key.startswith(BEGUN_ANEW) for key in begun):
-            raise EnvironmentProblem(_describe_difference(*records))
+            raise SetupError(_describe_difference(*records))
         changed = {name for name in names if find_key(name) in begun} | counts
         targets = leaves.to_targets(abstract)
         dropped = resize.make_host_targets(records[0], saved.keys() - changed, targets)
@@ -303,7 +303,7 @@ class CheckpointReader:
                 continue
             if saved.dtype in WIDE_DTYPES:
                 # Orbax restores in threads, which `with jax.enable_x64` does not reach.
-                raise EnvironmentProblem(
+                raise SetupError(
                     f"`{saved.name}` of the checkpoint is {saved.dtype} and was "
                     f"restored as {array.dtype}: switch 64-bit types on for the whole "
                     'process, with `jax.config.update("jax_enable_x64", True)`'
@@ -324,7 +324,7 @@ class CheckpointReader:
         return (self.path(step) / manifest.NAME).exists()
 
     def _find_newest_undamaged(
-        self, on_damage: Callable[[int, DamagedCheckpoint], None]
+        self, on_damage: Callable[[int, CorruptCheckpointError], None]
     ) -> int | None:
         damaged: set[int] = set()
         while True:
@@ -335,20 +335,22 @@ class CheckpointReader:
             newest = max(steps)
             try:
                 self._check(newest)
-            except DamagedCheckpoint as damage:
+            except CorruptCheckpointError as damage:
                 if self._is_complete(newest):  # else a run has deleted it meanwhile
                     damaged.add(newest)
                     on_damage(newest, damage)
             else:
                 return newest
         if damaged:
-            raise RunFailed(f"every checkpoint in {self.folder} is damaged")
+            raise RunError(f"every checkpoint in {self.folder} is damaged")
         return None
 
     def _check(self, step: int) -> None:
         content = manifest.read_manifest(self.path(step))
         if content.step != step:
-            raise DamagedCheckpoint(f"{self.path(step)}: holds step {content.step}")
+            raise CorruptCheckpointError(
+                f"{self.path(step)}: holds step {content.step}"
+            )
         manifest.check_files(content, self.path(step), STATE)
 
 
@@ -373,7 +375,7 @@ def _describe_difference(
 @contextlib.contextmanager
 def explain_io_errors(
     message: str,
-    failure: type[Failure] = RunFailed,
+    failure: type[Failure] = RunError,
     catching: type[Exception] | tuple[type[Exception], ...] = (OSError, ValueError),
 ) -> Iterator[None]:
     """Turns errors of the file system or of Orbax into a failure with one line.
@@ -394,6 +396,6 @@ def explain_io_errors(
         peer_failure = as_peer_failure(error)
         if peer_failure is not None:
             raise peer_failure from error
-        raise failure(f"{message}: {reason_of(error)}") from error
+        raise failure(f"{message}: {format_reason(error)}") from error
     finally:
         logger.disabled = was_disabled

@@ -29,7 +29,7 @@ Array = np.ndarray[Any, Any]
 Part = tuple[tuple[int, ...], tuple[Any, ...]]
 
 
-class CannotReshard(Exception):
+class ReshardError(Exception):
     """An array belongs to the devices that it was saved from; the message names it."""
 
 
@@ -74,13 +74,13 @@ class Resharding:
             target: Its new shape, type and sharding.
 
         Raises:
-            CannotReshard: If it is neither equal on all shards nor made of shards.
+            ReshardError: If it is neither equal on all shards nor made of shards.
         """
         array = np.zeros(target.shape, target.dtype)
         if saved is not None:
             old, new = self._before.get(find_key(name)), self._after[find_key(name)]
             if old is None:
-                raise CannotReshard(name)
+                raise ReshardError(name)
             shards, tensor = _view_shards(name, saved, old)
             outer = shards.shape[len(old.shards) : shards.ndim - len(tensor.shape)]
             whole = np.empty((*outer, *tensor.shape), saved.dtype)
@@ -89,7 +89,7 @@ class Resharding:
             shards, tensor = _view_shards(name, array, new)
             for place, part in _list_parts(tensor, new):
                 if shards[place].shape != whole[part].shape:
-                    raise CannotReshard(name)
+                    raise ReshardError(name)
                 shards[place] = whole[part]
         return put_global_array(array, target.shape, target.sharding)
 
@@ -147,7 +147,7 @@ def _view_shards(name: str, array: Array, layout: _Layout) -> tuple[Array, Tenso
     sizes = {axis.name: axis.size for axis in layout.plan.axes}
     shape = local_tensor(tensor, sizes).shape
     if array.shape[array.ndim - len(shape) :] != shape:
-        raise CannotReshard(name)
+        raise ReshardError(name)
     first = layout.num_outer
     axes = range(first, first + num_shards)
     return np.moveaxis(array, axes, range(num_shards)), tensor

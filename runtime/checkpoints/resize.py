@@ -34,11 +34,11 @@ from diamond.runtime.checkpoints.manifest import LeafRecord
 Array = np.ndarray[Any, Any]
 
 
-class ShapeMismatch(Exception):
+class ResizeError(Exception):
     """An array differs in more than the number of its copies; the message names it."""
 
 
-def find_per_copy_names(state: Any, axis: str) -> set[str]:
+def find_per_replica_names(state: Any, axis: str) -> set[str]:
     """Returns the names of the arrays with a leading dim for the outermost axis.
 
     Args:
@@ -115,16 +115,16 @@ def resize_arrays(
         residuals: As from `find_residuals`.
 
     Raises:
-        ShapeMismatch: If an array is missing, or differs in another dim.
+        ResizeError: If an array is missing, or differs in another dim.
     """
     arrays = {}
     for name, target in targets.items():
         if name in residuals.values():
             merged = np.zeros(target.shape[1:], target.dtype)
         elif name not in saved:
-            raise ShapeMismatch(name)
+            raise ResizeError(name)
         else:
-            merged = merge_copies(saved[name])
+            merged = merge_replicas(saved[name])
         if name in residuals:
             size = target.shape[-1]
             merged = _pad_or_cut(merged, size)
@@ -135,19 +135,19 @@ def resize_arrays(
                 joined = chunks.reshape(*chunks.shape[:-2], -1)
                 merged = merged + _pad_or_cut(joined, size)
         elif merged.shape != target.shape[1:]:
-            raise ShapeMismatch(name)
+            raise ResizeError(name)
         copies = np.ascontiguousarray(np.broadcast_to(merged, target.shape))
         arrays[name] = put_global_array(copies, target.shape, target.sharding)
     return arrays
 
 
-def merge_copies(copies: Array) -> Array:
+def merge_replicas(copies: Array) -> Array:
     """Returns the value that new copies start with, `[copies, ...]` -> `[...]`.
 
     Example:
-        >>> merge_copies(np.array([[0.1, 1.0], [0.1, 2.0], [0.1, 3.0]])).tolist()
+        >>> merge_replicas(np.array([[0.1, 1.0], [0.1, 2.0], [0.1, 3.0]])).tolist()
         [0.1, 2.0]
-        >>> merge_copies(np.array([3, 0, 2])).tolist()
+        >>> merge_replicas(np.array([3, 0, 2])).tolist()
         0
     """
     first = copies[0]

@@ -28,13 +28,13 @@ from orbax.checkpoint.experimental import v1 as ocp
 from diamond.compiler.program.explain import format_quantity
 from diamond.runtime import files
 from diamond.runtime.checkpoints import leaves, manifest
-from diamond.runtime.checkpoints.manifest import DamagedCheckpoint, Manifest
+from diamond.runtime.checkpoints.manifest import CorruptCheckpointError, Manifest
 from diamond.runtime.checkpoints.reader import (
     STATE,
     CheckpointReader,
     explain_io_errors,
 )
-from diamond.runtime.failures import EnvironmentProblem, RunFailed
+from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes import ALONE, Peers
 
 
@@ -85,24 +85,24 @@ class CheckpointStore(CheckpointReader):
         with a warning that names the damaged file.
 
         Raises:
-            EnvironmentProblem: If the folder cannot be used.
-            RunFailed: If every step is damaged.
+            SetupError: If the folder cannot be used.
+            RunError: If every step is damaged.
         """
         return self._peers.run_on_first(self._recover)
 
     def _recover(self) -> int | None:
-        with explain_io_errors(f"{self.folder} cannot be used", EnvironmentProblem):
+        with explain_io_errors(f"{self.folder} cannot be used", SetupError):
             files.make_folder(self.folder)
             for step, path in list(self._entries()):
                 if not self._is_complete(step):
                     _remove(path)
                 if path.is_symlink() or (path.exists() and not path.is_dir()):
-                    damage = DamagedCheckpoint(f"{path}: is no folder, or a link")
+                    damage = CorruptCheckpointError(f"{path}: is no folder, or a link")
                     self._set_aside(step, damage)
         try:
             return self._find_newest_undamaged(self._set_aside)
-        except RunFailed as error:
-            raise RunFailed(
+        except RunError as error:
+            raise RunError(
                 f"{error}; they were set aside and the next start begins at step 0"
             ) from error
 
@@ -113,20 +113,20 @@ class CheckpointStore(CheckpointReader):
             state: The state to save, or its shapes.
 
         Raises:
-            EnvironmentProblem: If the folder cannot be written to, or has no room.
+            SetupError: If the folder cannot be written to, or has no room.
         """
         arrays = leaves.to_targets(state).values()
         needed = sum(math.prod(array.shape) * array.dtype.itemsize for array in arrays)
 
         def check() -> None:
             with (
-                explain_io_errors(f"{self.folder} cannot be used", EnvironmentProblem),
+                explain_io_errors(f"{self.folder} cannot be used", SetupError),
                 tempfile.TemporaryFile(dir=self.folder),  # raises if it may not write
             ):
                 disk = os.statvfs(self.folder)
             free = disk.f_bavail * disk.f_frsize
             if disk.f_blocks and free < needed:  # 0 blocks: the file system cannot tell
-                raise EnvironmentProblem(
+                raise SetupError(
                     f"{self.folder} has no room for one checkpoint, of "
                     f"{format_quantity(needed, 'B')}: {format_quantity(free, 'B')} are "
                     "free; give a folder on another disk with --out"
@@ -143,7 +143,7 @@ class CheckpointStore(CheckpointReader):
             meta: JSON, which `metadata` returns.
 
         Raises:
-            RunFailed: If it cannot be written; older steps are untouched.
+            RunError: If it cannot be written; older steps are untouched.
         """
         path = self.path(step)
 
@@ -173,7 +173,7 @@ class CheckpointStore(CheckpointReader):
             self._peers.run_on_first(complete)
         return path
 
-    def _set_aside(self, step: int, damage: DamagedCheckpoint) -> None:
+    def _set_aside(self, step: int, damage: CorruptCheckpointError) -> None:
         """Renames a damaged step, so that no later start takes it."""
         path = self.path(step)
         number = 0

@@ -9,7 +9,7 @@ from diamond.runtime.cli.garbage import freeze_imports
 from diamond.runtime.cli.guard import exit_now, run_guarded
 from diamond.runtime.cli.output import ignore_closed_stream, print_note
 from diamond.runtime.cli.tracebacks import keep_tracebacks
-from diamond.runtime.failures import PeersLost
+from diamond.runtime.failures import PeerLostError
 
 SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 88}
 
@@ -102,7 +102,7 @@ def main() -> None:
         from diamond.runtime.processes.peer_failure import report_native_log
 
         report_native_log(code, print_note)
-        if code != PeersLost.exit_code:
+        if code != PeerLostError.exit_code:
             sys.modules["diamond.runtime.processes.join"].leave_cluster(code)
         exit_now(code)
     sys.exit(code)

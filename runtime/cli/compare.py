@@ -119,7 +119,7 @@ def compare(
     A scheme that is refused is left out, with its errors on stderr and the exit code 1.
     """
     from diamond.dsl.diagnostics.diagnostic import SchemeError
-    from diamond.runtime.failures import SchemeProblem
+    from diamond.runtime.failures import InvalidSchemeError
 
     network = None if link is None else _read_link(link)
     combinations = [(), *itertools.product(*tries)] if tries else [()]
@@ -130,7 +130,7 @@ def compare(
         except SchemeError as error:
             print_diagnostics(error.diagnostics, error.source)
             exit_code = 1
-        except SchemeProblem as error:
+        except InvalidSchemeError as error:
             print_error(f"{' '.join((file, *tried))}: {error}")
             exit_code = 1
     rows = _rank(rows)

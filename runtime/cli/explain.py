@@ -64,10 +64,10 @@ def explain(
         from diamond.compiler.program.interruptions import interruptions_to_data
         from diamond.runtime.data.open_sites import open_present_sites
         from diamond.runtime.data.sites import SiteDataset
-        from diamond.runtime.training.session import open_session, raise_scheme_problems
+        from diamond.runtime.training.session import open_session, wrap_value_errors
 
     certify = certify or devices is not None
-    with raise_scheme_problems():
+    with wrap_value_errors():
         present = open_present_sites(scheme, Path(file).parent)
     session = open_session(
         scheme,

@@ -19,7 +19,7 @@ from diamond.runtime.cli.output import (
     print_error,
     print_note,
 )
-from diamond.runtime.failures import EnvironmentProblem, Failure, Interrupted, RunFailed
+from diamond.runtime.failures import Failure, RunError, RunInterruptedError, SetupError
 
 BUG = 70
 # Errors of the environment, not of the code: full disks, missing permissions.
@@ -106,7 +106,9 @@ def exit_with_failure(failure: Failure) -> NoReturn:
 
 def _report_failure(failure: Failure) -> int:
     """Prints a failure and returns its exit code."""
-    print_message = print_note if isinstance(failure, Interrupted) else print_error
+    print_message = (
+        print_note if isinstance(failure, RunInterruptedError) else print_error
+    )
     print_message(str(failure))
     return failure.exit_code
 
@@ -121,10 +123,10 @@ def _as_failure(error: Exception) -> Failure | None:
     if peer_failure is not None:
         return peer_failure
     if failures.is_out_of_memory(error):
-        return RunFailed(f"out of memory: {failures.ADVICE}")
+        return RunError(f"out of memory: {failures.OUT_OF_MEMORY_ADVICE}")
     if isinstance(error, OSError) and error.errno in MACHINE_ERRORS:
         file = f"{error.filename}: " if error.filename else ""
-        return EnvironmentProblem(f"{file}{failures.reason_of(error)}")
+        return SetupError(f"{file}{failures.format_reason(error)}")
     return None
 
 

@@ -13,7 +13,7 @@ from click.core import ParameterSource
 from diamond.runtime.cli import options
 from diamond.runtime.cli.plugin import FILES, plugins
 from diamond.runtime.cli.scheme import load_policy, load_scheme
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.elastic import find_elastic_mesh
 from diamond.runtime.processes.layout import devices_per_process
 
@@ -192,7 +192,7 @@ def launch(
     """
     min_hosts, max_hosts = hosts[0] or hosts[1], hosts[1]
     if rejoin is not None and min_hosts == max_hosts:
-        raise EnvironmentProblem(
+        raise SetupError(
             "--rejoin needs a variable number of hosts: add --hosts MIN:MAX, or leave "
             "it out"
         )
@@ -226,7 +226,7 @@ def launch(
         command = ["script", file, "--arguments", json.dumps(script_arguments)]
     else:
         if script_arguments:
-            raise EnvironmentProblem(f"{file} is a scheme, which takes no arguments")
+            raise SetupError(f"{file} is a scheme, which takes no arguments")
         site_policy = load_policy(policy)
         scheme, _ = load_scheme(file, overrides, policy=site_policy)
         folder = Path("runs") / scheme.name if out is None else out
@@ -293,20 +293,25 @@ def launch(
             if heartbeat != options.HEARTBEAT:
                 command += ["--heartbeat", str(heartbeat)]
 
-            from diamond.runtime.supervisor.templates import Job, print_job
+            from diamond.runtime.supervisor.templates import (
+                SchedulerJob,
+                render_job_file,
+            )
 
-            job = Job(scheme.name, tuple(command[1:]), max_hosts, devices_per_host)
-            click.echo(print_job(scheduler, job), nl=False)
+            job = SchedulerJob(
+                scheme.name, tuple(command[1:]), max_hosts, devices_per_host
+            )
+            click.echo(render_job_file(scheduler, job), nl=False)
             return 0
 
-    from diamond.runtime.supervisor import Launch, Membership, supervise
+    from diamond.runtime.supervisor import ElasticConfig, LaunchConfig, supervise
 
     if interface is None:
         names = [name for _, name in socket.if_nameindex()]
         loopbacks = [name for name in names if name.startswith("lo")]
         interface = (loopbacks or names)[0]
     supervise(
-        Launch(
+        LaunchConfig(
             command=[sys.executable, *DIAMONDC, *command],
             num_hosts=max_hosts,
             devices_per_host=devices_per_host,
@@ -315,7 +320,7 @@ def launch(
             heartbeat=heartbeat,
             patience=patience,
             restarts=restarts,
-            membership=Membership(elastic, rejoin or REJOIN) if elastic else None,
+            membership=ElasticConfig(elastic, rejoin or REJOIN) if elastic else None,
         )
     )
     return 0
@@ -335,7 +340,7 @@ def _refuse(given: Mapping[str, object], reason: str) -> None:
     """Refuses the first option that has a value, for a reason that follows its name."""
     for name, value in given.items():
         if value:
-            raise EnvironmentProblem(f"{name} {reason}")
+            raise SetupError(f"{name} {reason}")
 
 
 def _refuse_watching() -> None:
@@ -343,7 +348,7 @@ def _refuse_watching() -> None:
     context = click.get_current_context()
     for name in ("patience", "restarts"):
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise EnvironmentProblem(
+            raise SetupError(
                 f"--{name} is only for processes that launch supervises: leave it out "
                 "with --print, and use the scheduler's options for restarts"
             )

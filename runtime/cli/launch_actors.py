@@ -15,7 +15,7 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.runtime import lock
 from diamond.runtime.bar import open_progress
 from diamond.runtime.cli.output import print_json
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.carriers.carrier import Carrier
 from diamond.runtime.islands.carriers.processes import ProcessCarrier
 from diamond.runtime.islands.launch import IslandLaunch, launch_islands
@@ -45,7 +45,7 @@ def launch_actors(
     axis = scheme.mesh[0] if scheme.mesh else None
     if axis is None or axis.size != max_hosts:
         size = "no axis" if axis is None else f"{axis.name} = {axis.size}"
-        raise EnvironmentProblem(
+        raise SetupError(
             f"--hosts {max_hosts}, but the mesh has {size}: with --engine actors each "
             "copy of the outermost axis is a host"
         )
@@ -57,7 +57,7 @@ def launch_actors(
     if ray_address is None:
         carrier = ProcessCarrier(arguments, devices_each, heartbeat)
     elif importlib.util.find_spec("ray") is None:
-        raise EnvironmentProblem(
+        raise SetupError(
             "--ray needs Ray: install it with `pip install 'diamondc[ray]'`"
         )
     else:
@@ -70,7 +70,7 @@ def launch_actors(
             address=ray_address,
             resources=resources,
             # The lock names this process, so a mere copy of the folder does not pass.
-            shared=[*map(Path, sources), folder / lock.NAME],
+            shared=[*map(Path, sources), folder / lock.RUN_LOCK],
             note=progress.note,
         )
     launch = IslandLaunch(

@@ -9,7 +9,7 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.plugin import plugins
-from diamond.runtime.failures import Failure, PeersLost
+from diamond.runtime.failures import Failure, PeerLostError
 from diamond.runtime.processes.peer_failure import die_with_parent
 
 
@@ -54,7 +54,7 @@ def member(
                 job, WatchedLink(link, patience) if patience else link
             )
         except ConnectionError:
-            return PeersLost.exit_code  # the parent has ended the run, or is gone
+            return PeerLostError.exit_code  # the parent has ended the run, or is gone
         except Failure as failure:
             reason = {"reason": str(failure), "code": failure.exit_code}
             link.send(Message({"do": "fail", **reason}))

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from diamond.runtime.cli import options
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 
 
 @contextlib.contextmanager
@@ -16,7 +16,7 @@ def explain_missing_matplotlib() -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        raise EnvironmentProblem(
+        raise SetupError(
             "pictures need matplotlib: install it with `pip install 'diamondc[plot]'`"
         ) from error
 

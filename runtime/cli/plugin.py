@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from diamond.runtime.cli.garbage import collect_at_exit
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 
 FILES = "diamond.plugins"
 
@@ -22,7 +22,7 @@ def _load(
     for file in files:
         path = Path(file)
         if path.suffix != ".py" or not path.is_file():
-            raise EnvironmentProblem(f"--plugin {file} is not a Python file")
+            raise SetupError(f"--plugin {file} is not a Python file")
         collect_at_exit()
         # Like `python FILE`, so that it can import modules from its folder.
         sys.path.insert(0, str(path.resolve().parent))
@@ -38,7 +38,7 @@ def _load(
                 lines = [error.lineno]
             where = f"{file}:{lines[-1]}" if lines else file
             reason = traceback.format_exception_only(error)[-1].strip()
-            raise EnvironmentProblem(f"--plugin {where}: {reason}") from error
+            raise SetupError(f"--plugin {where}: {reason}") from error
 
 
 plugins = click.option(

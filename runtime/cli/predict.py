@@ -50,7 +50,7 @@ def predict(run: Path, inputs: Path, to: Path) -> int:
     """
     import numpy as np
 
-    from diamond.runtime.failures import EnvironmentProblem, reason_of
+    from diamond.runtime.failures import SetupError, format_reason
     from diamond.runtime.inference.predict import predict_examples
 
     arrays = predict_examples(run, inputs)
@@ -61,8 +61,8 @@ def predict(run: Path, inputs: Path, to: Path) -> int:
             with to.open("wb") as file:  # `savez` would add a suffix to a name
                 np.savez(file, allow_pickle=False, **arrays)
     except OSError as error:
-        reason = reason_of(error)
-        raise EnvironmentProblem(f"{to} cannot be written: {reason}") from error
+        reason = format_reason(error)
+        raise SetupError(f"{to} cannot be written: {reason}") from error
     num_examples = len(next(iter(arrays.values())))
     names = [name for name in arrays if name not in ("files", "names")]
     click.echo(f"wrote {' and '.join(names)} of {num_examples:,} examples to {to}")

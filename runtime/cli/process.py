@@ -13,7 +13,7 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.garbage import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure
 from diamond.runtime.cli.output import print_note
-from diamond.runtime.failures import EnvironmentProblem, PeersLost, PortTaken
+from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.cluster import find_cluster
 from diamond.runtime.processes.heartbeat import Heartbeat
@@ -42,22 +42,20 @@ class ProcessOptions:
             heartbeat: Gets the reason if this process ends.
 
         Raises:
-            EnvironmentProblem: If they cannot connect.
-            PeersLost: If one does not connect in time.
+            SetupError: If they cannot connect.
+            PeerLostError: If one does not connect in time.
         """
         cluster = find_cluster(
             self.coordinator, self.num_processes, self.process_id, os.environ
         )
         if cluster is None:
             if self.interface is not None:
-                raise EnvironmentProblem(
-                    "--interface is only for runs with several processes"
-                )
+                raise SetupError("--interface is only for runs with several processes")
             return ALONE
         with freeze_imports():
             from diamond.runtime.processes.join import join_cluster
 
-        report_aborts(heartbeat.give_reason, exit_with_failure)
+        report_aborts(heartbeat.set_exit_reason, exit_with_failure)
         try:
             return join_cluster(
                 cluster,
@@ -67,12 +65,12 @@ class ProcessOptions:
                 start_timeout=self.start_timeout,
                 note=print_note,
             )
-        except PortTaken as error:
+        except PortInUseError as error:
             if self.parent is None:
                 raise
             # The port was free when `launch` chose it. Reported as a loss, so that
             # `launch` restarts with another port.
-            raise PeersLost(str(error).partition(":")[0]) from error
+            raise PeerLostError(str(error).partition(":")[0]) from error
 
 
 OPTIONS = (

@@ -9,7 +9,7 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.plugin import plugins
-from diamond.runtime.failures import RunFailed
+from diamond.runtime.failures import RunError
 
 # Those of docs/fidelity.md.
 BOUNDS = {"fp64": 1e-10, "fp32": 1e-5, "bf16": 2e-3}
@@ -74,7 +74,7 @@ def replay(run: Path, engine: str) -> int:
                 job, events, compile_member(job, devices)
             )
         if differing:
-            raise RunFailed(
+            raise RunError(
                 f"{len(differing)} arrays of the last checkpoint differ, such as "
                 f"{differing[0]}; bits are equal on like devices and versions only"
             )
@@ -91,5 +91,5 @@ def replay(run: Path, engine: str) -> int:
         )
         has_drifted = precision == "fp64" and (beyond or params > bound)
         if has_drifted or math.isnan(params):
-            raise RunFailed("the run is not what the reference engine computes")
+            raise RunError("the run is not what the reference engine computes")
     return 0

@@ -15,7 +15,7 @@ from diamond.runtime.cli.output import print_json
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.cli.scheme import load_policy, load_scheme
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.heartbeat import Heartbeat
 from diamond.runtime.processes.peer_failure import die_with_parent
 
@@ -87,10 +87,10 @@ def run(
         die_with_parent(process.parent)
     with (
         Heartbeat(process.heartbeat_file).keep_writing() as progress,
-        report_reason(progress.give_reason),
+        report_reason(progress.set_exit_reason),
     ):
         if resize and engine == "reference":
-            raise EnvironmentProblem(RESIZE_NEEDS_MESH)
+            raise SetupError(RESIZE_NEEDS_MESH)
         # The first process prints the warnings for all, unless `launch` already has.
         is_quiet = bool(process.process_id) or process.parent is not None
         site_policy = load_policy(policy)

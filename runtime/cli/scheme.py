@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.cli.output import print_diagnostics
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 
 if TYPE_CHECKING:
     from diamond.dsl.diagnostics.diagnostic import Diagnostic
@@ -52,13 +52,13 @@ def load_policy(file: str | None) -> Policy | None:
 
     Raises:
         SchemeError: If the file has errors.
-        EnvironmentProblem: If it has no policy.
+        SetupError: If it has no policy.
     """
     if file is None:
         return None
     policy = load_scheme(file, ())[0].policy
     if policy is None:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"{file} has no `policy` block: write `policy {{ every = 50 }}`"
         )
     return policy

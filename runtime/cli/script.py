@@ -11,7 +11,7 @@ import click
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.runtime.cli.guard import report_reason
 from diamond.runtime.cli.process import ProcessOptions, process_options
-from diamond.runtime.failures import Failure, RunFailed
+from diamond.runtime.failures import Failure, RunError
 from diamond.runtime.processes.heartbeat import Heartbeat
 from diamond.runtime.processes.peer_failure import die_with_parent
 
@@ -26,7 +26,7 @@ def script(file: str, arguments: str, process: ProcessOptions) -> int:
         die_with_parent(process.parent)
     with (
         Heartbeat(process.heartbeat_file).keep_writing() as progress,
-        report_reason(progress.give_reason),
+        report_reason(progress.set_exit_reason),
     ):
         # Before the script runs: its first array would start JAX without the others.
         peers = process.join(Path(file).name, progress)
@@ -46,8 +46,8 @@ def script(file: str, arguments: str, process: ProcessOptions) -> int:
             raise
         except SystemExit as leaving:
             if leaving.code not in (None, 0):
-                raise RunFailed(f"{file} ended with {leaving.code}") from leaving
+                raise RunError(f"{file} ended with {leaving.code}") from leaving
         except Exception as error:
             traceback.print_exception(error)
-            raise RunFailed(f"{file} failed: {type(error).__name__}") from error
+            raise RunError(f"{file} failed: {type(error).__name__}") from error
     return 0

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.failures import DataError, reason_of
+from diamond.runtime.failures import DataError, format_reason
 
 # Examples are shuffled, so a block is read for almost each of them, and should cost
 # little more than the example itself. Changing it would break runs, whose records have
@@ -148,7 +148,7 @@ class BlockFile(BlockChecksums):
                 data += part
         except OSError as error:
             raise DataError(
-                f"{self.path} cannot be read at byte {start:,}: {reason_of(error)}"
+                f"{self.path} cannot be read at byte {start:,}: {format_reason(error)}"
             ) from error
         # A block that is read for the first time has no checksum yet that would tell.
         # One before the place where a file was cut short is as it was.

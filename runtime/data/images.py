@@ -36,7 +36,7 @@ from diamond.runtime.data.dataset import (
 )
 from diamond.runtime.data.paths import CACHE, MAX_EAGER_BYTES, find_files, make_cache
 from diamond.runtime.data.sampling import random_bits, split_held_out
-from diamond.runtime.failures import DataError, reason_of
+from diamond.runtime.failures import DataError, format_reason
 
 CHANNELS = 3
 # Images that are decoded between two writes.
@@ -181,12 +181,12 @@ def _decode_once(
     path = root / CACHE / f"{name}.npy"
     try:
         make_cache(root)
-        descriptor = files.open_plain(path.parent, path.name, os.O_RDWR | os.O_CREAT)
+        descriptor = files.open_regular(path.parent, path.name, os.O_RDWR | os.O_CREAT)
         with os.fdopen(descriptor, "r+b") as file:
             fcntl.flock(file, fcntl.LOCK_EX)  # other processes wait
             _write_missing(file, paths, size, log)
     except OSError as error:
-        raise DataError(f"{path} cannot be written: {reason_of(error)}") from error
+        raise DataError(f"{path} cannot be written: {format_reason(error)}") from error
     array = np.lib.format.open_memmap(path, mode="r")
     # Large arrays are not mapped, for the reasons in `blocks.py`.
     is_large = array.nbytes > MAX_EAGER_BYTES
@@ -231,7 +231,7 @@ def decode_image(path: Path, size: tuple[int, int]) -> bytes:
             return bytes(scaled.tobytes())
     except READ_ERRORS as error:
         raise DataError(
-            f"{path} cannot be read as an image: {reason_of(error)}"
+            f"{path} cannot be read as an image: {format_reason(error)}"
         ) from error
 
 

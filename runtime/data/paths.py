@@ -30,7 +30,7 @@ def make_cache(root: Path) -> Path:
     files.make_folder(folder)
     with files.lock_folder(folder):
         if not (folder / ".gitignore").exists():
-            files.replace_plain(folder, ".gitignore", b"*\n")
+            files.write_atomic(folder, ".gitignore", b"*\n")
     return folder
 
 

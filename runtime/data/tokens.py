@@ -21,7 +21,7 @@ from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.runtime import files
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.paths import CACHE, find_file, make_cache
-from diamond.runtime.failures import DataError, reason_of
+from diamond.runtime.failures import DataError, format_reason
 
 PART_SIZE = 32 * 2**20  # bytes of text per cache file
 TEXT_SIZE = 2**16  # bytes per string that the tokenizer is given
@@ -102,7 +102,8 @@ def encode_documents(
                 parts.append(end)
     except OSError as error:
         raise DataError(
-            f"{root / CACHE} cannot be written: {reason_of(error)}; tokens are kept "
+            f"{root / CACHE} cannot be written: {format_reason(error)}; tokens are "
+            f"kept "
             "there, to be encoded once"
         ) from error
     separator_id = None if separator is None else int(end[0])
@@ -115,7 +116,7 @@ def _encode_once(
 ) -> TokenIds:
     with contextlib.suppress(OSError, ValueError, EOFError):  # missing or damaged
         # A token of 4 bytes for each byte of text at most, after a header.
-        data = files.read_plain(path.parent, path.name, 4 * PART_SIZE + 2**10)
+        data = files.read_regular(path.parent, path.name, 4 * PART_SIZE + 2**10)
         saved: TokenIds = np.load(io.BytesIO(data))
         return saved
     if len(text) >= TEXT_SIZE:  # else there might be a line for each of many files
@@ -126,7 +127,7 @@ def _encode_once(
     )
     file = io.BytesIO()
     np.save(file, tokens)
-    files.replace_plain(path.parent, path.name, file.getvalue())
+    files.write_atomic(path.parent, path.name, file.getvalue())
     return tokens
 
 

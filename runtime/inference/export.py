@@ -10,7 +10,7 @@ from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Text, Transformer
-from diamond.runtime.failures import EnvironmentProblem, SchemeProblem, reason_of
+from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_of_adapter, merge_adapters
 from diamond.runtime.weights.hugging_face import (
@@ -46,9 +46,9 @@ def export_weights(
         dtype: One of `DTYPES`; None for the type of the run's parameters.
 
     Raises:
-        EnvironmentProblem: If the folder holds no run, or the file cannot be written.
-        SchemeProblem: If `transformers` has no such model, or a weight is too large
-            for `dtype`.
+        SetupError: If the folder holds no run, or the file cannot be written.
+        InvalidSchemeError: If `transformers` has no such model, or a weight is too
+            large for `dtype`.
         ValueError: If there is no such `dtype`.
     """
     if dtype is not None and dtype not in DTYPES:
@@ -57,7 +57,7 @@ def export_weights(
     scheme, tensors = run.scheme, run.tensors
     term = scheme.train.adapt
     if term is None and adapter:
-        raise EnvironmentProblem(f"`{scheme.name}` has no `adapt`, and so no adapter")
+        raise SetupError(f"`{scheme.name}` has no `adapt`, and so no adapter")
     if term is not None and not adapter:
         tensors = merge_adapters(tensors, term)
     if dtype is not None:  # after the merge, to round once
@@ -71,23 +71,23 @@ def export_weights(
                 tensors = {name: tensors[name] for name in names}
             write_tensors(to, tensors, {"scheme": scheme.name, "step": str(run.step)})
         elif to.suffix:
-            raise EnvironmentProblem(f"{to} is neither a {SUFFIX} file nor a folder")
+            raise SetupError(f"{to} is neither a {SUFFIX} file nor a folder")
         elif isinstance(scheme.model, Transformer) and not _has_experts(scheme):
             others = _list_other_files(run)
             write_folder(scheme.model, tensors, to, others.pop(CONFIG, None))
             for name, data in others.items():
                 (to / name).write_bytes(data)
         else:
-            raise SchemeProblem(
+            raise InvalidSchemeError(
                 "only a `transformer` without experts can be written as a folder for "
                 f"transformers: write a {SUFFIX} file"
             )
     except ValueError as error:
-        raise SchemeProblem(f"`{scheme.name}` cannot be written: {error}") from error
-    except OSError as error:
-        raise EnvironmentProblem(
-            f"{to} cannot be written: {reason_of(error)}"
+        raise InvalidSchemeError(
+            f"`{scheme.name}` cannot be written: {error}"
         ) from error
+    except OSError as error:
+        raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
     return run.step
 
 
@@ -96,7 +96,7 @@ def _cast_tensors(tensors: Tensors, dtype: str) -> Tensors:
         with np.errstate(over="raise"):
             return {name: x.astype(DTYPES[dtype]) for name, x in tensors.items()}
     except FloatingPointError as error:
-        raise SchemeProblem(
+        raise InvalidSchemeError(
             f"a weight is too large for {dtype}: take bf16, or the type of the run"
         ) from error
 

@@ -15,7 +15,7 @@ from diamond.dsl.vocabulary.training import Arrays
 from diamond.runtime.data.arrays import READ_ERRORS
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import CACHE
-from diamond.runtime.failures import DataError, reason_of
+from diamond.runtime.failures import DataError, format_reason
 from diamond.runtime.inference.trained_run import TrainedRun
 
 INPUTS = "x"
@@ -126,7 +126,7 @@ def _read_array(file: Path, name: str) -> Array:
     except KeyError:
         raise DataError(f"{file} has no array `{name}`") from None
     except READ_ERRORS as error:
-        raise DataError(f"{file} cannot be read: {reason_of(error)}") from error
+        raise DataError(f"{file} cannot be read: {format_reason(error)}") from error
 
 
 def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewExamples:

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.training import BinaryCrossEntropy, CrossEntropy
-from diamond.runtime.failures import SchemeProblem, reason_of
+from diamond.runtime.failures import InvalidSchemeError, format_reason
 from diamond.runtime.inference.new_examples import Source, read_new_examples
 from diamond.runtime.inference.trained_run import build_model, read_run
 
@@ -33,7 +33,7 @@ def predict_examples(
 
     Raises:
         DataError: If the examples cannot be read.
-        SchemeProblem: If they do not fit the model.
+        InvalidSchemeError: If they do not fit the model.
     """
     run = read_run(folder)
     examples = read_new_examples(run, inputs)
@@ -44,8 +44,8 @@ def predict_examples(
         jax.eval_shape(apply, params, first)
     except (ValueError, TypeError) as error:
         shape = list(first.shape[1:])
-        raise SchemeProblem(
-            f"examples of shape {shape} do not fit the model: {reason_of(error)}"
+        raise InvalidSchemeError(
+            f"examples of shape {shape} do not fit the model: {format_reason(error)}"
         ) from error
     params = jax.device_put(params)
     parts = [

@@ -18,7 +18,7 @@ from diamond.compiler.parallelism.layers.ring_attention import split_heads
 from diamond.dsl.vocabulary.training import Text, Transformer
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.text import VOCABULARY
-from diamond.runtime.failures import SchemeProblem
+from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.inference.trained_run import build_model, read_run
 from diamond.runtime.models.functional import Functional
 
@@ -95,13 +95,13 @@ def sample_text(
         seed: Likewise.
 
     Raises:
-        SchemeProblem: If the run has no transformer for text, or no place for as many
-            tokens.
+        InvalidSchemeError: If the run has no transformer for text, or no place for as
+            many tokens.
     """
     run = read_run(folder)
     term, data = run.scheme.model, run.scheme.data
     if not isinstance(term, Transformer) or not isinstance(data, Text):
-        raise SchemeProblem(
+        raise InvalidSchemeError(
             f"`{run.scheme.name}` is no `transformer` trained on `text`"
         )
     coder: _Bytes | _SubwordTokenizer = _Bytes()
@@ -124,7 +124,7 @@ def sample_text(
     try:
         first = next(tokens)
     except ValueError as error:
-        raise SchemeProblem(str(error)) from error
+        raise InvalidSchemeError(str(error)) from error
     yield prompt
     yield from coder.decode(known, itertools.chain([first], tokens))
 

@@ -22,7 +22,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Transformer
 from diamond.runtime import files
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.failures import EnvironmentProblem, SchemeProblem, reason_of
+from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.models import functional, module_factory
 from diamond.runtime.models.adapters import merge_adapters
 from diamond.runtime.models.functional import Functional
@@ -64,14 +64,15 @@ class TrainedRun(NamedTuple):
             name: The file in the run folder; a party may have one of its own.
 
         Raises:
-            EnvironmentProblem: If the run does not know it.
+            SetupError: If the run does not know it.
         """
         try:
-            data = files.read_plain(self.folder, name, MAX_INPUTS)
+            data = files.read_regular(self.folder, name, MAX_INPUTS)
             return files.check_type(dict, files.parse_json(data))
         except (OSError, ValueError, TypeError) as error:
-            raise EnvironmentProblem(
-                f"{self.folder / name} cannot be read: {reason_of(error)}; start the "
+            raise SetupError(
+                f"{self.folder / name} cannot be read: {format_reason(error)}; start "
+                f"the "
                 "run again, which writes it"
             ) from error
 
@@ -83,24 +84,22 @@ def read_run(folder: Path) -> TrainedRun:
     if the scheme has an `average`.
 
     Raises:
-        EnvironmentProblem: If the folder holds no run, or no single model.
+        SetupError: If the folder holds no run, or no single model.
     """
     run = RunFolder(folder)
     reader = CheckpointReader(run.checkpoints)
     step = reader.latest_step()
     if step is None:
-        raise EnvironmentProblem(f"{folder} holds no complete checkpoint")
+        raise SetupError(f"{folder} holds no complete checkpoint")
     meta = reader.metadata(step)
     if (engine := meta["fields"]["engine"]) == "reference":
-        raise EnvironmentProblem(
-            f"{folder} is a run of the reference engine: train it anew"
-        )
+        raise SetupError(f"{folder} is a run of the reference engine: train it anew")
     try:
         # The name is that of no file: settings are those of the run, whatever weights
         # lie in this folder now.
         scheme, _ = load_text(meta["scheme"], f"{folder}/scheme")
     except SchemeError as error:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"{folder} has a scheme that cannot be read: {error}; name its --plugin"
         ) from error
     if scheme.train.keep is not None:
@@ -123,7 +122,7 @@ def _average_copies(scheme: Scheme, array: NDArray[Any]) -> NDArray[Any]:
     """Returns the mean over the leading dims, which loose axes have."""
     axes = make_mesh_axes(scheme)
     if any(isinstance(axis.strategy, Ensemble) for axis in axes):
-        raise EnvironmentProblem(
+        raise SetupError(
             f"`{scheme.name}` is an ensemble of several models: export the run of "
             "its student"
         )
@@ -168,18 +167,20 @@ def build_model(
         own: The model, where it was the caller's own.
 
     Raises:
-        SchemeProblem: If the scheme names no model and none is given, or it has
+        InvalidSchemeError: If the scheme names no model and none is given, or it has
             experts.
     """
     scheme, tensors = run.scheme, run.tensors
     term, adapt = scheme.model, scheme.train.adapt
     if term is None and own is None:
-        raise SchemeProblem(
+        raise InvalidSchemeError(
             f"`{scheme.name}` was trained with a model of your own: pass it to "
             "`diamond.predict` in Python"
         )
     if any(isinstance(each.strategy, Expert) for each in scheme.parallelism):
-        raise SchemeProblem("mixtures of experts route whole batches, and are not here")
+        raise InvalidSchemeError(
+            "mixtures of experts route whole batches, and are not here"
+        )
     if adapt is not None:
         tensors = merge_adapters(tensors, adapt)
     if own is not None:

@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary.members import (
 )
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.rounds.orders import make_rules
 from diamond.runtime.processes.elastic import find_size_problem
 
@@ -30,11 +30,11 @@ def check_scheme(scheme: Scheme, least: int) -> None:
         least: The fewest members that go on.
 
     Raises:
-        EnvironmentProblem: If not, with the reasons.
+        SetupError: If not, with the reasons.
     """
     axis, train = scheme.mesh[0], scheme.train
     if all(block.axis != axis.name for block in scheme.replicas):
-        raise EnvironmentProblem(
+        raise SetupError(
             "--engine actors gives each copy of the outermost axis a process of its "
             f"own, but `{axis.name}` has no copies: put an axis with `replicas` first"
         )
@@ -56,7 +56,7 @@ def check_scheme(scheme: Scheme, least: int) -> None:
             scheme, make_rules(scheme, least).smallest_group
         )
     if problems:
-        raise EnvironmentProblem("\n".join(problems))
+        raise SetupError("\n".join(problems))
 
 
 def find_meeting_problem(scheme: Scheme, size: int) -> str:

@@ -5,7 +5,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
-from diamond.runtime.failures import EndedWith, RunFailed
+from diamond.runtime.failures import ChildExitError, RunError
 from diamond.runtime.islands.carriers.carrier import Carrier
 from diamond.runtime.islands.frames import Message
 
@@ -97,8 +97,8 @@ def drive(
         max_restarts: How often all members may be lost without progress.
 
     Raises:
-        EndedWith: If a member has failed in training, or before any progress.
-        RunFailed: If no member stays.
+        ChildExitError: If a member has failed in training, or before any progress.
+        RunError: If no member stays.
     """
 
     def tell(kind: str, member: int = -1, message: Message | None = None) -> None:
@@ -133,7 +133,7 @@ def drive(
                 tell(said, member, message)
             elif member in ready or not has_trained:
                 # Else its host is at fault, since others have started: it is only lost.
-                raise EndedWith(details["reason"], details["code"])
+                raise ChildExitError(details["reason"], details["code"])
         if carrier.now() >= coordinator.deadline:
             tell(TICK)
         # Steps that are taken again from a checkpoint are no progress.
@@ -148,7 +148,7 @@ def drive(
             ready.discard(member)
             # A machine takes many members with it, which is one failure and not many.
             if num_failed > max_restarts * num_members:
-                raise RunFailed(
+                raise RunError(
                     f"member {member} {reason}, and no restart is left: {num_failed} "
                     "were lost without progress; see --restarts"
                 )

@@ -18,10 +18,10 @@ from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.identity import (
     check_identity,
     describe_run,
-    update_digests,
+    migrate_digests,
 )
 from diamond.runtime.data import Batch
-from diamond.runtime.failures import RunFailed
+from diamond.runtime.failures import RunError
 from diamond.runtime.islands.frames import Message
 from diamond.runtime.islands.ledger import Schedule, locate_lot
 from diamond.runtime.training.run_folder import RunFolder
@@ -49,7 +49,7 @@ class Job:
         # Rounds have the state of the mesh engine, so either goes on from the other.
         engine = "server" if self.has_server else "mesh"
         digests = session.data.fingerprint.digests
-        self._meta = describe_run(scheme, engine, digests, session.own)
+        self._meta = describe_run(scheme, engine, digests, session.user_parts)
         self._batch = next(iter(session.data.example_shapes().values())).shape[0]
 
     def read_lot(self, lot: int) -> Batch:
@@ -68,12 +68,14 @@ class Job:
         """Returns the newest step that was saved and its clock, or zeros.
 
         Raises:
-            EnvironmentProblem: If it belongs to another scheme or other data.
+            SetupError: If it belongs to another scheme or other data.
         """
         step = self.store.latest_step()
         if step is None:
             return 0, 0
-        saved = update_digests(self.store.metadata(step), self.session.data.fingerprint)
+        saved = migrate_digests(
+            self.store.metadata(step), self.session.data.fingerprint
+        )
         check_identity(
             saved, self._meta | {"way_out": "give another folder with --out"}
         )
@@ -88,14 +90,14 @@ class Job:
             clock: Steps that were taken, by which exchanges are due.
 
         Raises:
-            RunFailed: If it is not finite, or cannot be written.
+            RunError: If it is not finite, or cannot be written.
         """
         # Fewer members than all may have trained on within one step of the run.
         is_saved = step in self.store.all_steps()
         if is_saved and self.store.metadata(step).get("clock", step) == clock:
             return
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state)):
-            raise RunFailed(f"the state of step {step:,} is not finite{_ADVICE}")
+            raise RunError(f"the state of step {step:,} is not finite{_ADVICE}")
         state = state._replace(step=np.asarray(step, np.int32))
         self.store.save(step, state, self._meta | {"clock": clock})
         self._run.write_inputs(self.session.inputs)
@@ -105,9 +107,9 @@ def read_loss(metrics: Mapping[str, Any], step: int) -> float:
     """Returns the mean loss of a member's devices in one step.
 
     Raises:
-        RunFailed: If it is not finite.
+        RunError: If it is not finite.
     """
     loss = float(np.asarray(metrics["loss"]).mean())
     if not math.isfinite(loss):
-        raise RunFailed(f"the loss is not finite after step {step:,}{_ADVICE}")
+        raise RunError(f"the loss is not finite after step {step:,}{_ADVICE}")
     return loss

@@ -8,7 +8,7 @@ from typing import Any
 from diamond.dsl.emit import emit
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.failures import Interrupted
+from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.islands.carriers.carrier import Carrier
 from diamond.runtime.islands.check import check_scheme
 from diamond.runtime.islands.drive import drive
@@ -48,8 +48,8 @@ def launch_islands(launch: IslandLaunch, progress: Progress) -> dict[str, Any]:
     """Runs members until all steps are taken, and returns the result.
 
     Raises:
-        EnvironmentProblem: If the scheme does not allow it.
-        Interrupted: If a signal has ended the run.
+        SetupError: If the scheme does not allow it.
+        RunInterruptedError: If a signal has ended the run.
     """
     check_scheme(launch.scheme, launch.least)
     # On the CPU, since the GPUs are the members'. What is wrong with data, model or
@@ -73,13 +73,13 @@ def launch_islands(launch: IslandLaunch, progress: Progress) -> dict[str, Any]:
             started | {"scheme": emit(scheme), "root": str(launch.root.resolve())}
         )
         coordinator = make_coordinator(job, launch.least, job.find_start, record.note)
-        carrier, signals = enter(launch.carrier), enter(SignalCounter())
+        carrier, signals = enter(launch.carrier), enter(SignalCounter().listen())
         progress.note(f"starting {num_members} members, which compile first")
 
         def should_stop() -> bool:
             if signals.count > 1 or (signals.count and not record.num_steps):
                 when = "without saving" if record.num_steps else "before any step"
-                raise Interrupted(f"stopped {when}", signals.signal_number or 0)
+                raise RunInterruptedError(f"stopped {when}", signals.signal_number or 0)
             return bool(signals.count)
 
         drive(
@@ -91,7 +91,7 @@ def launch_islands(launch: IslandLaunch, progress: Progress) -> dict[str, Any]:
             max_restarts=launch.restarts,
         )
     if signals.signal_number is not None and record.step < record.num_steps:
-        raise Interrupted(
+        raise RunInterruptedError(
             f"stopped after step {record.step}; all is saved, and the same command"
             " goes on from here",
             signals.signal_number,

@@ -12,7 +12,7 @@ from typing import Any, TextIO
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import count_shares
 from diamond.runtime import files
-from diamond.runtime.failures import EnvironmentProblem, RunFailed, reason_of
+from diamond.runtime.failures import RunError, SetupError, format_reason
 from diamond.runtime.progress import Progress
 from diamond.runtime.supervisor.report import EVENTS
 from diamond.runtime.training.metrics import (
@@ -59,7 +59,7 @@ class Record:
         """Records an event.
 
         Raises:
-            RunFailed: If it cannot be written.
+            RunError: If it cannot be written.
         """
         kind, step = event["event"], event.get("step", 0)
         try:
@@ -67,8 +67,8 @@ class Record:
             line = to_json_line(stamp | event)
             print(line, file=self._events, flush=kind != "heard")
         except OSError as error:
-            raise RunFailed(
-                f"{EVENTS} cannot be written: {reason_of(error)}"
+            raise RunError(
+                f"{EVENTS} cannot be written: {format_reason(error)}"
             ) from error
         self.counts[kind] += 1
         who, say = f"{self._axis.name} {event.get('place')}", self._progress.note
@@ -123,7 +123,7 @@ def open_record(run: RunFolder, scheme: Scheme, progress: Progress) -> Iterator[
     """Opens the logs of a run, to go on after its newest checkpoint.
 
     Raises:
-        EnvironmentProblem: If they cannot be used.
+        SetupError: If they cannot be used.
     """
     start = max(run.saved_steps(), default=0)
     with MetricsLog(run.metrics, start) as log:
@@ -142,7 +142,7 @@ def read_events(run: RunFolder) -> list[dict[str, Any]]:
     """Returns the events of a run, without lines that a crash has cut short.
 
     Raises:
-        EnvironmentProblem: If they cannot be read.
+        SetupError: If they cannot be read.
     """
     events = []
     with _open_events(run, os.O_RDONLY, "r") as lines:
@@ -155,9 +155,9 @@ def read_events(run: RunFolder) -> list[dict[str, Any]]:
 def _open_events(run: RunFolder, flags: int, mode: str) -> Any:
     try:
         return os.fdopen(
-            files.open_plain(run.path, EVENTS, flags), mode, errors="replace"
+            files.open_regular(run.path, EVENTS, flags), mode, errors="replace"
         )
     except OSError as error:
-        raise EnvironmentProblem(
-            f"{run.path / EVENTS} cannot be used: {reason_of(error)}"
+        raise SetupError(
+            f"{run.path / EVENTS} cannot be used: {format_reason(error)}"
         ) from error

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from diamond.runtime.checkpoints.leaves import name_leaves
-from diamond.runtime.failures import EnvironmentProblem, RunFailed
+from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.islands.carriers.carrier import Link
 from diamond.runtime.islands.carriers.threads import ThreadCarrier
 from diamond.runtime.islands.drive import LOST, STOP, TICK, Input, deliver
@@ -48,7 +48,7 @@ def select_last_start(events: Events) -> Events:
     """Returns the events from the last start that has trained to the end of its run.
 
     Raises:
-        EnvironmentProblem: If there are none, or they begin at a checkpoint.
+        SetupError: If there are none, or they begin at a checkpoint.
     """
     starts: list[list[dict[str, Any]]] = []
     for event in events:
@@ -58,21 +58,17 @@ def select_last_start(events: Events) -> Events:
             starts[-1].append(event)
     trained = [s for s in starts if any(event["event"] == "met" for event in s)]
     if not trained:
-        raise EnvironmentProblem("this is no run of `diamondc launch --engine actors`")
+        raise SetupError("this is no run of `diamondc launch --engine actors`")
     for event in trained[-1]:
         if event["event"] == "begun" and event["step"]:
-            raise EnvironmentProblem(
+            raise SetupError(
                 f"the run went on from its checkpoint of step {event['step']:,}, and "
                 "a replay begins at the first step"
             )
     if all(event["event"] != "ended" for event in trained[-1]):
-        raise EnvironmentProblem(
-            "the run has not ended: let it end, or stop it by Ctrl-C"
-        )
+        raise SetupError("the run has not ended: let it end, or stop it by Ctrl-C")
     if [e.get("serial") for e in trained[-1]] != [*range(len(trained[-1]))]:
-        raise EnvironmentProblem(
-            "lines of the run's events.jsonl are missing or damaged"
-        )
+        raise SetupError("lines of the run's events.jsonl are missing or damaged")
     return trained[-1]
 
 
@@ -87,7 +83,7 @@ def replay_compiled(
         train: From `compile_member`.
 
     Raises:
-        RunFailed: If a member does something else than it did.
+        RunError: If a member does something else than it did.
     """
     unheard: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
 
@@ -97,7 +93,7 @@ def replay_compiled(
             if heard := carrier.receive(PATIENCE):
                 unheard[heard[0], heard[1].head["do"]].append(heard[1])
             elif carrier.now() > deadline:
-                raise RunFailed(f"member {member} does not say `{kind}`, as it did")
+                raise RunError(f"member {member} does not say `{kind}`, as it did")
         return unheard[member, kind].popleft()
 
     with tempfile.TemporaryDirectory() as folder:
@@ -134,7 +130,7 @@ def replay_reference(job: Job, events: Events) -> Deviation:
     try:
         followed = list(replay.follow(events))
     except ValueError as error:
-        raise RunFailed(f"the reference engine cannot follow: {error}") from error
+        raise RunError(f"the reference engine cannot follow: {error}") from error
     losses = []
     for meeting, expected in zip(meetings, followed, strict=True):
         difference = np.concatenate(meeting["losses"]) - np.concatenate(expected)
@@ -151,5 +147,5 @@ def replay_reference(job: Job, events: Events) -> Deviation:
 def _load_result(job: Job, events: Events) -> dict[str, Any]:
     step = max(event["step"] for event in events if event["event"] == "saved")
     if step not in job.store.all_steps():
-        raise RunFailed(f"{job.store.folder} has no checkpoint of step {step:,}")
+        raise RunError(f"{job.store.folder} has no checkpoint of step {step:,}")
     return job.store.load_arrays(step, ("",))

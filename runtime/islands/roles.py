@@ -18,7 +18,7 @@ from diamond.runtime.islands.server.model import ServedModel
 from diamond.runtime.islands.server.pacing import make_pacing
 from diamond.runtime.islands.server.server import Server
 from diamond.runtime.islands.server.worker import Worker
-from diamond.runtime.training.session import raise_scheme_problems
+from diamond.runtime.training.session import wrap_value_errors
 
 
 def make_coordinator(
@@ -60,11 +60,11 @@ def compile_member(
         same session.
 
     Raises:
-        SchemeProblem: If a step cannot be cut where members meet.
+        InvalidSchemeError: If a step cannot be cut where members meet.
     """
     session = job.session
     scheme, task, shapes = session.scheme, session.task, session.data.example_shapes()
-    with raise_scheme_problems():
+    with wrap_value_errors():
         if job.has_server:
             return Worker(job, build_worker(scheme, task, shapes, devices)).run
         island = Island(scheme, task, session.plan, shapes, devices)

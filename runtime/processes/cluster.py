@@ -9,7 +9,7 @@ import importlib.util
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 
 SLURM = (
     "SLURM_JOB_ID",
@@ -58,7 +58,7 @@ def find_cluster(
         environment: The environment variables.
 
     Raises:
-        EnvironmentProblem: If the options or the variables are incomplete.
+        SetupError: If the options or the variables are incomplete.
 
     Example:
         >>> find_cluster(None, None, None, {})
@@ -72,13 +72,13 @@ def find_cluster(
         if cluster is not None or coordinator is None:
             return cluster
     if coordinator is None or num_processes is None or process_id is None:
-        raise EnvironmentProblem(
+        raise SetupError(
             "several processes need all of --coordinator HOST:PORT, --num-processes N "
             "and --process-id I"
         )
     _check_address(coordinator)
     if process_id >= num_processes:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"--process-id {process_id} of --num-processes {num_processes}: the last "
             f"id is {num_processes - 1}"
         )
@@ -88,7 +88,7 @@ def find_cluster(
 def _check_address(address: str) -> None:
     host, _, port = address.rpartition(":")
     if not host or not port.isdigit() or not 0 < int(port) < 2**16:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"--coordinator {address} is not of the form HOST:PORT, such as "
             "10.0.0.1:9000"
         )
@@ -107,7 +107,7 @@ def _detect_cluster(
                 return Cluster("Open MPI", coordinator)
             address = coordinator or environment.get(JAX_ADDRESS)
             if address is None:
-                raise EnvironmentProblem(
+                raise SetupError(
                     "this mpirun does not provide the address of the first process "
                     "(Open MPI 5 no longer does): add --coordinator HOST:PORT, with a "
                     "free port on its host"
@@ -118,7 +118,7 @@ def _detect_cluster(
         return Cluster("SLURM", coordinator) if has_others else None
     if all(name in environment for name in KUBERNETES):
         if importlib.util.find_spec("kubernetes") is None:
-            raise EnvironmentProblem(
+            raise SetupError(
                 "this is a pod of an indexed job: install jax[k8s], so that jax can "
                 "find the others, or add --coordinator, --num-processes and "
                 "--process-id (--num-processes 1 if each pod is a separate run)"

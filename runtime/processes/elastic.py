@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from diamond.dsl.legality import iter_findings
 from diamond.dsl.vocabulary import ParameterServer, Scheme
 from diamond.dsl.vocabulary.scheme import Axis
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.layout import devices_per_process, join_choices
 
 
@@ -46,7 +46,7 @@ def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> Elastic
         max_hosts: The largest number of hosts.
 
     Raises:
-        EnvironmentProblem: If the number of copies over the outermost axis cannot
+        SetupError: If the number of copies over the outermost axis cannot
             change, or the scheme cannot run on `min_hosts`.
 
     Example:
@@ -78,7 +78,7 @@ def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> Elastic
         else:
             sizes[num_hosts] = size
     if min_hosts in problems:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"the scheme cannot run on {min_hosts} of {max_hosts} hosts: "
             f"{problems[min_hosts]}; it can run on {join_choices(list(sizes))}"
         )
@@ -100,10 +100,10 @@ def check_partition(scheme: Scheme) -> None:
     """Checks that no copy has examples of its own, which would go with it.
 
     Raises:
-        EnvironmentProblem: If the data has a `partition`.
+        SetupError: If the data has a `partition`.
     """
     if getattr(scheme.data, "partition", None) is not None:
-        raise EnvironmentProblem(
+        raise SetupError(
             "the number of copies cannot change with `partition`, which gives each "
             "site its own examples: use a fixed number of hosts, without --resize"
         )
@@ -113,7 +113,7 @@ def find_elastic_axis(scheme: Scheme) -> Axis:
     """Returns the outermost axis, whose number of copies can change.
 
     Raises:
-        EnvironmentProblem: If it has no replicas, if its members are sites with their
+        SetupError: If it has no replicas, if its members are sites with their
             own examples, or if it has a parameter server: then a lost member would lose
             its shard of the optimizer's state.
     """
@@ -122,14 +122,14 @@ def find_elastic_axis(scheme: Scheme) -> Axis:
     for block in scheme.replicas:
         if axis is not None and block.axis == axis.name:
             if isinstance(block.centralization, ParameterServer):
-                raise EnvironmentProblem(
+                raise SetupError(
                     f"the number of hosts along `{axis.name}` cannot change: with a "
                     "parameter server, each has a part of the optimizer's state; use "
                     "an all-reduce, or a fixed number of hosts"
                 )
             return axis
     reason = "there is no mesh" if axis is None else f"`{axis.name}` has none"
-    raise EnvironmentProblem(
+    raise SetupError(
         "the number of hosts can only change if the outermost axis of the mesh has "
         f"replicas, but {reason}; use a fixed number of hosts"
     )

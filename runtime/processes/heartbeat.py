@@ -26,7 +26,7 @@ class Heartbeat:
         >>> with Heartbeat(path).keep_writing() as heartbeat:
         ...     heartbeat.advance(3)
         ...     heartbeat.write()
-        ...     heartbeat.give_reason("the loss is not finite")
+        ...     heartbeat.set_exit_reason("the loss is not finite")
         >>> read_heartbeat(path)
         (3, 'the loss is not finite')
     """
@@ -64,7 +64,7 @@ class Heartbeat:
         partial.write_text(json.dumps({"step": self._step, "reason": self._reason}))
         partial.replace(self._path)
 
-    def give_reason(self, reason: str) -> None:
+    def set_exit_reason(self, reason: str) -> None:
         """Writes why the process ends."""
         self._reason = reason
         with contextlib.suppress(OSError):

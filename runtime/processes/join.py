@@ -11,11 +11,11 @@ from pathlib import Path
 import jax
 
 from diamond.compiler import compat
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.cluster import Cluster, find_cluster
 from diamond.runtime.processes.peer_failure import handle_aborts
 from diamond.runtime.processes.peers import ALONE, CoordinatedPeers, Peers
-from diamond.runtime.processes.rendezvous import Participant, meet_processes
+from diamond.runtime.processes.rendezvous import Participant, wait_for_processes
 
 # Milliseconds that one process waits for another, practically forever: if the other is
 # lost, its heartbeats stop, and JAX ends this process.
@@ -46,13 +46,13 @@ def join_cluster(
         note: Called with a message about the processes that are still missing.
 
     Raises:
-        EnvironmentProblem: If they cannot connect, or the interface does not exist.
-        PeersLost: If one does not connect in time.
+        SetupError: If they cannot connect, or the interface does not exist.
+        PeerLostError: If one does not connect in time.
     """
     if interface is not None:
         names = [name for _, name in socket.if_nameindex()]
         if interface not in names:
-            raise EnvironmentProblem(
+            raise SetupError(
                 f"this host has no network interface `{interface}`; it has "
                 f"{', '.join(names)}"
             )
@@ -73,7 +73,7 @@ def join_cluster(
             start_timeout,
         )
         participant = Participant(address, num_processes, rank, run)
-        meet_processes(participant, start_timeout, note)
+        wait_for_processes(participant, start_timeout, note)
         jax.distributed.initialize(
             address,
             num_processes,
@@ -83,7 +83,7 @@ def join_cluster(
         )
     except (RuntimeError, ValueError) as error:
         reason = str(error).strip().splitlines()[0]
-        raise EnvironmentProblem(
+        raise SetupError(
             f"the processes could not connect (cluster from {cluster.detected_by}): "
             f"{reason}"
         ) from error
@@ -103,8 +103,8 @@ def find_peers(heartbeat: int) -> Peers:
         heartbeat: As for `join_cluster`.
 
     Raises:
-        EnvironmentProblem: If they cannot connect.
-        PeersLost: If one does not connect in time.
+        SetupError: If they cannot connect.
+        PeerLostError: If one does not connect in time.
 
     Example:
         >>> find_peers(30).num_processes

@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 
 from diamond.dsl.vocabulary.scheme import Axis
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 
 
 def devices_per_process(mesh: Sequence[Axis], num_processes: int) -> int:
@@ -20,7 +20,7 @@ def devices_per_process(mesh: Sequence[Axis], num_processes: int) -> int:
         num_processes: The number of processes.
 
     Raises:
-        EnvironmentProblem: If the processes cannot divide the outermost axes evenly.
+        SetupError: If the processes cannot divide the outermost axes evenly.
 
     Example:
         >>> devices_per_process((Axis("site", 2), Axis("chip", 4)), 4)
@@ -30,12 +30,12 @@ def devices_per_process(mesh: Sequence[Axis], num_processes: int) -> int:
     if _can_divide(mesh, num_processes):
         return num_devices // num_processes
     if not mesh:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"a scheme without a mesh runs in one process, not {num_processes}"
         )
     axes = "; ".join(f"{axis.name} = {axis.size}" for axis in mesh)
     possible = [n for n in range(1, num_devices + 1) if _can_divide(mesh, n)]
-    raise EnvironmentProblem(
+    raise SetupError(
         f"{num_processes} processes cannot share `mesh {{ {axes} }}`: each takes an "
         f"equal part, outermost axes first; use {join_choices(possible)} "
         f"{'process' if possible == [1] else 'processes'}"

@@ -10,7 +10,12 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from diamond.runtime.failures import Aborted, EnvironmentProblem, Failure, PeersLost
+from diamond.runtime.failures import (
+    Failure,
+    NativeAbortError,
+    PeerLostError,
+    SetupError,
+)
 
 # Parts of messages of JAX's coordination service, gloo and Orbax about a lost peer.
 PEER_ERRORS = (
@@ -41,12 +46,12 @@ def as_peer_failure(error: BaseException) -> Failure | None:
     text = str(error)
     first_line = next(iter(text.strip().splitlines()), type(error).__name__)
     if UNREACHED in text:
-        return EnvironmentProblem(
+        return SetupError(
             "the processes cannot reach each other: choose the network interface with "
             f"--interface NAME ({first_line})"
         )
     if any(message in text for message in PEER_ERRORS):
-        return PeersLost(f"another process was lost: {first_line}")
+        return PeerLostError(f"another process was lost: {first_line}")
     return None
 
 
@@ -57,7 +62,7 @@ _logs: list[Path] = []
 
 
 def report_aborts(
-    give_reason: Callable[[str], None], end: Callable[[Failure], object]
+    set_exit_reason: Callable[[str], None], end: Callable[[Failure], object]
 ) -> None:
     """Reports why native code aborts in one line, instead of a log and a stack trace.
 
@@ -66,8 +71,8 @@ def report_aborts(
     deleted if the process succeeds.
 
     Args:
-        give_reason: Writes a reason for the supervisor. It first gets the name of the
-            file, in case the process is killed and no handler runs.
+        set_exit_reason: Writes a reason for the supervisor. It first gets the name of
+            the file, in case the process is killed and no handler runs.
         end: Prints a failure and exits.
     """
     descriptor, name = tempfile.mkstemp(prefix="diamondc-", suffix=".log")
@@ -76,17 +81,17 @@ def report_aborts(
     log = Path(name)
     _logs.append(log)
     atexit.register(log.unlink, missing_ok=True)
-    give_reason(f"the log of native code is in {log}")
+    set_exit_reason(f"the log of native code is in {log}")
 
     def handle(number: int) -> None:
         text = log.read_text(errors="replace")
-        failure: Failure = Aborted(f"native code aborted; its log is in {log}")
+        failure: Failure = NativeAbortError(f"native code aborted; its log is in {log}")
         if any(message in text for message in PEER_ERRORS):
             # JAX names the process if its heartbeats stopped.
             match = re.search(r"stopped sending heartbeats\):\n(\d+)\n", text)
             peer = f"process {match[1]}" if match else "another process"
-            failure = PeersLost(f"{peer} was lost; the log of JAX is in {log}")
-        give_reason(str(failure))
+            failure = PeerLostError(f"{peer} was lost; the log of JAX is in {log}")
+        set_exit_reason(str(failure))
         end(failure)
 
     handle_aborts(handle)

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
 from diamond.runtime import failures
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.stop_consensus import (
     KeyValueStore,
     LocalStop,
@@ -136,8 +136,8 @@ class CoordinatedPeers:
 
 
 def _make_failure(name: str, message: str) -> failures.Failure:
-    """Returns the failure of another process; other errors become `RunFailed`."""
-    return getattr(failures, name, failures.RunFailed)(message)
+    """Returns the failure of another process; other errors become `RunError`."""
+    return getattr(failures, name, failures.RunError)(message)
 
 
 @contextlib.contextmanager
@@ -183,7 +183,7 @@ def check_same_settings(peers: Peers, settings: Mapping[str, str]) -> None:
         settings: The settings of this process, by name.
 
     Raises:
-        EnvironmentProblem: In all processes if settings differ, with values and hosts.
+        SetupError: In all processes if settings differ, with values and hosts.
 
     Example:
         >>> check_same_settings(ALONE, {"train.seed": "0"})
@@ -205,4 +205,4 @@ def check_same_settings(peers: Peers, settings: Mapping[str, str]) -> None:
         lines[MAX_DIFFERENCES:] = [f"  and {len(lines) - MAX_DIFFERENCES} more"]
     title = "the processes have different settings:"
     advice = "use the same scheme, data and versions in all of them"
-    raise EnvironmentProblem("\n".join([title, *lines, advice]))
+    raise SetupError("\n".join([title, *lines, advice]))

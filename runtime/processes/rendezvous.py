@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from diamond.runtime import files
-from diamond.runtime.failures import EnvironmentProblem, PeersLost, PortTaken
+from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
 
 # Seconds after which a process reports, once, which others it waits for.
 SILENCE = 5.0
@@ -54,7 +54,7 @@ class Participant:
         return int(self.address.rpartition(":")[2])
 
 
-def meet_processes(me: Participant, start_timeout: float, note: Note) -> None:
+def wait_for_processes(me: Participant, start_timeout: float, note: Note) -> None:
     """Waits until all processes are present.
 
     Args:
@@ -63,12 +63,12 @@ def meet_processes(me: Participant, start_timeout: float, note: Note) -> None:
         note: Called with a message about missing processes, after `SILENCE`.
 
     Raises:
-        EnvironmentProblem: If the port is in use, or this process does not belong to
+        SetupError: If the port is in use, or this process does not belong to
             the run.
-        PeersLost: If a process does not connect in time.
+        PeerLostError: If a process does not connect in time.
 
     Example:
-        >>> meet_processes(
+        >>> wait_for_processes(
         ...     Participant("127.0.0.1:29500", num_processes=1, rank=0, run="tiny"),
         ...     60,
         ...     print,
@@ -101,7 +101,7 @@ def _wait_for_others(
                     f"{start_timeout:.0f} s"
                 )
                 _send_all(peers, refusal=reason, is_late=True)
-                raise PeersLost(reason)
+                raise PeerLostError(reason)
             if now >= note_at:
                 note_at = deadline
                 text = f"waiting for {missing} at {me.address}"
@@ -127,7 +127,7 @@ def _listen(port: int) -> socket.socket:
     except OSError as error:
         is_taken = error.errno == errno.EADDRINUSE
         reason = "is in use" if is_taken else f"cannot be used ({error.strerror})"
-        raise (PortTaken if is_taken else EnvironmentProblem)(
+        raise (PortInUseError if is_taken else SetupError)(
             f"port {port} of this host {reason}: give all processes another one, with "
             "--coordinator HOST:PORT"
         ) from error
@@ -190,15 +190,15 @@ def _wait_for_first(
                 while text := (answer := _read(first, start_timeout)).get("note"):
                     note(text)
             if answer.get("is_late"):
-                raise PeersLost(answer["refusal"])
+                raise PeerLostError(answer["refusal"])
             if "refusal" in answer:
-                raise EnvironmentProblem(answer["refusal"])
+                raise SetupError(answer["refusal"])
             return
         if time.monotonic() >= note_at:
             note_at = deadline
             note(f"waiting for the first process at {me.address}")
         time.sleep(RETRY_DELAY)
-    raise PeersLost(
+    raise PeerLostError(
         f"the first process did not listen at {me.address} within {start_timeout:.0f} s"
     )
 

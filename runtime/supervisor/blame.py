@@ -9,7 +9,7 @@ import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from diamond.runtime.failures import STOP_SIGNALS, EnvironmentProblem, PeersLost
+from diamond.runtime.failures import STOP_SIGNALS, PeerLostError, SetupError
 
 # Exit codes of a process with an invalid scheme or call.
 REFUSED = (1, 2)
@@ -83,7 +83,7 @@ class Cause:
 
     @property
     def _is_fault_of_host(self) -> bool:
-        return self.after_change and self.code == EnvironmentProblem.exit_code
+        return self.after_change and self.code == SetupError.exit_code
 
 
 def find_cause(statuses: Sequence[WorkerStatus], heartbeat: float) -> Cause | None:
@@ -133,7 +133,7 @@ def blame_stuck(statuses: Sequence[WorkerStatus], text: str) -> Cause:
 
 def _may_follow(status: WorkerStatus) -> bool:
     """Whether a process may have ended because another one was lost."""
-    return status.exit_code in (-signal.SIGABRT, PeersLost.exit_code)
+    return status.exit_code in (-signal.SIGABRT, PeerLostError.exit_code)
 
 
 def _blame_order(status: WorkerStatus) -> tuple[bool, bool, bool, int]:

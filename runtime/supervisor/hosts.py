@@ -12,7 +12,7 @@ Hosts = tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Membership:
+class ElasticConfig:
     """How the number of hosts may change.
 
     Attributes:
@@ -25,13 +25,15 @@ class Membership:
 
 
 class ActiveHosts:
-    """The active hosts of a run: all, or with a `Membership` the available ones.
+    """The active hosts of a run: all, or with a `ElasticConfig` the available ones.
 
     Attributes:
         has_changed: Whether the active hosts have changed.
 
     Example:
-        >>> active = ActiveHosts(4, Membership(ElasticMesh("host", {2: 2, 4: 4}), 300))
+        >>> active = ActiveHosts(
+        ...     4, ElasticConfig(ElasticMesh("host", {2: 2, 4: 4}), 300)
+        ... )
         >>> active.drop_host_of(1)
         >>> active.hosts, str(active)
         ((0, 2), '2 of 4 hosts (host = 2)')
@@ -43,7 +45,7 @@ class ActiveHosts:
         ((0, 1, 2, 3), False)
     """
 
-    def __init__(self, num_hosts: int, membership: Membership | None) -> None:
+    def __init__(self, num_hosts: int, membership: ElasticConfig | None) -> None:
         self.has_changed = False
         self._all: Hosts = tuple(range(num_hosts))
         self._available = self._all

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from diamond.runtime import files
-from diamond.runtime.failures import reason_of
+from diamond.runtime.failures import format_reason
 from diamond.runtime.supervisor.blame import PAUSED, Cause
 from diamond.runtime.supervisor.hosts import Hosts
 
@@ -46,7 +46,7 @@ def write_crash(folder: Path, cause: Cause, start: int, restarts_left: int) -> N
     }
     with _ignore_os_errors(folder, CRASH):
         text = json.dumps(record, indent=1) + "\n"
-        files.replace_plain(folder, CRASH, text.encode())
+        files.write_atomic(folder, CRASH, text.encode())
 
 
 def write_host_change(folder: Path, before: Hosts, now: Hosts, cause: Cause) -> None:
@@ -80,10 +80,10 @@ def write_host_change(folder: Path, before: Hosts, now: Hosts, cause: Cause) -> 
     with _ignore_os_errors(folder, EVENTS):
         earlier = b""
         with contextlib.suppress(FileNotFoundError):
-            earlier = files.read_plain(folder, EVENTS, MAX_BYTES)
+            earlier = files.read_regular(folder, EVENTS, MAX_BYTES)
         # Replaced, not appended to, since backups with hard links share the file.
         line = json.dumps(record) + "\n"
-        files.replace_plain(folder, EVENTS, earlier + line.encode())
+        files.write_atomic(folder, EVENTS, earlier + line.encode())
 
 
 @contextlib.contextmanager
@@ -93,7 +93,7 @@ def _ignore_os_errors(folder: Path, name: str) -> Iterator[None]:
         folder.mkdir(parents=True, exist_ok=True)
         yield
     except OSError as error:
-        print_note(f"{folder / name} could not be written: {reason_of(error)}")
+        print_note(f"{folder / name} could not be written: {format_reason(error)}")
 
 
 def _now() -> str:

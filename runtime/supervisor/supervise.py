@@ -15,15 +15,15 @@ from pathlib import Path
 
 from diamond.runtime.devices import LOCAL_DEVICES
 from diamond.runtime.failures import (
-    EndedWith,
-    EnvironmentProblem,
-    Interrupted,
-    RunFailed,
+    ChildExitError,
+    RunError,
+    RunInterruptedError,
+    SetupError,
 )
-from diamond.runtime.lock import RESTARTS, RunLock
+from diamond.runtime.lock import RESTARTS, hold_lock
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import PAUSED, Cause
-from diamond.runtime.supervisor.hosts import ActiveHosts, Membership
+from diamond.runtime.supervisor.hosts import ActiveHosts, ElasticConfig
 from diamond.runtime.supervisor.watch import SignalCounter, watch
 from diamond.runtime.supervisor.workers import Worker, kill_all, start_worker
 
@@ -33,7 +33,7 @@ MAX_BACKOFF = 60.0  # seconds
 
 
 @dataclass(frozen=True, slots=True)
-class Launch:
+class LaunchConfig:
     """The settings of a supervised run.
 
     Attributes:
@@ -57,24 +57,24 @@ class Launch:
     heartbeat: int
     patience: float | None
     restarts: int
-    membership: Membership | None = None
+    membership: ElasticConfig | None = None
 
 
-def supervise(launch: Launch) -> None:
+def supervise(launch: LaunchConfig) -> None:
     """Runs the processes to the end, and restarts them when one is lost.
 
     With a `membership` they continue without the lost host. All hosts are tried again
     later, unless there would be no restart left if that failed.
 
     Raises:
-        Interrupted: If a signal ended the run.
-        RunFailed: If a process was lost and no restart is left.
-        EndedWith: If a process ended for a reason that a restart would not change; with
-            its exit code.
+        RunInterruptedError: If a signal ended the run.
+        RunError: If a process was lost and no restart is left.
+        ChildExitError: If a process ended for a reason that a restart would not
+            change; with its exit code.
     """
     active = ActiveHosts(launch.num_hosts, launch.membership)
     backoff, losses = Backoff(), 0
-    with SignalCounter() as signals, contextlib.ExitStack() as stack:
+    with SignalCounter().listen() as signals, contextlib.ExitStack() as stack:
         for start in itertools.count():
             can_grow = losses < launch.restarts  # if that fails, it needs a restart
             cause = _run_once(launch, active, signals, can_grow=can_grow)
@@ -96,13 +96,13 @@ def supervise(launch: Launch) -> None:
             if cause.is_crash:
                 report.write_crash(launch.folder, cause, start, restarts_left)
             if cause.is_final:
-                raise EndedWith(text, cause.code or 0)
+                raise ChildExitError(text, cause.code or 0)
             if not restarts_left:
-                raise RunFailed(f"{text}; no restart is left")
+                raise RunError(f"{text}; no restart is left")
             if not losses:
                 # For `diamondc status` alone, so the run goes on without it.
-                with contextlib.suppress(OSError, EnvironmentProblem):
-                    stack.enter_context(RunLock(launch.folder, RESTARTS))
+                with contextlib.suppress(OSError, SetupError):
+                    stack.enter_context(hold_lock(launch.folder, RESTARTS))
             active.drop_host_of(cause.rank)
             if active.hosts != before:
                 report.write_host_change(launch.folder, before, active.hosts, cause)
@@ -124,11 +124,11 @@ def supervise(launch: Launch) -> None:
 
 def _raise_if_signalled(signals: SignalCounter) -> None:
     if signals.signal_number is not None:
-        raise Interrupted("stopped", signals.signal_number)
+        raise RunInterruptedError("stopped", signals.signal_number)
 
 
 def _run_once(
-    launch: Launch, active: ActiveHosts, signals: SignalCounter, *, can_grow: bool
+    launch: LaunchConfig, active: ActiveHosts, signals: SignalCounter, *, can_grow: bool
 ) -> Cause | None:
     """Runs the processes once, and returns why they ended; None if they succeeded."""
     pause = None

@@ -9,7 +9,7 @@ PORT = 29500
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class SchedulerJob:
     """A run that is started by a scheduler.
 
     Attributes:
@@ -35,18 +35,20 @@ class Job:
         return ",".join(map(str, range(self.devices_per_host)))
 
 
-def print_job(scheduler: str, job: Job) -> str:
+def render_job_file(scheduler: str, job: SchedulerJob) -> str:
     """Returns a template for `slurm`, `mpi` or `k8s`.
 
     Example:
-        >>> job = Job("tiny", ("tiny.diamond",), num_hosts=2, devices_per_host=4)
-        >>> print_job("slurm", job).splitlines()[0]
+        >>> job = SchedulerJob(
+        ...     "tiny", ("tiny.diamond",), num_hosts=2, devices_per_host=4
+        ... )
+        >>> render_job_file("slurm", job).splitlines()[0]
         '#!/bin/bash'
     """
     return TEMPLATES[scheduler](job)
 
 
-def _slurm(job: Job) -> str:
+def _slurm(job: SchedulerJob) -> str:
     return f"""#!/bin/bash
 #SBATCH --job-name={job.name}
 #SBATCH --nodes={job.num_hosts}
@@ -64,7 +66,7 @@ srun --kill-on-bad-exit=1 {job.command}
 """
 
 
-def _mpi(job: Job) -> str:
+def _mpi(job: SchedulerJob) -> str:
     return f"""#!/bin/bash
 # Run on the first host; hosts.txt has a line "NAME slots=1" for each host.
 # The run folder must be on a file system that all hosts share.
@@ -79,7 +81,7 @@ mpirun -n {job.num_hosts} --hostfile hosts.txt --map-by node --bind-to none \\
 """
 
 
-def _k8s(job: Job) -> str:
+def _k8s(job: SchedulerJob) -> str:
     name = re.sub(r"[^a-z0-9-]+", "-", job.name.lower()).strip("-") or "run"
     arguments = "\n".join(
         f"            - {_quote_yaml(text)}" for text in ("run", *job.arguments)
@@ -139,7 +141,7 @@ def _quote_yaml(text: str) -> str:
     return f'"{escaped}"'
 
 
-TEMPLATES: Mapping[str, Callable[[Job], str]] = {
+TEMPLATES: Mapping[str, Callable[[SchedulerJob], str]] = {
     "slurm": _slurm,
     "mpi": _mpi,
     "k8s": _k8s,

@@ -1,11 +1,12 @@
 """Watches processes until all have succeeded, one has failed, or a signal arrives."""
 
+import contextlib
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from types import FrameType
 
-from diamond.runtime.failures import heeded_signals
+from diamond.runtime.failures import list_stop_signals
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import (
     PAUSED,
@@ -26,7 +27,7 @@ class SignalCounter:
         count: The number of signals.
 
     Example:
-        >>> with SignalCounter() as signals:
+        >>> with SignalCounter().listen() as signals:
         ...     signal.raise_signal(signal.SIGTERM)
         ...     signals.signal_number == signal.SIGTERM
         True
@@ -36,15 +37,14 @@ class SignalCounter:
         self.signal_number: int | None = None
         self.count = 0
 
-    def __enter__(self) -> "SignalCounter":
-        self._earlier_handlers = {
-            number: signal.signal(number, self._handle) for number in heeded_signals()
-        }
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        for number, handler in self._earlier_handlers.items():
-            signal.signal(number, handler)
+    @contextlib.contextmanager
+    def listen(self) -> Iterator["SignalCounter"]:
+        """Replaces the handlers of the stop signals for the duration of the block."""
+        with contextlib.ExitStack() as stack:
+            for number in list_stop_signals():
+                previous_handler = signal.signal(number, self._handle)
+                stack.callback(signal.signal, number, previous_handler)
+            yield self
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         self.signal_number = self.signal_number or number

@@ -23,8 +23,8 @@ from diamond.compiler.program.program import MAX_STEPS_IN_FLIGHT
 from diamond.dsl.legality.policy import find_crossed_axis
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime import files
-from diamond.runtime.failures import EnvironmentProblem, reason_of
-from diamond.runtime.training.sent_bytes import count_sent_bytes
+from diamond.runtime.failures import SetupError, format_reason
+from diamond.runtime.training.sent_bytes import make_byte_counter
 
 DAY = 24 * 60 * 60
 MAX_BYTES = 2**20  # of the file
@@ -43,7 +43,7 @@ class DailyLimit:
         >>> import tempfile
         >>> file = Path(tempfile.mkdtemp()) / "site.diamond.sent"
         >>> limit = DailyLimit(file, most=100, count=lambda step: 30, steps=9)
-        >>> limit.find_refusal(0) is None, limit.find_refusal(2)
+        >>> limit.reserve_bytes(0) is None, limit.reserve_bytes(2)
         (True, "this site's policy allows 100 B a day, and 90 B ... go on after ...")
     """
 
@@ -55,11 +55,11 @@ class DailyLimit:
         self._reserved = 0  # all steps before it are
         self._exchange = -1  # the next one, which is reserved with the one after it
 
-    def find_refusal(self, step: int) -> str | None:
+    def reserve_bytes(self, step: int) -> str | None:
         """Returns why a run may not go on after some steps, or None if it may.
 
         Raises:
-            EnvironmentProblem: If the file cannot be read or written.
+            SetupError: If the file cannot be read or written.
         """
         if self._last_step is None:
             self._reserved = step
@@ -126,15 +126,15 @@ class DailyLimit:
                 entries = []
                 with contextlib.suppress(FileNotFoundError):
                     entries = files.parse_json(
-                        files.read_plain(folder, name, MAX_BYTES)
+                        files.read_regular(folder, name, MAX_BYTES)
                     )
                 recent = [e for e in entries if e[0] > time.time() - DAY]
                 yield recent
-                files.replace_plain(folder, name, json.dumps(recent).encode())
+                files.write_atomic(folder, name, json.dumps(recent).encode())
         except (OSError, ValueError, TypeError, LookupError) as error:
-            raise EnvironmentProblem(
+            raise SetupError(
                 f"{self._file}, which counts what has left this site, cannot be used: "
-                f"{reason_of(error)}"
+                f"{format_reason(error)}"
             ) from error
 
 
@@ -152,7 +152,7 @@ def make_daily_limit(
     axis = find_crossed_axis(scheme)
     if axis is None or policy.daily is None:
         return None
-    devices, count = plan.num_devices // axis.size, count_sent_bytes(plan)
+    devices, count = plan.num_devices // axis.size, make_byte_counter(plan)
     return DailyLimit(
         file, policy.daily, lambda step: devices * count(step)[axis.name], plan.steps
     )

@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.evaluation import Best, Patience, is_lower_better
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.runtime.failures import SchemeProblem
+from diamond.runtime.failures import InvalidSchemeError
 
 Metrics = Mapping[str, float | None]
 
@@ -15,11 +15,11 @@ def check_metrics(terms: Iterable[Best | Patience], names: Sequence[str]) -> Non
     """Checks that evaluations have the metrics that terms compare.
 
     Raises:
-        SchemeProblem: If they do not.
+        InvalidSchemeError: If they do not.
     """
     for term in terms:
         if term.metric not in names:
-            raise SchemeProblem(
+            raise InvalidSchemeError(
                 f"`{term_name(term)}` cannot compare evaluations by `{term.metric}`: "
                 f"those of this run have {join_words(names, 'and')}"
             )
@@ -65,12 +65,12 @@ def _list_scores(
     }
 
 
-def is_patience_over(evaluations: Mapping[int, Metrics], term: Patience) -> bool:
+def should_stop_early(evaluations: Mapping[int, Metrics], term: Patience) -> bool:
     """Whether a metric has not improved for as many evaluations as a run waits.
 
     Example:
         >>> losses = {5: {"loss": 0.2}, 10: {"loss": 0.3}, 15: {"loss": 0.2}}
-        >>> is_patience_over(losses, Patience(evaluations=2))
+        >>> should_stop_early(losses, Patience(evaluations=2))
         True
     """
     scores = _list_scores(evaluations, term)

@@ -4,13 +4,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from diamond.runtime.failures import RunFailed
+from diamond.runtime.failures import RunError
 
 # How often a run goes back to the same checkpoint before it gives up.
 MAX_RETURNS = 10
 
 
-class NotFinite(RunFailed):
+class NonFiniteError(RunError):
     """A loss or a state is not finite.
 
     Attributes:
@@ -65,7 +65,7 @@ class LeftOut:
         """Returns what a checkpoint says of them; nothing where there are none."""
         return {"left_out": self.batches} if self.batches else {}
 
-    def add(self, saved: int, failure: NotFinite, *, all_since: bool) -> list[int]:
+    def add(self, saved: int, failure: NonFiniteError, *, all_since: bool) -> list[int]:
         """Leaves more batches out, and returns their numbers.
 
         Args:
@@ -76,11 +76,11 @@ class LeftOut:
                 has made the loss infinite.
 
         Raises:
-            RunFailed: If other batches have not helped several times.
+            RunError: If other batches have not helped several times.
         """
         self.num_returns += 1
         if self.num_returns > MAX_RETURNS:
-            raise RunFailed(
+            raise RunError(
                 f"{failure}, after {MAX_RETURNS} returns to step {saved} with other "
                 "batches: lower the learning rate, or clip gradients"
             )

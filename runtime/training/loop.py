@@ -15,17 +15,17 @@ import jax
 import numpy as np
 
 from diamond.runtime.checkpoints import CheckpointStore, abstract_state
-from diamond.runtime.checkpoints.block_record import BlockRecord
+from diamond.runtime.checkpoints.block_record import ChecksumStore
 from diamond.runtime.data import Batch, DataError, Dataset, Prefetcher
-from diamond.runtime.failures import RunFailed
+from diamond.runtime.failures import RunError
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.arrays import FiniteCheck, addressable_mean
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.processes.stop_consensus import StopConsensus
 from diamond.runtime.progress import NoProgress, Progress, Stopwatch
 from diamond.runtime.training.engine import Engine
-from diamond.runtime.training.evaluations import find_best, is_patience_over
-from diamond.runtime.training.left_out import LeftOut, NotFinite
+from diamond.runtime.training.evaluations import find_best, should_stop_early
+from diamond.runtime.training.left_out import LeftOut, NonFiniteError
 from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog
 from diamond.runtime.training.restore import restore_or_init, restore_step
 from diamond.runtime.training.result import TrainingResult
@@ -69,15 +69,15 @@ def train(
         open_log: (file, step that training goes on from) -> the log of metrics.
 
     Raises:
-        RunFailed: If the loss or the state stops being finite, or if the data cannot be
+        RunError: If the loss or the state stops being finite, or if the data cannot be
             read any more; the last good state is saved.
-        Interrupted: If SIGINT, SIGTERM or SIGHUP came; the state is saved.
-        EnvironmentProblem: If the folder's checkpoint belongs to another scheme, or
+        RunInterruptedError: If SIGINT, SIGTERM or SIGHUP came; the state is saved.
+        SetupError: If the folder's checkpoint belongs to another scheme, or
             there is no room for one.
     """
     progress, meta = progress or NoProgress(), dict(meta or {})
     store = CheckpointStore(run.checkpoints, warn=progress.note, peers=peers)
-    checksums = BlockRecord(run.blocks, peers.rank, dataset.fingerprint.files)
+    checksums = ChecksumStore(run.blocks, peers.rank, dataset.fingerprint.files)
     with contextlib.ExitStack() as stack:
         stack.callback(progress.stop)
         listener = stack.enter_context(SignalListener(progress))
@@ -95,8 +95,8 @@ def train(
             )
             with fail_together(peers):
                 checksums.load()
-                if refusal := schedule.find_refusal(int(state.step)):
-                    raise RunFailed(refusal)
+                if refusal := schedule.reserve_bytes(int(state.step)):
+                    raise RunError(refusal)
             abstract = abstract_state(state)
             if int(state.step) < schedule.steps:
                 store.check_free_space(state)
@@ -150,7 +150,7 @@ class _Loop:
     dataset: Dataset
     schedule: TrainingSchedule
     store: CheckpointStore
-    checksums: BlockRecord
+    checksums: ChecksumStore
     log: MetricsLog | NullMetricsLog
     meta: dict[str, Any]
     progress: Progress
@@ -175,7 +175,7 @@ class _Loop:
         first, steps = int(state.step), self.schedule.steps
         self.saved_step = first or None
         if first and (non_finite := self._find_non_finite(state)):
-            raise RunFailed(
+            raise RunError(
                 f"`{non_finite}` in the checkpoint of step {first} is not finite: move"
                 f" {self.store.path(first)} away, or give another folder with --out"
             )
@@ -189,7 +189,7 @@ class _Loop:
             try:
                 state, (metrics, *sites) = self._take_steps(state)
                 break
-            except NotFinite as error:
+            except NonFiniteError as error:
                 failure = error.with_traceback(None)  # which holds the old state
             del state
             state = self._roll_back(failure)
@@ -212,7 +212,7 @@ class _Loop:
         """Takes the remaining steps; returns the last state, saved, and its metrics.
 
         Raises:
-            NotFinite: If a loss or a state is not finite.
+            NonFiniteError: If a loss or a state is not finite.
         """
         first, steps = int(state.step), self.schedule.steps
         stop = first if self._is_patience_over() else steps
@@ -235,7 +235,7 @@ class _Loop:
                     others_wait = prefetcher.error and self.peers.num_processes > 1
                     if reason is None and others_wait:
                         reason = NO_DATA
-                    refusal = self.schedule.find_refusal(step)
+                    refusal = self.schedule.reserve_bytes(step)
                     if reason is None and refusal is not None:
                         reason = NO_BYTES
                     reason = self._decide_stop(step, reason)
@@ -250,7 +250,7 @@ class _Loop:
             step = int(state.step)
             if step and self._decide_stop(step, NO_DATA) is not None:
                 self._save(state)
-            raise RunFailed(f"{error}; {self._describe_saved()}") from error
+            raise RunError(f"{error}; {self._describe_saved()}") from error
 
     def _decide_stop(self, step: int, reason: int | None) -> int | None:
         # The consensus counts the steps that processes take, and never goes back.
@@ -259,7 +259,7 @@ class _Loop:
     def _read_batch(self, step: int) -> Batch:
         return self.dataset.batch_at(self.left_out.find_batch(step))
 
-    def _roll_back(self, failure: NotFinite) -> Any:
+    def _roll_back(self, failure: NonFiniteError) -> Any:
         """Returns the state of the newest checkpoint, to go on with other batches."""
         saved, all_since = self.saved_step or 0, self.schedule.non_finite == "roll_back"
         added = self.left_out.add(saved, failure, all_since=all_since)
@@ -351,7 +351,7 @@ class _Loop:
     def _is_patience_over(self) -> bool:
         """Whether the run stops early, after its last evaluation."""
         stop = self.schedule.stop
-        if stop is None or not is_patience_over(self.evaluations, stop):
+        if stop is None or not should_stop_early(self.evaluations, stop):
             return False
         self.progress.note(
             f"stopping early: no better {stop.metric} in {stop.evaluations} evaluations"
@@ -385,10 +385,10 @@ class _Loop:
         name: str | None = next(filter(None, names), None)
         return name and name.removeprefix("params/")
 
-    def _not_finite(self, subject: str, step: int) -> RunFailed:
+    def _not_finite(self, subject: str, step: int) -> RunError:
         if self.schedule.non_finite != "stop":
-            return NotFinite(f"{subject} is not finite", step)
-        return RunFailed(
+            return NonFiniteError(f"{subject} is not finite", step)
+        return RunError(
             f"{subject} is not finite, so training stopped; {self._describe_saved()}"
         )
 

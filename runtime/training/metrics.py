@@ -20,7 +20,7 @@ from types import NoneType
 from typing import Any, TypeAlias, TypeGuard
 
 from diamond.runtime import files
-from diamond.runtime.failures import EnvironmentProblem, Failure, RunFailed, reason_of
+from diamond.runtime.failures import Failure, RunError, SetupError, format_reason
 
 MAX_BYTES = 2**30
 Metrics = dict[str, float]
@@ -62,7 +62,7 @@ class MetricsLog:
             log: Receives the numbers of each record, too.
 
         Raises:
-            EnvironmentProblem: If the file cannot be used.
+            SetupError: If the file cannot be used.
         """
         self._path = path
         self._count_sent = count_sent
@@ -76,7 +76,7 @@ class MetricsLog:
             after: The step of the checkpoint that training goes on from.
 
         Raises:
-            EnvironmentProblem: If the file cannot be used.
+            SetupError: If the file cannot be used.
         """
         self._file.close()
         self._open(after)
@@ -84,12 +84,12 @@ class MetricsLog:
     def _open(self, after: int) -> float:
         """Returns the seconds that the steps whose records are kept have taken."""
         path = self._path
-        with _explain_os_errors(path, EnvironmentProblem):
+        with _explain_os_errors(path, SetupError):
             records = read_records(path, after)
             text = b"".join(line + b"\n" for line in records)
-            files.replace_plain(path.parent, path.name, text)
+            files.write_atomic(path.parent, path.name, text)
             flags = os.O_WRONLY | os.O_APPEND
-            descriptor = files.open_plain(path.parent, path.name, flags)
+            descriptor = files.open_regular(path.parent, path.name, flags)
             self._file = os.fdopen(descriptor, "a", encoding="utf-8")
         self._sent_step, self.sent_bytes = 0, Counter[str]()
         for record in records.values():
@@ -114,7 +114,7 @@ class MetricsLog:
         """Writes a record, adding `seconds`, and `sent_bytes` to one with a loss.
 
         Raises:
-            RunFailed: If it cannot be written.
+            RunError: If it cannot be written.
         """
         if "loss" in record and self._count_sent:
             for step in range(self._sent_step, record["step"]):
@@ -122,7 +122,7 @@ class MetricsLog:
             self._sent_step = record["step"]
             record = {**record, "sent_bytes": dict(self.sent_bytes)}
         seconds = round(time.monotonic() - self._start, 3)
-        with _explain_os_errors(self._path, RunFailed):
+        with _explain_os_errors(self._path, RunError):
             self._file.write(to_json_line({**record, "seconds": seconds}) + "\n")
             self._file.flush()
         self.last_loss = record.get("loss", self.last_loss)
@@ -188,7 +188,7 @@ def read_records(path: Path, last_step: int | None = None) -> dict[bytes, Record
     Lines that a crash cut short, or that something else wrote, are left out.
     """
     try:
-        data = files.read_plain(path.parent, path.name, MAX_BYTES)
+        data = files.read_regular(path.parent, path.name, MAX_BYTES)
     except FileNotFoundError:
         return {}
     records = {}
@@ -255,7 +255,7 @@ def _explain_os_errors(path: Path, failure: type[Failure]) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise failure(f"{path} cannot be written: {reason_of(error)}") from error
+        raise failure(f"{path} cannot be written: {format_reason(error)}") from error
 
 
 def to_json_line(data: Any) -> str:

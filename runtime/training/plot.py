@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, FuncFormatter
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.runtime.failures import EnvironmentProblem, reason_of
+from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.progress import format_duration
 from diamond.runtime.training.metrics import is_number, read_records
 from diamond.runtime.training.run_folder import RunFolder
@@ -73,7 +73,7 @@ def plot_runs(folders: Sequence[Path], to: Path, axis: str | None = None) -> Non
             a run has sent something.
 
     Raises:
-        EnvironmentProblem: If a folder has no losses, or nothing was sent over the
+        SetupError: If a folder has no losses, or nothing was sent over the
             axis, or the file cannot be written.
     """
     curves = [read_curve(folder) for folder in folders]
@@ -81,7 +81,7 @@ def plot_runs(folders: Sequence[Path], to: Path, axis: str | None = None) -> Non
     senders = [c for c in curves if c.training[-1].sent.get(axes[c.name] or "")]
     if axis and not senders:
         known = dict.fromkeys(name for c in curves for name in c.training[-1].sent)
-        raise EnvironmentProblem(
+        raise SetupError(
             f"no run has sent anything over `{axis}`: their axes are "
             f"{join_words(known, 'and') or 'none'}"
         )
@@ -141,7 +141,7 @@ def plot_bars(bars: Mapping[str, float], label: str, unit: str, to: Path) -> Non
         to: As for `plot_runs`.
 
     Raises:
-        EnvironmentProblem: If the file cannot be written.
+        SetupError: If the file cannot be written.
     """
     with mpl.rc_context(STYLE):
         height = 1 + 0.4 * len(bars)
@@ -161,16 +161,14 @@ def _save(figure: Figure, to: Path) -> None:
     try:
         figure.savefig(to)
     except (OSError, ValueError) as error:  # ValueError: an unknown suffix
-        raise EnvironmentProblem(
-            f"{to} cannot be written: {reason_of(error)}"
-        ) from error
+        raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
 
 
 def read_curve(folder: Path) -> Curve:
     """Reads the losses of a run.
 
     Raises:
-        EnvironmentProblem: If the folder holds no run, or no loss yet.
+        SetupError: If the folder holds no run, or no loss yet.
     """
     read_mark(folder)
     training: list[Point] = []
@@ -186,7 +184,7 @@ def read_curve(folder: Path) -> Curve:
         if is_number(loss) and is_number(record.get("seconds")):
             points.append(Point(loss, record["step"], record["seconds"], sent))
     if not training:
-        raise EnvironmentProblem(f"{folder} has no loss yet: wait for its first steps")
+        raise SetupError(f"{folder} has no loss yet: wait for its first steps")
     return Curve(str(folder), training, held_out)
 
 

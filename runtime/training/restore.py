@@ -17,13 +17,13 @@ from diamond.runtime.checkpoints.identity import (
     check_identity,
     find_resized_axis,
     is_resharded,
+    migrate_digests,
     note_changes,
-    update_digests,
 )
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.checkpoints.reader import BEGUN_ANEW
 from diamond.runtime.data.dataset import Fingerprint
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.arrays import FiniteCheck
 from diamond.runtime.progress import Progress
 from diamond.runtime.training.engine import Engine
@@ -72,19 +72,19 @@ def restore_or_init(
         may_change: As for `train`.
 
     Raises:
-        EnvironmentProblem: If the newest checkpoint belongs to another scheme.
+        SetupError: If the newest checkpoint belongs to another scheme.
     """
     step, resized_axis, before = store.recover(), None, None
     changes: list[str] = []
     if step is not None:
-        saved = update_digests(store.metadata(step), fingerprint)
+        saved = migrate_digests(store.metadata(step), fingerprint)
         changes = check_identity(
             saved, meta, may_resize=may_resize, may_change=may_change
         )
         if changes:
             progress.note("\n  ".join(["the scheme has changed:", *changes]))
         if step > steps:
-            raise EnvironmentProblem(
+            raise SetupError(
                 f"{store.folder.parent} is at step {step},"
                 f" beyond the {steps} steps of the scheme"
             )
@@ -132,12 +132,12 @@ def _begin_anew(engine: Engine, state: Any, keys: set[str]) -> Any:
         keys: What begins, as from `restore_changed`.
 
     Raises:
-        EnvironmentProblem: If copies differ, so that a rule cannot begin.
+        SetupError: If copies differ, so that a rule cannot begin.
     """
     if not keys:
         return state
     if not isinstance(engine, Program):
-        raise EnvironmentProblem(
+        raise SetupError(
             "the reference engine cannot begin exchanges anew: go on with them as they "
             "were, or give another folder with --out"
         )
@@ -148,7 +148,7 @@ def _begin_anew(engine: Engine, state: Any, keys: set[str]) -> Any:
     ]
     for bound in exchanges:
         if engine.plan.axis(bound.wire.axis).is_loose:
-            raise EnvironmentProblem(
+            raise SetupError(
                 f"the copies over `{bound.wire.axis}` differ, and cannot begin with "
                 "another `consistency`: go on with it as it was, or give another "
                 "folder with --out"

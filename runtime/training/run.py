@@ -35,8 +35,8 @@ from diamond.runtime.training.metrics import Log, MetricsLog
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_folder import SENT, RunFolder, open_run
 from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.sent_bytes import count_sent_bytes
-from diamond.runtime.training.session import Session, mesh_size, raise_scheme_problems
+from diamond.runtime.training.sent_bytes import make_byte_counter
+from diamond.runtime.training.session import Session, mesh_size, wrap_value_errors
 from diamond.runtime.training.site_metrics import make_evaluation
 
 
@@ -80,14 +80,14 @@ def run_session(
             names = list_metrics(session.task, scheme.train, shapes)
             check_metrics(terms, names)
         digests = session.data.fingerprint.digests
-        meta = describe_run(scheme, engine, digests, session.own)
+        meta = describe_run(scheme, engine, digests, session.user_parts)
         trainer = session.engine(engine)
         if isinstance(trainer, Program) and trainer.executables.overlapped:
             axes = join_words(trainer.executables.overlapped, "and")
             progress.note(f"exchanges over {axes} cross beside the next steps")
         data = _local_data(session, trainer)
         evaluate = make_evaluation(trainer, session.data, session.task, peers)
-        count_sent = count_sent_bytes(session.plan) if engine == "mesh" else None
+        count_sent = make_byte_counter(session.plan) if engine == "mesh" else None
         result = train(
             trainer,
             data,
@@ -122,7 +122,7 @@ def _distill(
     abstract = abstract_state(trainer.init(jax.random.key(scheme.train.seed)))
     state = CheckpointReader(run.checkpoints, peers=peers).restore(step, abstract)
     teachers = (scheme, session.task, gather_members(trainer, state), session.data)
-    with raise_scheme_problems():
+    with wrap_value_errors():
         if isinstance(trainer, ReferenceEngine):
             student = make_reference_student(*teachers)
         else:

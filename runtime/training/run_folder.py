@@ -28,7 +28,7 @@ from typing import Any
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime import files, lock
-from diamond.runtime.failures import EnvironmentProblem, reason_of
+from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.supervisor.report import CRASH, EVENTS
 
@@ -72,16 +72,16 @@ class RunFolder:
         """Writes how the inputs are made, for predictions; see `Session.inputs`.
 
         Raises:
-            EnvironmentProblem: If it cannot be written.
+            SetupError: If it cannot be written.
         """
         if not inputs:
             return
         text = json.dumps(inputs) + "\n"
         try:
-            files.replace_plain(self.path, INPUTS, text.encode())
+            files.write_atomic(self.path, INPUTS, text.encode())
         except OSError as error:
-            raise EnvironmentProblem(
-                f"{self.path / INPUTS} cannot be written: {reason_of(error)}"
+            raise SetupError(
+                f"{self.path / INPUTS} cannot be written: {format_reason(error)}"
             ) from error
 
     def student(self, step: int) -> Path:
@@ -107,7 +107,7 @@ def open_run(
         stop: When the run ends before, likewise.
 
     Raises:
-        EnvironmentProblem: If the folder holds something else than a run, is in use, or
+        SetupError: If the folder holds something else than a run, is in use, or
             is not the same for all processes.
 
     Example:
@@ -130,11 +130,11 @@ def list_runs(parent: Path) -> list[Path]:
     """Returns the run folders in a folder, by name.
 
     Raises:
-        EnvironmentProblem: If there are none.
+        SetupError: If there are none.
     """
     folders = sorted(mark.parent for mark in parent.glob(f"*/{MARK}"))
     if not folders:
-        raise EnvironmentProblem(f"there are no runs in {parent}/: name their folders")
+        raise SetupError(f"there are no runs in {parent}/: name their folders")
     return folders
 
 
@@ -145,28 +145,30 @@ def _lock_folder(path: Path, mark: dict[str, Any], stack: contextlib.ExitStack) 
         names = {entry.name.removesuffix(files.PARTIAL) for entry in path.iterdir()}
         # Without `run.json` there may only be what a supervisor or a start that was cut
         # short has left.
-        if MARK not in names and names - {lock.NAME, lock.RESTARTS, CRASH, EVENTS}:
-            raise EnvironmentProblem(
+        if MARK not in names and names - {lock.RUN_LOCK, lock.RESTARTS, CRASH, EVENTS}:
+            raise SetupError(
                 f"{path} is not empty and holds no run; give another folder with --out"
             )
-        stack.enter_context(lock.RunLock(path))
+        stack.enter_context(lock.hold_lock(path))
         # Refuses links and the like now: at the first write, steps would be lost.
         for file_name in (METRICS, CRASH, EVENTS):
             with contextlib.suppress(FileNotFoundError):
-                os.close(files.open_plain(path, file_name))
+                os.close(files.open_regular(path, file_name))
         for student in path.glob("student-*"):
             files.check_folder(student)
-        files.replace_plain(path, MARK, (json.dumps(mark) + "\n").encode())
+        files.write_atomic(path, MARK, (json.dumps(mark) + "\n").encode())
         return _read_lock(path)
     except OSError as error:
         file = f"`{Path(error.filename).name}`: " if error.filename else ""
-        raise EnvironmentProblem(
-            f"{path} cannot be used: {file}{reason_of(error)}"
+        raise SetupError(
+            f"{path} cannot be used: {file}{format_reason(error)}"
         ) from error
 
 
 def _read_lock(path: Path) -> str:
-    return files.read_plain(path, lock.NAME, lock.MAX_BYTES).decode(errors="replace")
+    return files.read_regular(path, lock.RUN_LOCK, lock.MAX_BYTES).decode(
+        errors="replace"
+    )
 
 
 def _check_shared(path: Path, lock_text: str, peers: Peers) -> None:
@@ -184,13 +186,13 @@ def _check_shared(path: Path, lock_text: str, peers: Peers) -> None:
     answers = peers.all_gather([is_shared, str(path)])
     if not all(is_shared for is_shared, _ in answers):
         ranks = ", ".join(str(i) for i, (shared, _) in enumerate(answers) if not shared)
-        raise EnvironmentProblem(
+        raise SetupError(
             f"{path} must be one folder that all processes share, and process {ranks} "
             "sees another one, or none: give a shared one with --out"
         )
     paths = sorted({path for _, path in answers})
     if len(paths) > 1:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"the processes know this folder by several names, {' and '.join(paths)}:"
             " mount it at the same place on every host"
         )

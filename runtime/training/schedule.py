@@ -20,7 +20,7 @@ class TrainingSchedule:
         non_finite: What to do when a step is not finite, as in `Train`.
         keep: The checkpoint to keep in addition to the last ones.
         stop: When to stop before the last step.
-        find_refusal: Steps taken -> why this site lets the run not go on, or None.
+        reserve_bytes: Steps taken -> why this site lets the run not go on, or None.
     """
 
     steps: int
@@ -30,7 +30,7 @@ class TrainingSchedule:
     non_finite: str = "stop"
     keep: Best | None = None
     stop: Patience | None = None
-    find_refusal: Callable[[int], str | None] = lambda step: None
+    reserve_bytes: Callable[[int], str | None] = lambda step: None
 
 
 def make_schedule(
@@ -43,8 +43,8 @@ def make_schedule(
         limits: What policies of this site let leave it in a day.
     """
 
-    def find_refusal(step: int) -> str | None:
-        refusals = [limit.find_refusal(step) for limit in limits]
+    def reserve_bytes(step: int) -> str | None:
+        refusals = [limit.reserve_bytes(step) for limit in limits]
         return next(filter(None, refusals), None)
 
     return TrainingSchedule(
@@ -54,7 +54,7 @@ def make_schedule(
         non_finite=options.non_finite,
         keep=options.keep,
         stop=options.stop,
-        find_refusal=find_refusal,
+        reserve_bytes=reserve_bytes,
     )
 
 

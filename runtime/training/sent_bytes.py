@@ -8,17 +8,17 @@ from diamond.compiler.plan.plan import DueExchanges, due_exchanges
 from diamond.compiler.program.explain import format_quantity
 from diamond.dsl.legality.policy import find_crossed_axis
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.runtime.failures import EnvironmentProblem, SchemeProblem
+from diamond.runtime.failures import InvalidSchemeError, SetupError
 
 
-def count_sent_bytes(plan: Plan) -> Callable[[int], Mapping[str, int]]:
+def make_byte_counter(plan: Plan) -> Callable[[int], Mapping[str, int]]:
     """Returns a function from a step to the bytes that a device sends in it.
 
     They are given by axis, outermost first. An axis whose messages XLA's partitioner
     chooses is left out.
 
     Example:
-        >>> count_sent_bytes(Plan("tiny", 10, 8, "fp32"))(0)
+        >>> make_byte_counter(Plan("tiny", 10, 8, "fp32"))(0)
         {}
     """
     unknown = {
@@ -53,15 +53,15 @@ def check_sent_bytes(
         num_processes: The number of processes that train together.
 
     Raises:
-        EnvironmentProblem: If processes share a member of the axis between sites: then
+        SetupError: If processes share a member of the axis between sites: then
             the axes inside it cross processes, too, and are not counted.
-        SchemeProblem: If the run sends more.
+        InvalidSchemeError: If the run sends more.
     """
     axis = find_crossed_axis(scheme)
     if axis is None:
         return
     if num_processes > axis.size:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"a policy needs a process for each site, but {num_processes} processes "
             f"share the {axis.size} members of `{axis.name}`"
         )
@@ -69,7 +69,7 @@ def check_sent_bytes(
     devices = plan.num_devices // axis.size
     sent = plan.wire_bytes()[axis.name] * devices * plan.steps
     if policy.bytes is not None and sent > policy.bytes:
-        raise SchemeProblem(
+        raise InvalidSchemeError(
             f"{format_quantity(sent, 'B')} would leave this site in {plan.steps:,} "
             f"steps, and its policy allows {format_quantity(policy.bytes, 'B')}: "
             "exchange less often, in a smaller codec, or for fewer steps"

@@ -39,10 +39,10 @@ from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_sites import open_scheme_data, sync_site_metadata
 from diamond.runtime.data.sites import SiteDataset, describe_parties, describe_sites
 from diamond.runtime.failures import (
-    EnvironmentProblem,
     Failure,
-    SchemeProblem,
-    Uncertified,
+    InvalidSchemeError,
+    SetupError,
+    UncertifiedError,
 )
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.layout import devices_per_process
@@ -88,7 +88,7 @@ class Session:
     peers: Peers = ALONE
     has_twins: bool = False
     student: "Session | None" = None
-    own: Mapping[str, str] = field(default_factory=dict)
+    user_parts: Mapping[str, str] = field(default_factory=dict)
     pretrained: Mapping[str, str] = field(default_factory=dict)
 
     @property
@@ -100,7 +100,7 @@ class Session:
     @cached_property
     def plan(self) -> Plan:
         """The plan, for which no device is needed."""
-        with raise_scheme_problems():
+        with wrap_value_errors():
             return plan_scheme(self.scheme, self.task, self.data.example_shapes())
 
     def estimate_activations(self) -> Plan:
@@ -131,7 +131,7 @@ class Session:
         mesh_devices = devices.prepare_devices(
             num_devices, processes=self.peers.num_processes, with_twins=self.has_twins
         )
-        with raise_scheme_problems():
+        with wrap_value_errors():
             has_twins = len(mesh_devices) > num_devices
             overlap = has_twins and can_overlap(self.plan)
             if has_twins and not overlap:
@@ -149,12 +149,12 @@ class Session:
         """Checks that the compiled program sends what the plan says.
 
         Raises:
-            Uncertified: If it does not, naming the exchange.
+            UncertifiedError: If it does not, naming the exchange.
         """
         try:
             return self.program.certify()
         except CertificateError as error:
-            raise Uncertified(str(error)) from error
+            raise UncertifiedError(str(error)) from error
 
     def enforce(self, policy: Policy, sent: Path) -> list[DailyLimit]:
         """Checks that a run keeps to the policy of a site, before its first step.
@@ -167,8 +167,9 @@ class Session:
             What must be asked before each step, if anything.
 
         Raises:
-            SchemeProblem: If it sends more bytes than the policy allows.
-            Uncertified: If the compiled program sends something else than was counted.
+            InvalidSchemeError: If it sends more bytes than the policy allows.
+            UncertifiedError: If the compiled program sends something else than was
+                counted.
         """
         num_processes = self.peers.num_processes
         check_sent_bytes(self.scheme, self.plan, policy, num_processes)
@@ -181,7 +182,7 @@ class Session:
         if name == "mesh":
             return self.program
         verify_tensors(self.scheme, list_tensors(self.task))
-        with raise_scheme_problems():
+        with wrap_value_errors():
             return ReferenceEngine(self.scheme, self.task)
 
 
@@ -215,9 +216,9 @@ def open_session(
         note: Reports what takes long before the first step, such as converting files.
 
     Raises:
-        EnvironmentProblem: If there are not enough devices, or if the processes do not
+        SetupError: If there are not enough devices, or if the processes do not
             divide the mesh, or were given different schemes or data.
-        SchemeProblem: If model, data and loss do not fit together.
+        InvalidSchemeError: If model, data and loss do not fit together.
         DataError: If the data cannot be used.
 
     Example:
@@ -228,18 +229,16 @@ def open_session(
         610
     """
     if engine not in ("mesh", "reference", None):
-        raise EnvironmentProblem(
+        raise SetupError(
             f"`engine` is `mesh` or `reference`, not `{engine}`; actors are started "
             "by `diamondc launch FILE.diamond --engine actors`"
         )
     num_members, num_processes = mesh_size(scheme), peers.num_processes
     if num_devices not in (None, num_members):
-        raise EnvironmentProblem(
-            _explain_device_count(scheme, num_members, num_devices)
-        )
+        raise SetupError(_explain_device_count(scheme, num_members, num_devices))
     if num_processes > 1:
         if engine != "mesh":
-            raise EnvironmentProblem(
+            raise SetupError(
                 f"the {engine} engine runs in one process, not in {num_processes}"
             )
         devices_per_process(scheme.mesh, num_processes)  # raises if it is no integer
@@ -259,10 +258,10 @@ def open_session(
             "some under `diamondc launch --engine actors`"
         )
     if scheme.data is None and own_data is None:
-        raise SchemeProblem("the scheme has no `data` block, so it cannot be run")
+        raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
     # The settings are compared before the devices are prepared: processes with
     # different meshes would fail there with messages that do not tell why.
-    with fail_together(peers), raise_scheme_problems():
+    with fail_together(peers), wrap_value_errors():
         data = own_data
         if scheme.data is not None and own_data is None:
             gather = functools.partial(gather_results, peers)
@@ -271,24 +270,24 @@ def open_session(
             )
         assert data is not None
     data = sync_site_metadata(data, peers.all_gather)
-    with raise_scheme_problems():
+    with wrap_value_errors():
         scheme = convert_epochs(scheme, data)
     if num_processes > 1:
         settings = describe_settings(scheme, data.fingerprint)
         check_same_settings(peers, {**settings, "--overlap": str(has_twins)})
     try:
         prepare_devices(with_twins=has_twins)
-    except EnvironmentProblem:
+    except SetupError:
         if overlap or not has_twins:
             raise
         # The user's XLA_FLAGS may ask for too few devices to have twins.
         has_twins = False
         prepare_devices()
-    with raise_scheme_problems():
+    with wrap_value_errors():
         shapes = data.example_shapes()
         own = own.with_plugins(scheme)
         if scheme.distill is not None and own.model is not None:
-            raise SchemeProblem(
+            raise InvalidSchemeError(
                 "`distill` trains models of the language: leave it out, or take one"
             )
         is_whole = not isinstance(data, SiteDataset) or data.has_all_sites
@@ -307,7 +306,7 @@ def open_session(
             scheme, data, task, peers, has_twins, student, description, pretrained
         )
         if overlap and not (has_twins and can_overlap(session.plan)):
-            raise SchemeProblem(NOTHING_OVERLAPS)
+            raise InvalidSchemeError(NOTHING_OVERLAPS)
         return session
 
 
@@ -332,11 +331,11 @@ def _explain_device_count(scheme: Scheme, num_members: int, num_devices: int) ->
 
 
 @contextlib.contextmanager
-def raise_scheme_problems() -> Iterator[None]:
+def wrap_value_errors() -> Iterator[None]:
     """Turns the errors of task and compiler into a failure with an exit code."""
     try:
         yield
     except Failure:
         raise
     except ValueError as error:
-        raise SchemeProblem(str(error)) from error
+        raise InvalidSchemeError(str(error)) from error

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
-from diamond.runtime.failures import heeded_signals
+from diamond.runtime.failures import list_stop_signals
 from diamond.runtime.progress import Progress
 
 
@@ -53,7 +53,7 @@ class SignalListener:
         self._cleanup.callback(writer.close)  # which ends the thread that reads
         earlier_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
         self._cleanup.callback(signal.set_wakeup_fd, earlier_fd)
-        for number in heeded_signals():
+        for number in list_stop_signals():
             handler = self._earlier_handlers[number] = signal.getsignal(number)
             signal.signal(number, self._handle)
             self._cleanup.callback(signal.signal, number, handler)

@@ -13,7 +13,7 @@ from diamond.compiler.step.task import Task
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.failures import SchemeProblem
+from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import Peers
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.metrics import Metrics, format_metrics
@@ -41,7 +41,7 @@ def make_evaluation(
         batch, which says nothing of a single site.
 
     Raises:
-        SchemeProblem: If a metric needs the examples of all sites in one place.
+        InvalidSchemeError: If a metric needs the examples of all sites in one place.
     """
     if not isinstance(data, SiteDataset) or (task.is_joint and data.has_all_sites):
         return None
@@ -49,7 +49,7 @@ def make_evaluation(
         return partial(_evaluate_whole, engine, data.held_out_by_site())
     is_evaluated = any(site.held_out for site in data.counts)
     if is_evaluated and (task.is_joint or task.score is not None):
-        raise SchemeProblem(
+        raise InvalidSchemeError(
             "the examples of the sites are never in one place, but "
             + ("the loss compares them" if task.is_joint else "`metrics` needs them")
             + ": set `held_out = 0`"

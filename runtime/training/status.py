@@ -10,9 +10,9 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime import files
-from diamond.runtime.failures import EnvironmentProblem, reason_of
+from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.lock import RESTARTS, find_owner
-from diamond.runtime.training.evaluations import is_patience_over
+from diamond.runtime.training.evaluations import should_stop_early
 from diamond.runtime.training.metrics import Record, is_number, read_records
 from diamond.runtime.training.run_folder import MARK, RunFolder
 
@@ -62,7 +62,7 @@ def read_status(folder: Path) -> RunStatus:
         folder: The run folder.
 
     Raises:
-        EnvironmentProblem: If it holds no run, or cannot be read.
+        SetupError: If it holds no run, or cannot be read.
 
     Example:
         >>> import tempfile
@@ -77,9 +77,7 @@ def read_status(folder: Path) -> RunStatus:
         owner, supervisor = find_owner(folder), find_owner(folder, RESTARTS)
         records = list(read_records(run.metrics).values())
     except OSError as error:
-        raise EnvironmentProblem(
-            f"{folder} cannot be read: {reason_of(error)}"
-        ) from error
+        raise SetupError(f"{folder} cannot be read: {format_reason(error)}") from error
     losses = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
     evaluations = [r for r in records if isinstance(r.get("evaluation"), dict)]
     last_loss = losses[-1] if losses else {}
@@ -115,25 +113,25 @@ def _has_ended_early(mark: Record, evaluations: Sequence[Record]) -> bool:
     except (KeyError, TypeError, SchemeError):  # none, or of another version
         return False
     metrics = {record["step"]: record["evaluation"] for record in evaluations}
-    return isinstance(stop, Patience) and is_patience_over(metrics, stop)
+    return isinstance(stop, Patience) and should_stop_early(metrics, stop)
 
 
 def read_mark(folder: Path) -> Record:
     """Returns what `run.json` says: the scheme's name, and its steps.
 
     Raises:
-        EnvironmentProblem: If the folder holds no run.
+        SetupError: If the folder holds no run.
     """
     try:
-        mark = files.parse_json(files.read_plain(folder, MARK, MAX_BYTES))
+        mark = files.parse_json(files.read_regular(folder, MARK, MAX_BYTES))
     except (OSError, ValueError) as error:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"{folder} holds no run: give a folder that `diamondc run` has trained in, "
             "such as runs/NAME"
         ) from error
     steps = mark.get("steps") if isinstance(mark, dict) else None
     if not isinstance(mark, dict) or not isinstance(steps, int | None):
-        raise EnvironmentProblem(f"{folder / MARK} is not what a run has written")
+        raise SetupError(f"{folder / MARK} is not what a run has written")
     return mark
 
 

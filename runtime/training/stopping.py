@@ -4,7 +4,7 @@ Processes agree on a number; see `processes/stop_consensus.py`. It is that of a 
 or one of these.
 """
 
-from diamond.runtime.failures import Failure, Interrupted, RunFailed
+from diamond.runtime.failures import Failure, RunError, RunInterruptedError
 
 NO_DATA = 0
 NO_BYTES = -1
@@ -25,11 +25,11 @@ def explain_stop(reason: int, finding: object, step: int, saved: str) -> Failure
 
     Example:
         >>> explain_stop(NO_DATA, None, 3, "the checkpoint of step 3 is kept")
-        RunFailed('another process cannot read its data any more; the checkpoint of ...
+        RunError('another process cannot read its data any more; the checkpoint of ...
     """
     if reason in _OF_OTHERS:
-        return RunFailed(f"{finding or _OF_OTHERS[reason]}; {saved}")
-    return Interrupted(
+        return RunError(f"{finding or _OF_OTHERS[reason]}; {saved}")
+    return RunInterruptedError(
         f"stopped after step {step}; all is saved, and the same command goes on from "
         "here",
         signal_number=reason,

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.training.metrics import Log
 
 
@@ -33,7 +33,7 @@ def tensorboard(folder: str | Path) -> Log:
         from tensorboard.compat.proto.summary_pb2 import Summary
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
     except ImportError as error:
-        raise EnvironmentProblem(
+        raise SetupError(
             "TensorBoard is missing: install it with "
             "`pip install 'diamondc[tensorboard]'`"
         ) from error

@@ -12,7 +12,7 @@ from typing import Any
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Transformer
-from diamond.runtime.failures import DataError, reason_of
+from diamond.runtime.failures import DataError, format_reason
 from diamond.runtime.weights.start import TOKENIZER
 
 TOKENIZER_CONFIG = "tokenizer_config.json"
@@ -58,7 +58,7 @@ def encode_files(scheme: Scheme, root: Path, tokenizer: str | None) -> dict[str,
             if (folder / name).is_file()
         }
     except OSError as error:
-        raise DataError(f"{folder} cannot be read: {reason_of(error)}") from error
+        raise DataError(f"{folder} cannot be read: {format_reason(error)}") from error
     if tokenizer is not None and files.pop(TOKENIZER, None) not in (
         None,
         tokenizer.encode(),

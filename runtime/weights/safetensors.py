@@ -16,7 +16,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.runtime.failures import DataError, reason_of
+from diamond.runtime.failures import DataError, format_reason
 from diamond.runtime.files import PARTIAL, check_type, parse_json
 
 Tensors = dict[str, NDArray[Any]]
@@ -72,7 +72,7 @@ def read_tensors(path: Path) -> Tensors:
         files = parse_json((path / INDEX).read_bytes())["weight_map"]
         names = sorted({check_type(str, name) for name in files.values()})
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        raise DataError(f"{path / INDEX} is damaged: {reason_of(error)}") from error
+        raise DataError(f"{path / INDEX} is damaged: {format_reason(error)}") from error
     if any(Path(name).name != name for name in names):
         raise DataError(f"{path / INDEX} names files outside of its folder")
     tensors: Tensors = {}
@@ -96,7 +96,7 @@ def _read_file(path: Path) -> Tensors:
     except FileNotFoundError:
         raise DataError(f"there is no file {path.absolute()}") from None
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        reason = reason_of(error)
+        reason = format_reason(error)
         raise DataError(f"{path} is no file of safetensors: {reason}") from error
 
 

@@ -16,7 +16,7 @@ from diamond.dsl.legality.data import why_outside
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Text, Transformer
-from diamond.runtime.failures import DataError, SchemeProblem
+from diamond.runtime.failures import DataError, InvalidSchemeError
 from diamond.runtime.models.adapters import is_of_adapter
 from diamond.runtime.models.variables import flatten, nest
 from diamond.runtime.weights.hugging_face import to_diamond
@@ -49,7 +49,7 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
 
     Raises:
         DataError: If the files cannot be read.
-        SchemeProblem: If their tensors are not those of the model.
+        InvalidSchemeError: If their tensors are not those of the model.
     """
     name = scheme.train.pretrained
     if name is None:
@@ -68,14 +68,14 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
     data = scheme.data
     has_bytes = isinstance(data, Text) and data.tokenizer is None
     if has_bytes and (root / name / TOKENIZER).exists():
-        raise SchemeProblem(
+        raise InvalidSchemeError(
             f"`{name}` was trained on tokens, and the data has bytes: set `tokenizer = "
             f'"{name}/{TOKENIZER}"` in `data text`'
         )
     try:
         renamed = to_diamond(scheme.model, root / name, tensors)
     except ValueError as error:
-        raise SchemeProblem(f"`{name}`: {error}") from error
+        raise InvalidSchemeError(f"`{name}`: {error}") from error
     return replace_drawn(task, renamed, name)
 
 
@@ -162,4 +162,4 @@ def _check_tensors(
         lines[MOST_SHOWN:] = [f"  and {len(lines) - MOST_SHOWN} more"]
     if lines:
         title = f"the weights in `{name}` are those of another model:"
-        raise SchemeProblem("\n".join([title, *lines]))
+        raise InvalidSchemeError("\n".join([title, *lines]))

@@ -10,7 +10,7 @@ import pytest
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.cli.launch import SCHEDULERS
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 
 TEXT = """\
 model mlp { width = 8; layers = 1 }
@@ -104,7 +104,7 @@ def test_a_printed_job_has_nothing_that_watches(called, option):
 
 def test_a_size_that_the_supervisor_has_set_is_not_warned_of(called, monkeypatch):
     def refuse(*_):
-        raise EnvironmentProblem("far enough")
+        raise SetupError("far enough")
 
     monkeypatch.setattr("diamond.runtime.cli.run.die_with_parent", lambda parent: None)
     monkeypatch.setattr("diamond.runtime.cli.process.find_cluster", refuse)

@@ -5,8 +5,8 @@ import os
 
 import pytest
 
-from diamond.runtime.failures import Interrupted
-from diamond.runtime.lock import RunLock
+from diamond.runtime.failures import RunInterruptedError
+from diamond.runtime.lock import hold_lock
 
 
 def test_run_ends_with_one_json_object(call, scheme, tmp_path):
@@ -65,7 +65,7 @@ def test_run_refuses_a_folder_of_another_scheme(call, scheme, tmp_path):
 def test_run_refuses_a_folder_in_use(call, scheme, tmp_path):
     folder = tmp_path / "run"
     folder.mkdir()
-    with RunLock(folder):
+    with hold_lock(folder):
         code, out, err = call("run", scheme, "--out", folder)
     assert (code, out) == (2, "")
     assert f"is in use by process {os.getpid()} on " in err
@@ -81,7 +81,7 @@ def test_a_loss_that_is_not_finite_ends_with_3(call, scheme, tmp_path):
 @pytest.mark.parametrize(("number", "code"), [(2, 130), (15, 143)])
 def test_a_run_that_was_stopped_is_no_error(call, scheme, monkeypatch, number, code):
     def stop(*arguments):
-        raise Interrupted("stopped after step 3", number)
+        raise RunInterruptedError("stopped after step 3", number)
 
     monkeypatch.setattr("diamond.runtime.training.run.run_session", stop)
     stopped = call("run", scheme, "--format", "json")

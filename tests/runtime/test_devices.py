@@ -7,15 +7,15 @@ import jax
 import pytest
 
 from diamond.runtime import devices
-from diamond.runtime.failures import EnvironmentProblem, PeersLost
+from diamond.runtime.failures import PeerLostError, SetupError
 
 PREPARE = """
 import sys
 from diamond.runtime.devices import prepare_devices
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 try:
     print(len(prepare_devices(int(sys.argv[1]), precision=sys.argv[2])))
-except EnvironmentProblem as problem:
+except SetupError as problem:
     print(problem)
 import jax.numpy as jnp
 print(jnp.zeros(()).dtype)
@@ -72,12 +72,12 @@ def test_fewer_than_there_are_may_be_used():
 
 
 def test_devices_that_come_too_late_are_refused():
-    with pytest.raises(EnvironmentProblem, match="needs 99 devices") as error:
+    with pytest.raises(SetupError, match="needs 99 devices") as error:
         devices.prepare_devices(99)
     assert error.value.exit_code == 2
 
 
-@pytest.mark.parametrize(("mine", "failure"), [(0, PeersLost), (1, EnvironmentProblem)])
+@pytest.mark.parametrize(("mine", "failure"), [(0, PeerLostError), (1, SetupError)])
 def test_the_process_that_has_too_few_is_the_one_to_blame(monkeypatch, mine, failure):
     ranks = [0, 0, 1]
     found = [SimpleNamespace(process_index=i, platform="gpu") for i in ranks]

@@ -30,12 +30,12 @@ def folder(tmp_path, monkeypatch):
 def test_what_is_no_plain_file_is_refused_at_once(folder, name):
     ODD[name](folder / "odd")
     with pytest.raises(OSError, match=REFUSED):
-        files.read_plain(folder, "odd", 100)
+        files.read_regular(folder, "odd", 100)
     for flags in (os.O_WRONLY | os.O_APPEND, os.O_RDWR | os.O_CREAT):
         with pytest.raises(OSError, match=REFUSED):
-            files.open_plain(folder, "odd", flags)
+            files.open_regular(folder, "odd", flags)
     with pytest.raises(OSError, match=REFUSED):
-        files.replace_plain(folder, "odd", b"new")
+        files.write_atomic(folder, "odd", b"new")
     assert (folder / "notes").read_text() == "precious"
     assert not (folder / "nothing").exists()
 
@@ -44,24 +44,24 @@ def test_no_link_is_followed_on_the_way(folder):
     (folder / "inner").mkdir()
     (folder / "inner" / "file").write_text("x")
     (folder / "way").symlink_to("inner")
-    assert files.read_plain(folder, "inner/file", 1) == b"x"
+    assert files.read_regular(folder, "inner/file", 1) == b"x"
     with pytest.raises(OSError, match="plain file"):
-        files.read_plain(folder, "way/file", 1)
+        files.read_regular(folder, "way/file", 1)
 
 
 def test_a_file_with_another_name_elsewhere_is_not_written_over(folder):
     os.link(folder / "notes", folder / "mine")
-    assert files.read_plain(folder, "mine", 8) == b"precious"
+    assert files.read_regular(folder, "mine", 8) == b"precious"
     with pytest.raises(OSError, match="plain file"):
-        files.open_plain(folder, "mine", os.O_WRONLY)
-    files.replace_plain(folder, "mine", b"new")
+        files.open_regular(folder, "mine", os.O_WRONLY)
+    files.write_atomic(folder, "mine", b"new")
     assert (folder / "notes").read_text() == "precious"
 
 
 @pytest.mark.parametrize("name", [each for each in ODD if each != "folder"])
 def test_what_a_write_left_behind_is_no_trap(folder, name):
     ODD[name](folder / "mine.partial")
-    files.replace_plain(folder, "mine", b"new")
+    files.write_atomic(folder, "mine", b"new")
     assert (folder / "mine").read_text() == "new"
     assert (folder / "notes").read_text() == "precious"
     assert {path.name for path in folder.iterdir()} == {"mine", "notes"}
@@ -71,7 +71,7 @@ def test_no_more_is_read_than_allowed(folder):
     with (folder / "long").open("wb") as file:
         file.truncate(2**40)
     with pytest.raises(OSError, match="too large"):
-        files.read_plain(folder, "long", 100)
+        files.read_regular(folder, "long", 100)
 
 
 def test_json_that_nests_without_end_is_no_json():

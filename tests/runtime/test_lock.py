@@ -9,14 +9,14 @@ import time
 import pytest
 
 from diamond.runtime import files
-from diamond.runtime.failures import EnvironmentProblem
-from diamond.runtime.lock import STALE, RunLock
+from diamond.runtime.failures import SetupError
+from diamond.runtime.lock import STALE, hold_lock
 
 HOLD = """
 import sys, time
 from pathlib import Path
-from diamond.runtime.lock import RunLock
-with RunLock(Path(sys.argv[1])):
+from diamond.runtime.lock import hold_lock
+with hold_lock(Path(sys.argv[1])):
     print("held", flush=True)
     time.sleep(60)
 """
@@ -33,7 +33,7 @@ def holder(folder):
 def test_a_second_starter_is_refused_and_told_the_owner(tmp_path):
     process = holder(tmp_path)
     try:
-        with pytest.raises(EnvironmentProblem) as error, RunLock(tmp_path):
+        with pytest.raises(SetupError) as error, hold_lock(tmp_path):
             pass
         assert error.value.exit_code == 2
         assert f"process {process.pid} on {os.uname().nodename}" in str(error.value)
@@ -46,13 +46,13 @@ def test_the_lock_of_a_killed_process_is_taken_over(tmp_path):
     process = holder(tmp_path)
     process.send_signal(signal.SIGKILL)
     process.wait()
-    with RunLock(tmp_path):
+    with hold_lock(tmp_path):
         assert json.loads((tmp_path / "run.lock").read_text())["pid"] == os.getpid()
 
 
 def test_a_lock_can_be_taken_again_after_it_was_given_back(tmp_path):
     for _ in range(2):
-        with RunLock(tmp_path):
+        with hold_lock(tmp_path):
             pass
     assert (tmp_path / "run.lock").read_text() == ""
 
@@ -67,13 +67,13 @@ def write_foreign_lock(folder, age):
 
 def test_a_fresh_lock_of_another_host_is_respected(tmp_path):
     write_foreign_lock(tmp_path, age=STALE / 2)
-    with pytest.raises(EnvironmentProblem, match="process 7 on elsewhere"):
-        RunLock(tmp_path).__enter__()
+    with pytest.raises(SetupError, match="process 7 on elsewhere"):
+        hold_lock(tmp_path).__enter__()
 
 
 def test_an_old_lock_of_another_host_is_taken_over(tmp_path):
     write_foreign_lock(tmp_path, age=STALE + 1)
-    with RunLock(tmp_path):
+    with hold_lock(tmp_path):
         assert "elsewhere" not in (tmp_path / "run.lock").read_text()
 
 
@@ -102,18 +102,18 @@ def test_a_backup_by_hard_links_neither_blocks_nor_changes(tmp_path):
     run.write_text("{}")
     for name in ("backup", "older backup"):
         os.link(run, tmp_path / name)
-    with RunLock(tmp_path):
+    with hold_lock(tmp_path):
         assert str(os.getpid()) in run.read_text()
-        with pytest.raises(EnvironmentProblem, match=f"process {os.getpid()}"):
-            RunLock(tmp_path).__enter__()
+        with pytest.raises(SetupError, match=f"process {os.getpid()}"):
+            hold_lock(tmp_path).__enter__()
     assert backup.read_text() == "{}"
 
 
 def test_a_backup_of_a_run_that_goes_on_does_not_free_its_folder(tmp_path):
-    with RunLock(tmp_path):
+    with hold_lock(tmp_path):
         os.link(tmp_path / "run.lock", tmp_path / "backup")
-        with pytest.raises(EnvironmentProblem, match=f"process {os.getpid()}"):
-            RunLock(tmp_path).__enter__()
+        with pytest.raises(SetupError, match=f"process {os.getpid()}"):
+            hold_lock(tmp_path).__enter__()
         assert (tmp_path / "run.lock").samefile(tmp_path / "backup")
 
 
@@ -123,9 +123,9 @@ def test_a_lock_that_was_replaced_meanwhile_is_not_held(tmp_path, monkeypatch):
 
     def late(descriptor, operation):
         if not replaced:
-            replaced.append(files.replace_plain(tmp_path, "run.lock", b""))
+            replaced.append(files.write_atomic(tmp_path, "run.lock", b""))
         taken(descriptor, operation)
 
     monkeypatch.setattr("fcntl.flock", late)
-    with RunLock(tmp_path), pytest.raises(EnvironmentProblem, match="in use"):
-        RunLock(tmp_path).__enter__()
+    with hold_lock(tmp_path), pytest.raises(SetupError, match="in use"):
+        hold_lock(tmp_path).__enter__()

@@ -24,7 +24,7 @@ from diamond.runtime.data.paths import CACHE, make_cache
 from diamond.runtime.data.table.arrow import ArrowBlocks
 from diamond.runtime.data.table.contract import Blocks, TextFormat
 from diamond.runtime.data.table.libsvm import WIDTH
-from diamond.runtime.failures import DataError, reason_of
+from diamond.runtime.failures import DataError, format_reason
 
 # Text up to this size is parsed at each start, which takes a second at most.
 MAX_PARSED = 64 * 2**20
@@ -80,7 +80,8 @@ def open_text_blocks(
             return [ArrowBlocks(part) for part in _convert(path, text, folder, log)]
     except OSError as error:
         raise DataError(
-            f"{path} cannot be converted in {folder}: {reason_of(error)}; large text "
+            f"{path} cannot be converted in {folder}: {format_reason(error)}; large "
+            f"text "
             "is converted once: make room there, or convert it to Parquet yourself"
         ) from error
 
@@ -95,7 +96,7 @@ def _convert(path: Path, text: TextFormat, folder: Path, log: LogFn) -> list[Pat
     def write(records: bytes, start: int, part: Path) -> None:
         data = header + records if start else records
         table = _parse(path, text, data, start)
-        files.replace_plain(folder, part.name, _to_arrow(table))
+        files.write_atomic(folder, part.name, _to_arrow(table))
 
     with path.open("rb") as file, ThreadPoolExecutor(num_threads) as pool:
         header = file.readline() if text.has_header else b""

@@ -47,8 +47,8 @@ from diamond.runtime.data.table.source import (
     digest_ends,
     open_blocks,
 )
-from diamond.runtime.failures import DataError, reason_of
-from diamond.runtime.files import replace_plain
+from diamond.runtime.failures import DataError, format_reason
+from diamond.runtime.files import write_atomic
 
 # Bytes of a key's digest: two of a million keys are equal by chance once in 10^17 runs.
 DIGEST_SIZE = 12
@@ -213,10 +213,12 @@ def join_tables(
 def _save_preprocessing(own: Fingerprint, root: Path, name: str, log: LogFn) -> None:
     """Writes a party's means and categories beside its scheme: all read the run."""
     try:
-        replace_plain(make_cache(root), name, json.dumps(own.preprocessing).encode())
+        write_atomic(make_cache(root), name, json.dumps(own.preprocessing).encode())
     except OSError as error:
         path = root / CACHE / name
-        log(f"{path}, which predictions need, cannot be written: {reason_of(error)}")
+        log(
+            f"{path}, which predictions need, cannot be written: {format_reason(error)}"
+        )
 
 
 @contextlib.contextmanager

@@ -33,7 +33,7 @@ from diamond.runtime.data.table.survey import (
     survey_rows,
 )
 from diamond.runtime.failures import DataError
-from diamond.runtime.files import parse_json, read_plain, replace_plain
+from diamond.runtime.files import parse_json, read_regular, write_atomic
 
 # Larger tables are streamed, in another order: changing it would break runs.
 MAX_IN_MEMORY = 128 * 2**20
@@ -202,7 +202,7 @@ def _name_cache(blocks: Sequence[Block], term: Table, loss: Loss, root: Path) ->
 
 def _load(cache: Path) -> tuple[Split, Survey] | None:
     try:
-        split, survey = parse_json(read_plain(cache.parent, cache.name, MAX_SURVEY))
+        split, survey = parse_json(read_regular(cache.parent, cache.name, MAX_SURVEY))
         return Split(*map(freeze, split)), Survey(*map(freeze, survey))
     except (OSError, ValueError, TypeError):
         return None  # made anew
@@ -217,7 +217,7 @@ def _save(cache: Path, split: Split, survey: Survey) -> None:
     # Where nothing can be written, the next start makes it anew.
     with contextlib.suppress(OSError):
         make_cache(cache.parents[1])
-        replace_plain(cache.parent, cache.name, json.dumps([split, survey]).encode())
+        write_atomic(cache.parent, cache.name, json.dumps([split, survey]).encode())
 
 
 def _read_whole(examples: Examples, term: Table, seed: int) -> ArrayDataset:

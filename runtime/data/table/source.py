@@ -20,7 +20,7 @@ from diamond.runtime.data.paths import find_files
 from diamond.runtime.data.table.contract import Blocks, TextFormat
 from diamond.runtime.data.table.convert import MAX_PARSED, open_text_blocks
 from diamond.runtime.data.table.formats import FORMATS
-from diamond.runtime.failures import DataError, reason_of
+from diamond.runtime.failures import DataError, format_reason
 
 READ_ERRORS = (OSError, ValueError, KeyError, MemoryError, pa.ArrowException)
 # Spark and Hive write `hospital=3/part-0.parquet`, where each row has `hospital` 3.
@@ -74,7 +74,7 @@ class Block(NamedTuple):
             # checksum yet that would tell.
             has_changed = state is not None and state != find_state(path)
         except READ_ERRORS as error:
-            raise DataError(f"{path} cannot be read: {reason_of(error)}") from error
+            raise DataError(f"{path} cannot be read: {format_reason(error)}") from error
         if has_changed or table.num_rows != self.num_rows:
             raise DataError(
                 f"{path} has changed since this run opened it: bring it back as it was"
@@ -118,7 +118,7 @@ def open_blocks(
             raise
         except READ_ERRORS as error:
             raise DataError(
-                f"{path} cannot be read as {path.suffix[1:]}: {reason_of(error)}"
+                f"{path} cannot be read as {path.suffix[1:]}: {format_reason(error)}"
             ) from error
         return [TableFile(path, blocks, constants, state) for blocks in parts]
 

@@ -19,7 +19,7 @@ from typing import Any, Self
 import numpy as np
 import ray
 
-from diamond.runtime.failures import reason_of
+from diamond.runtime.failures import format_reason
 from diamond.runtime.islands.carriers.carrier import Inbox
 from diamond.runtime.islands.carriers.processes import EXIT_TIMEOUT, POLL, START_TIMEOUT
 from diamond.runtime.islands.carriers.ray_cluster import connect_to_ray
@@ -264,4 +264,4 @@ def _describe_error(error: Exception) -> str:
     if isinstance(error, ray.exceptions.RayActorError | ray.exceptions.RayTaskError):
         text = str(error).partition("The actor never ran")[0]  # which is no cause
         return text.strip().splitlines()[-1].partition(". ")[0].strip(". \t")
-    return reason_of(error)
+    return format_reason(error)

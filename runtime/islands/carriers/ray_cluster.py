@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import ray
 
-from diamond.runtime.failures import EnvironmentProblem, reason_of
+from diamond.runtime.failures import SetupError, format_reason
 
 AUTH_MODE = "RAY_AUTH_MODE"
 MIN_VERSION = (2, 61)
@@ -27,16 +27,16 @@ def connect_to_ray(address: str) -> Iterator[str]:
         address: `HOST:PORT` of its head, or `auto` for the one that this machine is in.
 
     Raises:
-        EnvironmentProblem: If it is not there, or admits strangers, or not us.
+        SetupError: If it is not there, or admits strangers, or not us.
     """
     if tuple(map(int, ray.__version__.split(".")[:2])) < MIN_VERSION:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"Ray {ray.__version__} may admit strangers without a token: upgrade it on "
             "every node with `pip install 'diamondc[ray]'`"
         )
     # A cluster without a token refuses whoever brings one, so this checks both sides.
     if os.environ.get(AUTH_MODE, "token").lower() != "token":
-        raise EnvironmentProblem(
+        raise SetupError(
             "--ray needs Ray's token, without which whoever reaches its ports can run "
             f"code on the cluster: {TOKEN_ADVICE}"
         )
@@ -48,14 +48,14 @@ def connect_to_ray(address: str) -> Iterator[str]:
         try:
             context = ray.init(address, logging_level="ERROR")
         except ray.exceptions.AuthenticationError as error:
-            raise EnvironmentProblem(
+            raise SetupError(
                 f"the token for Ray at {address} is missing or wrong: copy the head's "
                 "~/.ray/auth_token to this machine, or set RAY_AUTH_TOKEN. If the "
                 f"cluster asks for no token, {TOKEN_ADVICE}"
             ) from error
         except (OSError, RuntimeError, ValueError) as error:
-            raise EnvironmentProblem(
-                f"cannot join Ray at {address}: {reason_of(error)}"
+            raise SetupError(
+                f"cannot join Ray at {address}: {format_reason(error)}"
             ) from error
         yield (
             f"Ray at {context.address_info['gcs_address']} asks for its token. Diamond "
@@ -69,13 +69,14 @@ def _check_reachable(address: str) -> None:
     """Fails at once where Ray would try again for minutes."""
     host, _, port = address.rpartition(":")
     if not host or "/" in host or not port.isdecimal() or int(port) >= 2**16:
-        raise EnvironmentProblem(
+        raise SetupError(
             f"--ray takes `auto` or HOST:PORT of the cluster's head, not `{address}`"
         )
     try:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT).close()
     except OSError as error:
-        raise EnvironmentProblem(
-            f"no Ray answers at {address}: {reason_of(error)}; give the address that "
+        raise SetupError(
+            f"no Ray answers at {address}: {format_reason(error)}; give the address "
+            f"that "
             "`ray start --head` prints"
         ) from error

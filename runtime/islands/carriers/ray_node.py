@@ -12,7 +12,7 @@ from pathlib import Path
 
 import ray
 
-from diamond.runtime.failures import reason_of
+from diamond.runtime.failures import format_reason
 from diamond.runtime.islands.carriers.processes import ProcessCarrier
 from diamond.runtime.islands.frames import Message
 
@@ -54,7 +54,7 @@ class Island:
                 if path.read_bytes() != contents:
                     return f"{path} is not the file that the run began with"
         except OSError as error:
-            return f"{error.filename}: {reason_of(error)}"
+            return f"{error.filename}: {format_reason(error)}"
         os.environ.update(spec.environment)
         self._carrier = ProcessCarrier(spec.arguments, spec.num_devices, spec.heartbeat)
         self._running.enter_context(self._carrier).start(self._member)

@@ -74,7 +74,7 @@ def _replace_arrays(state: State, others: Mapping[str, Array]) -> State:
 def copy_to_all(state: State, program: Program) -> State:
     """Returns the state of all members on the host, where each has this one's."""
     axis = program.scheme.mesh[0]
-    per_copy = resize.find_per_copy_names(program.abstract_state, axis.name)
+    per_copy = resize.find_per_replica_names(program.abstract_state, axis.name)
     arrays: dict[str, Any] = {}
     for name, array in leaves.to_arrays(state).items():
         host = np.asarray(array)

@@ -6,10 +6,10 @@ import os
 import numpy as np
 import pytest
 
-from diamond.runtime.checkpoints.block_record import BlockRecord
+from diamond.runtime.checkpoints.block_record import ChecksumStore
 from diamond.runtime.data import DataError
 from diamond.runtime.data.blocks import BlockFile
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 
 
 def opened(folder, *blocks):
@@ -21,7 +21,7 @@ def opened(folder, *blocks):
 
 
 def record(folder, file, rank=0):
-    return BlockRecord(folder / "blocks", rank, {"contents of a": file})
+    return ChecksumStore(folder / "blocks", rank, {"contents of a": file})
 
 
 def test_what_any_process_has_read_is_expected_of_all(tmp_path):
@@ -45,7 +45,7 @@ def test_what_was_read_before_is_judged_at_once(tmp_path):
 
 
 def test_without_large_files_nothing_is_written(tmp_path):
-    BlockRecord(tmp_path / "blocks", 0, {}).write()
+    ChecksumStore(tmp_path / "blocks", 0, {}).write()
     assert not list(tmp_path.iterdir())
 
 
@@ -86,7 +86,7 @@ def test_a_record_that_cannot_be_read_is_told_with_a_way_out(tmp_path, content):
     (tmp_path / "a").write_bytes(b"abcd")
     record(tmp_path, opened(tmp_path, 0)).write()
     (tmp_path / "blocks" / "0.npz").write_bytes(content)
-    with pytest.raises(EnvironmentProblem, match=r"0\.npz cannot be read.*delete it"):
+    with pytest.raises(SetupError, match=r"0\.npz cannot be read.*delete it"):
         record(tmp_path, opened(tmp_path)).load()
 
 
@@ -107,5 +107,5 @@ def test_what_is_no_folder_of_records_is_refused_at_the_start(tmp_path, put):
     record(tmp_path, opened(tmp_path, 0)).write()
     (tmp_path / "blocks").rename(tmp_path / "other")
     put(tmp_path / "other", tmp_path / "blocks")
-    with pytest.raises(EnvironmentProblem, match="blocks cannot be read: is no folder"):
+    with pytest.raises(SetupError, match="blocks cannot be read: is no folder"):
         record(tmp_path, opened(tmp_path)).load()

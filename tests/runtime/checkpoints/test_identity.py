@@ -23,11 +23,11 @@ from diamond.runtime.checkpoints.identity import (
     describe_run,
     describe_settings,
     find_resized_axis,
+    migrate_digests,
     note_changes,
-    update_digests,
 )
 from diamond.runtime.data.dataset import Fingerprint
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 
 SCHEME = Scheme(
     "tiny",
@@ -113,14 +113,14 @@ def test_without_such_a_schedule_there_is_nothing_to_tell():
 def test_an_optimizer_may_spell_its_defaults_out():
     given = Call("adam", (("b1", 0.9), ("lr", 1e-3), ("nesterov", False)))
     assert held_against(describe_run(train(optimizer=given), "mesh", DATA)) == []
-    with pytest.raises(EnvironmentProblem, match=r"now adam\(b1 = 0.8, lr = 0.001\)"):
+    with pytest.raises(SetupError, match=r"now adam\(b1 = 0.8, lr = 0.001\)"):
         other = Call("adam", (("b1", 0.8), ("lr", 1e-3)))
         held_against(describe_run(train(optimizer=other), "mesh", DATA))
 
 
 @pytest.mark.parametrize("name", HARMFUL)
 def test_anything_else_is_refused_by_its_field(name):
-    with pytest.raises(EnvironmentProblem) as error:
+    with pytest.raises(SetupError) as error:
         held_against(describe_run(HARMFUL[name], "mesh", DATA))
     lines = str(error.value).splitlines()
     assert [line.split(": saved ")[0].strip() for line in lines[1:-1]] == [name]
@@ -138,34 +138,34 @@ def test_replicas_of_the_outermost_axis_come_and_go_where_they_may(name):
     now = describe_run(changed(mesh=MESHES[name]), "mesh", DATA)
     check_identity(saved, now, may_resize=True)
     assert find_resized_axis(saved, now) == "site"
-    with pytest.raises(EnvironmentProblem, match="come and go with --resize"):
+    with pytest.raises(SetupError, match="come and go with --resize"):
         check_identity(saved, now)
 
 
 @pytest.mark.parametrize("name", HARMFUL)
 def test_nothing_else_changes_with_them(name):
     saved, now = (describe_run(each, "mesh", DATA) for each in (SCHEME, HARMFUL[name]))
-    with pytest.raises(EnvironmentProblem, match=name):
+    with pytest.raises(SetupError, match=name):
         check_identity(saved, now, may_resize=True)
 
 
 def test_the_difference_is_written_as_the_language_writes_it():
-    with pytest.raises(EnvironmentProblem) as error:
+    with pytest.raises(SetupError) as error:
         held_against(describe_run(over_site(consistency=Synchronous()), "mesh", DATA))
     assert "saved local(every = 5), now synchronous" in str(error.value)
 
 
 def test_another_engine_and_other_data_are_refused():
-    with pytest.raises(EnvironmentProblem, match="engine: saved mesh, now reference"):
+    with pytest.raises(SetupError, match="engine: saved mesh, now reference"):
         held_against(describe_run(SCHEME, "reference", DATA))
-    with pytest.raises(EnvironmentProblem, match="data contents: saved 00, now 01"):
+    with pytest.raises(SetupError, match="data contents: saved 00, now 01"):
         held_against(describe_run(SCHEME, "mesh", {"data contents": "01"}))
 
 
 def test_a_file_that_changed_is_named():
     before, after = ({**ORIGIN.digests, "data contents of y.npy": y} for y in "23")
     saved = describe_run(SCHEME, "mesh", before)
-    with pytest.raises(EnvironmentProblem) as error:
+    with pytest.raises(SetupError) as error:
         check_identity(saved, describe_run(SCHEME, "mesh", after))
     head, _, tail = str(error.value).splitlines()
     assert head == "`y.npy` has changed since this run began:"
@@ -186,7 +186,7 @@ ORIGIN = Fingerprint({"data contents of x.npy": "1", "data contents of y.npy": "
 def held_with_one_digest(former):
     """Holds what earlier versions wrote against a run whose files have digests."""
     origin = dataclasses.replace(ORIGIN, legacy_digest=lambda: former)
-    saved = update_digests(describe_run(SCHEME, "mesh", DATA), origin)
+    saved = migrate_digests(describe_run(SCHEME, "mesh", DATA), origin)
     check_identity(saved, describe_run(SCHEME, "mesh", origin.digests))
 
 
@@ -195,19 +195,19 @@ def test_runs_with_one_digest_for_all_files_go_on():
 
 
 def test_unless_it_is_another_one():
-    with pytest.raises(EnvironmentProblem, match=r"contents of x.npy: saved 00, now 1"):
+    with pytest.raises(SetupError, match=r"contents of x.npy: saved 00, now 1"):
         held_with_one_digest(former="01")
 
 
 def test_data_that_still_have_one_digest_need_no_other():
     saved = describe_run(SCHEME, "mesh", DATA)
-    assert update_digests(saved, Fingerprint(DATA)) == saved
+    assert migrate_digests(saved, Fingerprint(DATA)) == saved
 
 
 @pytest.mark.parametrize("odd", ["text", ["a"], None, 1])
 def test_a_description_of_odd_types_is_another_scheme(odd):
-    saved = update_digests({"fields": odd}, Fingerprint(DATA))
-    with pytest.raises(EnvironmentProblem, match="another scheme"):
+    saved = migrate_digests({"fields": odd}, Fingerprint(DATA))
+    with pytest.raises(SetupError, match="another scheme"):
         check_identity(saved, describe_run(SCHEME, "mesh", DATA))
 
 
@@ -233,6 +233,6 @@ def test_a_run_goes_on_that_called_the_distribution_of_delays_their_law():
     assert "delays(distribution = geometric" in now["fields"][name]
     text = now["fields"][name].replace("distribution", "law")
     check_identity({**now, "fields": {**now["fields"], name: text}}, now)
-    with pytest.raises(EnvironmentProblem, match=r"saved .*mean = 2.0"):
+    with pytest.raises(SetupError, match=r"saved .*mean = 2.0"):
         other = text.replace("geometric", "uniform")
         check_identity({**now, "fields": {**now["fields"], name: other}}, now)

@@ -4,7 +4,7 @@ import pytest
 
 from diamond.runtime.checkpoints import manifest
 from diamond.runtime.checkpoints.manifest import (
-    DamagedCheckpoint,
+    CorruptCheckpointError,
     FileRecord,
     LeafRecord,
     Manifest,
@@ -36,7 +36,7 @@ def test_a_flipped_bit_in_any_byte_of_a_manifest_is_found(folder):
         changed = bytearray(data)
         changed[place] ^= 1 << place % 8
         path.write_bytes(changed)
-        with pytest.raises(DamagedCheckpoint):
+        with pytest.raises(CorruptCheckpointError):
             manifest.read_manifest(folder)
 
 
@@ -44,7 +44,7 @@ def test_a_manifest_that_was_written_anew_by_hand_is_refused(folder):
     path = folder / "MANIFEST.json"
     path.write_text(path.read_text().replace('"step": 7', '"step": 8'))
     with pytest.raises(
-        DamagedCheckpoint, match=r"MANIFEST\.json: the manifest is not what"
+        CorruptCheckpointError, match=r"MANIFEST\.json: the manifest is not what"
     ):
         manifest.read_manifest(folder)
 
@@ -52,10 +52,10 @@ def test_a_manifest_that_was_written_anew_by_hand_is_refused(folder):
 @pytest.mark.parametrize("name", ["../secret", "/etc/passwd", "state/../../secret"])
 def test_a_manifest_that_names_a_file_elsewhere_is_refused(folder, name):
     strange = dataclasses.replace(CONTENT, files=(FileRecord(name, 1, "00" * 32),))
-    with pytest.raises(DamagedCheckpoint, match="outside the checkpoint"):
+    with pytest.raises(CorruptCheckpointError, match="outside the checkpoint"):
         manifest.check_files(strange, folder, "state")
 
 
 def test_a_file_that_is_missing_is_named(folder):
-    with pytest.raises(DamagedCheckpoint, match="state/d/0: no such file"):
+    with pytest.raises(CorruptCheckpointError, match="state/d/0: no such file"):
         manifest.check_files(CONTENT, folder, "state")

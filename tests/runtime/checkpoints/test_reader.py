@@ -10,7 +10,7 @@ import pytest
 
 import diamond
 from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
-from diamond.runtime.failures import EnvironmentProblem, RunFailed
+from diamond.runtime.failures import RunError, SetupError
 
 
 def flat(value):
@@ -101,7 +101,7 @@ def test_a_step_that_is_deleted_while_it_is_checked_is_no_damage(store, warned):
 
 def test_steps_that_are_all_damaged_are_told(store, reader):
     (store.save(10, flat(1), {}) / "MANIFEST.json").write_text("{}")
-    with pytest.raises(RunFailed, match="every checkpoint"):
+    with pytest.raises(RunError, match="every checkpoint"):
         reader.restore_latest(flat(0))
     assert store.all_steps() == (10,)
 
@@ -153,14 +153,14 @@ def test_what_has_the_name_of_the_folder_and_is_none_is_refused(
     (tmp_path / "other").mkdir()
     ODD[name](store.folder, tmp_path / "other")
     for use in (store.recover, reader.latest_step):
-        with pytest.raises((EnvironmentProblem, RunFailed), match="is no folder"):
+        with pytest.raises((SetupError, RunError), match="is no folder"):
             use()
 
 
 def test_links_and_pipes_beside_what_was_written_are_damage(store, reader):
     path = store.save(10, flat(1), {})
     os.mkfifo(path / "state" / "more")
-    with pytest.raises(RunFailed, match="every checkpoint"):
+    with pytest.raises(RunError, match="every checkpoint"):
         reader.latest_step()
 
 
@@ -172,5 +172,5 @@ def test_no_room_for_a_checkpoint_is_found_before_it_is_needed(store, monkeypatc
         return types.SimpleNamespace(f_bavail=1, f_frsize=63, f_blocks=1)
 
     monkeypatch.setattr("os.statvfs", nearly_full)
-    with pytest.raises(EnvironmentProblem, match=r"no room .* 64 B: 63 B are free"):
+    with pytest.raises(SetupError, match=r"no room .* 64 B: 63 B are free"):
         store.check_free_space(flat(0))

@@ -10,7 +10,7 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.leaves import name_leaves
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.training.session import open_session
 
 HEAD = """\
@@ -129,7 +129,7 @@ def test_what_belongs_to_devices_is_refused(tmp_path) -> None:
     clauses = over_site("compression = powersgd(rank = 2, feedback = true)", 2)
     for steps, text in ((2, clauses), (4, clauses.replace("host = 2", "host = 4"))):
         if steps == 4:
-            with pytest.raises(EnvironmentProblem, match="go on with the same mesh"):
+            with pytest.raises(SetupError, match="go on with the same mesh"):
                 diamond.run(scheme_of(text, steps), tmp_path / "run")
         else:
             diamond.run(scheme_of(text, steps), tmp_path / "run")

@@ -9,8 +9,8 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.leaves import name_leaves
-from diamond.runtime.checkpoints.resize import find_per_copy_names, merge_copies
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.checkpoints.resize import find_per_replica_names, merge_replicas
+from diamond.runtime.failures import SetupError
 from diamond.runtime.training.session import open_session
 
 STEPS = 7
@@ -89,7 +89,7 @@ def test_copies_leave_and_join(tmp_path, name):
     store = CheckpointStore(tmp_path)
     store.save(STEPS, state, {})
     before = name_leaves(state)
-    apart = find_per_copy_names(four.program.abstract_state, "site")
+    apart = find_per_replica_names(four.program.abstract_state, "site")
     for size in (2,) if name in FAST else (2, 6):
         other = session_of(CASES[name], size)
         now = store.restore_resized(STEPS, other.program.abstract_state, "site")
@@ -116,14 +116,14 @@ def test_copies_leave_and_join(tmp_path, name):
 
 def test_copies_that_agree_keep_their_bits():
     # The mean of these is another number: 0.1 + 0.1 + 0.1 is not 0.3.
-    assert merge_copies(np.full((3, 2), 0.1)).tolist() == [0.1, 0.1]
-    assert merge_copies(np.array([[1, 2, 3], [3, 2, 5.0]])).tolist() == [2, 2, 4]
+    assert merge_replicas(np.full((3, 2), 0.1)).tolist() == [0.1, 0.1]
+    assert merge_replicas(np.array([[1, 2, 3], [3, 2, 5.0]])).tolist() == [2, 2, 4]
 
 
 def test_an_array_that_nothing_takes_up_is_refused(tmp_path):
     store = CheckpointStore(tmp_path)
     store.save(0, {"copies": (np.ones(2), np.zeros(2))}, {})
-    with pytest.raises(EnvironmentProblem, match=r"copies/1: .* now nothing"):
+    with pytest.raises(SetupError, match=r"copies/1: .* now nothing"):
         store.restore_resized(0, {"copies": (np.ones(2),)}, "site")
 
 
@@ -134,7 +134,5 @@ def test_anything_else_is_refused(tmp_path):
     text = HEAD.replace("width = 8", "width = 9")
     text += f"mesh {{ site = 2 }}\nreplicas over site {{ {SLOW['averaged']} }}"
     other = open_session(load_text(text)[0], Path())
-    with pytest.raises(
-        EnvironmentProblem, match=r"saved float32\[4,8\], now float32\[2,9"
-    ):
+    with pytest.raises(SetupError, match=r"saved float32\[4,8\], now float32\[2,9"):
         store.restore_resized(0, other.program.abstract_state, "site")

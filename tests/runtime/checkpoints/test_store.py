@@ -12,8 +12,12 @@ import numpy as np
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
-from diamond.runtime.checkpoints import CheckpointStore, DamagedCheckpoint, manifest
-from diamond.runtime.failures import EnvironmentProblem, RunFailed
+from diamond.runtime.checkpoints import (
+    CheckpointStore,
+    CorruptCheckpointError,
+    manifest,
+)
+from diamond.runtime.failures import RunError, SetupError
 
 
 def state_at(step):
@@ -76,7 +80,7 @@ def test_fp64_does_not_come_back_narrowed(store):
     with jax.enable_x64(True):
         state = {"x": jnp.arange(3.0) / 3, "n": 5}
         store.save(1, state, {})
-        with pytest.raises(EnvironmentProblem, match=r"`x` .* float64 .* as float32"):
+        with pytest.raises(SetupError, match=r"`x` .* float64 .* as float32"):
             store.restore(1, state)
     jax.config.update("jax_enable_x64", True)
     try:
@@ -173,7 +177,7 @@ def test_other_damage_is_found(store, name):
     for each in full_files_of(path):
         data = each.read_bytes()
         MUTATIONS[name](each)
-        with pytest.raises(DamagedCheckpoint, match=each.name):
+        with pytest.raises(CorruptCheckpointError, match=each.name):
             store.restore(10, flat(0))
         each.write_bytes(data)
     store.restore(10, flat(0))
@@ -185,13 +189,13 @@ def test_restoring_does_not_trust_a_file_outside(store):
     moved = store.folder / "moved"
     victim.rename(moved)
     victim.symlink_to(moved)
-    with pytest.raises(DamagedCheckpoint, match="outside the checkpoint"):
+    with pytest.raises(CorruptCheckpointError, match="outside the checkpoint"):
         store.restore(10, flat(0))
 
 
 def test_steps_that_are_all_damaged_do_not_pass_for_a_fresh_start(store):
     flip(full_files_of(store.save(10, flat(1), {}))[0])
-    with pytest.raises(RunFailed, match="every checkpoint"):
+    with pytest.raises(RunError, match="every checkpoint"):
         store.recover()
     assert store.recover() is None
 
@@ -199,7 +203,7 @@ def test_steps_that_are_all_damaged_do_not_pass_for_a_fresh_start(store):
 def test_another_state_is_refused_by_name(store):
     store.save(10, {"a": np.zeros(3, np.float32), "b": np.zeros(1)}, {})
     like = {"a": np.zeros(4, np.float32), "c": np.zeros(1)}
-    with pytest.raises(EnvironmentProblem) as error:
+    with pytest.raises(SetupError) as error:
         store.restore(10, like)
     assert "a: saved float32[3], now float32[4]" in str(error.value)
     assert "b: saved float64[1], now nothing" in str(error.value)
@@ -213,7 +217,7 @@ def test_a_failed_save_leaves_the_older_step(store, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr("os.fsync", full)
-        with pytest.raises(RunFailed, match=r"step 20 .*no space left"):
+        with pytest.raises(RunError, match=r"step 20 .*no space left"):
             store.save(20, flat(2), {})
     assert store.recover() == 10
     assert store.restore(10, flat(0))["x"][0] == 1
@@ -233,7 +237,7 @@ except Exception as error:
 """
     command = [sys.executable, "-c", code, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert done.stdout.startswith("RunFailed the checkpoint of step 1 could not be")
+    assert done.stdout.startswith("RunError the checkpoint of step 1 could not be")
     assert "file too large" in done.stdout
     assert "Traceback" not in done.stderr
 
@@ -245,7 +249,7 @@ def test_a_folder_that_cannot_be_read_is_told(store, monkeypatch):
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("pathlib.Path.iterdir", refuse)
-    with pytest.raises(RunFailed, match=r"checkpoints cannot be used: .*denied"):
+    with pytest.raises(RunError, match=r"checkpoints cannot be used: .*denied"):
         store.latest_step()
 
 
@@ -326,7 +330,7 @@ def test_the_manifest_is_readable_json(store):
 @pytest.mark.parametrize("name", ["MANIFEST.json", "state/"])
 def test_a_file_that_cannot_be_read_now_is_not_damaged(store, monkeypatch, name, code):
     store.save(10, flat(1), {})
-    opened = manifest.files.open_plain
+    opened = manifest.files.open_regular
 
     def refuse(folder, path, *args, **options):
         if path.startswith(name):
@@ -334,8 +338,8 @@ def test_a_file_that_cannot_be_read_now_is_not_damaged(store, monkeypatch, name,
         return opened(folder, path, *args, **options)
 
     with monkeypatch.context() as patch:
-        patch.setattr(manifest.files, "open_plain", refuse)
-        with pytest.raises(EnvironmentProblem, match=r"cannot be read: .*start again"):
+        patch.setattr(manifest.files, "open_regular", refuse)
+        with pytest.raises(SetupError, match=r"cannot be read: .*start again"):
             store.recover()
     assert [path.name for path in store.folder.iterdir()] == ["step-00000010"]
     assert store.recover() == 10
@@ -351,11 +355,11 @@ def without_records(path):
 def test_a_state_that_the_manifest_does_not_name_is_refused(store, tmp_path):
     path = store.save(10, flat(1), {})
     without_records(path)
-    with pytest.raises(DamagedCheckpoint, match="names no such file"):
+    with pytest.raises(CorruptCheckpointError, match="names no such file"):
         store.restore(10, flat(0))
     (path / "state").rename(tmp_path / "other")
     (path / "state").symlink_to(tmp_path / "other")
-    with pytest.raises(DamagedCheckpoint, match="state: is no folder, or a link"):
+    with pytest.raises(CorruptCheckpointError, match="state: is no folder, or a link"):
         store.restore(10, flat(0))
 
 
@@ -363,6 +367,6 @@ def test_a_file_more_than_the_manifest_names_is_refused(store):
     path = store.save(10, flat(1), {})
     (path / "state" / "more").write_text("")
     with pytest.raises(
-        DamagedCheckpoint, match="state/more: the manifest names no such file"
+        CorruptCheckpointError, match="state/more: the manifest names no such file"
     ):
         store.restore(10, flat(0))

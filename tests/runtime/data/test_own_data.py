@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.runtime.failures import DataError, SchemeProblem
+from diamond.runtime.failures import DataError, InvalidSchemeError
 
 TABLE = {"x": np.arange(20.0).reshape(10, 2), "mask": np.arange(10)}
 
@@ -46,7 +46,7 @@ def test_models_of_the_language_learn_how_many_classes_there_are() -> None:
     assert diamond.dataset({**labels, "y": np.ones(6)}, batch=2).classes is None
     assert diamond.dataset(lambda step: labels, classes=5).classes == 5
     scheme = diamond.Scheme("own", diamond.Mlp(width=4, layers=1))
-    with pytest.raises(SchemeProblem, match="give `classes`"):
+    with pytest.raises(InvalidSchemeError, match="give `classes`"):
         diamond.run(scheme, "unused", data=diamond.dataset(lambda step: labels))
 
 

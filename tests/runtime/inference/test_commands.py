@@ -10,7 +10,7 @@ from flax import nnx
 
 import diamond
 from diamond.runtime.cli.command import diamondc
-from diamond.runtime.failures import DataError, SchemeProblem
+from diamond.runtime.failures import DataError, InvalidSchemeError
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.sample import _SubwordTokenizer
 from diamond.runtime.inference.trained_run import read_run
@@ -47,7 +47,7 @@ def test_predictions_are_those_of_the_evaluation(tmp_path) -> None:
     np.testing.assert_allclose(predicted["probabilities"].sum(1), 1, rtol=1e-5)
 
     np.save(tmp_path / "x.npy", held_out["x"][:, :5, :5, 0])
-    with pytest.raises(SchemeProblem, match=r"examples of shape \[5, 5\]"):
+    with pytest.raises(InvalidSchemeError, match=r"examples of shape \[5, 5\]"):
         call("predict", tmp_path / "run", tmp_path / "x.npy", "--to", tmp_path / "y")
 
 
@@ -93,7 +93,7 @@ def test_digits_are_no_text(tmp_path) -> None:
         "a", diamond.Mlp(width=8), diamond.Digits(), diamond.Train(steps=1)
     )
     diamond.run(scheme, tmp_path / "run")
-    with pytest.raises(SchemeProblem, match="no `transformer` trained on `text`"):
+    with pytest.raises(InvalidSchemeError, match="no `transformer` trained on `text`"):
         call("sample", tmp_path / "run")
 
 
@@ -136,7 +136,7 @@ def test_a_model_and_a_loss_of_ones_own(tmp_path) -> None:
     )
     found = diamond.predict(tmp_path / "run", x, model=Normalized)
     np.testing.assert_allclose(found["predictions"], result.load_model()(x), rtol=1e-5)
-    with pytest.raises(SchemeProblem, match="a model of your own"):
+    with pytest.raises(InvalidSchemeError, match="a model of your own"):
         diamond.predict(tmp_path / "run", x)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from diamond.runtime.failures import RunFailed
+from diamond.runtime.failures import RunError
 from diamond.runtime.islands.job import Job
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
 
@@ -81,7 +81,7 @@ def test_members_that_always_die_at_the_end_use_up_their_restarts(
         raise ConnectionError
 
     monkeypatch.setattr(Job, "save", die)
-    with pytest.raises(RunFailed, match="13 were lost without progress"):
+    with pytest.raises(RunError, match="13 were lost without progress"):
         simulate(DILOCO, tmp_path)
 
 

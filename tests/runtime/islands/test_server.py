@@ -9,7 +9,7 @@ import pytest
 import diamond
 from diamond.compiler.islands.server import Push
 from diamond.dsl.load import load_text
-from diamond.runtime.failures import EnvironmentProblem, RunFailed
+from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.islands.check import check_scheme
 from diamond.runtime.islands.job import Job
@@ -43,7 +43,7 @@ def test_nobody_waits_and_each_example_counts_once(tmp_path) -> None:
     assert f"pushed to the server  {12 * 68} B" in run.job.session.explain()
 
     run.select("dropped")[0]["event"] = "pushed"
-    with pytest.raises(RunFailed, match="steps stale, of 2 at most"):
+    with pytest.raises(RunError, match="steps stale, of 2 at most"):
         replay_reference(run.job, run.events)
 
 
@@ -56,7 +56,7 @@ def test_a_stopped_run_goes_on_with_the_examples_that_are_left(tmp_path) -> None
     before, after = (run.select("measured")[-1]["metrics"] for run in (first, second))
     assert after["loss"] < before["loss"]
     for engine in ("mesh", "actors"):
-        with pytest.raises(EnvironmentProblem, match="--engine actors") as error:
+        with pytest.raises(SetupError, match="--engine actors") as error:
             diamond.run(first.job.session.scheme, tmp_path, engine=engine, change=True)
         assert "change" not in str(error.value)
 
@@ -114,5 +114,5 @@ def test_fresh_pushes_under_sgd_are_a_synchronous_step(tmp_path) -> None:
     ],
 )
 def test_what_real_clocks_cannot_do_is_refused(clauses, reason) -> None:
-    with pytest.raises(EnvironmentProblem, match=reason):
+    with pytest.raises(SetupError, match=reason):
         check_scheme(load_text(write_scheme(clauses))[0], 1)

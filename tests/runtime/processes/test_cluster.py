@@ -3,7 +3,7 @@ import importlib.util
 import pytest
 from jax._src import clusters
 
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.cluster import Cluster, find_cluster
 
 SLURM = {
@@ -55,7 +55,7 @@ def test_what_is_recognized_is_what_jax_detects(environment, name, monkeypatch):
 
 
 def test_open_mpi_5_needs_to_be_told_where_the_first_process_is():
-    with pytest.raises(EnvironmentProblem, match="Open MPI 5"):
+    with pytest.raises(SetupError, match="Open MPI 5"):
         found(MPI_5)
     expected = Cluster("Open MPI", "host1:9000", 2, 1)
     assert found(MPI_5, "host1:9000") == expected
@@ -65,7 +65,7 @@ def test_open_mpi_5_needs_to_be_told_where_the_first_process_is():
 
 def test_a_pod_needs_what_jax_detects_it_with(monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(EnvironmentProblem, match=r"install jax\[k8s\]"):
+    with pytest.raises(SetupError, match=r"install jax\[k8s\]"):
         found(POD)
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: name)
     assert found(POD).detected_by == "Kubernetes"
@@ -83,5 +83,5 @@ def test_a_pod_needs_what_jax_detects_it_with(monkeypatch):
     ],
 )
 def test_options_that_do_not_say_enough(given, words):
-    with pytest.raises(EnvironmentProblem, match=words):
+    with pytest.raises(SetupError, match=words):
         find_cluster(*given, {})

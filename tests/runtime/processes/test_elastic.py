@@ -11,7 +11,7 @@ from diamond.dsl.vocabulary import (
     Scheme,
     Zero,
 )
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.elastic import find_elastic_mesh
 
 
@@ -45,15 +45,13 @@ def test_the_largest_number_among_those_that_are_left():
 
 
 def test_what_cannot_be_divided_is_refused_with_the_numbers_that_go():
-    with pytest.raises(EnvironmentProblem) as refused:
+    with pytest.raises(SetupError) as refused:
         find_elastic_mesh(scheme(batch=32), 3, 4)
     assert str(refused.value) == (
         "the scheme cannot run on 3 of 4 hosts: a batch of 32 cannot be split into 6 "
         "equal shards (host 3 x chip 2); it can run on 1, 2 or 4"
     )
-    with pytest.raises(
-        EnvironmentProblem, match="3/4 of `host = 2` is not a whole number"
-    ):
+    with pytest.raises(SetupError, match="3/4 of `host = 2` is not a whole number"):
         find_elastic_mesh(scheme(size=2), 3, 4)
 
 
@@ -63,11 +61,11 @@ def test_so_is_what_a_topology_does_not_take():
 
 
 def test_copies_that_keep_what_no_other_has_must_stay():
-    with pytest.raises(EnvironmentProblem, match="with a parameter server"):
+    with pytest.raises(SetupError, match="with a parameter server"):
         find_elastic_mesh(scheme(centralization=ParameterServer()), 2, 4)
 
 
 def test_only_replicas_come_and_go():
     cut = Scheme("a", mesh=(Axis("host", 4),), parallelism=(Parallel(Zero(), "host"),))
-    with pytest.raises(EnvironmentProblem, match="`host` has none"):
+    with pytest.raises(SetupError, match="`host` has none"):
         find_elastic_mesh(cut, 2, 4)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from diamond.runtime.failures import EnvironmentProblem, PeersLost
+from diamond.runtime.failures import PeerLostError, SetupError
 from diamond.runtime.processes.peer_failure import as_peer_failure
 
 JOIN = "diamond.runtime.processes.join"
@@ -14,9 +14,12 @@ JOIN = "diamond.runtime.processes.join"
 @pytest.mark.parametrize(
     ("text", "kind"),
     [
-        ("Timeout waiting at barrier 'save': Task 1 heartbeat timeout", PeersLost),
-        ("UNKNOWN: [Gloo] Connection closed by peer [127.0.0.1]:9\nmore", PeersLost),
-        ("UNKNOWN: Gloo context initialization failed: refused", EnvironmentProblem),
+        ("Timeout waiting at barrier 'save': Task 1 heartbeat timeout", PeerLostError),
+        (
+            "UNKNOWN: [Gloo] Connection closed by peer [127.0.0.1]:9\nmore",
+            PeerLostError,
+        ),
+        ("UNKNOWN: Gloo context initialization failed: refused", SetupError),
     ],
 )
 def test_the_loss_of_another_process_is_no_bug(text, kind, monkeypatch):

@@ -1,4 +1,4 @@
-from diamond.runtime.failures import EnvironmentProblem, RunFailed
+from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes.peers import (
     CoordinatedPeers,
     check_same_settings,
@@ -46,29 +46,29 @@ def test_the_first_one_leads():
 def test_a_failure_of_the_first_one_is_that_of_all():
     def fail(peers):
         def refuse():
-            raise EnvironmentProblem("in use")
+            raise SetupError("in use")
 
         peers.run_on_first(refuse)
 
     results = together(fail)
     assert [str(each) for each in results] == ["in use"] * NUMBER
-    assert {type(each) for each in results} == {EnvironmentProblem}
+    assert {type(each) for each in results} == {SetupError}
 
 
 def test_an_error_of_the_first_one_fails_the_others():
     results = together(lambda peers: peers.run_on_first(lambda: [][1]))
-    assert [type(each) for each in results] == [IndexError, RunFailed, RunFailed]
+    assert [type(each) for each in results] == [IndexError, RunError, RunError]
 
 
 def test_what_only_one_process_meets_fails_all():
     def open_data(peers):
         with fail_together(peers):
             if peers.rank == 1:
-                raise EnvironmentProblem("no file")
+                raise SetupError("no file")
         return peers.rank
 
     results = together(open_data)
-    assert {type(each) for each in results} == {EnvironmentProblem}
+    assert {type(each) for each in results} == {SetupError}
     assert str(results[1]) == "no file"
     assert all("process 1 on " in str(results[rank]) for rank in (0, 2))
 
@@ -95,7 +95,7 @@ def test_differences_are_told_to_all_by_name_and_process():
         check_same_settings(peers, given | ({"extra": "1"} if peers.rank == 1 else {}))
 
     results = together(differ)
-    assert {type(each) for each in results} == {EnvironmentProblem}
+    assert {type(each) for each in results} == {SetupError}
     (text,) = set(map(str, results))
     lines = text.splitlines()[1:-1]
     assert [line.split(":")[0].strip() for line in lines] == ["extra", "seed"]

@@ -8,9 +8,9 @@ import threading
 
 import pytest
 
-from diamond.runtime.failures import EnvironmentProblem, PeersLost, PortTaken
+from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
 from diamond.runtime.processes import rendezvous
-from diamond.runtime.processes.rendezvous import Participant, meet_processes
+from diamond.runtime.processes.rendezvous import Participant, wait_for_processes
 from tests.runtime.processes.stores import in_threads
 
 
@@ -29,7 +29,7 @@ def met(seats, patience=60, told=None):
     """Returns what each process raises, or None, by its place in the list."""
     tell = (lambda text: None) if told is None else told.append
     return in_threads(
-        len(seats), lambda place: meet_processes(seats[place], patience, tell)
+        len(seats), lambda place: wait_for_processes(seats[place], patience, tell)
     )
 
 
@@ -43,7 +43,7 @@ def test_all_meet_and_leave_the_port(address):
 def test_a_port_that_is_taken_is_named(address):
     with socket.create_server(("127.0.0.1", port_of(address))):
         (error,) = met([Participant(address, 2, 0, "tiny")])
-    assert type(error) is PortTaken
+    assert type(error) is PortInUseError
     assert f"port {port_of(address)} of this host is in use" in str(error)
     assert "--coordinator HOST:PORT" in str(error)
 
@@ -64,10 +64,10 @@ def test_a_port_that_is_taken_is_named(address):
 def test_who_does_not_belong_is_told_and_the_others_meet(address, stranger, reason):
     def come(place):
         if place == 0:
-            return meet_processes(Participant(address, 2, 0, "tiny"), 60, print)
-        with pytest.raises(EnvironmentProblem, match=reason):
-            meet_processes(Participant(address, **stranger), 60, print)
-        return meet_processes(Participant(address, 2, 1, "tiny"), 60, print)
+            return wait_for_processes(Participant(address, 2, 0, "tiny"), 60, print)
+        with pytest.raises(SetupError, match=reason):
+            wait_for_processes(Participant(address, **stranger), 60, print)
+        return wait_for_processes(Participant(address, 2, 1, "tiny"), 60, print)
 
     assert in_threads(2, come) == [None, None]
 
@@ -87,7 +87,7 @@ def test_who_does_not_belong_is_told_and_the_others_meet(address, stranger, reas
 def test_who_is_no_process_of_ours_disturbs_nobody(address, said):
     def come(place):
         if place == 0:
-            return meet_processes(Participant(address, 2, 0, "tiny"), 60, print)
+            return wait_for_processes(Participant(address, 2, 0, "tiny"), 60, print)
         while True:
             try:
                 other = socket.create_connection(("127.0.0.1", port_of(address)))
@@ -96,7 +96,7 @@ def test_who_is_no_process_of_ours_disturbs_nobody(address, said):
                 continue
         with other:
             other.sendall(said)
-        return meet_processes(Participant(address, 2, 1, "tiny"), 60, print)
+        return wait_for_processes(Participant(address, 2, 1, "tiny"), 60, print)
 
     assert in_threads(2, come) == [None, None]
 
@@ -136,13 +136,13 @@ def test_sockets_beyond_the_first_thousand_descriptors_are_heard():
 def test_two_by_one_number(address):
     def come(place):
         try:
-            return meet_processes(
+            return wait_for_processes(
                 Participant(address, 3, min(place, 1), "tiny"), 60, print
             )
-        except EnvironmentProblem as error:
+        except SetupError as error:
             assert "two processes with --process-id 1" in str(error)
             return (
-                meet_processes(Participant(address, 3, 2, "tiny"), 60, print)
+                wait_for_processes(Participant(address, 3, 2, "tiny"), 60, print)
                 or "refused once"
             )
 
@@ -153,7 +153,7 @@ def test_one_that_does_not_come_is_waited_for_and_named(address, monkeypatch):
     monkeypatch.setattr(rendezvous, "SILENCE", 0)
     told = []
     results = met([Participant(address, 3, rank, "tiny") for rank in (0, 2)], 3, told)
-    assert [type(each) for each in results] == [PeersLost, PeersLost]
+    assert [type(each) for each in results] == [PeerLostError, PeerLostError]
     # On a busy machine the other one may be late as well.
     missing = r"(1 of 3 processes \(1\)|2 of 3 processes \(1, 2\))"
     assert re.match(
@@ -166,6 +166,6 @@ def test_the_first_does_not_come(address, monkeypatch):
     monkeypatch.setattr(rendezvous, "SILENCE", 0)
     told = []
     (error,) = met([Participant(address, 2, 1, "tiny")], 2, told)
-    assert type(error) is PeersLost
+    assert type(error) is PeerLostError
     assert str(error) == f"the first process did not listen at {address} within 2 s"
     assert told == [f"waiting for the first process at {address}"]

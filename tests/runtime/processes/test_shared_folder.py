@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from diamond.runtime.failures import EnvironmentProblem
-from diamond.runtime.lock import RunLock
+from diamond.runtime.failures import SetupError
+from diamond.runtime.lock import hold_lock
 from diamond.runtime.processes.peers import CoordinatedPeers
 from diamond.runtime.training import run_folder as folder
 from diamond.runtime.training.run_folder import open_run
@@ -42,7 +42,7 @@ def test_another_folder_by_the_same_name_is_refused(tmp_path, is_old):
     if is_old:
         opened([paths[1]])
     results = opened(paths)
-    assert {type(each) for each in results} == {EnvironmentProblem}
+    assert {type(each) for each in results} == {SetupError}
     assert all("process 1 sees another one" in str(each) for each in results)
 
 
@@ -58,14 +58,14 @@ def test_names_that_only_the_hosts_know_as_one_are_refused(tmp_path, monkeypatch
     (tmp_path / "mount").symlink_to("run")  # as where it is mounted at another place
     monkeypatch.setattr(Path, "resolve", lambda path: path)
     results = opened([tmp_path / "run", tmp_path / "mount"])
-    assert {type(each) for each in results} == {EnvironmentProblem}
+    assert {type(each) for each in results} == {SetupError}
     assert all("by several names" in str(each) for each in results)
 
 
 def test_a_folder_in_use_is_refused_to_all(tmp_path):
     path = tmp_path / "run"
     path.mkdir()
-    with RunLock(path):
+    with hold_lock(path):
         results = opened([path] * 2)
     assert all("is in use by process" in str(each) for each in results)
 

@@ -43,7 +43,7 @@ def main():
         heartbeat.write()
         wait_for_all(file.parent, int(options["--num-processes"]))
         if word.isdigit():
-            heartbeat.give_reason(f"it was told {word}")
+            heartbeat.set_exit_reason(f"it was told {word}")
             sys.exit(int(word))
         if word.startswith("back"):
             if number == 0:

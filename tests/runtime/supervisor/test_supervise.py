@@ -14,10 +14,10 @@ import numpy as np
 import pytest
 
 from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.failures import EndedWith, Interrupted, RunFailed
+from diamond.runtime.failures import ChildExitError, RunError, RunInterruptedError
 from diamond.runtime.lock import RESTARTS, find_owner
 from diamond.runtime.processes.elastic import ElasticMesh
-from diamond.runtime.supervisor import Launch, Membership, supervise
+from diamond.runtime.supervisor import ElasticConfig, LaunchConfig, supervise
 from diamond.runtime.supervisor.supervise import Backoff
 from diamond.runtime.supervisor.watch import SignalCounter
 from tests.helpers.launching import is_there
@@ -31,9 +31,9 @@ ROOT = Path(__file__).parents[3]
 PARENT = """
 import sys
 from pathlib import Path
-from diamond.runtime.supervisor import Launch, supervise
+from diamond.runtime.supervisor import LaunchConfig, supervise
 command = [sys.executable, "-m", "tests.runtime.supervisor.stub"]
-supervise(Launch(command, 2, 1, Path(sys.argv[1]), "lo", 30, None, 3))
+supervise(LaunchConfig(command, 2, 1, Path(sys.argv[1]), "lo", 30, None, 3))
 """
 
 
@@ -51,7 +51,9 @@ def launched(
 ):
     run = tmp_path / "run"
     supervise(
-        Launch(STUB, hosts, 1, run, "lo", heartbeat, patience, restarts, membership)
+        LaunchConfig(
+            STUB, hosts, 1, run, "lo", heartbeat, patience, restarts, membership
+        )
     )
 
 
@@ -126,7 +128,7 @@ def test_fewer_go_on_and_the_lost_one_is_taken_back(
 ):
     monkeypatch.setenv("STUB", "paced SIGKILL")
     elastic = ElasticMesh("host", {1: 2, 2: 4})
-    launched(tmp_path, membership=Membership(elastic, rejoin=0.5))
+    launched(tmp_path, membership=ElasticConfig(elastic, rejoin=0.5))
     none_is_left(starts, 5)
     assert events_of(tmp_path) == [([0, 1], [0]), ([0], [0, 1])]
     told = capfd.readouterr().err
@@ -139,7 +141,7 @@ def test_fewer_go_on_and_the_lost_one_is_taken_back(
 def test_a_host_that_comes_back_broken_is_lost_again(tmp_path, starts, monkeypatch):
     monkeypatch.setenv("STUB", "paced back2")
     monkeypatch.setattr(Backoff, "seconds_after", lambda *_: 0.0)
-    membership = Membership(ElasticMesh("host", {1: 1, 2: 2}), rejoin=0.5)
+    membership = ElasticConfig(ElasticMesh("host", {1: 1, 2: 2}), rejoin=0.5)
     launched(tmp_path, membership=membership)
     assert events_of(tmp_path) == [([0, 1], [0]), ([0], [0, 1]), ([0, 1], [0])]
     assert crash_of(tmp_path)["cause"].startswith("rank 1 ended with exit code 2")
@@ -148,7 +150,7 @@ def test_a_host_that_comes_back_broken_is_lost_again(tmp_path, starts, monkeypat
 def test_none_is_taken_back_whose_loss_would_end_the_run(tmp_path, starts, monkeypatch):
     monkeypatch.setenv("STUB", "SIGKILL well")
     elastic = ElasticMesh("host", {1: 1, 2: 2})
-    launched(tmp_path, restarts=1, membership=Membership(elastic, rejoin=0.01))
+    launched(tmp_path, restarts=1, membership=ElasticConfig(elastic, rejoin=0.01))
     none_is_left(starts, 3)
     assert events_of(tmp_path) == [([0, 1], [1])]
     assert (tmp_path / "accelerators-0-1").read_text() == "1"  # those of host 1
@@ -157,7 +159,7 @@ def test_none_is_taken_back_whose_loss_would_end_the_run(tmp_path, starts, monke
 def test_restarts_are_used_up(tmp_path, starts, monkeypatch):
     monkeypatch.setenv("STUB", "waits 70")
     with pytest.raises(
-        RunFailed, match=r"code 70 after step 1: it was told 70; no restart"
+        RunError, match=r"code 70 after step 1: it was told 70; no restart"
     ):
         launched(tmp_path, restarts=1)
     none_is_left(starts, 4)
@@ -169,7 +171,7 @@ def test_what_would_end_the_same_way_is_not_tried_again(
     tmp_path, starts, monkeypatch, code
 ):
     monkeypatch.setenv("STUB", f"waits {code}")
-    with pytest.raises(EndedWith) as ended:
+    with pytest.raises(ChildExitError) as ended:
         launched(tmp_path)
     assert ended.value.exit_code == code
     none_is_left(starts, 2)
@@ -178,7 +180,7 @@ def test_what_would_end_the_same_way_is_not_tried_again(
 
 def test_one_that_is_asked_to_stop_ends_the_run(tmp_path, starts, monkeypatch):
     monkeypatch.setenv("STUB", "143 143")
-    with pytest.raises(EndedWith) as ended:
+    with pytest.raises(ChildExitError) as ended:
         launched(tmp_path)
     assert ended.value.exit_code == 143
     none_is_left(starts, 2)
@@ -188,14 +190,14 @@ def test_one_that_is_asked_to_stop_ends_the_run(tmp_path, starts, monkeypatch):
 @pytest.mark.parametrize(
     ("words", "failure"),
     [
-        ("asked143 asked143", Interrupted),
-        ("asked143 asked3", EndedWith),
+        ("asked143 asked143", RunInterruptedError),
+        ("asked143 asked3", ChildExitError),
         ("asked0 asked0", None),
     ],
 )
 def test_a_signal_is_passed_on(tmp_path, starts, monkeypatch, words, failure):
     monkeypatch.setenv("STUB", words)
-    monkeypatch.setattr(SignalCounter, "__enter__", asking(starts))
+    monkeypatch.setattr(SignalCounter, "listen", asking(starts))
     expected = pytest.raises(failure) if failure else contextlib.nullcontext()
     with expected:
         launched(tmp_path)
@@ -204,7 +206,7 @@ def test_a_signal_is_passed_on(tmp_path, starts, monkeypatch, words, failure):
 
 def asking(starts):
     """Returns how to enter signals so that SIGTERM comes once all are ready."""
-    enter = SignalCounter.__enter__
+    enter = SignalCounter.listen
 
     def send():
         while len(list(starts.glob("ready-*"))) < 2:
@@ -228,7 +230,7 @@ def test_one_that_freezes_is_named(tmp_path, starts, monkeypatch):
 
 def test_steps_that_do_not_move_are_noticed(tmp_path, starts, monkeypatch):
     monkeypatch.setenv("STUB", "waits waits")
-    with pytest.raises(RunFailed, match="took no step for 2 s after step 1"):
+    with pytest.raises(RunError, match="took no step for 2 s after step 1"):
         launched(tmp_path, restarts=0, patience=2)
     none_is_left(starts, 2)
 

@@ -9,7 +9,7 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 
 TEXT = """
 model mlp { width = 16; layers = 1 }
@@ -41,9 +41,7 @@ def test_it_goes_on_from_the_same_parameters(tmp_path, name) -> None:
     program = diamond.compile(scheme(5))
     before = program.params(diamond.restore(program, tmp_path))
     changed = scheme(6, **CHANGED[name])
-    with pytest.raises(
-        EnvironmentProblem, match="accept the change with `change=True`"
-    ):
+    with pytest.raises(SetupError, match="accept the change with `change=True`"):
         diamond.run(changed, tmp_path)
     assert diamond.run(changed, tmp_path, change=True).steps == 6
     program = diamond.compile(changed)
@@ -87,5 +85,5 @@ def test_another_optimizer_is_refused(tmp_path) -> None:
     lion = diamond.Call("lion", (("lr", 1e-3),))
     train = dataclasses.replace(scheme(6).train, optimizer=lion)
     other = dataclasses.replace(scheme(6), train=train)
-    with pytest.raises(EnvironmentProblem, match="holds another state"):
+    with pytest.raises(SetupError, match="holds another state"):
         diamond.run(other, tmp_path, change=True)

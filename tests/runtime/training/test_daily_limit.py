@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.training import daily_limit
 from diamond.runtime.training.daily_limit import DAY, DailyLimit
 
@@ -23,7 +23,7 @@ def file(tmp_path):
 def follow(limit, first, last):
     """Takes steps until the limit refuses one; returns how many were taken."""
     for step in range(first, last + 1):
-        if limit.find_refusal(step):
+        if limit.reserve_bytes(step):
             return step
     return last
 
@@ -34,7 +34,7 @@ def test_a_run_stops_before_it_sends_more(file, monkeypatch):
     limit = DailyLimit(file, 3 * SIZE, send_every, steps=100)
     # The third is kept for others that are in it when this process has to stop.
     assert follow(limit, 0, 100) == 2 * EVERY
-    assert "300 B a day, and 300 B have left" in limit.find_refusal(2 * EVERY)
+    assert "300 B a day, and 300 B have left" in limit.reserve_bytes(2 * EVERY)
     # Another start knows of it, and the next day is another day.
     limit = DailyLimit(file, 3 * SIZE, send_every, steps=100)
     assert follow(limit, 2 * EVERY, 100) == 2 * EVERY
@@ -66,9 +66,9 @@ def test_a_run_that_goes_back_sends_again(file):
 
 def test_steps_that_all_send_are_reserved_together(file, monkeypatch):
     writes = []
-    replace = daily_limit.files.replace_plain
+    replace = daily_limit.files.write_atomic
     monkeypatch.setattr(
-        daily_limit.files, "replace_plain", lambda *a: (writes.append(a), replace(*a))
+        daily_limit.files, "write_atomic", lambda *a: (writes.append(a), replace(*a))
     )
     limit = DailyLimit(file, 1000, lambda step: 1, steps=2000)
     taken = follow(limit, 0, 2000)
@@ -89,10 +89,10 @@ def test_a_long_period_is_searched_once(file):
 
 def test_an_exchange_that_no_day_allows(file):
     limit = DailyLimit(file, SIZE - 1, send_every, steps=100)
-    assert "the next two exchanges send 200 B" in limit.find_refusal(0)
+    assert "the next two exchanges send 200 B" in limit.reserve_bytes(0)
 
 
 def test_a_damaged_count_is_not_ignored(file):
     file.write_text("[[1")
-    with pytest.raises(EnvironmentProblem, match=r"site.diamond.sent, which counts"):
-        DailyLimit(file, 3 * SIZE, send_every, steps=100).find_refusal(0)
+    with pytest.raises(SetupError, match=r"site.diamond.sent, which counts"):
+        DailyLimit(file, 3 * SIZE, send_every, steps=100).reserve_bytes(0)

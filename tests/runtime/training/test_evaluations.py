@@ -8,8 +8,8 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Best, Epochs, Patience
 from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.failures import SchemeProblem
-from diamond.runtime.training.evaluations import find_best, is_patience_over
+from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.training.evaluations import find_best, should_stop_early
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_folder import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -76,7 +76,7 @@ def test_equal_values_are_told_apart_by_the_loss_and_then_the_step() -> None:
     assert find_best(metrics, Best(metric="f1")) == 3
     assert find_best(metrics, Best(metric="f1"), among=(1, 4, 5)) == 4
     # Though a run that waits for a better value has seen none since the first.
-    assert is_patience_over(metrics, Patience(evaluations=4, metric="f1"))
+    assert should_stop_early(metrics, Patience(evaluations=4, metric="f1"))
 
 
 SCHEME = """
@@ -88,7 +88,7 @@ train { steps = 3 epochs; evaluate = 1 epoch; keep = best(metric = METRIC) }
 
 def test_a_metric_that_nobody_measures_is_refused_at_once(tmp_path) -> None:
     scheme, _ = load_text(SCHEME.replace("METRIC", "acuracy"))
-    with pytest.raises(SchemeProblem, match="have `loss` and `accuracy`"):
+    with pytest.raises(InvalidSchemeError, match="have `loss` and `accuracy`"):
         diamond.run(scheme, tmp_path)
 
 
@@ -109,7 +109,7 @@ def test_epochs_become_steps_and_the_best_state_can_be_restored(tmp_path) -> Non
 def test_data_without_an_end_has_no_epochs(tmp_path) -> None:
     data = diamond.dataset(lambda step: {"x": np.ones((4, 2)), "y": np.ones(4)})
     train = diamond.Train(steps=Epochs(2))
-    with pytest.raises(SchemeProblem, match="the data has no epochs"):
+    with pytest.raises(InvalidSchemeError, match="the data has no epochs"):
         diamond.run(
             diamond.Scheme("a", diamond.Mlp(), train=train), tmp_path, data=data
         )

@@ -8,7 +8,7 @@ import pytest
 from diamond.dsl.vocabulary import Arrays
 from diamond.runtime.data import DataError
 from diamond.runtime.data.arrays import open_arrays
-from diamond.runtime.failures import RunFailed
+from diamond.runtime.failures import RunError
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.runtime.fakes import Drift
 from tests.runtime.training.test_loop import params_of, run, saved
@@ -59,7 +59,7 @@ def test_other_contents_of_equal_size_and_time_are_found(path):
     flip(path, 2000)
     # 128 bytes of header, and blocks of 160
     with pytest.raises(
-        RunFailed, match=r"x\.npy has changed .* 160 bytes from 1,888 on"
+        RunError, match=r"x\.npy has changed .* 160 bytes from 1,888 on"
     ):
         trained(path, 100)
 
@@ -73,7 +73,7 @@ def test_a_file_that_is_cut_short_midway_loses_no_step(path):
                 os.truncate(path, 1000)
             return super().step(state, batch)
 
-    with pytest.raises(RunFailed, match=r"x\.npy was cut short .* byte 1,000") as error:
+    with pytest.raises(RunError, match=r"x\.npy was cut short .* byte 1,000") as error:
         trained(path, 60, engine=Cutting())
     assert path.stat().st_size == 1000
     last = saved(path.parent / "run")[-1]

@@ -8,7 +8,7 @@ import pytest
 
 from diamond.dsl.vocabulary import Best
 from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.failures import RunFailed
+from diamond.runtime.failures import RunError
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_folder import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -82,7 +82,7 @@ def test_a_step_that_could_not_be_saved_is_not_the_best(tmp_path) -> None:
 
 
 def test_it_stops_by_default_and_where_no_batch_helps(tmp_path) -> None:
-    with pytest.raises(RunFailed, match="so training stopped"):
+    with pytest.raises(RunError, match="so training stopped"):
         run(tmp_path / "stop", WithBadBatch(), "stop")
-    with pytest.raises(RunFailed, match="after 10 returns to step 10"):
+    with pytest.raises(RunError, match="after 10 returns to step 10"):
         run(tmp_path / "skip", WithBadBatch(last=999), "skip")

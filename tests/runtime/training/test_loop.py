@@ -8,7 +8,7 @@ import pytest
 
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.data import DataError
-from diamond.runtime.failures import EnvironmentProblem, RunFailed
+from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes import ALONE
 from diamond.runtime.processes.arrays import FiniteCheck
 from diamond.runtime.processes.peers import CoordinatedPeers
@@ -179,10 +179,10 @@ def test_resuming_leaves_the_log_as_if_never_stopped(tmp_path):
 
 def test_a_loss_that_is_not_finite_stops_the_run(tmp_path):
     engine = Drift(bad_loss_at=14)
-    with pytest.raises(RunFailed, match=r"the loss of step 14 .* step 10 is kept"):
+    with pytest.raises(RunError, match=r"the loss of step 14 .* step 10 is kept"):
         run(tmp_path, TrainingSchedule(100, checkpoint_every=5, log_every=1), engine)
     assert saved(tmp_path) == (5, 10)
-    assert RunFailed.exit_code == 3
+    assert RunError.exit_code == 3
 
 
 def test_it_is_found_within_the_interval(tmp_path):
@@ -193,14 +193,14 @@ def test_it_is_found_within_the_interval(tmp_path):
             taken.append(int(state.step))
             return super().step(state, batch)
 
-    with pytest.raises(RunFailed, match="the loss of step 14"):
+    with pytest.raises(RunError, match="the loss of step 14"):
         run(tmp_path, TrainingSchedule(100), Counting(bad_loss_at=14))
     assert len(taken) <= 21
 
 
 def test_parameters_that_are_not_finite_are_never_saved(tmp_path):
     engine = Drift(bad_params_at=10)
-    with pytest.raises(RunFailed, match=r"`x` after step 10 .* step 5 is kept"):
+    with pytest.raises(RunError, match=r"`x` after step 10 .* step 5 is kept"):
         run(tmp_path, TrainingSchedule(20, checkpoint_every=5), engine)
     assert saved(tmp_path) == (5,)
 
@@ -231,7 +231,7 @@ class Overflowing(Drift):
 
 
 def test_no_part_of_a_state_is_saved_that_is_not_finite(tmp_path):
-    with pytest.raises(RunFailed, match=r"`optimizer/nu` after step 15 .* 10 is kept"):
+    with pytest.raises(RunError, match=r"`optimizer/nu` after step 15 .* 10 is kept"):
         run(tmp_path, TrainingSchedule(20, checkpoint_every=5), Overflowing(at=12))
     assert saved(tmp_path) == (5, 10)
 
@@ -240,7 +240,7 @@ def test_nobody_goes_on_from_a_state_that_is_not_finite(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:  # as it was saved before it was looked at
         patch.setattr(FiniteCheck, "find_non_finite", lambda self, state: None)
         run(tmp_path, TrainingSchedule(10), Overflowing(at=7))
-    with pytest.raises(RunFailed, match=r"`optimizer/nu` in the .* step 10 .* move"):
+    with pytest.raises(RunError, match=r"`optimizer/nu` in the .* step 10 .* move"):
         run(tmp_path, TrainingSchedule(20), Overflowing(at=None))
 
 
@@ -250,7 +250,7 @@ def test_no_room_for_a_checkpoint_ends_a_run_before_its_first_step(
     full = types.SimpleNamespace(f_bavail=0, f_frsize=512, f_blocks=9)
     monkeypatch.setattr("os.statvfs", lambda path: full)
     engine = Drift(bad_loss_at=1)
-    with pytest.raises(EnvironmentProblem, match="no room for one checkpoint"):
+    with pytest.raises(SetupError, match="no room for one checkpoint"):
         run(tmp_path, TrainingSchedule(20), engine)
     monkeypatch.undo()
     run(tmp_path, TrainingSchedule(20))
@@ -260,7 +260,7 @@ def test_no_room_for_a_checkpoint_ends_a_run_before_its_first_step(
 
 def test_a_folder_beyond_the_scheme_is_refused(tmp_path):
     run(tmp_path, TrainingSchedule(8))
-    with pytest.raises(EnvironmentProblem, match="at step 8, beyond the 4 steps"):
+    with pytest.raises(SetupError, match="at step 8, beyond the 4 steps"):
         run(tmp_path, TrainingSchedule(4))
 
 
@@ -268,7 +268,7 @@ def test_it_is_refused_before_anything_is_told(tmp_path):
     told = io.StringIO()
     meta = {"steps": 8, "spanning": ["cosine"]}
     run(tmp_path, TrainingSchedule(8), meta=meta)
-    with pytest.raises(EnvironmentProblem, match="beyond"):
+    with pytest.raises(SetupError, match="beyond"):
         run(
             tmp_path,
             TrainingSchedule(4),
@@ -296,13 +296,13 @@ def test_a_damaged_checkpoint_is_gone_around(tmp_path):
 
 def test_a_checkpoint_of_another_scheme_is_refused(tmp_path):
     run(tmp_path, TrainingSchedule(2), meta={"fields": {"train.seed": "0"}})
-    with pytest.raises(EnvironmentProblem, match=r"train\.seed: saved 0, now 1"):
+    with pytest.raises(SetupError, match=r"train\.seed: saved 0, now 1"):
         run(tmp_path, TrainingSchedule(4), meta={"fields": {"train.seed": "1"}})
 
 
 def test_a_folder_with_other_content_is_refused(tmp_path):
     (tmp_path / "thesis.tex").write_text("")
-    with pytest.raises(EnvironmentProblem, match="holds no run"):
+    with pytest.raises(SetupError, match="holds no run"):
         run(tmp_path, TrainingSchedule(2))
 
 
@@ -323,7 +323,7 @@ class Leaving(Numbers):
 
 def test_data_that_go_away_end_the_run_with_all_steps_saved(tmp_path):
     data = Leaving(7)
-    with pytest.raises(RunFailed, match=r"x\.npy .* byte 7.*; the .* step 7 is kept"):
+    with pytest.raises(RunError, match=r"x\.npy .* byte 7.*; the .* step 7 is kept"):
         run(tmp_path, TrainingSchedule(20, checkpoint_every=5), data=data)
     assert data.asked == list(range(8))
     assert saved(tmp_path) == (5, 7)
@@ -332,7 +332,7 @@ def test_data_that_go_away_end_the_run_with_all_steps_saved(tmp_path):
 
 
 def test_data_that_are_never_there_leave_nothing(tmp_path):
-    with pytest.raises(RunFailed, match=r"byte 7.*; nothing was saved yet"):
+    with pytest.raises(RunError, match=r"byte 7.*; nothing was saved yet"):
         run(tmp_path, TrainingSchedule(20), data=Leaving(0))
     assert saved(tmp_path) == ()
 
@@ -342,21 +342,21 @@ def test_held_out_data_may_go_away_too(tmp_path):
         def held_out(self):
             raise DataError("x.npy was cut short")
 
-    with pytest.raises(RunFailed, match="cut short; the checkpoint of step 4 is kept"):
+    with pytest.raises(RunError, match="cut short; the checkpoint of step 4 is kept"):
         run(tmp_path, TrainingSchedule(20, evaluate_every=4), data=Half())
     assert saved(tmp_path) == (4,)
 
 
 @pytest.mark.parametrize(
     ("rank", "failing"),
-    [(0, "loop.MetricsLog.__init__"), (1, "loop.BlockRecord.write")],
+    [(0, "loop.MetricsLog.__init__"), (1, "loop.ChecksumStore.write")],
     ids=["metrics", "checksums"],
 )
 def test_no_process_waits_for_one_that_cannot_write(
     tmp_path, monkeypatch, rank, failing
 ):
     def fail(*arguments, **options):
-        raise RunFailed("no space left on device")
+        raise RunError("no space left on device")
 
     def fail_in_one(record):
         if record._rank == rank:
@@ -375,5 +375,5 @@ def test_no_process_waits_for_one_that_cannot_write(
         )
 
     results = in_threads(2, train_one)
-    assert [type(each) for each in results] == [RunFailed, RunFailed]
+    assert [type(each) for each in results] == [RunError, RunError]
     assert all("no space left" in str(each) for each in results)

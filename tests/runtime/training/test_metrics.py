@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from diamond.runtime.failures import EnvironmentProblem, RunFailed
+from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.training.metrics import MetricsLog
 
 BROKEN = [
@@ -36,7 +36,7 @@ def test_broken_records_are_left_out(tmp_path: Path) -> None:
 def test_a_full_disk_is_told_with_the_path(tmp_path: Path) -> None:
     message = r"metrics\.jsonl cannot be written: no space left"
     with (
-        pytest.raises(RunFailed, match=message),
+        pytest.raises(RunError, match=message),
         MetricsLog(tmp_path / "metrics.jsonl", after=0) as log,
     ):
         os.dup2(os.open("/dev/full", os.O_WRONLY), log._file.fileno())
@@ -45,7 +45,7 @@ def test_a_full_disk_is_told_with_the_path(tmp_path: Path) -> None:
 
 def test_a_folder_in_its_place_is_told(tmp_path: Path) -> None:
     (tmp_path / "metrics.jsonl").mkdir()
-    with pytest.raises(EnvironmentProblem, match=r"metrics\.jsonl cannot be written"):
+    with pytest.raises(SetupError, match=r"metrics\.jsonl cannot be written"):
         MetricsLog(tmp_path / "metrics.jsonl", after=0)
 
 

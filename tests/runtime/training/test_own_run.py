@@ -8,7 +8,7 @@ import pytest
 from flax import nnx
 
 import diamond
-from diamond.runtime.failures import EnvironmentProblem, SchemeProblem
+from diamond.runtime.failures import InvalidSchemeError, SetupError
 
 X = np.random.default_rng(0).normal(size=(64, 3)).astype(np.float32)
 DATA = {"x": X, "y": X @ np.float32([1, -2, 0.5])}
@@ -79,7 +79,7 @@ def test_it_returns_the_trained_model(tmp_path) -> None:
     ids=["data", "optimizer", "names", "shapes"],
 )
 def test_common_mistakes_are_explained(tmp_path, changed, message) -> None:
-    with pytest.raises((TypeError, SchemeProblem), match=message):
+    with pytest.raises((TypeError, InvalidSchemeError), match=message):
         run(tmp_path, 4, **changed)
 
 
@@ -107,5 +107,5 @@ def absolutes(model, batch):
 )
 def test_it_does_not_go_on_with_something_else(tmp_path, changed, name) -> None:
     run(tmp_path, 2)
-    with pytest.raises(EnvironmentProblem, match=f"  {name}: saved"):
+    with pytest.raises(SetupError, match=f"  {name}: saved"):
         run(tmp_path, 4, **changed)

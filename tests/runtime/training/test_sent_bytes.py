@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from diamond.dsl.load import load_scheme
-from diamond.runtime.training.sent_bytes import count_sent_bytes
+from diamond.runtime.training.sent_bytes import make_byte_counter
 from diamond.runtime.training.session import open_session
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -16,7 +16,7 @@ EXAMPLES = Path(__file__).parents[3] / "examples"
 def test_the_steps_of_a_run_sum_up_to_the_plans_mean(name: str) -> None:
     scheme, _ = load_scheme(EXAMPLES / f"{name}.diamond")
     plan = open_session(scheme, EXAMPLES, engine=None).plan
-    count = count_sent_bytes(plan)
+    count = make_byte_counter(plan)
     steps = [count(step) for step in range(plan.steps)]
     assert len({tuple(each.values()) for each in steps}) > 1
     for axis, mean in plan.wire_bytes().items():

@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary import MeanSquaredError, Table
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.cli import main
 from diamond.runtime.data import open_data
-from diamond.runtime.failures import RunFailed
+from diamond.runtime.failures import RunError
 from diamond.runtime.training.loop import TrainingSchedule
 from diamond.runtime.training.session import open_session
 from tests.helpers.launching import same_bits
@@ -86,7 +86,7 @@ def test_a_number_that_changes_is_found_where_it_is_read(
     trained(root, 140)  # an epoch: every block was read
     write(root / "2.parquet", 2, changed=1.0)
     with pytest.raises(
-        RunFailed, match=r"2\.parquet has changed .* block 3 of its rows"
+        RunError, match=r"2\.parquet has changed .* block 3 of its rows"
     ):
         trained(root, 400)
 

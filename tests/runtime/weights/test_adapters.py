@@ -8,7 +8,7 @@ import pytest
 from flax import nnx
 
 import diamond
-from diamond.runtime.failures import EnvironmentProblem
+from diamond.runtime.failures import SetupError
 from diamond.runtime.models.adapters import is_of_adapter, merge_adapters
 from diamond.runtime.weights.safetensors import read_tensors
 from tests.runtime.weights.test_start import named
@@ -145,7 +145,7 @@ def test_merged_or_alone(root, tmp_path) -> None:
 
 
 def test_a_run_without_adapters_has_none_to_write(root, tmp_path) -> None:
-    with pytest.raises(EnvironmentProblem, match="has no `adapt`"):
+    with pytest.raises(SetupError, match="has no `adapt`"):
         diamond.export(root / "run", tmp_path / "a.safetensors", adapter=True)
 
 

@@ -12,7 +12,7 @@ import pytest
 import diamond
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.vocabulary.hugging_face import read_settings, write_config
-from diamond.runtime.failures import SchemeProblem
+from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.weights.safetensors import read_tensors
 
 SIZES = {
@@ -223,5 +223,5 @@ def test_an_mlp_is_no_folder_for_transformers(tmp_path) -> None:
         "tiny", diamond.Mlp(width=8), diamond.Digits(), diamond.Train(steps=1)
     )
     diamond.run(scheme, tmp_path / "run")
-    with pytest.raises(SchemeProblem, match="only a `transformer`"):
+    with pytest.raises(InvalidSchemeError, match="only a `transformer`"):
         diamond.export(tmp_path / "run", tmp_path / "theirs")

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.runtime.failures import SchemeProblem
+from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.weights.pretrained_files import encode_files
 
 # Of newer and of older versions of transformers, which have other names for some.
@@ -102,7 +102,7 @@ def test_files_of_a_run_are_not_trusted(root, tmp_path) -> None:
     assert not (tmp_path / "outside").exists()
     other = json.dumps({**read(root, "config.json"), "num_hidden_layers": 2})
     for config in ("!", 1, encode("[]"), encode("{}"), encode(other)):
-        with pytest.raises(SchemeProblem, match="`tiny` cannot be written"):
+        with pytest.raises(InvalidSchemeError, match="`tiny` cannot be written"):
             export_changed(root, tmp_path, **{"config.json": config})
 
 

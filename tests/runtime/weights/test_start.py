@@ -11,7 +11,7 @@ from click.testing import CliRunner
 import diamond
 from diamond.dsl.vocabulary.hugging_face import write_config
 from diamond.runtime.cli.command import diamondc
-from diamond.runtime.failures import DataError, EnvironmentProblem, SchemeProblem
+from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
 from diamond.runtime.weights import start
 from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 
@@ -94,7 +94,9 @@ def test_weights_of_another_model(tmp_path) -> None:
     diamond.run(load(tmp_path, text), tmp_path / "run")
     diamond.export(tmp_path / "run", tmp_path / "w.safetensors")
     wider = load(tmp_path, text, 'train.pretrained="w.safetensors"', "model.width=9")
-    with pytest.raises(SchemeProblem, match=r"head.kernel: the model has \[9, 10\]"):
+    with pytest.raises(
+        InvalidSchemeError, match=r"head.kernel: the model has \[9, 10\]"
+    ):
         diamond.compile(wider, root=tmp_path)
 
 
@@ -105,9 +107,9 @@ def test_the_command(tmp_path) -> None:
         diamondc, ["export", f"{tmp_path}/run", "--to", f"{to}"]
     )
     assert result.output == f"wrote the weights of step 3 to {to}\n"
-    with pytest.raises(EnvironmentProblem, match="no complete checkpoint"):
+    with pytest.raises(SetupError, match="no complete checkpoint"):
         diamond.export(tmp_path, to)
-    with pytest.raises(EnvironmentProblem, match=r"neither a \.safetensors file nor"):
+    with pytest.raises(SetupError, match=r"neither a \.safetensors file nor"):
         diamond.export(tmp_path / "run", tmp_path / "w.pt")
 
 
@@ -150,7 +152,7 @@ def test_bytes_are_refused_for_a_model_of_tokens(tmp_path) -> None:
     train = diamond.Train(pretrained="llama")
     scheme = diamond.Scheme("a", model, diamond.Text(batch=2), train)
     with pytest.raises(
-        SchemeProblem, match="trained on tokens, and the data has bytes"
+        InvalidSchemeError, match="trained on tokens, and the data has bytes"
     ):
         diamond.compile(scheme, root=tmp_path)
 
