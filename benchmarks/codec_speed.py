@@ -134,7 +134,7 @@ class _Share:
         self, compressor: Compressor, site: ExchangeContext, values: list[jax.Array]
     ) -> None:
         self.compressor, self.wire, self.values = compressor, site.wire, values
-        self.turn = statistics.mode(compressor.cycle)
+        self.pattern = statistics.mode(compressor.cycle)
         state = jax.jit(compressor.init)(values)
         self.heard, self.state = jax.jit(self._listen)(values, state)
         made = jax.eval_shape(self._work, values, self.state, self.heard)
@@ -149,13 +149,13 @@ class _Share:
     def _listen(self, values: Any, state: Any) -> tuple[list[Any], Any]:
         heard: list[Any] = []
         wire = _recording(self.wire, heard)
-        _, state = self.compressor.mean(values, state, wire, self.turn)
+        _, state = self.compressor.mean(values, state, wire, self.pattern)
         return heard, state
 
     def _work(self, values: Any, state: Any, heard: list[Any]) -> Any:
         sent: list[Any] = []
         wire = _replaying(self.wire, heard, sent)
-        return self.compressor.mean(values, state, wire, self.turn), sent
+        return self.compressor.mean(values, state, wire, self.pattern), sent
 
 
 def _recording(wire: Wire, heard: list[Any]) -> Wire:

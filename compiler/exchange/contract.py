@@ -9,7 +9,8 @@ these.
 
 Values are lists of leaves, with None for leaves that are not exchanged this way. Some
 algorithms repeat a cycle of different exchanges (in a gossip, the partner changes). The
-index of an exchange in the cycle, its *turn*, is static, so each turn is traced without
+index of an exchange in the cycle, its *pattern*, is static, so each pattern is traced
+without
 branches.
 
 An `ExchangeContext` describes the axis and the tensors. `format_sum` helps to write the
@@ -103,13 +104,13 @@ class Compressor(NamedTuple):
 
     Attributes:
         init: Leaves -> state on one device.
-        mean: (leaves, state, wire, turn) -> (their mean, state).
+        mean: (leaves, state, wire, pattern) -> (their mean, state).
         equations: The mean `{y}` of `{x}` in symbols.
         route: How the mean is formed.
         reason: Why so.
         skip_reason: As a codec's.
         is_exact: Whether the mean is exact.
-        cycle: The turns of successive exchanges, which repeat.
+        cycle: The patterns of successive exchanges, which repeat.
         fix_optimizer_state: (optimizer's state before, after the update) -> its state,
             for compressors that work inside the optimizer.
         dense_momentum: Momentum that the caller applies to the mean of uncompressed
@@ -134,18 +135,18 @@ def keep_state(values: Leaves, state: State) -> State:
     return state
 
 
-class Server(NamedTuple):
+class ServerOps(NamedTuple):
     """The functions of a parameter server.
 
     Its mixer returns this member's shard of the mean as one leaf, since the optimizer
     updates only this shard.
 
     Attributes:
-        own_shard: Leaves -> `[shard]`, this member's shard of equal copies.
+        local_shard: Leaves -> `[shard]`, this member's shard of equal copies.
         pull: (`[shard]`, leaves) -> leaves like those, from everyone's shards.
     """
 
-    own_shard: Callable[[Leaves], jax.Array]
+    local_shard: Callable[[Leaves], jax.Array]
     pull: Callable[[jax.Array, Leaves], Leaves]
 
 
@@ -154,7 +155,7 @@ class Mixer(NamedTuple):
 
     Attributes:
         init: Leaves -> the mixer's state on one device.
-        mean: (leaves, state, turn) -> (mean, state).
+        mean: (leaves, state, pattern) -> (mean, state).
         equations: The mean `{y}` of `{x}` in symbols.
         route: How the mean is formed.
         reason: Why so.
@@ -175,31 +176,31 @@ class Mixer(NamedTuple):
     begin: Callable[[Leaves, State], State] = keep_state
     on_outer_move: Callable[[Leaves, State], State] = keep_state
     fix_optimizer_state: Callable[[Tree, Tree], Tree] | None = None
-    server: Server | None = None
+    server: ServerOps | None = None
 
 
 class PendingMeans(NamedTuple):
     """Access to means in transit, for rules that apply means with a delay.
 
-    `take_out` and `put_back` only move references. So they do not wait for means that
+    `detach` and `attach` only move references. So they do not wait for means that
     another device is still computing.
 
     Attributes:
-        take_out: State -> (the means in transit, the oldest first; the state without
+        detach: State -> (the means in transit, the oldest first; the state without
             them).
-        put_back: (means in transit, state without them) -> state.
+        attach: (means in transit, state without them) -> state.
         apply_oldest: (values, the oldest mean, state without means) -> (values, state
             without means).
         on_send: (values, state) -> state, when values are sent to form a mean.
     """
 
-    take_out: Callable[[State], tuple[tuple[Leaves, ...], State]]
-    put_back: Callable[[tuple[Leaves, ...], State], State]
+    detach: Callable[[State], tuple[tuple[Leaves, ...], State]]
+    attach: Callable[[tuple[Leaves, ...], State], State]
     apply_oldest: Callable[[Leaves, Leaves, State], tuple[Leaves, State]]
     on_send: Callable[[Leaves, State], State] = lambda values, state: state
 
 
-class Correction(NamedTuple):
+class DriftCorrection(NamedTuple):
     """Keeps a copy with unequal data from drifting away between two exchanges.
 
     Attributes:
@@ -237,7 +238,7 @@ class Rule(NamedTuple):
         view: (x, state) -> the parameters at which the gradient is computed, if not x.
         pending_means: For rules that apply a mean some steps after computing it.
         delay: Steps from computing a mean to applying it, for rules that apply it in a
-            separate turn and not at the next exchange.
+            separate pattern and not at the next exchange.
         is_shared: Whether the state is equal along the axis, for gradients.
         optimizer_state: What happens to the optimizer's state at an exchange.
         correct_gradients: (gradients, x, state) -> what the optimizer is given, at
@@ -263,7 +264,7 @@ class Rule(NamedTuple):
     correct_params: Callable[[Leaves, State], Leaves] | None = None
 
 
-class Outer(NamedTuple):
+class OuterOptimizer(NamedTuple):
     """An outer optimizer: updates the anchor, with the displacement as gradient.
 
     Attributes:

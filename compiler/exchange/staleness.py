@@ -42,7 +42,7 @@ class Versions(NamedTuple):
     past: Leaves | None
 
 
-def repeat_params(params: Leaves, depth: int) -> Versions:
+def init_versions(params: Leaves, depth: int) -> Versions:
     """Returns `depth` versions equal to the parameters, the initial state."""
 
     def repeat(leaf: jax.Array) -> jax.Array:
@@ -101,7 +101,7 @@ class DelayDistribution(NamedTuple):
     seed: int
     name: str
 
-    def draw(self, clock: jax.Array, wire: Wire) -> jax.Array:
+    def sample(self, clock: jax.Array, wire: Wire) -> jax.Array:
         """Draws this member's delay, `int32[]`, at a step of its own clock."""
         seed = wire.seed_for(Stream.DELAYS, seed=self.seed)
         uniform_draw = uniform(make_key(seed, clock, wire.rank()), 1)

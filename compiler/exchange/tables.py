@@ -42,10 +42,10 @@ from diamond.compiler.exchange.consistency.synchronous import synchronous
 from diamond.compiler.exchange.contract import (
     Codec,
     Compressor,
-    Correction,
+    DriftCorrection,
     ExchangeContext,
     Mixer,
-    Outer,
+    OuterOptimizer,
     Rule,
     skip_vectors,
 )
@@ -179,7 +179,7 @@ MIXERS: dict[type, Callable[[Any, Any, ExchangeContext], Mixer]] = {
         push_sum=term.push_sum,
     ),
 }
-OUTERS: dict[type, Callable[[Any, ExchangeContext], Outer]] = {
+OUTERS: dict[type, Callable[[Any, ExchangeContext], OuterOptimizer]] = {
     vocabulary.Average: lambda term, context: average(),
     vocabulary.Nesterov: lambda term, context: nesterov(
         lr=term.lr, momentum=term.momentum
@@ -192,7 +192,7 @@ OUTERS: dict[type, Callable[[Any, ExchangeContext], Outer]] = {
         size=context.wire.size,
     ),
 }
-CORRECTIONS: dict[type, Callable[[Any, vocabulary.Local], Correction]] = {
+CORRECTIONS: dict[type, Callable[[Any, vocabulary.Local], DriftCorrection]] = {
     vocabulary.Scaffold: lambda term, rule: scaffold(every=rule.every),
     vocabulary.Proximal: lambda term, rule: proximal(mu=term.mu),
 }
@@ -265,7 +265,7 @@ def make_mixer(
     return _look_up(MIXERS, centralization)(centralization, compression, context)
 
 
-def make_outer(term: Any, context: ExchangeContext) -> Outer:
+def make_outer(term: Any, context: ExchangeContext) -> OuterOptimizer:
     """Builds the outer step of an outer term."""
     return _look_up(OUTERS, term)(term, context)
 

@@ -67,16 +67,16 @@ class Mixing(NamedTuple):
 
 
 @functools.cache
-def mixings_of(topology: str, size: int) -> tuple[Mixing, ...]:
+def make_mixings(topology: str, size: int) -> tuple[Mixing, ...]:
     """Returns the rounds of a topology, which repeat.
 
     Raises:
         ValueError: If the topology does not support this number of members.
 
     Example:
-        >>> mixings_of("hypercube", 2)[0].own
+        >>> make_mixings("hypercube", 2)[0].own
         (0.5, 0.5)
-        >>> [round.hops[0].pairs[0] for round in mixings_of("exponential", 4)]
+        >>> [round.hops[0].pairs[0] for round in make_mixings("exponential", 4)]
         [(3, 0), (2, 0)]
     """
     if size == 1:
@@ -88,7 +88,7 @@ def mixing_matrix(mixing: Mixing) -> np.ndarray:
     """Returns the mixing matrix W of a round, `f64[N, N]`.
 
     Example:
-        >>> mixing_matrix(mixings_of("ring", 2)[0]).tolist()
+        >>> mixing_matrix(make_mixings("ring", 2)[0]).tolist()
         [[0.5, 0.5], [0.5, 0.5]]
     """
     matrix = np.diag(mixing.own)
@@ -109,7 +109,7 @@ def spectral_gap(topology: str, size: int) -> float:
         >>> spectral_gap("complete", 4), round(spectral_gap("ring", 4), 3)
         (1.0, 0.667)
     """
-    rounds = mixings_of(topology, size)
+    rounds = make_mixings(topology, size)
     product = np.eye(size)
     for mixing in rounds:
         product = mixing_matrix(mixing) @ product
@@ -207,11 +207,11 @@ def apply_mixing(value: jax.Array, mixing: Mixing, wire: Wire) -> jax.Array:
     """Returns w_ii x_i + sum_j w_ij x_j, for arrays of any shape.
 
     Example:
-        >>> from diamond.compiler.exchange.topologies import mixings_of
+        >>> from diamond.compiler.exchange.topologies import make_mixings
         >>> from diamond.compiler.exchange.wire import MessageRecorder
         >>> tape = MessageRecorder()
         >>> value = apply_mixing(
-        ...     jnp.ones(3), mixings_of("ring", 4)[0], tape.wire("host", 4)
+        ...     jnp.ones(3), make_mixings("ring", 4)[0], tape.wire("host", 4)
         ... )
         >>> [message.elements for message in tape.messages]
         [3, 3]

@@ -38,7 +38,7 @@ from diamond.compiler.program.executables import Executables, add_shardings
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.clip_and_accumulate import Gradients
 from diamond.compiler.step.lower import lower
-from diamond.compiler.step.state import Arrays, State
+from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import BatchShapes, Metrics, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import resize_members
@@ -54,7 +54,7 @@ def is_meeting(plan: Plan, due: DueExchanges) -> bool:
     if any(axis in traffic.axes for traffic in plan.traffic):
         return True
     names = {each.name for each in plan.exchanges if each.agreement.axis == axis}
-    return any(name in names and turn >= 0 for name, turn in due)
+    return any(name in names and pattern >= 0 for name, pattern in due)
 
 
 class PendingStep(NamedTuple):
@@ -187,7 +187,9 @@ class Island:
         begun = newly_begun(self._plan, step)
         if not begun:
             return state
-        arrays = self.program.executables.start_agreements(Arrays(*state[1:-1]), begun)
+        arrays = self.program.executables.start_agreements(
+            StateArrays(*state[1:-1]), begun
+        )
         return State(state.step, *arrays, state.average)
 
     def _begin(
@@ -198,7 +200,7 @@ class Island:
         jax.block_until_ready(state.params)
         if not self._needs_group:
             differentiate = self._pieces.differentiate(due)
-            gradients = differentiate(place, None, Arrays(*state[1:-1]), batch)
+            gradients = differentiate(place, None, StateArrays(*state[1:-1]), batch)
         return PendingStep(state, batch, place, gradients)
 
     def _finish(
@@ -207,10 +209,10 @@ class Island:
         due: DueExchanges,
         group: Group,
         exchange: Exchange | None,
-    ) -> tuple[Arrays, Metrics]:
+    ) -> tuple[StateArrays, Metrics]:
         meets = is_meeting(self._plan, due)
         group = group if meets else self.everybody
-        arrays, pieces = Arrays(*pending.state[1:-1]), self._pieces
+        arrays, pieces = StateArrays(*pending.state[1:-1]), self._pieces
         rank, size = group.index(pending.place), len(group)
         if group != self.everybody:
             pieces, shapes = self._build_smaller(group)
@@ -258,8 +260,8 @@ class Island:
         }
 
     def _fold_residuals(
-        self, arrays: Arrays, shapes: Any, chunk: int, size: int
-    ) -> Arrays:
+        self, arrays: StateArrays, shapes: Any, chunk: int, size: int
+    ) -> StateArrays:
         """Adds s to its chunk of e, and gives both the shapes of another group."""
 
         def fold(state: Any, like: Any) -> Any:

@@ -21,7 +21,7 @@ from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.step.context import make_context
 from diamond.compiler.step.lower import make_partitioned_gradient
 from diamond.compiler.step.member_step import apply_gradients, compute_gradients
-from diamond.compiler.step.state import Arrays, add_dims, drop_dims
+from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Params, Task
 
 # (rank, exchange, *global arrays) -> global arrays
@@ -49,7 +49,7 @@ class StepPieces:
         self._gradient_specs: Any = PartitionSpec(*mesh.axis_names)
         if self.context.partition is not None:
             self._num_dims = len(plan.copy_axes)
-            self._gradient_specs = self.context.specs.per_copy
+            self._gradient_specs = self.context.specs.per_replica
         self._first_halves = cache(self._make_first_half)
         self._second_halves = cache(self._make_second_half)
 
@@ -72,7 +72,7 @@ class StepPieces:
             )
             return lambda rank, exchange, *arguments: (*whole(*arguments), None)
 
-        def body(arrays: Arrays, batch: Batch) -> Any:
+        def body(arrays: StateArrays, batch: Batch) -> Any:
             local = context.drop_replica_dims(arrays)
             losses, gradients, variables = compute_gradients(
                 local, batch, context.model, active
@@ -89,7 +89,7 @@ class StepPieces:
     def _make_second_half(self, due: DueExchanges) -> Half:
         context, active = self.context, self.context.select_due(due)
 
-        def body(arrays: Arrays, gradients: Params) -> Arrays:
+        def body(arrays: StateArrays, gradients: Params) -> StateArrays:
             local = apply_gradients(
                 context.drop_replica_dims(arrays),
                 drop_dims(gradients, self._num_dims),
@@ -108,7 +108,7 @@ class StepPieces:
 
     def _cut(
         self,
-        body: Callable[[Arrays, Any], Any],
+        body: Callable[[StateArrays, Any], Any],
         find_specs: Callable[[Any], Any],
         out_specs: Any,
         *,
@@ -126,7 +126,7 @@ class StepPieces:
         cut: CutStep | None = None
         out_shapes: Any = None
 
-        def run(rank: int, exchange: Exchange, arrays: Arrays, other: Any) -> Any:
+        def run(rank: int, exchange: Exchange, arrays: StateArrays, other: Any) -> Any:
             nonlocal cut, out_shapes
             leaves, tree = jax.tree.flatten((arrays, other))
             if cut is None:

@@ -51,7 +51,7 @@ from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.random_bits import Stream, make_key
 from diamond.compiler.step.clip_and_accumulate import with_clipping
-from diamond.compiler.step.state import Arrays
+from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.vocabulary import Hogwild, Local, Replicas, Scheme
 from diamond.dsl.vocabulary.members import (
@@ -209,7 +209,7 @@ def build_worker(
 
 def make_update(
     scheme: Scheme, task: Task, plan: Plan, traffic: Traffic
-) -> Callable[[Arrays, Sequence[Push], Any], Arrays]:
+) -> Callable[[StateArrays, Sequence[Push], Any], StateArrays]:
     """Returns (the server's state, pushes, steps so far) -> its next state."""
     block, size = find_outer_replicas(scheme), scheme.mesh[0].size
     rule: Any = block.consistency
@@ -233,7 +233,7 @@ def make_update(
             return value + (pushed[0] - read)
         return value + weight * (sum(pushed) / len(pushed) - value)
 
-    def update(state: Arrays, pushes: Sequence[Push], step: Any) -> Arrays:
+    def update(state: StateArrays, pushes: Sequence[Push], step: Any) -> StateArrays:
         x, tree = jax.tree.flatten(state.params)
         gradients, pushed = zip(
             *(traffic.decode(p.arrays) for p in pushes), strict=True
@@ -252,7 +252,9 @@ def make_update(
         params = optax.apply_updates(state.params, optax.tree.scale(weight, updates))
         values, tree = jax.tree.flatten(state.variables)
         variables = map(move, values, pushes[0].read[len(x) :], *pushed)
-        return Arrays(params, opt_state, {}, {}, jax.tree.unflatten(tree, variables))
+        return StateArrays(
+            params, opt_state, {}, {}, jax.tree.unflatten(tree, variables)
+        )
 
     return update
 

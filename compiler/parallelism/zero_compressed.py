@@ -20,10 +20,10 @@ import jax.numpy as jnp
 from diamond.compiler.exchange.contract import Codec, Leaves
 from diamond.compiler.exchange.payloads.bucket import Bucket, make_bucket, pack, unpack
 from diamond.compiler.exchange.payloads.compressed_mean import (
-    average_own_chunk,
+    average_local_chunk,
     block_counts,
-    count_use,
     encode_with_residual,
+    increment_count,
     rounding_key,
     with_block_counts,
 )
@@ -110,7 +110,7 @@ class CompressedReduceScatter(NamedTuple):
             worker.append(residual)
             for index, shard in zip(bucket.indices, own, strict=True):
                 shards[index] = shard
-        return shards, Residuals(tuple(worker), count_use(residuals.uses))
+        return shards, Residuals(tuple(worker), increment_count(residuals.uses))
 
     def _average(
         self,
@@ -131,7 +131,7 @@ class CompressedReduceScatter(NamedTuple):
             counts = jnp.tile(counts, self.wire.size)
         codec = with_block_counts(self.codec, counts)
         payload, residual = encode_with_residual(rows.reshape(-1), residual, codec, key)
-        own, _ = average_own_chunk(payload, counts, self.codec, self.wire, rows.dtype)
+        own, _ = average_local_chunk(payload, counts, self.codec, self.wire, rows.dtype)
         return unpack(own, bucket.layout, list(bucket.indices)), residual
 
     def equations(self) -> Iterator[str]:

@@ -28,7 +28,7 @@ from diamond.compiler.step.clip_and_accumulate import (
     clip_by_global_norm,
     find_sharded_parameters,
 )
-from diamond.compiler.step.copy_gradient import shard_model
+from diamond.compiler.step.replica_gradient import shard_model
 from diamond.compiler.step.task import Task
 from diamond.compiler.step.xla_partition import find_partition
 from diamond.dsl.vocabulary import Train
@@ -128,7 +128,7 @@ def count_collectives(
         gradients, residuals = model.reduce_compressed(
             gradients, model.init_residuals(params)
         )
-        updated = model.to_kept(model.to_owned(params))
+        updated = model.to_stored(model.to_owned(params))
         used = [
             gradient
             for gradient, tensor in zip(

@@ -99,7 +99,7 @@ def _name_optimizer(plan: Plan) -> str:
 def _init_states(bound: BoundExchange, params: list[Any]) -> tuple[Any, Any]:
     local = [params[index] for index in bound.exchange.leaves]
     server = bound.mixer.server
-    mean = [server.own_shard(local)] if server else local
+    mean = [server.local_shard(local)] if server else local
     return bound.rule.init(local, mean), bound.mixer.init(local)
 
 

@@ -17,18 +17,18 @@ from diamond.compiler.step.model_variables import average_floats
 
 
 def route_exchanges(plan: Plan) -> Plan:
-    """Gives each exchange its route, the reason, its turns and its messages."""
+    """Gives each exchange its route, the reason, its patterns and its messages."""
     return replace(plan, exchanges=tuple(_route(plan, e) for e in plan.exchanges))
 
 
 def _route(plan: Plan, exchange: Exchange) -> Exchange:
     mixer = bind_exchange(plan, exchange).mixer
     messages = []
-    for turn in dict.fromkeys(mixer.cycle):
-        for message in _record_messages(plan, exchange, turn):
+    for pattern in dict.fromkeys(mixer.cycle):
+        for message in _record_messages(plan, exchange, pattern):
             is_own = message.axis == exchange.agreement.axis
             axis = "" if is_own else message.axis
-            messages.append(replace(message, turn=turn, axis=axis))
+            messages.append(replace(message, turn=pattern, axis=axis))
     return replace(
         exchange,
         cycle=mixer.cycle,
@@ -38,14 +38,14 @@ def _route(plan: Plan, exchange: Exchange) -> Exchange:
     )
 
 
-def _record_messages(plan: Plan, exchange: Exchange, turn: int) -> list[Message]:
+def _record_messages(plan: Plan, exchange: Exchange, pattern: int) -> list[Message]:
     """Traces an exchange over a wire that records its messages."""
     recorder = MessageRecorder()
     bound = bind_exchange(plan, exchange, recorder.wire)
     mixer, server = bound.mixer, bound.mixer.server
 
     def exchange_values(values: Leaves) -> Any:
-        mean, _ = mixer.mean(values, mixer.init(values), turn)
+        mean, _ = mixer.mean(values, mixer.init(values), pattern)
         return mean, server.pull(mean[0], values) if server else None
 
     jax.eval_shape(exchange_values, select_shapes(plan.local_tensors, exchange.leaves))

@@ -59,7 +59,7 @@ def find_owned_shapes(
             context = ExchangeContext(wire, tensors, all_compressions=codecs)
             server = make_mixer(block.centralization, codecs[0], context).server
             assert server is not None
-            return [jax.eval_shape(server.own_shard, jax.tree.leaves(params))]
+            return [jax.eval_shape(server.local_shard, jax.tree.leaves(params))]
     return params
 
 
@@ -181,10 +181,10 @@ def _trace_shapes(
     """Traces a task, given the shapes of one member's share of a batch."""
     params = _param_shapes(task)
     tensors = _list_arrays(params, task.dims)
-    if task.own_optimizer is not None:  # those of the language freeze nothing
+    if task.user_optimizer is not None:  # those of the language freeze nothing
         # What an adapter stands beside is constant for the loss, and adds no norm.
         clip = None if scheme.train.adapt else scheme.train.clip
-        optimizer = with_clipping(task.own_optimizer, clip, ())
+        optimizer = with_clipping(task.user_optimizer, clip, ())
         is_stacked = task.pipeline_parts is not None
         tensors = mark_frozen(tensors, optimizer, params, is_stacked=is_stacked)
     tensors = cut_tensors(tensors, axes)
@@ -213,7 +213,7 @@ def _trace_shapes(
             batch_share,
             scheme.train,
         ),
-        has_own_optimizer=not (task.own_optimizer is None or task.is_optimizer_named),
+        has_own_optimizer=not (task.user_optimizer is None or task.is_optimizer_named),
         optimizer_tensors=_list_arrays(optimizer, {}),
         optimizer_bytes=count_bytes(optimizer),
         batch=batch,
@@ -232,7 +232,7 @@ def _check_optimizer(scheme: Scheme, task: Task, params: Any, owned: Any) -> Non
         params: The shapes of its parameters.
         owned: The shapes of what a device updates.
     """
-    if task.own_optimizer is None:
+    if task.user_optimizer is None:
         return
     causes = [
         f"`parameter_server` over `{block.axis}`"
@@ -251,7 +251,7 @@ def _check_optimizer(scheme: Scheme, task: Task, params: Any, owned: Any) -> Non
     if causes:
         is_stacked = task.pipeline_parts is not None
         check_elementwise(
-            task.own_optimizer, params, owned, causes[0], is_stacked=is_stacked
+            task.user_optimizer, params, owned, causes[0], is_stacked=is_stacked
         )
 
 

@@ -16,8 +16,8 @@ from diamond.compiler.plan.axes import LAYERS as LAYERS
 from diamond.compiler.plan.axes import MeshAxis as MeshAxis
 from diamond.compiler.plan.axes import TensorSpec as TensorSpec
 from diamond.compiler.plan.axes import local_tensor as local_tensor
-from diamond.compiler.plan.exchanges import CORRECTING as CORRECTING
-from diamond.compiler.plan.exchanges import LANDING as LANDING
+from diamond.compiler.plan.exchanges import APPLY_PENDING as APPLY_PENDING
+from diamond.compiler.plan.exchanges import CORRECT_DRIFT as CORRECT_DRIFT
 from diamond.compiler.plan.exchanges import Agreement as Agreement
 from diamond.compiler.plan.exchanges import Exchange as Exchange
 from diamond.compiler.plan.exchanges import Route as Route

@@ -11,11 +11,11 @@ from diamond.dsl.vocabulary.traits import is_loose
 Subject = Literal["gradients", "parameters"]
 Route = Literal["sum", "gather", "two_phase", "ring", "tree", "server", "neighbours"]
 
-# The turn at which a mean that was formed earlier is applied; nothing is sent then.
-LANDING = -1
-# The turn of the steps between two exchanges at which copies correct their drift;
+# The pattern at which a mean that was formed earlier is applied; nothing is sent then.
+APPLY_PENDING = -1
+# The pattern of the steps between two exchanges at which copies correct their drift;
 # nothing is sent then either.
-CORRECTING = -2
+CORRECT_DRIFT = -2
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class Exchange:
         fragment: Number of the fragment of the model that it exchanges.
         leaves: Indices of the tensors that it exchanges, in order.
         delay: Steps from forming a mean to applying it.
-        cycle: The turns of successive exchanges; after the last the first follows.
+        cycle: The patterns of successive exchanges; after the last the first follows.
         route: How the mean is formed: `sum` adds on the way, `gather` sends all to
             all, `two_phase` averages chunks and gathers them, `ring` and `tree` add
             hop by hop, `server` sends shards to their owners and back, `neighbours` is
@@ -85,10 +85,11 @@ class Exchange:
     reason: str = ""
     messages: tuple[Message, ...] = ()
 
-    def turn_at(self, step: int) -> int | None:
-        """Returns the turn of the exchange at a step, counted from 0.
+    def pattern_at(self, step: int) -> int | None:
+        """Returns the pattern of the exchange at a step, counted from 0.
 
-        `LANDING` if a mean that was formed earlier is applied, `CORRECTING` if copies
+        `APPLY_PENDING` if a mean that was formed earlier is applied, `CORRECT_DRIFT` if
+        copies
         only correct their drift, and None if nothing happens.
         """
         agreement = self.agreement
@@ -101,8 +102,8 @@ class Exchange:
             num_before = self._count_means(agreement.codec_start, step)
             return self.cycle[num_before % len(self.cycle)]
         if self.delay and since >= self.delay:
-            return LANDING if (since - self.delay) % self.every == 0 else None
-        return CORRECTING if self.corrects_drift else None
+            return APPLY_PENDING if (since - self.delay) % self.every == 0 else None
+        return CORRECT_DRIFT if self.corrects_drift else None
 
     @property
     def first_due(self) -> int | None:
@@ -136,9 +137,9 @@ class Exchange:
         rule = self.agreement.consistency
         return isinstance(rule, vocabulary.Local) and rule.correction is not None
 
-    def messages_of(self, turn: int) -> tuple[Message, ...]:
-        """Returns the messages of a turn."""
-        return tuple(message for message in self.messages if message.turn == turn)
+    def messages_of(self, pattern: int) -> tuple[Message, ...]:
+        """Returns the messages of a pattern."""
+        return tuple(message for message in self.messages if message.turn == pattern)
 
     def message_rates(self, steps: int) -> tuple[tuple[Message, float], ...]:
         """Returns each message with how often a step sends it, over `steps` steps."""
@@ -147,10 +148,11 @@ class Exchange:
         # The codec may have begun in an earlier agreement, in the middle of whose cycle
         # this one goes on.
         first = self._count_means(agreement.codec_start, agreement.start) % length
-        last_turns = (self.cycle * 2)[first : first + num_left]
+        last_patterns = (self.cycle * 2)[first : first + num_left]
         counts = {
-            turn: num_cycles * self.cycle.count(turn) + last_turns.count(turn)
-            for turn in set(self.cycle)
+            pattern: num_cycles * self.cycle.count(pattern)
+            + last_patterns.count(pattern)
+            for pattern in set(self.cycle)
         }
         return tuple(
             (message, counts[message.turn] / steps) for message in self.messages

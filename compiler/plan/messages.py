@@ -26,7 +26,8 @@ class Message:
         kind: The collective's name in HLO.
         dtype: The element type's name in HLO.
         elements: Elements of the device's operand.
-        turn: The turn of the exchange at which it is sent.
+        turn: Index of the exchange's communication pattern that sends the message.
+            The field name is part of the plan's text format.
         pairs: Of a collective-permute, the ranks of senders and receivers, in order.
         is_optimizer_state: Whether it averages the optimizer's state; it is left out at
             steps where an outer axis resets that.

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from diamond.compiler.plan.axes import MeshAxis, TensorSpec, local_tensor
-from diamond.compiler.plan.exchanges import LANDING, Agreement, Exchange
+from diamond.compiler.plan.exchanges import APPLY_PENDING, Agreement, Exchange
 from diamond.compiler.plan.messages import Message, StrategyTraffic, busiest_traffic
 from diamond.dsl.vocabulary import Call
 
@@ -172,12 +172,15 @@ class Plan:
         """Yields what each exchange sends in a step.
 
         Args:
-            due: The names of the exchanges that happen in it, with their turns.
+            due: The names of the exchanges that happen in it, with their patterns.
         """
         for index, exchange in enumerate(self.exchanges):
-            messages = exchange.messages_of(due.get(exchange.name, LANDING))
+            messages = exchange.messages_of(due.get(exchange.name, APPLY_PENDING))
             outer = self.exchanges[index + 1 :]
-            if any(e.resets_optimizer and due.get(e.name, LANDING) >= 0 for e in outer):
+            if any(
+                e.resets_optimizer and due.get(e.name, APPLY_PENDING) >= 0
+                for e in outer
+            ):
                 messages = tuple(m for m in messages if not m.is_optimizer_state)
             yield exchange, messages
 
@@ -220,18 +223,22 @@ def _seconds(axis: MeshAxis, message: Message) -> float:
 
 
 DueExchanges = frozenset[tuple[str, int]]
-"""The exchanges that happen at a step: name and turn of each."""
+"""The exchanges that happen at a step: name and pattern of each."""
 
 
 def due_exchanges(plan: Plan, step: int) -> DueExchanges:
-    """Returns names and turns of the exchanges that happen at a step.
+    """Returns names and patterns of the exchanges that happen at a step.
 
     Example:
         >>> due_exchanges(Plan("tiny", 10, 8, "fp32"), 0)
         frozenset()
     """
-    turns = ((exchange.name, exchange.turn_at(step)) for exchange in plan.exchanges)
-    return frozenset((name, turn) for name, turn in turns if turn is not None)
+    patterns = (
+        (exchange.name, exchange.pattern_at(step)) for exchange in plan.exchanges
+    )
+    return frozenset(
+        (name, pattern) for name, pattern in patterns if pattern is not None
+    )
 
 
 def distinct_due_exchanges(plan: Plan) -> tuple[DueExchanges, ...]:

@@ -28,7 +28,7 @@ class Certified(NamedTuple):
     """What one exchange sends, according to both the plan and the compiled program.
 
     Attributes:
-        exchange: Its name, and its turn where it takes several.
+        exchange: Its name, and its pattern where it takes several.
         axis: The mesh axis.
         kind: The collective.
         dtype: HLO element type.
@@ -55,7 +55,8 @@ class Certificate(NamedTuple):
         rows: What they send.
         temporary_bytes: Most bytes that XLA reserves on a device for one step,
             beyond arguments and results; None where the backend does not say.
-        left_out: Exchanges, or turns of them, that are in no step of the run; each with
+        left_out: Exchanges, or patterns of them, that are in no step of the run; each
+            with
             the reason.
         chosen: What XLA's partitioner sends over its axis, the most of any program. It
             is counted but not certified, since the plan cannot know it.
@@ -101,8 +102,8 @@ def certify(plan: Plan, programs: Mapping[DueExchanges, Sequence[Any]]) -> Certi
     rows: dict[tuple[Key, str], int] = {}
     by_partitioner: Counter[tuple[Key, bool]] = Counter()
     for due, pieces in programs.items():
-        turns = dict(due)
-        planned = _list_planned(plan, turns)
+        patterns = dict(due)
+        planned = _list_planned(plan, patterns)
         collectives = [
             c for piece in pieces for c in read_collectives(piece.as_text(), axes)
         ]
@@ -114,9 +115,9 @@ def certify(plan: Plan, programs: Mapping[DueExchanges, Sequence[Any]]) -> Certi
         elements = _count(planned)
         _compare(elements, _count(compiled), certifiable)
         _compare_hops(_count_hops(planned), _count_hops(compiled))
-        # The turn is part of the name where an exchange has several.
+        # The pattern is part of the name where an exchange has several.
         notes = {
-            e.name: f", turn {turns.get(e.name)}"
+            e.name: f", turn {patterns.get(e.name)}"
             for e in plan.exchanges
             if len(set(e.cycle)) > 1
         }
@@ -187,8 +188,10 @@ def _count_chosen(collectives: Sequence[Collective]) -> Counter[tuple[Key, bool]
 def _describe_left_out(
     plan: Plan, exchange: Exchange, programs: Iterable[DueExchanges]
 ) -> Iterator[str]:
-    """Describes the turns of an exchange that no program has, with the reason."""
-    compiled = {turn for due in programs for name, turn in due if name == exchange.name}
+    """Describes the patterns of an exchange that no program has, with the reason."""
+    compiled = {
+        pattern for due in programs for name, pattern in due if name == exchange.name
+    }
     if not compiled:
         first = exchange.first_due
         yield f"{exchange.name}, " + (
@@ -197,9 +200,10 @@ def _describe_left_out(
             else f"first due at step {first}, and the run has {plan.steps:,} steps"
         )
         return
-    for turn in dict.fromkeys(exchange.cycle):
-        if turn not in compiled:
-            yield f"{exchange.name}, turn {turn}, which the run is too short to reach"
+    for pattern in dict.fromkeys(exchange.cycle):
+        if pattern not in compiled:
+            label = f"{exchange.name}, turn {pattern}"
+            yield f"{label}, which the run is too short to reach"
 
 
 class _CountedMessage(NamedTuple):

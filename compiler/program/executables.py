@@ -21,7 +21,7 @@ from diamond.compiler.step.ensembles import make_measure
 from diamond.compiler.step.lower import lower
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.parameter_average import ParameterAverage
-from diamond.compiler.step.state import Arrays, State
+from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Params, Task
 
 
@@ -54,8 +54,8 @@ class Executables:
         self.examples_shardings = make_shardings(
             mesh, specs.for_evaluation(batch_shapes)
         )
-        copy = make_shardings(mesh, specs.one_copy)
-        variables = make_shardings(mesh, specs.one_copy_variables)
+        copy = make_shardings(mesh, specs.one_replica)
+        variables = make_shardings(mesh, specs.one_replica_variables)
         self._draw = jax.jit(self._lowering.init_params, out_shardings=copy)
         self._draw_variables = jax.jit(
             self._lowering.init_variables, out_shardings=variables
@@ -70,7 +70,7 @@ class Executables:
             self.average = ParameterAverage(plan.average_decay, owned)
         self.measure = jax.jit(make_measure(plan.axes, task), out_shardings=everywhere)
 
-    def init(self, key: jax.Array) -> Arrays:
+    def init(self, key: jax.Array) -> StateArrays:
         """Returns the state before the first step."""
         params, variables = self._draw(key), self._draw_variables(key)
         start = self._context.task.start
@@ -78,7 +78,7 @@ class Executables:
             params, variables = start(params), start(variables or {}) or None
         return self._init(params, variables)  # type: ignore[no-any-return]
 
-    def consolidate(self, state: Arrays | State) -> Params:
+    def consolidate(self, state: StateArrays | State) -> Params:
         """Returns the mean of the copies of a model, sharded like each copy.
 
         Of parameters that are averaged over the steps, it takes the average.
@@ -90,8 +90,8 @@ class Executables:
         return join_trees(*self._consolidate(params, state.variables))
 
     def run(
-        self, due: DueExchanges, arrays: Arrays, batch: Batch
-    ) -> tuple[Arrays, Metrics]:
+        self, due: DueExchanges, arrays: StateArrays, batch: Batch
+    ) -> tuple[StateArrays, Metrics]:
         """Takes the step for the exchanges that are due; donates the arrays."""
         return self.compile_step(due)(arrays, batch)  # type: ignore[no-any-return]
 
@@ -99,7 +99,9 @@ class Executables:
         """Returns the compiled pieces of a step."""
         return (self.compile_step(due),)
 
-    def start_agreements(self, arrays: Arrays, exchanges: frozenset[str]) -> Arrays:
+    def start_agreements(
+        self, arrays: StateArrays, exchanges: frozenset[str]
+    ) -> StateArrays:
         """Initializes the state of agreements that begin, for some exchanges."""
         body = self._lowering.start_agreements(exchanges)
         run = jax.jit(body, donate_argnums=0, out_shardings=self._shardings)
@@ -126,12 +128,12 @@ class Executables:
         return body.trace(self.whole, self.batch)
 
     @property
-    def arrays(self) -> Arrays:
+    def arrays(self) -> StateArrays:
         """Shapes, element types and shardings of a state's arrays."""
         return self.whole
 
     @cached_property
-    def whole(self) -> Arrays:
+    def whole(self) -> StateArrays:
         """The same, for a step that is a single program."""
         shapes = self._lowering.shapes()
         return add_shardings(shapes, self._context.specs.state, self._mesh)  # type: ignore[no-any-return]

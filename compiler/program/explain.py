@@ -20,10 +20,10 @@ from diamond.compiler.program.overlap_plan import (
     find_overlapping,
     list_twin_memory,
 )
-from diamond.compiler.step.clip_and_accumulate import CLIP
-from diamond.compiler.step.model_variables import STATISTICS, VARIABLES
+from diamond.compiler.step.clip_and_accumulate import CLIP_SCOPE
+from diamond.compiler.step.global_batch import EXAMPLES_SCOPE
+from diamond.compiler.step.model_variables import STATISTICS_SCOPE, VARIABLES_SCOPE
 from diamond.compiler.step.weighted_loss import WEIGHT
-from diamond.compiler.step.whole_batch import EXAMPLES
 from diamond.dsl import vocabulary
 from diamond.dsl.diagnostics.wording import format_count, format_table
 from diamond.dsl.syntax.printer import format_term
@@ -31,11 +31,11 @@ from diamond.dsl.vocabulary import OneBit
 
 # Traffic of each step that belongs to no strategy, by the last word of its name.
 _SUMS = {
-    CLIP: "sums the squared norms of all gradients",
+    CLIP_SCOPE: "sums the squared norms of all gradients",
     WEIGHT: "sums the weights that the loss is divided by",
-    EXAMPLES: "gathers what the loss compares, and sums its gradients",
-    STATISTICS: "computes batch statistics over the examples of all devices",
-    VARIABLES: "averages the model's variables that are not parameters",
+    EXAMPLES_SCOPE: "gathers what the loss compares, and sums its gradients",
+    STATISTICS_SCOPE: "computes batch statistics over the examples of all devices",
+    VARIABLES_SCOPE: "averages the model's variables that are not parameters",
     COLUMNS: "sums the products of each party's columns and the first layer",
 }
 # `needs_gradient` and `is_updated` of parameters that are not trained like the others.
@@ -194,14 +194,16 @@ def _exchanges(plan: Plan) -> list[str]:
             first = agreement.rule_start + exchange.offset
             paths = ", ".join(plan.tensors[index].path for index in exchange.leaves)
             lines.append(f"  first at step {first}; of the model: {paths}")
-        turns = list(dict.fromkeys(exchange.cycle))
-        if len(turns) == 1:
+        patterns = list(dict.fromkeys(exchange.cycle))
+        if len(patterns) == 1:
             lines += [f"  {line}" for line in _format_messages(exchange.messages)]
             continue
-        for turn in turns:
-            count = f"{exchange.cycle.count(turn)} of {len(exchange.cycle)} exchanges"
-            lines.append(f"  turn {turn}, {count}:")
-            messages = exchange.messages_of(turn)
+        for pattern in patterns:
+            count = (
+                f"{exchange.cycle.count(pattern)} of {len(exchange.cycle)} exchanges"
+            )
+            lines.append(f"  turn {pattern}, {count}:")
+            messages = exchange.messages_of(pattern)
             lines += [f"    {line}" for line in _format_messages(messages)]
     alone = "each member" if ensemble_axis(plan.axes) else "one device"
     return lines or [f"none: {alone} trains alone"]

@@ -30,7 +30,7 @@ from diamond.compiler.program.wire_lane import (
     find_lane_exchanges,
 )
 from diamond.compiler.step.member_step import select_leaves
-from diamond.compiler.step.state import Arrays
+from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Task
 
 MeansInTransit = dict[str, tuple[Leaves, ...]]
@@ -58,19 +58,21 @@ class OverlappedExecutables(Executables):
         self._pieces: dict[tuple[str, DueExchanges], Any] = {}
         self._queue = _zeros(twin, self._lane.device_spec)
 
-    def init(self, key: jax.Array) -> Arrays:
+    def init(self, key: jax.Array) -> StateArrays:
         """Returns the state before the first step."""
         return self._move_mixers(super().init(key), self._twin_mesh, self._to_twin)
 
-    def start_agreements(self, arrays: Arrays, exchanges: frozenset[str]) -> Arrays:
+    def start_agreements(
+        self, arrays: StateArrays, exchanges: frozenset[str]
+    ) -> StateArrays:
         """Initializes the state of agreements that begin, for some exchanges."""
         arrays = self._move_mixers(arrays, self._mesh, self._from_twin)
         arrays = super().start_agreements(arrays, exchanges)
         return self._move_mixers(arrays, self._twin_mesh, self._to_twin)
 
     def run(
-        self, due: DueExchanges, arrays: Arrays, batch: Batch
-    ) -> tuple[Arrays, Metrics]:
+        self, due: DueExchanges, arrays: StateArrays, batch: Batch
+    ) -> tuple[StateArrays, Metrics]:
         """Takes the step for the exchanges that are due; donates the arrays."""
         lane = self._lane
         if lane.needs_one_program(due):
@@ -108,19 +110,21 @@ class OverlappedExecutables(Executables):
         if self._lane.needs_one_program(due):
             return super().compiled_pieces(due)
         subjects: tuple[Subject, ...] = ("gradients", "parameters")
-        turns = [t for s in subjects for t in self._lane.select_sent(due, s).items()]
-        on_lane = [self._on_lane(name, turn) for name, turn in turns]
+        patterns = [t for s in subjects for t in self._lane.select_sent(due, s).items()]
+        on_lane = [self._on_lane(name, pattern) for name, pattern in patterns]
         return (self._before_lane(due), self._after_lane(due), *on_lane)
 
     @cached_property
-    def arrays(self) -> Arrays:
+    def arrays(self) -> StateArrays:
         """Shapes, element types and shardings of a state's arrays."""
         arrays = self.whole
         lane_mixers = {key: arrays.mixers[key] for key in self._lane.mixer_specs}
         mixers = add_shardings(lane_mixers, self._lane.mixer_specs, self._twin_mesh)
         return arrays._replace(mixers=arrays.mixers | mixers)
 
-    def _take_out_means(self, arrays: Arrays) -> tuple[Arrays, MeansInTransit]:
+    def _take_out_means(
+        self, arrays: StateArrays
+    ) -> tuple[StateArrays, MeansInTransit]:
         """Takes the means in transit and the lane's mixers out of a state."""
         in_transit: MeansInTransit = {}
         rules = dict(arrays.rules)
@@ -128,13 +132,13 @@ class OverlappedExecutables(Executables):
             if bound.rule_key not in in_transit:
                 pending, key = bound.rule.pending_means, bound.rule_key
                 assert pending is not None
-                in_transit[key], rules[key] = pending.take_out(rules[key])
+                in_transit[key], rules[key] = pending.detach(rules[key])
         mixers = self._lane.drop_lane_mixers(arrays.mixers)
         return arrays._replace(rules=rules, mixers=mixers), in_transit
 
     def _put_back_means(
-        self, arrays: Arrays, in_transit: MeansInTransit, formed: Means
-    ) -> Arrays:
+        self, arrays: StateArrays, in_transit: MeansInTransit, formed: Means
+    ) -> StateArrays:
         """Puts the means in transit back, with those that were sent in this step."""
         rules, means = dict(arrays.rules), dict(in_transit)
         for name, mean in formed.items():
@@ -144,27 +148,29 @@ class OverlappedExecutables(Executables):
             b.rule_key: b for b in self._lane.exchanges.values()
         }.items():
             assert bound.rule.pending_means is not None
-            rules[key] = bound.rule.pending_means.put_back(means[key], rules[key])
+            rules[key] = bound.rule.pending_means.attach(means[key], rules[key])
         return arrays._replace(rules=rules)
 
     def _send(
-        self, turns: dict[str, int], contributions: Means, arrays: Arrays
+        self, patterns: dict[str, int], contributions: Means, arrays: StateArrays
     ) -> tuple[Means, dict[str, Tree]]:
         """Starts exchanges on the lane; returns their means and the mixers' states."""
         means: Means = {}
         mixers: dict[str, Tree] = {}
-        for name, turn in turns.items():
+        for name, pattern in patterns.items():
             mixer_key = self._lane.exchanges[name].mixer_key
             contribution = _copy_to_twins(
                 contributions[name], self._twin_mesh, self._to_twin
             )
             state = arrays.mixers[mixer_key]
-            run = self._on_lane(name, turn)
+            run = self._on_lane(name, pattern)
             mean, mixers[mixer_key], self._queue = run(contribution, state, self._queue)
             means[name] = _copy_to_twins(mean, self._mesh, self._from_twin)
         return means, mixers
 
-    def _move_mixers(self, arrays: Arrays, mesh: Mesh, twins: Twins) -> Arrays:
+    def _move_mixers(
+        self, arrays: StateArrays, mesh: Mesh, twins: Twins
+    ) -> StateArrays:
         lane_mixers = {key: arrays.mixers[key] for key in self._lane.mixer_specs}
         mixers = arrays.mixers | _copy_to_twins(lane_mixers, mesh, twins)
         return arrays._replace(mixers=mixers)
@@ -184,8 +190,8 @@ class OverlappedExecutables(Executables):
         piece, args = self._lane.after_lane(due), self._after_lane_args(due)
         return self._compile(key, piece, self._mesh, *args, donate=(0,))
 
-    def _on_lane(self, name: str, turn: int) -> Any:
-        due = frozenset([(name, turn)])
+    def _on_lane(self, name: str, pattern: int) -> Any:
+        due = frozenset([(name, pattern)])
         key = ("on lane", due)
         if key in self._pieces:
             return self._pieces[key]
@@ -198,12 +204,14 @@ class OverlappedExecutables(Executables):
             ]
         contribution = add_shardings(contribution, device_spec, self._twin_mesh)
         state = self.arrays.mixers[bound.mixer_key]
-        piece = self._twin_lane.on_lane(name, turn)
+        piece = self._twin_lane.on_lane(name, pattern)
         return self._compile(
             key, piece, self._twin_mesh, contribution, state, self._queue
         )
 
-    def _after_lane_args(self, due: DueExchanges) -> tuple[Arrays, BeforeLane, Means]:
+    def _after_lane_args(
+        self, due: DueExchanges
+    ) -> tuple[StateArrays, BeforeLane, Means]:
         """Returns shapes and shardings of the arguments of `after_lane`."""
         without_means, in_transit = self._take_out_means(self.arrays)
         piece = self._lane.before_lane(due)

@@ -29,7 +29,7 @@ from diamond.compiler.program.executables import (
 from diamond.compiler.program.explain import explain
 from diamond.compiler.program.flops import add_flops
 from diamond.compiler.program.interruptions import describe_interruptions
-from diamond.compiler.step.state import Arrays, State
+from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import PREDICTED, Params, Task
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import Scheme
@@ -98,7 +98,7 @@ class Program:
             ValueError: If the batch does not have the shapes and types that the program
                 was compiled for, or the state was donated before.
         """
-        done, arrays = int(state.step), Arrays(*state[1:-1])
+        done, arrays = int(state.step), StateArrays(*state[1:-1])
         _check_alive(arrays)
         placed = batch if isinstance(batch, ShardedBatch) else self.shard(batch)
         due = due_exchanges(self.plan, done)
@@ -311,9 +311,9 @@ class Program:
         Raises:
             CertificateError: If the collectives differ, naming the exchange.
         """
-        turns = distinct_due_exchanges(self.plan)
+        patterns = distinct_due_exchanges(self.plan)
         return certify(
-            self.plan, {due: self.executables.compiled_pieces(due) for due in turns}
+            self.plan, {due: self.executables.compiled_pieces(due) for due in patterns}
         )
 
 
@@ -338,7 +338,7 @@ def _order_tokens(
     }
 
 
-def _check_alive(arrays: Arrays | Params) -> None:
+def _check_alive(arrays: StateArrays | Params) -> None:
     if any(leaf.is_deleted() for leaf in jax.tree.leaves(arrays)):
         raise ValueError(
             "this state was donated to an earlier `step`: use the state that it "

@@ -22,7 +22,7 @@ import jax
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.exchange.contract import Leaves, Tree, keep_state
-from diamond.compiler.plan import LANDING, Subject
+from diamond.compiler.plan import APPLY_PENDING, Subject
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.bound_exchanges import ActiveExchanges, BoundExchange
@@ -35,7 +35,7 @@ from diamond.compiler.step.member_step import (
     select_exchanges,
     update_and_exchange,
 )
-from diamond.compiler.step.state import Arrays, add_dims, drop_dims
+from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch
 
 Means = dict[str, Leaves]
@@ -67,7 +67,8 @@ class Piece(NamedTuple):
 class WireLane(NamedTuple):
     """The three functions of a step, over global arrays.
 
-    Their `Arrays` lack the means in transit and the states of the lane's mixers, so
+    Their `StateArrays` lack the means in transit and the states of the lane's mixers,
+    so
     that no program waits for a mean that it does not use.
 
     Attributes:
@@ -79,12 +80,12 @@ class WireLane(NamedTuple):
     exchanges: dict[str, BoundExchange]
 
     def select_sent(self, due: DueExchanges, subject: Subject) -> dict[str, int]:
-        """Returns the exchanges that compute a mean at a step, with their turns."""
+        """Returns the exchanges that compute a mean at a step, with their patterns."""
         return {
-            name: turn
-            for name, turn in sorted(due)
+            name: pattern
+            for name, pattern in sorted(due)
             if name in self.exchanges
-            and turn != LANDING
+            and pattern != APPLY_PENDING
             and self.exchanges[name].exchange.subject == subject
         }
 
@@ -92,9 +93,9 @@ class WireLane(NamedTuple):
         """Returns the exchanges whose oldest mean is used at a step."""
         return sorted(
             name
-            for name, turn in due
+            for name, pattern in due
             if name in self.exchanges
-            and (turn == LANDING or not self.exchanges[name].rule.delay)
+            and (pattern == APPLY_PENDING or not self.exchanges[name].rule.delay)
         )
 
     def before_lane(self, due: DueExchanges) -> Piece:
@@ -103,7 +104,7 @@ class WireLane(NamedTuple):
         before = self._select_gradients_before_lane(active)
         out_specs = (self._before_lane_specs(before), context.specs.losses)
 
-        def body(arrays: Arrays, batch: Batch) -> tuple[BeforeLane, Any]:
+        def body(arrays: StateArrays, batch: Batch) -> tuple[BeforeLane, Any]:
             local, model = context.drop_replica_dims(arrays), context.model
             loss, gradients, variables = compute_gradients(local, batch, model, active)
             values = reduce_compressed(local, gradients, model)
@@ -115,7 +116,7 @@ class WireLane(NamedTuple):
             variables = add_dims(variables, len(context.replica_dims.params))
             return BeforeLane(leaves, changed.rules, changed.mixers, variables), losses
 
-        def run(arrays: Arrays, batch: Batch) -> tuple[BeforeLane, Any]:
+        def run(arrays: StateArrays, batch: Batch) -> tuple[BeforeLane, Any]:
             in_specs = (self._state_specs, context.specs.for_batch(batch))
             return context.shard_map(body, in_specs, out_specs)(arrays, batch)  # type: ignore[no-any-return]
 
@@ -128,8 +129,8 @@ class WireLane(NamedTuple):
         sent = self.select_sent(due, "parameters")
 
         def body(
-            arrays: Arrays, earlier: BeforeLane, means: Means
-        ) -> tuple[Arrays, Means]:
+            arrays: StateArrays, earlier: BeforeLane, means: Means
+        ) -> tuple[StateArrays, Means]:
             rules = arrays.rules | earlier.rules
             mixers = arrays.mixers | earlier.mixers
             local = arrays._replace(
@@ -140,7 +141,7 @@ class WireLane(NamedTuple):
             # exchanges send nothing. They return their input as their state, which is
             # unused here, since the real one is on the lane.
             offline = [
-                (self._take_offline(bound, means), turn) for bound, turn in active
+                (self._take_offline(bound, means), pattern) for bound, pattern in active
             ]
             empty = {bound.mixer_key: () for bound in self.exchanges.values()}
             leaves = drop_dims(earlier.gradients, self._num_axes)
@@ -161,7 +162,7 @@ class WireLane(NamedTuple):
         out_specs = (self._state_specs, dict.fromkeys(sent, self.device_spec))
         return Piece(context.shard_map(body, in_specs, out_specs), out_specs)
 
-    def on_lane(self, name: str, turn: int) -> Piece:
+    def on_lane(self, name: str, pattern: int) -> Piece:
         """Returns (contribution, the mixer's state, queue) -> (mean, state, queue).
 
         The queue is one number per device, which each program on the lane gets from the
@@ -178,7 +179,7 @@ class WireLane(NamedTuple):
             leaves = drop_dims(contribution, self._num_axes)
             state = drop_dims(state, num)
             with jax.named_scope(f"{SCOPE}{name}"):
-                mean, state = bound.mixer.mean(leaves, state, turn)
+                mean, state = bound.mixer.mean(leaves, state, pattern)
             mean = add_dims(mean, self._num_rule_dims(bound))
             return mean, add_dims(state, num), queue + 1
 
@@ -223,7 +224,7 @@ class WireLane(NamedTuple):
         return len(self.context.replica_dims.rules[bound.rule_key])
 
     @property
-    def _state_specs(self) -> Arrays:
+    def _state_specs(self) -> StateArrays:
         specs = self.context.specs.state
         return specs._replace(mixers=self.drop_lane_mixers(specs.mixers))
 
@@ -238,7 +239,7 @@ class WireLane(NamedTuple):
         return BeforeLane(leaves, **changed, variables=state.variables)
 
     def _select_changed(
-        self, values: StepValues | Arrays, before: ActiveExchanges
+        self, values: StepValues | StateArrays, before: ActiveExchanges
     ) -> dict[str, dict[str, Tree]]:
         """Returns the states that `before_lane` changes, and those of `zero`."""
         of_exchanges = {bound.mixer_key for bound in self.context.exchanges}
@@ -284,8 +285,8 @@ class WireLane(NamedTuple):
             return pending.apply_oldest(values, mean, state)
 
         received = pending._replace(
-            take_out=lambda state: (() if mean is None else (mean,), state),
-            put_back=lambda means, state: state,
+            detach=lambda state: (() if mean is None else (mean,), state),
+            attach=lambda means, state: state,
         )
         return bound._replace(
             rule=rule._replace(apply_mean=apply_mean, pending_means=received),

@@ -42,7 +42,7 @@ class BoundExchange(NamedTuple):
 
 
 ActiveExchanges = Sequence[tuple[BoundExchange, int]]
-"""Exchanges that are due, with their turns, in the plan's order."""
+"""Exchanges that are due, with their patterns, in the plan's order."""
 
 
 def bind_exchanges(

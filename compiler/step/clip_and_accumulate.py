@@ -37,7 +37,7 @@ from diamond.compiler.plan import MeshAxis, TensorSpec
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.task import Batch, Metrics, Params
 
-CLIP = "clip"
+CLIP_SCOPE = "clip"
 
 
 def with_clipping(
@@ -88,7 +88,7 @@ def clip_by_global_norm(
     """
     squares = [jnp.sum(gradient * gradient) for gradient in gradients]
     for axis in sharding_axes:
-        with jax.named_scope(f"{SCOPE}{axis.wire.axis}.{CLIP}"):
+        with jax.named_scope(f"{SCOPE}{axis.wire.axis}.{CLIP_SCOPE}"):
             squares = sum_over_shards(squares, [axis])
     norm = jnp.sqrt(sum(squares))
     is_short = norm < max_norm

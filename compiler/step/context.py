@@ -23,18 +23,18 @@ from diamond.compiler.step.clip_and_accumulate import (
     find_sharded_parameters,
     with_clipping,
 )
-from diamond.compiler.step.copy_gradient import ShardedModel, shard_model
+from diamond.compiler.step.replica_gradient import ShardedModel, shard_model
 from diamond.compiler.step.state import (
-    Arrays,
     ArraySpecs,
     ReplicaDims,
+    StateArrays,
     add_dims,
     drop_dims,
     find_replica_dims,
     make_specs,
 )
 from diamond.compiler.step.task import Task
-from diamond.compiler.step.xla_partition import Partition, find_partition
+from diamond.compiler.step.xla_partition import XlaPartition, find_partition
 
 
 class StepContext(NamedTuple):
@@ -59,7 +59,7 @@ class StepContext(NamedTuple):
     replica_dims: ReplicaDims
     model: ShardedModel
     specs: ArraySpecs
-    partition: Partition | None
+    partition: XlaPartition | None
 
     def shard_map(
         self, body: Callable[..., Any], in_specs: Any, out_specs: Any
@@ -74,25 +74,27 @@ class StepContext(NamedTuple):
         )
 
     def select_due(self, due: DueExchanges) -> ActiveExchanges:
-        """Returns the exchanges that are due, with turns, in the plan's order."""
-        turns = dict(due)
+        """Returns the exchanges that are due, with patterns, in the plan's order."""
+        patterns = dict(due)
         return [
-            (bound, turns[bound.exchange.name])
+            (bound, patterns[bound.exchange.name])
             for bound in self.exchanges
-            if bound.exchange.name in turns
+            if bound.exchange.name in patterns
         ]
 
-    def drop_replica_dims(self, arrays: Arrays) -> Arrays:
+    def drop_replica_dims(self, arrays: StateArrays) -> StateArrays:
         """Drops the leading dims, each of size 1, that a device sees in `shard_map`."""
         return self._change_dims(arrays, drop_dims)
 
-    def add_replica_dims(self, arrays: Arrays) -> Arrays:
+    def add_replica_dims(self, arrays: StateArrays) -> StateArrays:
         """Adds the leading dims again."""
         return self._change_dims(arrays, add_dims)
 
-    def _change_dims(self, arrays: Arrays, change: Callable[[Any, int], Any]) -> Arrays:
+    def _change_dims(
+        self, arrays: StateArrays, change: Callable[[Any, int], Any]
+    ) -> StateArrays:
         layout = self.replica_dims
-        return Arrays(
+        return StateArrays(
             params=change(arrays.params, len(layout.params)),
             optimizer=change(arrays.optimizer, len(layout.optimizer)),
             rules={

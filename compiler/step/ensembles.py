@@ -57,15 +57,15 @@ def measure_ensemble(predictions: Predictions, consolidation: str) -> Measure:
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
         outputs = jax.vmap(predictions.predict, (0, None))(params, batch)
-        member_metrics = jax.vmap(predictions.judge, (0, None))(outputs, batch)
-        member_metrics |= jax.vmap(predictions.note, (0, None))(params, batch)
-        metrics = predictions.judge(
+        member_metrics = jax.vmap(predictions.output_metrics, (0, None))(outputs, batch)
+        member_metrics |= jax.vmap(predictions.model_metrics, (0, None))(params, batch)
+        metrics = predictions.output_metrics(
             average_predictions(outputs, predictions.are_logits), batch
         )
         if consolidation == "vote":
-            metrics["accuracy"] = predictions.judge(count_votes(outputs), batch)[
-                "accuracy"
-            ]
+            metrics["accuracy"] = predictions.output_metrics(
+                count_votes(outputs), batch
+            )["accuracy"]
         means = {
             f"member_{name}": jnp.mean(value, 0)
             for name, value in member_metrics.items()

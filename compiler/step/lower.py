@@ -34,11 +34,11 @@ from diamond.compiler.step.model_variables import (
     consolidate_variables,
     init_variables,
 )
-from diamond.compiler.step.state import Arrays, add_dims, drop_dims
+from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Params
-from diamond.compiler.step.xla_partition import Partition
+from diamond.compiler.step.xla_partition import XlaPartition
 
-Step = Callable[[Arrays, Batch], tuple[Arrays, Any]]
+Step = Callable[[StateArrays, Batch], tuple[StateArrays, Any]]
 
 
 class Lowering(NamedTuple):
@@ -51,7 +51,8 @@ class Lowering(NamedTuple):
         init_variables: Key -> the model's other variables, likewise.
         init_state: Initial parameters and variables -> arrays of the state before
             step 0.
-        step: Exchanges that are due, with their turns -> a function (arrays, batch) ->
+        step: Exchanges that are due, with their patterns -> a function (arrays, batch)
+            ->
             (arrays, one loss a share of the batch).
         start_agreements: Names of exchanges whose agreements begin -> a function of
             arrays, run before their first step.
@@ -61,12 +62,12 @@ class Lowering(NamedTuple):
 
     init_params: Callable[[jax.Array], Params]
     init_variables: Callable[[jax.Array], Variables]
-    init_state: Callable[[Params, Variables], Arrays]
+    init_state: Callable[[Params, Variables], StateArrays]
     step: Callable[[DueExchanges], Step]
-    start_agreements: Callable[[frozenset[str]], Callable[[Arrays], Arrays]]
+    start_agreements: Callable[[frozenset[str]], Callable[[StateArrays], StateArrays]]
     consolidate: Callable[[Params, Variables], tuple[Params, Variables]]
 
-    def shapes(self) -> Arrays:
+    def shapes(self) -> StateArrays:
         """Returns shapes and element types of a state's arrays."""
         key = jax.eval_shape(lambda: jax.random.key(0))
         params = jax.eval_shape(self.init_params, key)
@@ -82,7 +83,7 @@ def lower(context: StepContext) -> Lowering:
     # The members of an ensemble are never averaged: their dim stays.
     member_dims = 1 if ensemble else 0
 
-    def init_copies(params: Params, variables: Variables) -> Arrays:
+    def init_copies(params: Params, variables: Variables) -> StateArrays:
         params = drop_dims(params, member_dims)
         variables = drop_dims(variables, member_dims)
         local = init_state(params, variables, task, model, context.exchanges)
@@ -93,23 +94,23 @@ def lower(context: StepContext) -> Lowering:
         if context.partition is not None:
             return _make_partitioned_step(context, context.partition, active)
 
-        def body(arrays: Arrays, batch: Batch) -> tuple[Arrays, Any]:
+        def body(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Any]:
             local = context.drop_replica_dims(arrays)
             local, loss = member_step(local, batch, task, model, active)
             losses = add_dims(loss, len(specs.losses))
             return context.add_replica_dims(local), losses
 
-        def step(arrays: Arrays, batch: Batch) -> tuple[Arrays, Any]:
+        def step(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Any]:
             in_specs = (specs.state, specs.for_batch(batch))
             run = context.shard_map(body, in_specs, (specs.state, specs.losses))
             return run(arrays, batch)  # type: ignore[no-any-return]
 
         return step
 
-    def start(names: frozenset[str]) -> Callable[[Arrays], Arrays]:
+    def start(names: frozenset[str]) -> Callable[[StateArrays], StateArrays]:
         starting = [b for b in context.exchanges if b.exchange.name in names]
 
-        def body(arrays: Arrays) -> Arrays:
+        def body(arrays: StateArrays) -> StateArrays:
             local = context.drop_replica_dims(arrays)
             return context.add_replica_dims(start_agreements(local, model, starting))
 
@@ -123,7 +124,7 @@ def lower(context: StepContext) -> Lowering:
     def for_members(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]:
         return draw_members(init, ensemble.size) if ensemble else init
 
-    in_specs = specs.one_copy, specs.one_copy_variables
+    in_specs = specs.one_replica, specs.one_replica_variables
     return Lowering(
         for_members(task.init),
         for_members(init_variables(task)),
@@ -135,8 +136,8 @@ def lower(context: StepContext) -> Lowering:
 
 
 def make_partitioned_gradient(
-    context: StepContext, partition: Partition, active: ActiveExchanges
-) -> Callable[[Arrays, Batch], tuple[Any, Params]]:
+    context: StepContext, partition: XlaPartition, active: ActiveExchanges
+) -> Callable[[StateArrays, Batch], tuple[Any, Params]]:
     """Returns (arrays, batch) -> (losses, gradients), cut by XLA's partitioner."""
     specs, model, copies = context.specs, context.model, context.plan.copy_axes
     has_views = any(bound.rule.view is not None for bound, _ in active)
@@ -144,7 +145,7 @@ def make_partitioned_gradient(
     # each copy may view them at another age.
     leading = copies if has_views else context.replica_dims.params
 
-    def find_point(arrays: Arrays) -> Params:
+    def find_point(arrays: StateArrays) -> Params:
         local = context.drop_replica_dims(arrays)
         return add_dims(find_gradient_point(local, model, active), len(copies))
 
@@ -153,10 +154,10 @@ def make_partitioned_gradient(
         loss, gradients, _ = model.value_and_grad(params, None, None, batch)
         return add_dims(loss, len(specs.losses)), add_dims(gradients, len(copies))
 
-    def run(arrays: Arrays, batch: Batch) -> tuple[Any, Params]:
+    def run(arrays: StateArrays, batch: Batch) -> tuple[Any, Params]:
         params = arrays.params
         if has_views:
-            params = context.shard_map(find_point, (specs.state,), specs.per_copy)(
+            params = context.shard_map(find_point, (specs.state,), specs.per_replica)(
                 arrays
             )
         losses, gradients = partition.shard_map(
@@ -171,7 +172,7 @@ def make_partitioned_gradient(
 
 
 def _make_partitioned_step(
-    context: StepContext, partition: Partition, active: ActiveExchanges
+    context: StepContext, partition: XlaPartition, active: ActiveExchanges
 ) -> Step:
     """Returns a step whose loss XLA's partitioner cuts.
 
@@ -181,15 +182,15 @@ def _make_partitioned_step(
     specs = context.specs
     differentiate = make_partitioned_gradient(context, partition, active)
 
-    def update(arrays: Arrays, gradients: Params) -> Arrays:
+    def update(arrays: StateArrays, gradients: Params) -> StateArrays:
         local = context.drop_replica_dims(arrays)
         gradients = drop_dims(gradients, len(context.plan.copy_axes))
         local = apply_gradients(local, gradients, context.task, context.model, active)
         return context.add_replica_dims(local)
 
-    def step(arrays: Arrays, batch: Batch) -> tuple[Arrays, Any]:
+    def step(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Any]:
         losses, gradients = differentiate(arrays, batch)
-        run = context.shard_map(update, (specs.state, specs.per_copy), specs.state)
+        run = context.shard_map(update, (specs.state, specs.per_replica), specs.state)
         return run(arrays, gradients), losses
 
     return step

@@ -16,13 +16,13 @@ import jax.numpy as jnp
 import optax
 
 from diamond.compiler.exchange.contract import Leaves, Tree
-from diamond.compiler.plan import CORRECTING, LANDING, Subject
+from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT, Subject
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.bound_exchanges import ActiveExchanges, BoundExchange
 from diamond.compiler.step.clip_and_accumulate import Gradients
-from diamond.compiler.step.copy_gradient import ShardedModel
 from diamond.compiler.step.model_variables import Variables, average_floats
-from diamond.compiler.step.state import Arrays
+from diamond.compiler.step.replica_gradient import ShardedModel
+from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import Batch, Metrics, Params, Task
 
 
@@ -46,7 +46,7 @@ def init_state(
     task: Task,
     model: ShardedModel,
     exchanges: tuple[BoundExchange, ...],
-) -> Arrays:
+) -> StateArrays:
     """Returns a device's state before the first step."""
     owned = model.to_owned(params)
     leaves = jax.tree.leaves(owned)
@@ -57,15 +57,15 @@ def init_state(
         # Agreements that follow each other may share a key, and with it their state.
         mixers.setdefault(bound.mixer_key, bound.mixer.init(selected))
         # Under a server a mean is one shard; a rule that keeps means has to know.
-        mean = selected if server is None else [server.own_shard(selected)]
+        mean = selected if server is None else [server.local_shard(selected)]
         rules.setdefault(bound.rule_key, bound.rule.init(selected, mean))
     updated = _select_updated(owned, find_served_exchange(exchanges))
-    return Arrays(params, task.optimizer.init(updated), rules, mixers, variables)
+    return StateArrays(params, task.optimizer.init(updated), rules, mixers, variables)
 
 
 def start_agreements(
-    local: Arrays, model: ShardedModel, exchanges: Sequence[BoundExchange]
-) -> Arrays:
+    local: StateArrays, model: ShardedModel, exchanges: Sequence[BoundExchange]
+) -> StateArrays:
     """Returns a device's state at the first step of some exchanges' agreements."""
     leaves = jax.tree.leaves(model.to_owned(local.params))
     rules, mixers = dict(local.rules), dict(local.mixers)
@@ -79,12 +79,12 @@ def start_agreements(
 
 
 def member_step(
-    local: Arrays,
+    local: StateArrays,
     batch: Batch,
     task: Task,
     model: ShardedModel,
     active: ActiveExchanges,
-) -> tuple[Arrays, Metrics]:
+) -> tuple[StateArrays, Metrics]:
     """Takes one device's step.
 
     Args:
@@ -92,7 +92,7 @@ def member_step(
         batch: Its share of the batch.
         task: What is trained.
         model: How the devices that hold one copy compute with it.
-        active: The exchanges that are due, with their turns, in the plan's order.
+        active: The exchanges that are due, with their patterns, in the plan's order.
 
     Returns:
         The next state, and the loss before the update, with what stands beside it.
@@ -103,7 +103,7 @@ def member_step(
 
 
 def compute_gradients(
-    local: Arrays, batch: Batch, model: ShardedModel, active: ActiveExchanges
+    local: StateArrays, batch: Batch, model: ShardedModel, active: ActiveExchanges
 ) -> Gradients:
     """Returns the loss and its gradient, taken where the active rules say.
 
@@ -114,7 +114,7 @@ def compute_gradients(
 
 
 def find_gradient_point(
-    local: Arrays, model: ShardedModel, active: ActiveExchanges
+    local: StateArrays, model: ShardedModel, active: ActiveExchanges
 ) -> Params | None:
     """Returns where the gradient is taken, as owned; None: at the parameters."""
     leaves, tree = jax.tree.flatten(model.to_owned(local.params))
@@ -130,12 +130,12 @@ def find_gradient_point(
 
 
 def apply_gradients(
-    local: Arrays,
+    local: StateArrays,
     gradients: Params,
     task: Task,
     model: ShardedModel,
     active: ActiveExchanges,
-) -> Arrays:
+) -> StateArrays:
     """Returns a device's next state, given the gradients of its copy."""
     values = reduce_compressed(local, gradients, model)
     gradient_exchanges = select_exchanges(active, "gradients")
@@ -149,7 +149,7 @@ def select_exchanges(active: ActiveExchanges, subject: Subject) -> ActiveExchang
 
 
 def reduce_compressed(
-    local: Arrays, gradients: Params, model: ShardedModel
+    local: StateArrays, gradients: Params, model: ShardedModel
 ) -> StepValues:
     """Reduces gradients to this device's shards, where `zero` sends them in a code."""
     gradients, residuals = model.reduce_compressed(gradients, local.mixers)
@@ -158,23 +158,23 @@ def reduce_compressed(
 
 
 def exchange_gradients(
-    values: StepValues, local: Arrays, model: ShardedModel, active: ActiveExchanges
+    values: StepValues, local: StateArrays, model: ShardedModel, active: ActiveExchanges
 ) -> StepValues:
     """Replaces gradients by their exchange, from the innermost axis outwards."""
     x = jax.tree.leaves(model.to_owned(local.params))
-    for bound, turn in active:
+    for bound, pattern in active:
         with jax.named_scope(f"{SCOPE}{bound.exchange.name}"):
-            values = _exchange(values, x, bound, turn)
+            values = _exchange(values, x, bound, pattern)
     return values
 
 
 def update_and_exchange(
     values: StepValues,
-    local: Arrays,
+    local: StateArrays,
     task: Task,
     model: ShardedModel,
     active: ActiveExchanges,
-) -> Arrays:
+) -> StateArrays:
     """Updates the parameters with exchanged gradients, then exchanges parameters."""
     gradient_exchanges = [bound for bound, _ in select_exchanges(active, "gradients")]
     parameter_exchanges = select_exchanges(active, "parameters")
@@ -199,13 +199,13 @@ def update_and_exchange(
             pulled = pushed.mixer.server.pull(shard, select_leaves(x, pushed))
             leaves = _replace_leaves(x, pushed, pulled)
     values = values._replace(leaves=_correct_params(leaves, local, rules))
-    # At a correcting turn nothing crosses, and the anchor stays.
-    parameter_exchanges = [p for p in parameter_exchanges if p[1] != CORRECTING]
+    # At a correcting pattern nothing crosses, and the anchor stays.
+    parameter_exchanges = [p for p in parameter_exchanges if p[1] != CORRECT_DRIFT]
 
     # 4. `x` is where the step began: rules measure from there how far a copy came.
-    for index, (bound, turn) in enumerate(parameter_exchanges):
+    for index, (bound, pattern) in enumerate(parameter_exchanges):
         with jax.named_scope(f"{SCOPE}{bound.exchange.name}"):
-            values = _exchange(values, x, bound, turn)
+            values = _exchange(values, x, bound, pattern)
             # If an outer axis resets the optimizer's state in this step, a mean over
             # this one would be thrown away.
             outer = [other for other, _ in parameter_exchanges[index + 1 :]]
@@ -220,23 +220,23 @@ def update_and_exchange(
     # 5. Only now is it known where the copy stands. An inner axis that took its anchor
     # at 4 would find the outer one's step in its next displacement, and undo it.
     states, mixers = dict(values.rules), dict(values.mixers)
-    for index, (bound, turn) in enumerate(parameter_exchanges):
+    for index, (bound, pattern) in enumerate(parameter_exchanges):
         params = select_leaves(values.leaves, bound)
         rule, mixer = bound.rule_key, bound.mixer_key
         # At a landing the copies have moved on since they met: that is no new anchor.
-        if turn != LANDING:
+        if pattern != APPLY_PENDING:
             states[rule] = bound.rule.reset_anchor(params, states[rule])
         outer = [other for other, _ in parameter_exchanges[index:]]
         if any(other.wire.axis != bound.wire.axis for other in outer):
             states[rule] = bound.rule.on_outer_move(states[rule])
             mixers[mixer] = bound.mixer.on_outer_move(params, mixers[mixer])
-    params = model.to_kept(jax.tree.unflatten(tree, values.leaves))
+    params = model.to_stored(jax.tree.unflatten(tree, values.leaves))
     variables = exchange_variables(local.variables, active)
-    return Arrays(params, opt_state, states, mixers, variables)
+    return StateArrays(params, opt_state, states, mixers, variables)
 
 
 def _correct_gradients(
-    leaves: Leaves, x: Leaves, local: Arrays, rules: Sequence[BoundExchange]
+    leaves: Leaves, x: Leaves, local: StateArrays, rules: Sequence[BoundExchange]
 ) -> Leaves:
     """Returns gradients after the corrections of the rules that change them."""
     for bound in rules:
@@ -249,7 +249,7 @@ def _correct_gradients(
 
 
 def _correct_params(
-    leaves: Leaves, local: Arrays, rules: Sequence[BoundExchange]
+    leaves: Leaves, local: StateArrays, rules: Sequence[BoundExchange]
 ) -> Leaves:
     """Returns updated parameters after the corrections of the rules."""
     for bound in rules:
@@ -263,8 +263,8 @@ def _correct_params(
 
 def exchange_variables(variables: Variables, active: ActiveExchanges) -> Variables:
     """Averages the copies' other variables over the loose axes that exchange now."""
-    for bound, turn in active:
-        if bound.carries_variables and turn not in (LANDING, CORRECTING):
+    for bound, pattern in active:
+        if bound.carries_variables and pattern not in (APPLY_PENDING, CORRECT_DRIFT):
             with jax.named_scope(f"{SCOPE}{bound.exchange.name}"):
                 variables = average_floats(variables, bound.wire)
     return variables
@@ -280,7 +280,7 @@ def _select_updated(owned: Params, pushed: BoundExchange | None) -> Params:
     if pushed is None or pushed.mixer.server is None:
         return owned
     return [
-        pushed.mixer.server.own_shard(select_leaves(jax.tree.leaves(owned), pushed))
+        pushed.mixer.server.local_shard(select_leaves(jax.tree.leaves(owned), pushed))
     ]
 
 
@@ -298,22 +298,22 @@ def _replace_leaves(leaves: Leaves, bound: BoundExchange, selected: Leaves) -> L
 
 
 def _exchange(
-    values: StepValues, x: Leaves, bound: BoundExchange, turn: int
+    values: StepValues, x: Leaves, bound: BoundExchange, pattern: int
 ) -> StepValues:
     """Forms a mean and applies it, or applies one that was formed steps before."""
     rule, mixer = values.rules[bound.rule_key], values.mixers[bound.mixer_key]
     selected, old_params = select_leaves(values.leaves, bound), select_leaves(x, bound)
-    if turn == LANDING:
+    if pattern == APPLY_PENDING:
         pending = bound.rule.pending_means
         assert pending is not None
-        (oldest, *others), rule = pending.take_out(rule)
+        (oldest, *others), rule = pending.detach(rule)
         selected, rule = pending.apply_oldest(selected, oldest, rule)
         # A state must keep its shape, so the mean that was used stays in it until the
         # next one takes its place.
-        rule = pending.put_back((*others, oldest), rule)
+        rule = pending.attach((*others, oldest), rule)
     else:
         contribution = bound.rule.contribute(selected, old_params, rule)
-        mean, mixer = bound.mixer.mean(contribution, mixer, turn)
+        mean, mixer = bound.mixer.mean(contribution, mixer, pattern)
         selected, rule = bound.rule.apply_mean(selected, mean, old_params, rule)
     # With a server, `selected` is one shard of all leaves.
     has_server = bound.mixer.server is not None

@@ -42,16 +42,16 @@ from diamond.compiler.parallelism.model_axes import ModelAxes
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.task import (
-    EXAMPLE_PLACES,
+    EXAMPLE_INDICES,
     Batch,
     ModelVariables,
     Params,
     Task,
     split_aux,
 )
-from diamond.compiler.step.weighted_loss import take_weight_factor
+from diamond.compiler.step.weighted_loss import pop_weight_factor
 
-STATISTICS, VARIABLES = "statistics", "variables"
+STATISTICS_SCOPE, VARIABLES_SCOPE = "statistics", "variables"
 Variables = Any
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -87,7 +87,7 @@ def make_training_loss(
         if task.weighted_loss is None:
             value, variables = loss(params, variables, batch)
             return value, variables
-        factor, batch = take_weight_factor(batch)
+        factor, batch = pop_weight_factor(batch)
         value, variables = loss(params, variables, batch)
         mean, aux = split_aux(value)
         return (mean.sum * factor, aux), variables
@@ -105,7 +105,7 @@ def find_pooled_axes(task: Task, axes: Sequence[MeshAxis]) -> tuple[str, ...]:
 
 def name_statistics(function: F, axes: Sequence[str]) -> F:
     """Returns a function whose batch statistics have a name in compiled programs."""
-    return jax.named_scope(f"{SCOPE}{'.'.join([*axes, STATISTICS])}")(function)
+    return jax.named_scope(f"{SCOPE}{'.'.join([*axes, STATISTICS_SCOPE])}")(function)
 
 
 def add_example_places(batch: Batch, axes: Sequence[MeshAxis]) -> Batch:
@@ -116,7 +116,7 @@ def add_example_places(batch: Batch, axes: Sequence[MeshAxis]) -> Batch:
             rank = jax.lax.axis_index(axis.name).astype(jnp.uint32)
             share = share * (axis.size // axis.repeats) + rank // axis.repeats
     num = len(next(iter(batch.values())))
-    return {**batch, EXAMPLE_PLACES: share * num + jnp.arange(num, dtype=jnp.uint32)}
+    return {**batch, EXAMPLE_INDICES: share * num + jnp.arange(num, dtype=jnp.uint32)}
 
 
 def average_over_copies(
@@ -132,7 +132,7 @@ def average_over_copies(
             for leaf, is_statistic in zip(leaves, are_statistics, strict=True)
         ]
         if any(differ):
-            with jax.named_scope(f"{SCOPE}{axis.name}.{VARIABLES}"):
+            with jax.named_scope(f"{SCOPE}{axis.name}.{VARIABLES_SCOPE}"):
                 wire = mesh_wire(axis.name, axis.size)
                 leaves = _average_leaves(leaves, differ, wire)
     return model.start_next_step(jax.tree.unflatten(tree, leaves))
@@ -188,7 +188,7 @@ def _is_float(array: jax.Array) -> bool:
 
 def _are_pooled(model: ModelVariables, axis: MeshAxis) -> bool:
     """Whether batch statistics are taken over all devices along an axis."""
-    return not (model.has_own_statistics and axis.holds_copies)
+    return not (model.has_local_statistics and axis.holds_copies)
 
 
 def find_tight_axes(axes: Sequence[MeshAxis]) -> list[MeshAxis]:

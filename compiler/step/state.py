@@ -54,7 +54,7 @@ class State(NamedTuple):
     average: Tree = None
 
 
-class Arrays(NamedTuple):
+class StateArrays(NamedTuple):
     """The part of a state that lives on devices."""
 
     params: Tree
@@ -143,10 +143,10 @@ class ArraySpecs(NamedTuple):
         state: The state; where a spec stands for a subtree, it is that of all its
             arrays.
         owned: Parameters as devices update them, with the leading dims of the state.
-        one_copy: The parameters of one copy; in an ensemble, of each member, with a
+        one_replica: The parameters of one copy; in an ensemble, of each member, with a
             leading dim.
-        one_copy_variables: The model's other variables, likewise.
-        per_copy: Arrays like the parameters that differ from copy to copy.
+        one_replica_variables: The model's other variables, likewise.
+        per_replica: Arrays like the parameters that differ from copy to copy.
         batch: The arrays of a batch.
         inputs: The array of a batch that models take, whose columns may be sharded.
         losses: The losses, one a share of the batch and of its tokens.
@@ -154,11 +154,11 @@ class ArraySpecs(NamedTuple):
         evaluated_inputs: The inputs among them, whose columns may be sharded.
     """
 
-    state: Arrays
+    state: StateArrays
     owned: Params
-    one_copy: Params
-    one_copy_variables: PartitionSpec
-    per_copy: Params
+    one_replica: Params
+    one_replica_variables: PartitionSpec
+    per_replica: Params
     batch: PartitionSpec
     inputs: PartitionSpec
     losses: PartitionSpec
@@ -214,7 +214,7 @@ def make_specs(
     evaluating = tuple(name for name in splitting if name not in models) or None
     parties = (columns.name,) if columns else ()
     return ArraySpecs(
-        state=Arrays(
+        state=StateArrays(
             like_params(replica_dims.params, kept_tensors),
             optimizer,
             {key: PartitionSpec(*axes) for key, axes in replica_dims.rules.items()},
@@ -222,9 +222,9 @@ def make_specs(
             PartitionSpec(*replica_dims.params),
         ),
         owned=like_params(replica_dims.params, plan.tensors),
-        one_copy=like_params(models, kept_tensors),
-        one_copy_variables=PartitionSpec(*models),
-        per_copy=like_params(plan.copy_axes, kept_tensors),
+        one_replica=like_params(models, kept_tensors),
+        one_replica_variables=PartitionSpec(*models),
+        per_replica=like_params(plan.copy_axes, kept_tensors),
         batch=batch,
         inputs=PartitionSpec(splitting or None, columns.name) if columns else batch,
         losses=PartitionSpec(*_in_order(plan, {*splitting, *tokens})),

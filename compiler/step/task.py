@@ -77,7 +77,7 @@ def gather_batch(outputs: T) -> T:
 
 
 @contextlib.contextmanager
-def gather_by(gather: Callable[[jax.Array], jax.Array]) -> Iterator[None]:
+def override_gather(gather: Callable[[jax.Array], jax.Array]) -> Iterator[None]:
     """Lets `gather_batch` use a function for each array, while a loss is traced."""
     token = _gather.set(gather)
     try:
@@ -97,21 +97,22 @@ class ModelVariables(NamedTuple):
             training: (parameters, variables, batch) -> (what `Task.loss` or
             `Task.weighted_loss` returns, variables afterwards). Batch statistics are
             those of the examples of all devices along these axes. The batch has
-            `EXAMPLE_PLACES` among its arrays.
+            `EXAMPLE_INDICES` among its arrays.
         start_next_step: Variables -> the same, whose random numbers are new ones.
         are_statistics: Variables' tree with a bool a leaf: whether it is a running
             average of batch statistics.
-        has_own_statistics: Whether each copy normalizes by its own share of the batch.
+        has_local_statistics: Whether each copy normalizes by its own share of the
+            batch.
     """
 
     init: Callable[[jax.Array], Params]
     loss: Callable[..., Callable[[Params, Params, Batch], Any]]
     start_next_step: Callable[[Params], Params]
     are_statistics: Any
-    has_own_statistics: bool = False
+    has_local_statistics: bool = False
 
 
-EXAMPLE_PLACES = "diamond.places"
+EXAMPLE_INDICES = "diamond.places"
 """The array of a batch that says where its examples stand in the global batch."""
 
 
@@ -132,16 +133,17 @@ class Predictions(NamedTuple):
     Attributes:
         predict: (parameters, batch) -> `[examples, ..., classes]`, or numbers
             `[examples, ...]`.
-        judge: (what was predicted, batch) -> what `Task.measure` gives of it.
-        note: (parameters, batch) -> what `Task.measure` gives beside, of the model
+        output_metrics: (what was predicted, batch) -> what `Task.measure` gives of it.
+        model_metrics: (parameters, batch) -> what `Task.measure` gives beside, of the
+            model
             itself.
         are_logits: Whether predictions are logits; any logarithms of probabilities
             then do as well.
     """
 
     predict: Callable[[Params, Batch], jax.Array]
-    judge: Callable[[jax.Array, Batch], dict[str, jax.Array]]
-    note: Callable[[Params, Batch], dict[str, jax.Array]]
+    output_metrics: Callable[[jax.Array, Batch], dict[str, jax.Array]]
+    model_metrics: Callable[[Params, Batch], dict[str, jax.Array]]
     are_logits: bool
 
 
@@ -160,9 +162,9 @@ class Task(NamedTuple):
         module: Parameters -> the model that holds them, to call or to export; None
             where there is no such thing.
         export: Parameters -> the same as people get them, in the module's own tree.
-        own_optimizer: The caller's own, for the tree of the caller's own model, of
+        user_optimizer: The caller's own, for the tree of the caller's own model, of
             which `optimizer` is made; None where the scheme names it.
-        is_optimizer_named: Whether `own_optimizer` only freezes parameters, and leaves
+        is_optimizer_named: Whether `user_optimizer` only freezes parameters, and leaves
             the others to the optimizer that the scheme names.
         dims: Parameters' tree with a tuple of logical dim names a leaf, such as
             `("embed", "mlp")`; None where no names are known.
@@ -206,7 +208,7 @@ class Task(NamedTuple):
     sharded_loss: Callable[[ModelAxes], Callable[[Params, Batch], jax.Array]] | None = (
         None
     )
-    own_optimizer: optax.GradientTransformation | None = None
+    user_optimizer: optax.GradientTransformation | None = None
     is_optimizer_named: bool = False
     pipeline_parts: Callable[..., PipelineParts] | None = None
     predictions: Predictions | None = None

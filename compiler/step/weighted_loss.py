@@ -50,14 +50,14 @@ def make_part_loss(
     """Returns L_i as a function of a part of a batch from `add_weight_factor`."""
 
     def loss(params: Params, batch: Batch) -> Any:
-        factor, examples = take_weight_factor(batch)
+        factor, examples = pop_weight_factor(batch)
         mean, aux = split_aux(weighted_loss(params, examples))
         return mean.sum * factor, aux
 
     return loss
 
 
-def take_weight_factor(batch: Batch) -> tuple[jax.Array, Batch]:
+def pop_weight_factor(batch: Batch) -> tuple[jax.Array, Batch]:
     """Returns K/W of a part of a batch, and the part without it."""
     examples = dict(batch)
     return examples.pop(_FACTOR)[0], examples

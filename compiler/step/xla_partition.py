@@ -20,7 +20,7 @@ from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.tables import term_name
 
 
-class Partition(NamedTuple):
+class XlaPartition(NamedTuple):
     """How the partitioner shards a copy's parameters over an axis.
 
     Attributes:
@@ -86,7 +86,7 @@ class Partition(NamedTuple):
 
 def find_partition(
     axes: Sequence[MeshAxis], tensors: Sequence[TensorSpec], task: Task
-) -> Partition | None:
+) -> XlaPartition | None:
     """Returns what the partitioner cuts, if a model of the caller's own is cut up.
 
     Raises:
@@ -110,7 +110,7 @@ def find_partition(
             "variables beside its parameters: use `zero`"
         )
     specs = tuple(_spec(tensor) for tensor in tensors)
-    return Partition(axis.name, specs, f"{axis.name}.{term_name(axis.strategy)}")
+    return XlaPartition(axis.name, specs, f"{axis.name}.{term_name(axis.strategy)}")
 
 
 def find_partitioned_axis(axes: Sequence[MeshAxis], task: Task) -> MeshAxis | None:

@@ -232,8 +232,8 @@ def _with_common_dtype(mixer: Mixer, *min_dtypes: Any) -> Mixer:
         dtype = jnp.result_type(*min_dtypes, *values)
         return [leaf.astype(dtype) for leaf in values]
 
-    def mean(values: Leaves, state: State, turn: int) -> tuple[Leaves, State]:
-        means, state = mixer.mean(widen(values), state, turn)
+    def mean(values: Leaves, state: State, pattern: int) -> tuple[Leaves, State]:
+        means, state = mixer.mean(widen(values), state, pattern)
         pairs = zip(means, values, strict=True)
         return [
             mean_leaf.astype(template.dtype) for mean_leaf, template in pairs
@@ -271,7 +271,7 @@ def _exchange_if_due(
     leaves: Leaves, state: ExchangeState, pair: _Pair, x: Leaves, updates: jax.Array
 ) -> tuple[Leaves, ExchangeState]:
     every = pair.rule.every
-    meet = _select_turn(pair, x, updates // every - 1)
+    meet = _select_pattern(pair, x, updates // every - 1)
     if every == 1:
         return meet(leaves, state)
     return jax.lax.cond(  # type: ignore[no-any-return]
@@ -283,27 +283,29 @@ def _exchange_if_due(
     )
 
 
-def _select_turn(
+def _select_pattern(
     pair: _Pair, x: Leaves, count: jax.Array
 ) -> Callable[[Leaves, ExchangeState], tuple[Leaves, ExchangeState]]:
     """Returns the function of an exchange, given how many there were before."""
-    turns = pair.mixer.cycle
-    kinds = tuple(dict.fromkeys(turns))
-    branches = [partial(_exchange, pair=pair, x=x, turn=turn) for turn in kinds]
+    patterns = pair.mixer.cycle
+    kinds = tuple(dict.fromkeys(patterns))
+    branches = [
+        partial(_exchange, pair=pair, x=x, pattern=pattern) for pattern in kinds
+    ]
     if len(branches) == 1:
         return branches[0]
-    order = jnp.array([kinds.index(turn) for turn in turns])
+    order = jnp.array([kinds.index(pattern) for pattern in patterns])
     return lambda leaves, state: jax.lax.switch(
-        order[count % len(turns)], branches, leaves, state
+        order[count % len(patterns)], branches, leaves, state
     )
 
 
 def _exchange(
-    leaves: Leaves, state: ExchangeState, *, pair: _Pair, x: Leaves, turn: int
+    leaves: Leaves, state: ExchangeState, *, pair: _Pair, x: Leaves, pattern: int
 ) -> tuple[Leaves, ExchangeState]:
     rule, mixer = pair
     mean, mixer_state = mixer.mean(
-        rule.contribute(leaves, x, state.rule), state.mixer, turn
+        rule.contribute(leaves, x, state.rule), state.mixer, pattern
     )
     leaves, rule_state = rule.apply_mean(leaves, mean, x, state.rule)
     return leaves, ExchangeState(

@@ -100,13 +100,16 @@ def _node_to_data(node: Any) -> Any:
 
 def _print_steps(program: "Program", form: str) -> str:
     """Returns the text of each distinct step, below the names of its exchanges."""
-    from diamond.compiler.plan import CORRECTING, LANDING
+    from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT
     from diamond.compiler.plan.plan import distinct_due_exchanges
 
-    notes = {LANDING: ", landing", CORRECTING: ", correcting", 0: ""}
+    notes = {APPLY_PENDING: ", landing", CORRECT_DRIFT: ", correcting", 0: ""}
     steps = []
     for due in distinct_due_exchanges(program.plan):
-        names = [name + notes.get(turn, f", turn {turn}") for name, turn in sorted(due)]
+        names = [
+            name + notes.get(pattern, f", turn {pattern}")
+            for name, pattern in sorted(due)
+        ]
         if form == "hlo":
             text = program.executables.compile_step(due).as_text()
         else:

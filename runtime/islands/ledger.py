@@ -96,9 +96,9 @@ class Ledger:
 
     def take_back(self, place: int) -> None:
         """Takes back the lots of a place, to deal them again."""
-        self.put_back(self.finish(place))
+        self.attach(self.finish(place))
 
-    def put_back(self, lots: Sequence[int]) -> None:
+    def attach(self, lots: Sequence[int]) -> None:
         """Lets lots be dealt again, before all others."""
         for lot in lots:
             self._returned[lot % len(self._returned)].append(lot)

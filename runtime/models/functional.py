@@ -18,7 +18,7 @@ from flax import nnx
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
-from diamond.compiler.step.task import EXAMPLE_PLACES, Batch, Params
+from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, Params
 from diamond.dsl.diagnostics.wording import find_nearest
 from diamond.dsl.vocabulary.optax.traits import SHARDED_DIMS, UNSHARDED_DIMS
 from diamond.runtime.models.variables import (
@@ -170,7 +170,7 @@ def call_in_training(
     """
     if variables is None or part.variables is None:
         return call(part.merge(params)), variables
-    places = batch[EXAMPLE_PLACES]
+    places = batch[EXAMPLE_INDICES]
     module = part.variables.merge(params, variables, places, axes)
     result = call(module)
     return result, {**variables, **part.variables.read(module, variables)}

@@ -16,7 +16,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
 )
 from diamond.compiler.plan import LAYERS
 from diamond.compiler.step.task import Batch, Mean, Params
-from diamond.compiler.step.weighted_loss import take_weight_factor
+from diamond.compiler.step.weighted_loss import pop_weight_factor
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.scheme import Train
 from diamond.dsl.vocabulary.training import Transformer
@@ -170,7 +170,7 @@ def make_transformer_parts(
         logits = ends.merge(params).compute_logits(x)  # draws nothing
         each = losses(logits, batch["y"])
         if isinstance(each, Mean):
-            factor, _ = take_weight_factor(batch)
+            factor, _ = pop_weight_factor(batch)
             return jnp.sum(each.sum) * factor, variables
         return jnp.mean(each), variables
 

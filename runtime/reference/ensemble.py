@@ -29,8 +29,8 @@ def measure_ensemble(
 ) -> Metrics:
     """Returns the metrics of an ensemble, and the mean metrics of its members."""
     assert task.predictions is not None
-    judge = cached_jit(task.predictions.judge)
-    note = cached_jit(task.predictions.note)
+    judge = cached_jit(task.predictions.output_metrics)
+    note = cached_jit(task.predictions.model_metrics)
     outputs = _outputs(task, models, batch)
     pairs = zip(models, outputs, strict=True)
     member_metrics = [{**judge(y, batch), **note(model, batch)} for model, y in pairs]

@@ -24,7 +24,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.step.task import EXAMPLE_PLACES, Mean, Task, split_aux
+from diamond.compiler.step.task import EXAMPLE_INDICES, Mean, Task, split_aux
 from diamond.dsl.vocabulary import Ensemble
 from diamond.dsl.vocabulary.traits import is_loose
 from diamond.runtime.reference import compute, vectors
@@ -39,7 +39,7 @@ LossAndGradient = tuple[Any, Vector]
 def add_places(batch: Batch) -> Batch:
     """Adds the index of each example in the batch, unless it has them."""
     num = len(next(iter(batch.values())))
-    return {EXAMPLE_PLACES: np.arange(num, dtype=np.uint32), **batch}
+    return {EXAMPLE_INDICES: np.arange(num, dtype=np.uint32), **batch}
 
 
 def differentiate(
@@ -126,7 +126,7 @@ def _differentiate_group(
         variables after the last one.
     """
     assert task.variables is not None
-    names = (PARTS,) if task.variables.has_own_statistics else (MEMBERS, PARTS)
+    names = (PARTS,) if task.variables.has_local_statistics else (MEMBERS, PARTS)
     gradient = _gradient_of_sum(task.variables.loss, names)
     starts, results = [], []
     for batch in batches:

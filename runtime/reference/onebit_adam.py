@@ -84,7 +84,7 @@ def restore_second_moment(b2: float | None, before: Any, after: Any) -> Any:
     """
     assert b2 is not None
 
-    def put_back(old: Any, new: Any) -> Any:
+    def attach(old: Any, new: Any) -> Any:
         if not _is_adam(new):
             return new
         t = int(new.count)
@@ -92,7 +92,7 @@ def restore_second_moment(b2: float | None, before: Any, after: Any) -> Any:
         nu = jax.tree.map(lambda leaf: np.asarray(leaf) * factor, old.nu)
         return new._replace(nu=nu)
 
-    return jax.tree.map(put_back, before, after, is_leaf=_is_adam)
+    return jax.tree.map(attach, before, after, is_leaf=_is_adam)
 
 
 def _is_adam(part: Any) -> bool:

@@ -12,7 +12,12 @@ from typing import Any
 
 import jax
 
-from diamond.compiler.step.task import EXAMPLE_PLACES, ModelVariables, Task, gather_by
+from diamond.compiler.step.task import (
+    EXAMPLE_INDICES,
+    ModelVariables,
+    Task,
+    override_gather,
+)
 
 # Names of the mapped axes, the outermost first.
 MEMBERS, PARTS, MICROBATCHES = "members", "parts", "microbatches"
@@ -37,7 +42,7 @@ def gather_over_members(task: Task) -> Task:
             return x
 
         def gathering_loss(*arguments: Any) -> Any:
-            with gather_by(gather):
+            with override_gather(gather):
                 return loss(*arguments)
 
         return gathering_loss
@@ -49,7 +54,7 @@ def _make_dummy_variables(task: Task) -> ModelVariables:
     value: Callable[..., Any] = task.loss_and_aux or task.weighted_loss or task.loss
 
     def loss(params: Any, variables: Any, batch: Any) -> tuple[Any, Any]:
-        examples = {name: x for name, x in batch.items() if name != EXAMPLE_PLACES}
+        examples = {name: x for name, x in batch.items() if name != EXAMPLE_INDICES}
         return value(params, examples), variables
 
     return ModelVariables(

@@ -87,7 +87,7 @@ def build_task(
         task = divide_by_weight(task)
     if loss is None:
         task = add_metrics(task, train)
-    return task._replace(own_optimizer=optimizer, is_optimizer_named=is_named)
+    return task._replace(user_optimizer=optimizer, is_optimizer_named=is_named)
 
 
 def make_mean_loss(model: Functional, losses: ExampleLosses) -> Callable[..., Any]:

@@ -81,11 +81,11 @@ def add_metrics(task: Task, train: Train, *, is_user_loss: bool = False) -> Task
     assert predictions is not None
 
     def judge(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
-        return {**predictions.judge(outputs, batch), PREDICTED: outputs}
+        return {**predictions.output_metrics(outputs, batch), PREDICTED: outputs}
 
     def judge_predicted(params: Params, batch: Batch) -> dict[str, jax.Array]:
         judged = judge(predictions.predict(params, batch), batch)
-        return {**judged, **predictions.note(params, batch)}
+        return {**judged, **predictions.model_metrics(params, batch)}
 
     return task._replace(
         measure=judge_predicted,

@@ -11,7 +11,7 @@ from typing import Any
 import jax
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
-from diamond.compiler.step.task import EXAMPLE_PLACES, Batch, ModelVariables, Task
+from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, ModelVariables, Task
 from diamond.dsl.vocabulary.scheme import Train
 from diamond.runtime.models import Functional
 from diamond.runtime.tasks.precision import make_rounding, widen_to_fp64
@@ -55,7 +55,7 @@ def add_model_variables(
 
         def training_loss(params: Any, variables: Any, batch: Batch) -> Any:
             examples = dict(batch)
-            places = examples.pop(EXAMPLE_PLACES)
+            places = examples.pop(EXAMPLE_INDICES)
             module = trained.merge(rounding.params(params), variables, places, names)
             value = loss(module, rounding.batch(examples))
             return jax.tree.map(rounding.loss, value), trained.read(module, variables)
@@ -68,6 +68,6 @@ def add_model_variables(
             make_loss,
             whole.start_next_step,
             whole.are_statistics,
-            has_own_statistics=train.statistics == "own",
+            has_local_statistics=train.statistics == "own",
         )
     )

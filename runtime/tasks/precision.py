@@ -64,8 +64,8 @@ def compute_in_fp64(task: Task) -> Task:
         predictions=predictions
         and predictions._replace(
             predict=with_wide_batch(predictions.predict),
-            judge=with_wide_batch(predictions.judge),
-            note=with_wide_batch(predictions.note),
+            output_metrics=with_wide_batch(predictions.output_metrics),
+            model_metrics=with_wide_batch(predictions.model_metrics),
         ),
         routed_loss=task.routed_loss and with_wide_batch(task.routed_loss),
     )

@@ -21,9 +21,9 @@ import numpy as np
 from diamond.compiler.compat import dce_jaxpr
 from diamond.compiler.parallelism.stages.schedules import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
+from diamond.compiler.step.global_batch import find_gathered
 from diamond.compiler.step.task import Batch, Mean, Params, Task, split_aux
 from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
-from diamond.compiler.step.whole_batch import find_gathered
 from diamond.dsl.vocabulary import Scheme
 
 NUM_EXAMPLES = 4  # of a batch that the loss is tried on

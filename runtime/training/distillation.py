@@ -145,7 +145,7 @@ def make_distillation_task(task: Task, term: Distill) -> Task:
 
     def loss(params: Params, batch: Batch) -> jax.Array:
         logits = predictions.predict(params, batch)
-        target_loss = jnp.mean(predictions.judge(logits, batch)["loss"])
+        target_loss = jnp.mean(predictions.output_metrics(logits, batch)["loss"])
         divergences = divergence(batch[TEACHER_LOGITS], logits, term.temperature)
         return (1 - weight) * target_loss + weight * jnp.mean(divergences)
 

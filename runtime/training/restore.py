@@ -10,7 +10,7 @@ from diamond.compiler.passes.trace_task import name_dims, plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.bound_exchanges import bind_exchanges
-from diamond.compiler.step.state import Arrays, State
+from diamond.compiler.step.state import State, StateArrays
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointStore, abstract_state
 from diamond.runtime.checkpoints.identity import (
@@ -154,7 +154,7 @@ def _begin_anew(engine: Engine, state: Any, keys: set[str]) -> Any:
                 "folder with --out"
             )
     names = frozenset(bound.exchange.name for bound in exchanges)
-    arrays = engine.executables.start_agreements(Arrays(*state[1:-1]), names)
+    arrays = engine.executables.start_agreements(StateArrays(*state[1:-1]), names)
     mean, average = state.average, engine.executables.average
     if average is not None and any(key.startswith("average/") for key in keys):
         mean = average.start(arrays.params)

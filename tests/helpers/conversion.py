@@ -21,9 +21,9 @@ from diamond.compiler.step.bound_exchanges import (
     bind_exchanges,
 )
 from diamond.compiler.step.state import (
-    Arrays,
     ReplicaDims,
     State,
+    StateArrays,
     find_replica_dims,
 )
 from diamond.runtime.reference import ReferenceEngine, ReferenceState
@@ -42,7 +42,7 @@ def placed(pair: Pair, state: State) -> State:
     """Puts a state of NumPy arrays on the program's devices."""
     arrays = jax.tree.map(
         lambda leaf, like: jax.device_put(np.asarray(leaf, like.dtype), like.sharding),
-        Arrays(*state[1:-1]),  # without an average of the parameters
+        StateArrays(*state[1:-1]),  # without an average of the parameters
         pair.program.executables.arrays,
     )
     return State(state.step, *arrays)
@@ -236,6 +236,6 @@ def _sharding(
     def shard(values: list[Any]) -> Any:
         server = bind_exchange(pair.program.plan, part.exchange, wire_of).mixer.server
         assert server is not None
-        return np.asarray(server.own_shard([jnp.asarray(value) for value in values]))
+        return np.asarray(server.local_shard([jnp.asarray(value) for value in values]))
 
     return shard

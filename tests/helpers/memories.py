@@ -20,8 +20,10 @@ from diamond.compiler.exchange.compression.ternary import TernaryState
 from diamond.compiler.exchange.compression.topk import TopKState
 from diamond.compiler.exchange.consistency.elastic import ElasticState
 from diamond.compiler.exchange.consistency.local import LocalState
-from diamond.compiler.exchange.consistency.pipelined import Queue
-from diamond.compiler.exchange.consistency.stale_synchronous import Pending
+from diamond.compiler.exchange.consistency.pipelined import PipelinedState
+from diamond.compiler.exchange.consistency.stale_synchronous import (
+    StaleSynchronousState,
+)
 from diamond.compiler.exchange.consistency.streaming import StreamingState
 from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
 from diamond.compiler.exchange.payloads.uncompressed import DenseMomentum
@@ -89,19 +91,21 @@ def _streaming(kept: Any, place: Place) -> StreamingState:
     return StreamingState(place.cut(kept.anchor), moved, outer)
 
 
-def _queue(kept: Any, place: Place) -> Queue:
+def _queue(kept: Any, place: Place) -> PipelinedState:
     def laid(mean: Any, like: Any) -> Any:
         leaves = place.cut(mean)
         is_sharded = len(like) == 1 and len(leaves) > 1
         return [place.shard(leaves)] if is_sharded else leaves
 
     pairs = zip(kept.means, place.fresh.means, strict=True)
-    return Queue(tuple(laid(mean, like) for mean, like in pairs))
+    return PipelinedState(tuple(laid(mean, like) for mean, like in pairs))
 
 
-def _pending(kept: Any, place: Place) -> Pending:
+def _pending(kept: Any, place: Place) -> StaleSynchronousState:
     gradients = place.cut(kept.pending)
-    return Pending(np.int32(place.clock), np.asarray(kept.wait), gradients)
+    return StaleSynchronousState(
+        np.int32(place.clock), np.asarray(kept.wait), gradients
+    )
 
 
 def _versions(kept: Any, place: Place) -> Versions:
@@ -217,8 +221,8 @@ RULES: dict[type, Callable[[Any, Place], Any]] = {
     LocalState: _local,
     StreamingState: _streaming,
     CodedState: lambda kept, place: CodedState(np.uint32(place.clock)),
-    Queue: _queue,
-    Pending: _pending,
+    PipelinedState: _queue,
+    StaleSynchronousState: _pending,
     Versions: _versions,
     ElasticState: _elastic,
 }

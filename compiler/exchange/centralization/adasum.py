@@ -30,9 +30,9 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves, Mixer, ShardingAxis
 from diamond.compiler.exchange.payloads.bucket import (
+    leaf_shapes,
     make_bucket,
     pack,
-    shapes_of,
     unpack,
 )
 from diamond.compiler.exchange.payloads.sharded_sums import sum_over_shards
@@ -71,10 +71,12 @@ def adasum(
     """
     levels = tuple(doubling_pairs(wire.size, "reduce = adasum"))
 
-    def mean(values: Leaves, state: tuple[()], turn: int) -> tuple[Leaves, tuple[()]]:
-        del turn
+    def mean(
+        values: Leaves, state: tuple[()], pattern: int
+    ) -> tuple[Leaves, tuple[()]]:
+        del pattern
         for distance, partners in levels:
-            bucket = make_bucket(shapes_of(values), block=1)
+            bucket = make_bucket(leaf_shapes(values), block=1)
             others = unpack(
                 wire.permute(pack(values, bucket), partners), bucket, values
             )

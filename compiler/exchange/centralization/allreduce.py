@@ -31,9 +31,9 @@ from diamond.compiler.exchange.centralization.tree import tree_sum
 from diamond.compiler.exchange.centralization.two_phase import two_phase_sum
 from diamond.compiler.exchange.contract import Compressor, Leaves, Mixer, State, Tree
 from diamond.compiler.exchange.payloads.bucket import (
+    leaf_shapes,
     make_bucket,
     pack,
-    shapes_of,
     unpack,
 )
 from diamond.compiler.exchange.topologies import doubling_pairs
@@ -95,8 +95,8 @@ def allreduce(
         if route == "sum":
             route, reason = _SUM_ALGORITHMS[algorithm].route, "chosen by the scheme"
 
-    def mean(values: Leaves, state: State, turn: int) -> tuple[Leaves, State]:
-        return compressor.mean(wire.weigh(values), state, sum_wire, turn)
+    def mean(values: Leaves, state: State, pattern: int) -> tuple[Leaves, State]:
+        return compressor.mean(wire.weigh(values), state, sum_wire, pattern)
 
     weighted = ", weighted by examples," if wire.weights else ""
     mean_over = f"mean over {wire.axis}{weighted} of"
@@ -121,7 +121,7 @@ def _sum_tree(tree: Tree, algorithm: _SumAlgorithm, wire: Wire) -> Tree:
         indices = [i for i, leaf in enumerate(leaves) if leaf.dtype == dtype]
         group = [leaves[i] for i in indices]
         chunks = wire.size if algorithm.has_chunks else 1
-        bucket = make_bucket(shapes_of(group), block=1, chunks=chunks)
+        bucket = make_bucket(leaf_shapes(group), block=1, chunks=chunks)
         if bucket.elements:
             total = algorithm.sum(pack(group, bucket), wire)
             group = unpack(total, bucket, group)

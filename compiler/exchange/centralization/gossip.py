@@ -48,18 +48,21 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Codec, Leaves, Mixer
 from diamond.compiler.exchange.payloads.bucket import (
+    leaf_shapes,
     make_bucket,
     pack,
-    shapes_of,
     unpack,
 )
-from diamond.compiler.exchange.payloads.compressed_mean import count_use, rounding_key
+from diamond.compiler.exchange.payloads.compressed_mean import (
+    increment_count,
+    rounding_key,
+)
 from diamond.compiler.exchange.payloads.uncompressed import merge_leaves, select_leaves
 from diamond.compiler.exchange.topologies import (
     Mixing,
     apply_mixing,
+    make_mixings,
     mix_compressed,
-    mixings_of,
     spectral_gap,
 )
 from diamond.compiler.exchange.wire import Wire
@@ -116,7 +119,7 @@ def gossip(
     """
     if topology == "chain" and not push_sum:
         raise ValueError("`topology = chain` needs `push_sum = true`")
-    rounds = mixings_of(topology, wire.size)
+    rounds = make_mixings(topology, wire.size)
 
     def init(values: Leaves) -> GossipState:
         uses = jnp.uint32(0) if codec.is_random else None
@@ -153,20 +156,20 @@ def gossip(
         )
 
     def mean(
-        values: Leaves, state: GossipState, turn: int
+        values: Leaves, state: GossipState, pattern: int
     ) -> tuple[Leaves, GossipState]:
-        uses = count_use(state.uses)
+        uses = increment_count(state.uses)
         if wire.size == 1:
             return values, state._replace(uses=uses)
         if state.push is None:
-            return mix(values, state.uses, rounds[turn]), GossipState(uses, None)
+            return mix(values, state.uses, rounds[pattern]), GossipState(uses, None)
         # The numerators first take the updates of x since the last mixing.
         inverse = 1 / state.push.weight
         numerators = jax.tree.map(
             lambda y, x: y + (x - y * inverse), state.push.numerators, values
         )
-        numerators = mix(numerators, state.uses, rounds[turn])
-        weight = apply_mixing(state.push.weight, rounds[turn], wire)
+        numerators = mix(numerators, state.uses, rounds[pattern])
+        weight = apply_mixing(state.push.weight, rounds[pattern], wire)
         x: Leaves = jax.tree.map(lambda y: y * (1 / weight), numerators)
         return x, GossipState(uses, PushSum(numerators, weight))
 
@@ -188,7 +191,7 @@ def _map_as_vector(
     """Applies a function to all leaves as one vector, so that a hop is one message."""
     if not jax.tree.leaves(values):
         return values
-    bucket = make_bucket(shapes_of(values), block=block)
+    bucket = make_bucket(leaf_shapes(values), block=block)
     leaves: Leaves = unpack(function(pack(values, bucket)), bucket, values)
     return leaves
 
@@ -198,7 +201,7 @@ def _reason(topology: str, size: int) -> str:
         return "one member: nothing is sent"
     gap = spectral_gap(topology, size)
     if gap == 1:
-        mixings = len(mixings_of(topology, size))
+        mixings = len(make_mixings(topology, size))
         return f"spectral gap 1: the exact mean after {format_count(mixings, 'mixing')}"
     return f"spectral gap {gap:.3g}: a mixing leaves {1 - gap:.3g} of the disagreement"
 

@@ -23,9 +23,9 @@ import jax.numpy as jnp
 from diamond.compiler.exchange.contract import Leaves, Mixer
 from diamond.compiler.exchange.payloads import integers
 from diamond.compiler.exchange.payloads.bucket import (
+    leaf_shapes,
     make_bucket,
     pack,
-    shapes_of,
     unpack,
 )
 from diamond.compiler.exchange.payloads.uncompressed import (
@@ -49,8 +49,10 @@ def majority(*, wire: Wire, uncompressed: frozenset[int] = frozenset()) -> Mixer
         'two_phase'
     """
 
-    def mean(values: Leaves, state: tuple[()], turn: int) -> tuple[Leaves, tuple[()]]:
-        del turn
+    def mean(
+        values: Leaves, state: tuple[()], pattern: int
+    ) -> tuple[Leaves, tuple[()]]:
+        del pattern
         voting = frozenset(range(len(values))) - uncompressed
         means = uncompressed_mean(select_leaves(values, uncompressed), wire)
         signs = _majority_signs(select_leaves(values, voting), wire)
@@ -72,7 +74,7 @@ def _majority_signs(values: Leaves, wire: Wire) -> Leaves:
     if not jax.tree.leaves(values):
         return values
     # Each member counts the votes on one chunk, of whole bytes.
-    bucket = make_bucket(shapes_of(values), block=1, chunks=8 * wire.size)
+    bucket = make_bucket(leaf_shapes(values), block=1, chunks=8 * wire.size)
     vector = pack(values, bucket)
     votes = (vector >= 0).astype(jnp.uint8).reshape(wire.size, -1)
     chunk = votes.shape[1]

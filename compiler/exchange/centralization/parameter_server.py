@@ -44,20 +44,20 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.compression.none import none
-from diamond.compiler.exchange.contract import Codec, Leaves, Mixer, Payload, Server
+from diamond.compiler.exchange.contract import Codec, Leaves, Mixer, Payload, ServerOps
 from diamond.compiler.exchange.payloads.bucket import (
     Bucket,
+    leaf_shapes,
     make_bucket,
     pack,
     round_up,
-    shapes_of,
     unpack,
 )
 from diamond.compiler.exchange.payloads.compressed_mean import (
     average_payloads,
     block_counts,
-    count_use,
     encode_with_residual,
+    increment_count,
     rounding_key,
     with_block_counts,
 )
@@ -153,14 +153,14 @@ def parameter_server(
         return ServerState(tuple(residuals), jnp.uint32(0) if is_random else None)
 
     def mean(
-        values: Leaves, state: ServerState, turn: int
+        values: Leaves, state: ServerState, pattern: int
     ) -> tuple[Leaves, ServerState]:
-        del turn
+        del pattern
         key = rounding_key(state.uses, wire)
         if backup:
             assert state.uses is not None
             seed = wire.seed_for(Stream.LATENESS)
-            is_late = late_members(state.uses, backup, seed, size)[wire.rank()]
+            is_late = sample_late_members(state.uses, backup, seed, size)[wire.rank()]
             scale = size * (1 / (size - backup))
             values = jax.tree.map(lambda v: jnp.where(is_late, 0, v * scale), values)
         shard_parts, residuals = [], []
@@ -176,9 +176,9 @@ def parameter_server(
             shard_parts.append(row)
             residuals.append(residual)
         shard = zero_unless_owner(jnp.concatenate(shard_parts), shards, wire)
-        return [shard], ServerState(tuple(residuals), count_use(state.uses))
+        return [shard], ServerState(tuple(residuals), increment_count(state.uses))
 
-    def own_shard(values: Leaves) -> jax.Array:
+    def local_shard(values: Leaves) -> jax.Array:
         rows = [_rows(values, group, shards) for group in groups]
         return own_row(jnp.concatenate(rows, axis=1), wire)
 
@@ -191,12 +191,12 @@ def parameter_server(
         equations=_equations(wire, codec, shards, backup),
         route="server",
         reason=_reason(shards, size),
-        server=Server(own_shard, pull),
+        server=ServerOps(local_shard, pull),
     )
 
 
 def _bucket(values: Leaves, group: LeafGroup, shards: int) -> Bucket:
-    shapes = shapes_of([values[leaf] for leaf in group.leaves])
+    shapes = leaf_shapes([values[leaf] for leaf in group.leaves])
     return make_bucket(shapes, block=group.block, chunks=shards)
 
 
@@ -267,7 +267,7 @@ def _push(
     return average_payloads(payloads, wire.size, row_codec, rows.dtype), residual
 
 
-def late_members(
+def sample_late_members(
     uses: jax.Array, backup: int, seed: int | jax.Array, size: int
 ) -> jax.Array:
     """Returns which members are late, `bool[N]`: those that draw the largest numbers.
@@ -279,7 +279,7 @@ def late_members(
         size: Members along the axis.
 
     Example:
-        >>> int(late_members(jnp.uint32(3), 2, 7, 5).sum())
+        >>> int(sample_late_members(jnp.uint32(3), 2, 7, 5).sum())
         2
     """
     members = jnp.arange(size)

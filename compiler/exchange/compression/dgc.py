@@ -70,9 +70,9 @@ def dgc(*, density: float = 0.001, momentum: float = 0.9) -> Compressor:
         return DgcState(zeros_like(values), zeros_like(values))
 
     def mean(
-        values: Leaves, state: DgcState, wire: Wire, turn: int
+        values: Leaves, state: DgcState, wire: Wire, pattern: int
     ) -> tuple[Leaves, DgcState]:
-        del turn
+        del pattern
         momenta = jax.tree.map(lambda u, v: momentum * u + v, state.momentum, values)
         totals = add_residual(momenta, state.waiting)
         indices = largest_indices(totals, density)

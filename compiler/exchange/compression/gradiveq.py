@@ -121,10 +121,10 @@ def gradiveq(
         return GradiveqState(bases, zeros_like(values) if feedback else None)
 
     def mean(
-        values: Leaves, state: GradiveqState, wire: Wire, turn: int
+        values: Leaves, state: GradiveqState, wire: Wire, pattern: int
     ) -> tuple[Leaves, GradiveqState]:
         totals = add_residual(values, state.lost)
-        if turn == LEARNING:
+        if pattern == LEARNING:
             means = mean_in_one_message(totals, wire)
             bases = jax.tree.map(
                 _update_basis, means, state.bases, initial_columns(values)

@@ -114,9 +114,9 @@ def onebit(*, warm: bool, adam: AdamBetas | None, size: int) -> Compressor:
 
 def _warm_up_stage(init: Callable[[Leaves], OneBitState], b1: float) -> Compressor:
     def mean(
-        values: Leaves, state: OneBitState, wire: Wire, turn: int
+        values: Leaves, state: OneBitState, wire: Wire, pattern: int
     ) -> tuple[Leaves, OneBitState]:
-        del turn
+        del pattern
         means = mean_in_one_message(values, wire)
         momentum = _update_momentum(state.momentum, means, b1)
         return means, OneBitState(momentum, state.lost)
@@ -140,11 +140,11 @@ def _sign_stage(
     b1 = adam.b1
 
     def mean(
-        values: Leaves, state: OneBitState, wire: Wire, turn: int
+        values: Leaves, state: OneBitState, wire: Wire, pattern: int
     ) -> tuple[Leaves, OneBitState]:
         own = _update_momentum(state.momentum, values, b1)
         momentum, residual = signs.mean(
-            _zero_without_gradients(own, state.momentum), state.lost, wire, turn
+            _zero_without_gradients(own, state.momentum), state.lost, wire, pattern
         )
         # Again, since a decoded sign is never 0.
         momentum = _zero_without_gradients(momentum, state.momentum)

@@ -85,9 +85,9 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
         return PowerSgdState(right, zeros_like(values) if feedback else None)
 
     def mean(
-        values: Leaves, state: PowerSgdState, wire: Wire, turn: int
+        values: Leaves, state: PowerSgdState, wire: Wire, pattern: int
     ) -> tuple[Leaves, PowerSgdState]:
-        del turn
+        del pattern
         matrices = jax.tree.map(
             lambda v: v.reshape(_matrix_shape(v.shape)),
             add_residual(values, state.lost),

@@ -66,9 +66,9 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
         return RandomKState(zeros_like(values) if feedback else None, jnp.uint32(0))
 
     def mean(
-        values: Leaves, state: RandomKState, wire: Wire, turn: int
+        values: Leaves, state: RandomKState, wire: Wire, pattern: int
     ) -> tuple[Leaves, RandomKState]:
-        del turn
+        del pattern
         totals = add_residual(values, state.lost)
         seed = wire.seed_for(Stream.INDICES)
 

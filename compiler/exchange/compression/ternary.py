@@ -26,9 +26,9 @@ import jax.numpy as jnp
 from diamond.compiler.exchange.contract import Compressor, Leaves
 from diamond.compiler.exchange.payloads import integers
 from diamond.compiler.exchange.payloads.bucket import (
+    leaf_shapes,
     make_bucket,
     pack,
-    shapes_of,
     unpack,
 )
 from diamond.compiler.exchange.payloads.finite_sums import power_of_two_below
@@ -62,13 +62,15 @@ def ternary(*, clip: float = 2.5, size: int) -> Compressor:
     route, reason = _choose_route(size)
 
     def mean(
-        values: Leaves, state: TernaryState, wire: Wire, turn: int
+        values: Leaves, state: TernaryState, wire: Wire, pattern: int
     ) -> tuple[Leaves, TernaryState]:
-        del turn
+        del pattern
         scales = _shared_scales(values, clip, wire)
         codes = _draw_codes(values, scales, state.uses, wire)
         chunks = 1 if route == "gather" else wire.size
-        bucket = make_bucket(shapes_of(values), block=1, chunks=_CODES_A_BYTE * chunks)
+        bucket = make_bucket(
+            leaf_shapes(values), block=1, chunks=_CODES_A_BYTE * chunks
+        )
         total = _sum_codes(pack(codes, bucket).reshape(chunks, -1), wire)
         means = jax.tree.map(
             lambda total, s: total.astype(s.dtype) * (s * (1 / wire.size)),

@@ -54,9 +54,9 @@ def topk(*, density: float = 0.01, feedback: bool = True) -> Compressor:
         return TopKState(zeros_like(values) if feedback else None)
 
     def mean(
-        values: Leaves, state: TopKState, wire: Wire, turn: int
+        values: Leaves, state: TopKState, wire: Wire, pattern: int
     ) -> tuple[Leaves, TopKState]:
-        del turn
+        del pattern
         totals = add_residual(values, state.lost)
         indices = largest_indices(totals, density)
         residual = zero_at(totals, indices) if feedback else None

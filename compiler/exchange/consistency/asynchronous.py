@@ -29,9 +29,9 @@ from diamond.compiler.exchange.contract import Leaves, Rule, format_sum
 from diamond.compiler.exchange.staleness import (
     DelayDistribution,
     Versions,
+    init_versions,
     leaf_at_age,
     push_version,
-    repeat_params,
 )
 from diamond.compiler.exchange.wire import Wire
 
@@ -65,12 +65,12 @@ def asynchronous(
     """
 
     def begin(params: Leaves, state: Versions) -> Versions:
-        return repeat_params(params, max_staleness)
+        return init_versions(params, max_staleness)
 
     def view(x: Leaves, state: Versions) -> Leaves:
         if state.past is None:
             return x
-        age = distribution.draw(state.clock, wire)
+        age = distribution.sample(state.clock, wire)
         return [
             leaf_at_age(leaf, past, state.clock, age)
             for leaf, past in zip(x, state.past, strict=True)
@@ -78,7 +78,7 @@ def asynchronous(
 
     def contribute(gradients: Leaves, x: Leaves, state: Versions) -> Leaves:
         if compensation == "damped":
-            age = distribution.draw(state.clock, wire)
+            age = distribution.sample(state.clock, wire)
             return [g * (1 / jnp.maximum(age, 1).astype(g.dtype)) for g in gradients]
         if compensation == "dc":
             return jax.tree.map(  # type: ignore[no-any-return]
@@ -103,7 +103,7 @@ def asynchronous(
     return Rule(
         subject="gradients",
         every=1,
-        init=lambda params, mean: repeat_params(params, max_staleness),
+        init=lambda params, mean: init_versions(params, max_staleness),
         contribute=contribute,
         apply_mean=apply_mean,
         equations=(

@@ -26,9 +26,9 @@ import jax.numpy as jnp
 from diamond.compiler.exchange.contract import Leaves, Rule
 from diamond.compiler.exchange.staleness import (
     Versions,
+    init_versions,
     leaf_at_age,
     push_version,
-    repeat_params,
 )
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.random_bits import (
@@ -87,7 +87,7 @@ def hogwild(
     return Rule(
         subject="gradients",
         every=1,
-        init=lambda params, mean: repeat_params(params, max_staleness),
+        init=lambda params, mean: init_versions(params, max_staleness),
         contribute=lambda gradients, x, state: gradients,
         apply_mean=apply_mean,
         equations=(
@@ -95,6 +95,6 @@ def hogwild(
             f"evenly in 0 .. {max_staleness}",
             "g <- mean[g]",
         ),
-        begin=lambda params, state: repeat_params(params, max_staleness),
+        begin=lambda params, state: init_versions(params, max_staleness),
         view=view,
     )

@@ -26,15 +26,15 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import (
-    Correction,
+    DriftCorrection,
     Leaves,
     OptimizerStatePolicy,
-    Outer,
+    OuterOptimizer,
     Rule,
     State,
 )
 
-NO_CORRECTION = Correction(init=lambda params: (), equations=())
+NO_CORRECTION = DriftCorrection(init=lambda params: (), equations=())
 
 
 class LocalState(NamedTuple):
@@ -48,11 +48,11 @@ class LocalState(NamedTuple):
 def local(
     *,
     every: int,
-    outer: Outer,
+    outer: OuterOptimizer,
     is_exact: bool,
     has_anchor: bool | None = None,
     optimizer_state: OptimizerStatePolicy = "keep",
-    correction: Correction = NO_CORRECTION,
+    correction: DriftCorrection = NO_CORRECTION,
 ) -> Rule:
     """Returns the rule of local steps.
 

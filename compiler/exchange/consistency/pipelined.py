@@ -25,7 +25,7 @@ import jax.numpy as jnp
 from diamond.compiler.exchange.contract import Leaves, PendingMeans, Rule
 
 
-class Queue(NamedTuple):
+class PipelinedState(NamedTuple):
     """Means in transit.
 
     Attributes:
@@ -36,8 +36,8 @@ class Queue(NamedTuple):
 
 
 PENDING_MEANS = PendingMeans(
-    take_out=lambda state: (state.means, state._replace(means=())),
-    put_back=lambda means, state: state._replace(means=means),
+    detach=lambda state: (state.means, state._replace(means=())),
+    attach=lambda means, state: state._replace(means=means),
     apply_oldest=lambda gradients, mean, state: (mean, state),
 )
 
@@ -55,14 +55,16 @@ def pipelined(*, delay: int = 1) -> Rule:
         [Array(0., dtype=float32)]
     """
 
-    def init(params: Leaves, mean: Leaves) -> Queue:
-        return Queue(tuple(jax.tree.map(jnp.zeros_like, mean) for _ in range(delay)))
+    def init(params: Leaves, mean: Leaves) -> PipelinedState:
+        return PipelinedState(
+            tuple(jax.tree.map(jnp.zeros_like, mean) for _ in range(delay))
+        )
 
     def apply_mean(
-        gradients: Leaves, mean: Leaves, x: Leaves, state: Queue
-    ) -> tuple[Leaves, Queue]:
+        gradients: Leaves, mean: Leaves, x: Leaves, state: PipelinedState
+    ) -> tuple[Leaves, PipelinedState]:
         oldest, *rest = state.means
-        return oldest, Queue((*rest, mean))
+        return oldest, PipelinedState((*rest, mean))
 
     delay_in_words = "1 step ago" if delay == 1 else f"{delay} steps ago"
     return Rule(

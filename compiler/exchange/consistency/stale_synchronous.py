@@ -32,7 +32,7 @@ from diamond.compiler.exchange.staleness import DelayDistribution
 from diamond.compiler.exchange.wire import Wire
 
 
-class Pending(NamedTuple):
+class StaleSynchronousState(NamedTuple):
     """The gradients that one copy has not sent.
 
     Attributes:
@@ -64,11 +64,13 @@ def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
         False
     """
 
-    def init(params: Leaves, mean: Leaves) -> Pending:
+    def init(params: Leaves, mean: Leaves) -> StaleSynchronousState:
         zeros = jax.tree.map(jnp.zeros_like, params)
-        return Pending(jnp.int32(0), jnp.int32(0), zeros)
+        return StaleSynchronousState(jnp.int32(0), jnp.int32(0), zeros)
 
-    def contribute(gradients: Leaves, x: Leaves, state: Pending) -> Leaves:
+    def contribute(
+        gradients: Leaves, x: Leaves, state: StaleSynchronousState
+    ) -> Leaves:
         sent: Leaves = jax.tree.map(
             lambda g, p: jnp.where(state.wait == 0, p + g, 0),
             gradients,
@@ -77,8 +79,8 @@ def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
         return sent
 
     def apply_mean(
-        gradients: Leaves, mean: Leaves, x: Leaves, state: Pending
-    ) -> tuple[Leaves, Pending]:
+        gradients: Leaves, mean: Leaves, x: Leaves, state: StaleSynchronousState
+    ) -> tuple[Leaves, StaleSynchronousState]:
         # A copy uses its own gradient of this step at once: its share of the mean,
         # which holds what it sent, is replaced by that.
         updates = jax.tree.map(
@@ -91,9 +93,9 @@ def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
         unsent = jax.tree.map(
             lambda g, p: jnp.where(is_sending, 0, p + g), gradients, state.gradients
         )
-        delay = distribution.draw(state.clock, wire)
+        delay = distribution.sample(state.clock, wire)
         wait = jnp.where(is_sending, delay, state.wait - 1)
-        return updates, Pending(state.clock + 1, wait, unsent)
+        return updates, StaleSynchronousState(state.clock + 1, wait, unsent)
 
     return Rule(
         subject="gradients",

@@ -32,7 +32,7 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import (
     Leaves,
-    Outer,
+    OuterOptimizer,
     PendingMeans,
     Rule,
     State,
@@ -60,7 +60,7 @@ class StreamingState(NamedTuple):
 def streaming(
     *,
     every: int,
-    outer: Outer,
+    outer: OuterOptimizer,
     delay: int = 0,
     merge: float = 0.0,
     progress: Literal["merge", "keep"] = "merge",
@@ -127,13 +127,13 @@ def streaming(
             return params, on_send(params, state)._replace(moved=mean)
         return merge_mean(params, mean, state)
 
-    def take_out(state: StreamingState) -> tuple[tuple[Leaves, ...], StreamingState]:
+    def detach(state: StreamingState) -> tuple[tuple[Leaves, ...], StreamingState]:
         assert state.moved is not None
         return (state.moved,), state._replace(moved=None)
 
     pending_means = PendingMeans(
-        take_out=take_out,
-        put_back=lambda means, state: state._replace(moved=means[0]),
+        detach=detach,
+        attach=lambda means, state: state._replace(moved=means[0]),
         apply_oldest=merge_mean,
         on_send=on_send,
     )
@@ -151,7 +151,7 @@ def streaming(
 
 
 def _equations(
-    outer: Outer, delay: int, merge: float, keeps_progress: bool
+    outer: OuterOptimizer, delay: int, merge: float, keeps_progress: bool
 ) -> tuple[str, ...]:
     sends = ("d = mean[a - x]", *(["p = x"] if keeps_progress else []))
     when = "the next step" if delay == 1 else f"{delay} steps later"

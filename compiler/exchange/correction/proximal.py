@@ -15,10 +15,10 @@ References: T. Li et al., Federated Optimization in Heterogeneous Networks, arXi
 
 import jax
 
-from diamond.compiler.exchange.contract import Correction, Leaves
+from diamond.compiler.exchange.contract import DriftCorrection, Leaves
 
 
-def proximal(*, mu: float = 0.01) -> Correction:
+def proximal(*, mu: float = 0.01) -> DriftCorrection:
     """Returns the correction by a penalty on the distance from the last exchange.
 
     Args:
@@ -36,7 +36,7 @@ def proximal(*, mu: float = 0.01) -> Correction:
         )
         return corrected
 
-    return Correction(
+    return DriftCorrection(
         init=lambda params: (),
         equations=(f"each step: g <- g + {mu:g} (x - a) before the optimizer",),
         correct_gradients=correct_gradients,

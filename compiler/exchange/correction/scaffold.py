@@ -22,10 +22,10 @@ optimizer, and h follows from the mean that the members have already.
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Correction, Leaves
+from diamond.compiler.exchange.contract import DriftCorrection, Leaves
 
 
-def scaffold(*, every: int) -> Correction:
+def scaffold(*, every: int) -> DriftCorrection:
     """Returns the correction by the drift before the last exchange.
 
     Args:
@@ -45,7 +45,7 @@ def scaffold(*, every: int) -> Correction:
         learned: Leaves = jax.tree.map(lambda d, h: h + d * (1 / every), ahead, drift)
         return learned
 
-    return Correction(
+    return DriftCorrection(
         init=lambda params: jax.tree.map(jnp.zeros_like, params),
         equations=("each step: x <- x - h", f"h <- h + (d - (a - x))/{every}"),
         correct_params=correct_params,

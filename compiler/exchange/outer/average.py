@@ -16,10 +16,10 @@ Communicates Little, arXiv 1805.09767, 2018.
 
 import jax
 
-from diamond.compiler.exchange.contract import Outer, Tree
+from diamond.compiler.exchange.contract import OuterOptimizer, Tree
 
 
-def average() -> Outer:
+def average() -> OuterOptimizer:
     """Returns the outer optimizer that replaces the copies by their mean.
 
     Example:
@@ -33,4 +33,4 @@ def average() -> Outer:
         return jax.tree.map(lambda a, d: a - d, anchor, displacement), state
 
     equations = ("x <- a - d",)
-    return Outer(lambda params: (), step, is_mean=True, equations=equations)
+    return OuterOptimizer(lambda params: (), step, is_mean=True, equations=equations)

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Outer, Tree, format_sum
+from diamond.compiler.exchange.contract import OuterOptimizer, Tree, format_sum
 
 
 class BmufState(NamedTuple):
@@ -39,7 +39,7 @@ def bmuf(
     momentum: float | None = None,
     nesterov: bool = True,
     size: int,
-) -> Outer:
+) -> OuterOptimizer:
     """Returns the outer optimizer that filters block updates.
 
     Args:
@@ -75,4 +75,4 @@ def bmuf(
         f"x <- {lookahead}" if nesterov else "x <- a + b'",
         "b <- b'",
     )
-    return Outer(init, step, is_mean=False, equations=equations)
+    return OuterOptimizer(init, step, is_mean=False, equations=equations)

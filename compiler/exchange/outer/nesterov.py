@@ -19,7 +19,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Outer, Tree, format_sum
+from diamond.compiler.exchange.contract import OuterOptimizer, Tree, format_sum
 
 
 class NesterovState(NamedTuple):
@@ -28,7 +28,7 @@ class NesterovState(NamedTuple):
     momentum: Tree
 
 
-def nesterov(*, lr: float = 0.7, momentum: float = 0.9) -> Outer:
+def nesterov(*, lr: float = 0.7, momentum: float = 0.9) -> OuterOptimizer:
     """Returns the outer optimizer of DiLoCo.
 
     Args:
@@ -61,4 +61,4 @@ def nesterov(*, lr: float = 0.7, momentum: float = 0.9) -> Outer:
         f"b <- {format_sum((momentum, 'b'), (1, 'd'))}",
         f"x <- {format_sum((1, 'a'), (-lr, update))}",
     )
-    return Outer(init, step, is_mean=False, equations=equations)
+    return OuterOptimizer(init, step, is_mean=False, equations=equations)

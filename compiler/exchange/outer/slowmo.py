@@ -21,7 +21,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Outer, Tree, format_sum
+from diamond.compiler.exchange.contract import OuterOptimizer, Tree, format_sum
 
 
 class SlowMoState(NamedTuple):
@@ -34,7 +34,7 @@ class SlowMoState(NamedTuple):
     momentum: Tree
 
 
-def slowmo(*, lr: float = 1.0, momentum: float = 0.5) -> Outer:
+def slowmo(*, lr: float = 1.0, momentum: float = 0.5) -> OuterOptimizer:
     """Returns the outer optimizer with slow momentum.
 
     Args:
@@ -63,4 +63,4 @@ def slowmo(*, lr: float = 1.0, momentum: float = 0.5) -> Outer:
         f"b <- {format_sum((momentum, 'b'), (1, 'd'))}",
         f"x <- {format_sum((1, 'a'), (-lr, 'b'))}",
     )
-    return Outer(init, step, is_mean=False, equations=equations)
+    return OuterOptimizer(init, step, is_mean=False, equations=equations)

@@ -92,6 +92,6 @@ def unpack(vector: jax.Array, bucket: Bucket, template: Any) -> Any:
     return jax.tree.unflatten(jax.tree.structure(template), leaves)
 
 
-def shapes_of(tree: Any) -> tuple[tuple[int, ...], ...]:
+def leaf_shapes(tree: Any) -> tuple[tuple[int, ...], ...]:
     """Returns the shapes of a tree's leaves, in the tree's order."""
     return tuple(tuple(leaf.shape) for leaf in jax.tree.leaves(tree))

@@ -32,9 +32,9 @@ from diamond.compiler.exchange.contract import Codec, Compressor, Leaves
 from diamond.compiler.exchange.payloads.bucket import (
     Bucket,
     count_block_values,
+    leaf_shapes,
     make_bucket,
     pack,
-    shapes_of,
     unpack,
 )
 from diamond.compiler.exchange.payloads.finite_sums import overflow_safe_scale
@@ -73,7 +73,7 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
     if route == "sum":
         return Compressor(
             init=lambda values: (),
-            mean=lambda values, state, wire, turn: (
+            mean=lambda values, state, wire, pattern: (
                 uncompressed_mean(values, wire),
                 state,
             ),
@@ -85,7 +85,7 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
     chunks = size if route == "two_phase" else 1
 
     def make_layout(values: Leaves) -> Bucket:
-        return make_bucket(shapes_of(values), block=codec.block, chunks=chunks)
+        return make_bucket(leaf_shapes(values), block=codec.block, chunks=chunks)
 
     def init(values: Leaves) -> FeedbackState:
         uses = jnp.uint32(0) if codec.is_random else None
@@ -99,9 +99,9 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
         return FeedbackState(worker, server, uses)
 
     def mean(
-        values: Leaves, state: FeedbackState, wire: Wire, turn: int
+        values: Leaves, state: FeedbackState, wire: Wire, pattern: int
     ) -> tuple[Leaves, FeedbackState]:
-        del turn
+        del pattern
         bucket, dtype = make_layout(values), _dtype_of(values)
         counts = block_counts(codec, bucket)
         vector_codec = with_block_counts(codec, counts)
@@ -116,7 +116,9 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
             vector = average_payloads(payloads, size, vector_codec, dtype)
             server = None
         else:
-            chunk, chunk_codec = average_own_chunk(payload, counts, codec, wire, dtype)
+            chunk, chunk_codec = average_local_chunk(
+                payload, counts, codec, wire, dtype
+            )
             # The server uses a member number above those of all workers, so that its
             # rounding errors are independent of theirs.
             key = rounding_key(state.uses, wire, wire.size)
@@ -130,7 +132,7 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
             )
             vector = codec.decode(payload, dtype)
         return unpack(vector, bucket, values), FeedbackState(
-            worker, server, count_use(state.uses)
+            worker, server, increment_count(state.uses)
         )
 
     equations = _equations(codec, route)
@@ -155,7 +157,7 @@ def _dtype_of(values: Leaves) -> Any:
     return jax.tree.leaves(values)[0].dtype
 
 
-def count_use(uses: jax.Array | None) -> jax.Array | None:
+def increment_count(uses: jax.Array | None) -> jax.Array | None:
     """Returns the count of exchanges plus one; None if there is no count."""
     return None if uses is None else uses + 1
 
@@ -176,7 +178,7 @@ def encode_with_residual(
     return payload, total - codec.decode(payload, vector.dtype)
 
 
-def average_own_chunk(
+def average_local_chunk(
     payload: Any, counts: jax.Array | None, codec: Codec, wire: Wire, dtype: Any
 ) -> tuple[jax.Array, Codec]:
     """Returns the mean of this member's chunk over all members: phase one of two.

@@ -11,9 +11,9 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.exchange.payloads.bucket import (
+    leaf_shapes,
     make_bucket,
     pack,
-    shapes_of,
     unpack,
 )
 from diamond.compiler.exchange.payloads.uncompressed import uncompressed_mean
@@ -42,7 +42,7 @@ def add_residual(values: Leaves, residual: Leaves | None) -> Leaves:
 
 def mean_in_one_message(values: Leaves, wire: Wire) -> Leaves:
     """Returns the exact mean of leaves, which are sent in one message."""
-    bucket = make_bucket(shapes_of(values), block=1)
+    bucket = make_bucket(leaf_shapes(values), block=1)
     [vector] = uncompressed_mean([pack(values, bucket)], wire)
     leaves: Leaves = unpack(vector, bucket, values)
     return leaves

@@ -12,9 +12,9 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import ShardingAxis
 from diamond.compiler.exchange.payloads.bucket import (
+    leaf_shapes,
     make_bucket,
     pack,
-    shapes_of,
     unpack,
 )
 from diamond.compiler.exchange.wire import Wire
@@ -60,7 +60,7 @@ def sum_over_shards(
     sums = list(partial_sums)
     for axis in sharding_axes:
         selected = [sums[index] for index in axis.tensors]
-        bucket = make_bucket(shapes_of(selected), block=1)
+        bucket = make_bucket(leaf_shapes(selected), block=1)
         vector = jnp.sum(axis.wire.all_gather(pack(selected, bucket)), axis=0)
         totals = unpack(vector, bucket, selected)
         for index, total in zip(axis.tensors, totals, strict=True):

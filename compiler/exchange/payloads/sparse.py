@@ -9,9 +9,9 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.exchange.payloads.bucket import (
+    leaf_shapes,
     make_bucket,
     pack,
-    shapes_of,
     unpack,
 )
 from diamond.compiler.exchange.payloads.compressed_mean import MAX_UNROLLED
@@ -81,7 +81,7 @@ def sparse_mean(values: Leaves, indices: Leaves, wire: Wire) -> Leaves:
     """
     share, power = overflow_safe_scale(wire.size)
     sent = jax.tree.map(take, values, indices)
-    bucket = make_bucket(shapes_of(sent), block=1)
+    bucket = make_bucket(leaf_shapes(sent), block=1)
     payloads = (
         wire.all_gather(pack(sent, bucket)),
         wire.all_gather(pack(indices, bucket)),

@@ -88,13 +88,15 @@ def leave_uncompressed(
         zeros = jax.tree.map(jnp.zeros_like, select_leaves(values, uncompressed))
         return DenseMomentum(zeros, state)
 
-    def mean(values: Leaves, state: Any, wire: Wire, turn: int) -> tuple[Leaves, Any]:
+    def mean(
+        values: Leaves, state: Any, wire: Wire, pattern: int
+    ) -> tuple[Leaves, Any]:
         inner = state.coded if decay else state
         plain = uncompressed_mean(select_leaves(values, uncompressed), wire)
         others = [None] * num
         if compressed:
             others, inner = compressor.mean(
-                select_leaves(values, compressed), inner, wire, turn
+                select_leaves(values, compressed), inner, wire, pattern
             )
         if not decay:
             return merge_leaves(others, plain), inner

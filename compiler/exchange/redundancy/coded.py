@@ -31,7 +31,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.exchange.centralization.parameter_server import late_members
+from diamond.compiler.exchange.centralization.parameter_server import (
+    sample_late_members,
+)
 from diamond.compiler.exchange.contract import Leaves, Rule
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import MeshAxis
@@ -64,7 +66,7 @@ def coded(*, stragglers: int, wire: Wire) -> Rule:
 
     def contribute(gradients: Leaves, x: Leaves, state: CodedState) -> Leaves:
         seed = wire.seed_for(Stream.LATENESS)
-        is_late = late_members(state.clock, stragglers, seed, wire.size)
+        is_late = sample_late_members(state.clock, stragglers, seed, wire.size)
         group, place = jnp.divmod(wire.rank(), repeats)
         first = jnp.argmin(is_late.reshape(-1, repeats)[group]).astype(place.dtype)
         # Not a product with 0, which would let a late member's NaN through.

@@ -9,7 +9,7 @@ import numpy as np
 from diamond.compiler.islands.server import Push, Traffic, make_update
 from diamond.compiler.step.model_variables import init_variables
 from diamond.compiler.step.parameter_average import ParameterAverage
-from diamond.compiler.step.state import Arrays, State
+from diamond.compiler.step.state import State, StateArrays
 from diamond.runtime.checkpoints.leaves import abstract_state
 from diamond.runtime.islands.frames import Array
 from diamond.runtime.islands.job import Job
@@ -52,7 +52,7 @@ class ServedModel:
             step: Whole steps before it.
             ends_step: Whether it is the last of its step.
         """
-        arrays = self._update(Arrays(*self._state[1:-1]), pushes, step)
+        arrays = self._update(StateArrays(*self._state[1:-1]), pushes, step)
         mean = self._state.average
         if self._average is not None and ends_step:
             mean = self._average.update(mean, arrays.params, step + 1)

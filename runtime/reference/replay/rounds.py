@@ -17,7 +17,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.step.task import EXAMPLE_PLACES, Task
+from diamond.compiler.step.task import EXAMPLE_INDICES, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import resize_members
 from diamond.dsl.vocabulary.traits import VERSIONED_RULES, is_loose
@@ -126,7 +126,7 @@ class RoundsReplay:
         if state.variables and are_apart and not has_delays:
             # Such members have drawn their dropout before they know whom they meet.
             rows = np.arange(len(next(iter(shares[0].values()))), dtype=np.uint32)
-            batch[EXAMPLE_PLACES] = np.concatenate(
+            batch[EXAMPLE_INDICES] = np.concatenate(
                 [p * len(rows) + rows for p in group]
             )
         state, metrics = engine.step(state, batch)

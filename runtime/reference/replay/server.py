@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diamond.compiler.step.task import EXAMPLE_PLACES, Task
+from diamond.compiler.step.task import EXAMPLE_INDICES, Task
 from diamond.dsl.vocabulary import Replicas, Scheme
 from diamond.dsl.vocabulary.members import (
     STALE_RULES,
@@ -133,7 +133,7 @@ class ServerReplay:
         batch, engine = dict(self._read_lot(lot)), self._engine
         if read[0].variables:
             rows = np.arange(len(next(iter(batch.values()))), dtype=np.uint32)
-            batch[EXAMPLE_PLACES] = lot % self._num_shares * len(rows) + rows
+            batch[EXAMPLE_INDICES] = lot % self._num_shares * len(rows) + rows
         points = [r] * engine.num_members
         losses, gradients, after = engine.compute_gradients(read[0], points, batch)
 

@@ -35,21 +35,21 @@ def exchange_rounds(
     cycle: Sequence[int],
     rounds: Sequence[Any],
 ) -> tuple[list[Any], Any]:
-    """Runs exchanges in a row, of which all with the same turn are one program.
+    """Runs exchanges in a row, of which all with the same pattern are one program.
 
     Args:
         init: (wire, values) -> the state on one device.
-        exchange: (turn, wire, values, state) -> (what it makes, state).
-        cycle: The turns of successive exchanges, which repeat.
+        exchange: (pattern, wire, values, state) -> (what it makes, state).
+        cycle: The patterns of successive exchanges, which repeat.
         rounds: The values of each exchange, with the members as their first dim.
 
     Returns:
         What each exchange makes, and the last state, with the members as first dim.
     """
-    turns = {turn: functools.partial(exchange, turn) for turn in cycle}
+    patterns = {pattern: functools.partial(exchange, pattern) for pattern in cycle}
     made, state = [], over_members(init, rounds[0])
     for number, values in enumerate(rounds):
-        run = turns[cycle[number % len(cycle)]]
+        run = patterns[cycle[number % len(cycle)]]
         result, state = over_members(run, values, state)
         made.append(result)
     return made, state

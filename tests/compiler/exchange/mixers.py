@@ -38,8 +38,8 @@ def mixed(make: MixerOf, rounds: Sequence[Any]) -> tuple[Any, Any]:
     def init(wire: Wire, values: Any) -> Any:
         return make(wire).init(values)
 
-    def exchange(turn: int, wire: Wire, values: Any, state: Any) -> Any:
-        return make(wire).mean(values, state, turn)
+    def exchange(pattern: int, wire: Wire, values: Any, state: Any) -> Any:
+        return make(wire).mean(values, state, pattern)
 
     size = jax.tree.leaves(rounds[0])[0].shape[0]
     return exchange_rounds(init, exchange, make(mesh_wire(AXIS, size)).cycle, rounds)
@@ -58,12 +58,12 @@ def flat(leaves: Sequence[np.ndarray]) -> np.ndarray:
     return np.concatenate([leaf.reshape(len(leaf), -1) for leaf in leaves], axis=1)
 
 
-def sent(make: MixerOf, size: int, turn: int = 0) -> list[tuple[str, str, int]]:
+def sent(make: MixerOf, size: int, pattern: int = 0) -> list[tuple[str, str, int]]:
     """Returns kind, type and elements of each message of one exchange."""
     tape = MessageRecorder()
     mixer = make(tape.wire(AXIS, size))
     values = [jax.ShapeDtypeStruct(shape, np.float32) for shape in SHAPES]
-    jax.eval_shape(lambda v: mixer.mean(v, mixer.init(v), turn), values)
+    jax.eval_shape(lambda v: mixer.mean(v, mixer.init(v), pattern), values)
     return [(each.kind, each.dtype, each.elements) for each in tape.messages]
 
 

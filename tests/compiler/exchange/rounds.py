@@ -26,8 +26,8 @@ def drawn(members: int, rounds: int = 3, seed: int = 0, shapes: Any = SHAPES) ->
 def exchanged(compressor: Compressor, rounds: Sequence[Any]) -> tuple[Any, Any]:
     """Returns each exchange's mean and the last state, members as the first dim."""
 
-    def exchange(turn: int, wire: Any, values: Any, state: Any) -> Any:
-        return compressor.mean(values, state, wire, turn)
+    def exchange(pattern: int, wire: Any, values: Any, state: Any) -> Any:
+        return compressor.mean(values, state, wire, pattern)
 
     def init(wire: Any, values: Any) -> Any:
         return compressor.init(values)
@@ -61,7 +61,7 @@ def average_of(compressor: Compressor, values: Any, times: int) -> Any:
 
 
 def messages_of(
-    compressor: Compressor, size: int, shapes: Any = SHAPES, turn: int = 0
+    compressor: Compressor, size: int, shapes: Any = SHAPES, pattern: int = 0
 ) -> list[tuple[str, str, int]]:
     """Returns kind, type and elements of each message of one exchange."""
     tape = MessageRecorder()
@@ -69,7 +69,7 @@ def messages_of(
 
     def run(values: Any) -> Any:
         wire = tape.wire(AXIS, size)
-        return compressor.mean(values, compressor.init(values), wire, turn)
+        return compressor.mean(values, compressor.init(values), wire, pattern)
 
     jax.eval_shape(run, values)
     return [(each.kind, each.dtype, each.elements) for each in tape.messages]

@@ -96,7 +96,9 @@ def test_turns_of_gradiveq_make_two_programs() -> None:
     assert program.certify().programs == 2
     [exchange] = program.plan.exchanges
     # 53 values; then 2 coefficients of each of 4 + 2 rows, and the vectors.
-    sizes = [sum(m.elements for m in exchange.messages_of(turn)) for turn in (0, 1)]
+    sizes = [
+        sum(m.elements for m in exchange.messages_of(pattern)) for pattern in (0, 1)
+    ]
     assert sizes == [53, 2 * 6 + 8]
     assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(_trained(program)))
 

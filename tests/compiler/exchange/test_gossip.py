@@ -11,7 +11,11 @@ import pytest
 from diamond.compiler.exchange.centralization.gossip import gossip
 from diamond.compiler.exchange.compression.none import none
 from diamond.compiler.exchange.tables import make_codec
-from diamond.compiler.exchange.topologies import mixing_matrix, mixings_of, spectral_gap
+from diamond.compiler.exchange.topologies import (
+    make_mixings,
+    mixing_matrix,
+    spectral_gap,
+)
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.dsl.vocabulary import (
     AllReduce,
@@ -89,7 +93,7 @@ def _partner(topology, size, number, i):
 
 @each_case
 def test_topologies_are_the_matrices_of_their_names(topology, size) -> None:
-    rounds = mixings_of(topology, size)
+    rounds = make_mixings(topology, size)
     cycle = {"exponential": math.ceil(math.log2(size)), "pairs": size - 1}
     cycle["hypercube"] = round(math.log2(size))
     assert len(rounds) == cycle.get(topology, 1)
@@ -103,7 +107,7 @@ def test_topologies_are_the_matrices_of_their_names(topology, size) -> None:
 
 
 def test_in_pairs_everyone_meets_everyone_once() -> None:
-    met = [pair for each in mixings_of("pairs", 8) for pair in each.hops[0].pairs]
+    met = [pair for each in make_mixings("pairs", 8) for pair in each.hops[0].pairs]
     assert len(met) == len(set(met)) == 8 * 7
 
 
@@ -165,8 +169,8 @@ def _again(make, values, times):
     def init(wire, values):
         return values, make(wire).init(values)
 
-    def mix(turn, wire, _, carry):
-        carry = make(wire).mean(*carry, turn)
+    def mix(pattern, wire, _, carry):
+        carry = make(wire).mean(*carry, pattern)
         return carry[0], carry
 
     cycle = make(mesh_wire(AXIS, len(values[0]))).cycle
@@ -229,7 +233,7 @@ def test_the_spectral_gap_of_a_ring_is_its_closed_form(size) -> None:
 @each_case
 def test_the_spectral_gap_tells_how_fast_copies_agree(topology, size) -> None:
     """Over many cycles what is left shrinks by (1 - gap) a mixing."""
-    rounds = mixings_of(topology, size)
+    rounds = make_mixings(topology, size)
     cycle = functools.reduce(lambda m, r: mixing_matrix(r) @ m, rounds, np.eye(size))
     limit = np.linalg.matrix_power(cycle, 512)
     left = np.linalg.norm(cycle - limit, 2)
@@ -274,7 +278,7 @@ def test_the_compiled_steps_have_the_hops_and_nothing_else(topology, size) -> No
     counts = {"collective-permute": hops}
     if topology == "complete":
         counts = {"all-reduce": 1}
-    assert found == [counts] * len(mixings_of(topology, size))
+    assert found == [counts] * len(make_mixings(topology, size))
     [exchange] = program.plan.exchanges
     assert exchange.reason.startswith("spectral gap")
     assert exchange.reason in program.explain()

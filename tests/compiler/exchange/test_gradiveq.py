@@ -111,7 +111,7 @@ def test_values_cross_once_and_then_coefficients() -> None:
     # 63 and 64 values: 11 rows of 6 each.
     assert messages_of(compressor, 4, SHAPES) == [("all-reduce", "f32", 63 + 64)]
     wanted = [("all-reduce", "f32", 2 * (11 + 11))]
-    assert messages_of(compressor, 4, SHAPES, turn=1) == wanted
+    assert messages_of(compressor, 4, SHAPES, pattern=1) == wanted
 
 
 def test_it_takes_turns_in_a_loop_of_one_s_own() -> None:
@@ -121,7 +121,7 @@ def test_it_takes_turns_in_a_loop_of_one_s_own() -> None:
     exchange = synchronous(AXIS, compression=term)
     found, _ = exchange_rounds(
         lambda wire, values: exchange.init(values),
-        lambda turn, wire, values, state: exchange.update(values, state),
+        lambda pattern, wire, values, state: exchange.update(values, state),
         (0,),
         rounds,
     )

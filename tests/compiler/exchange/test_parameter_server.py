@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from diamond.compiler.exchange.centralization.parameter_server import (
-    late_members,
+    sample_late_members,
     send_to_owners,
 )
 from diamond.compiler.random_bits import Stream
@@ -45,9 +45,9 @@ def _served(who, form, rounds, **more):
     """Everyone's leaves after each push and pull."""
     make = mixer_for(who, form, **more)
 
-    def exchange(turn, wire, values, state):
+    def exchange(pattern, wire, values, state):
         mixer = make(wire)
-        [shard], state = mixer.mean(values, state, turn)
+        [shard], state = mixer.mean(values, state, pattern)
         return mixer.server.pull(shard, values), state
 
     found, _ = exchange_rounds(
@@ -130,7 +130,7 @@ def test_owners_hold_equal_cuts_and_the_others_zeros(shards) -> None:
     leaves = [np.arange(np.prod(s), dtype=np.float32).reshape(s) + 1 for s in SHAPES]
 
     def run(wire, *leaves):
-        return mixer_for(ParameterServer(shards=shards))(wire).server.own_shard(
+        return mixer_for(ParameterServer(shards=shards))(wire).server.local_shard(
             list(leaves)
         )
 
@@ -164,8 +164,8 @@ def test_the_bill_is_that_of_the_busiest_member(shards, messages) -> None:
     def both(wire):
         mixer = make(wire)
 
-        def mean(values, state, turn):
-            [shard], state = mixer.mean(values, state, turn)
+        def mean(values, state, pattern):
+            [shard], state = mixer.mean(values, state, pattern)
             return mixer.server.pull(shard, values), state
 
         return mixer._replace(mean=mean)
@@ -177,7 +177,7 @@ def test_the_bill_is_that_of_the_busiest_member(shards, messages) -> None:
 def test_backup_is_the_mean_of_the_timely(backup) -> None:
     rounds = drawn(4, rounds=3, shapes=SHAPES)
     found = _served(ParameterServer(backup=backup), NONE, rounds)
-    choose = jax.jit(late_members, static_argnums=(1, 2, 3))
+    choose = jax.jit(sample_late_members, static_argnums=(1, 2, 3))
     for count, (values, made) in enumerate(zip(rounds, found, strict=True)):
         seed = seed_of(Stream.LATENESS)
         key = [mixed(mixed(seed) + count & WORD) + member for member in range(4)]

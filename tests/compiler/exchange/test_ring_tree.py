@@ -111,7 +111,7 @@ def test_whole_numbers_keep_their_type_and_empty_leaves_their_shape() -> None:
 def _adding():
     """A compressor that adds leaves as they are."""
 
-    def mean(values, state, wire, turn):
+    def mean(values, state, wire, pattern):
         return wire.sum(values), state
 
     return compressed_mean(none(), 4)._replace(mean=mean)

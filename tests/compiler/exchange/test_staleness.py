@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from diamond.compiler.exchange.staleness import (
+    init_versions,
     leaf_at_age,
     make_distribution,
     push_version,
-    repeat_params,
 )
 from diamond.compiler.random_bits import Stream, make_key, uniform
 from tests.compiler.exchange.members import over_members
@@ -20,7 +20,7 @@ def delays_of(law, size, steps):
     """Returns `[steps, size]`, the delays of each member's first steps."""
 
     def draw(wire, clocks):
-        return jax.vmap(lambda clock: law.draw(clock, wire))(clocks)
+        return jax.vmap(lambda clock: law.sample(clock, wire))(clocks)
 
     clocks = np.tile(np.arange(steps, dtype=np.int32), (size, 1))
     return np.asarray(over_members(draw, clocks)).T
@@ -73,7 +73,7 @@ def test_a_seed_of_more_than_32_bits_wraps() -> None:
 @pytest.mark.parametrize("depth", [1, 3])
 def test_versions_are_the_parameters_of_the_last_steps(depth) -> None:
     steps = [jnp.full((2, 2), float(step)) for step in range(7)]
-    versions = repeat_params([jnp.full((2, 2), -1.0)], depth)
+    versions = init_versions([jnp.full((2, 2), -1.0)], depth)
     for now, x in enumerate(steps):
         for age in range(depth + 1):
             [past], whole = versions.past, jnp.full((2, 2), age)
@@ -85,7 +85,7 @@ def test_versions_are_the_parameters_of_the_last_steps(depth) -> None:
 
 
 def test_a_coordinate_has_an_age_of_its_own() -> None:
-    versions = repeat_params([jnp.asarray([0.0, 0.0])], 2)
+    versions = init_versions([jnp.asarray([0.0, 0.0])], 2)
     versions = push_version([jnp.asarray([1.0, 10.0])], versions)
     versions = push_version([jnp.asarray([2.0, 20.0])], versions)
     [past], ages = versions.past, jnp.asarray([2, 1])
@@ -94,6 +94,6 @@ def test_a_coordinate_has_an_age_of_its_own() -> None:
 
 
 def test_no_versions_are_kept_where_none_is_looked_at() -> None:
-    versions = push_version([jnp.ones(2)], repeat_params([jnp.zeros(2)], 0))
+    versions = push_version([jnp.ones(2)], init_versions([jnp.zeros(2)], 0))
     assert versions.past is None
     assert versions.clock == 1

@@ -20,9 +20,9 @@ from diamond.compiler.exchange.payloads.compressed_mean import compressed_mean
 from diamond.compiler.exchange.wire import Wire, mesh_wire
 from diamond.compiler.plan import Agreement, Exchange
 from diamond.compiler.step.bound_exchanges import BoundExchange
-from diamond.compiler.step.copy_gradient import shard_model
 from diamond.compiler.step.member_step import init_state, member_step
-from diamond.compiler.step.state import Arrays
+from diamond.compiler.step.replica_gradient import shard_model
+from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import AllReduce, NoCompression, Synchronous
 
@@ -70,22 +70,22 @@ def trained(
     )(first)
     run, seen = {}, []
     for step in range(steps):
-        turn = part.exchange.turn_at(step)
-        if turn not in run:
-            active = [] if turn is None else [(part, turn)]
-            run[turn] = _mapped(
+        pattern = part.exchange.pattern_at(step)
+        if pattern not in run:
+            active = [] if pattern is None else [(part, pattern)]
+            run[pattern] = _mapped(
                 lambda a, pull, active=active: member_step(
                     a, {"pull": pull}, task, whole, active
                 )[0],
                 size,
             )
-        arrays = run[turn](arrays, PULLS[step, :size])
+        arrays = run[pattern](arrays, PULLS[step, :size])
         leaves = [np.asarray(leaf).reshape(size, -1) for leaf in arrays.params]
         seen.append(np.concatenate(leaves, axis=1))
     return Trained(np.stack(seen), arrays.rules["rule"])
 
 
-def _mapped(body: Callable[..., Arrays], size: int) -> Callable[..., Arrays]:
+def _mapped(body: Callable[..., StateArrays], size: int) -> Callable[..., StateArrays]:
     def one(*trees: Any) -> Any:
         mine = jax.tree.map(lambda leaf: leaf[0], trees)
         return jax.tree.map(lambda leaf: leaf[None], body(*mine))

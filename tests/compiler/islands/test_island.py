@@ -129,7 +129,7 @@ def test_islands_do_and_send_what_the_plan_says(axes) -> None:
         for exchange in program.plan.exchanges
         if exchange.agreement.axis == scheme.mesh[0].name
         for step in exchange.due_steps(STEPS)
-        for message in exchange.messages_of(exchange.turn_at(step))
+        for message in exchange.messages_of(exchange.pattern_at(step))
     )
     assert num_bytes == planned * scheme.mesh[0].size
 

@@ -36,7 +36,7 @@ def test_num_due_counts_the_steps_that_are_due(
 ) -> None:
     exchange = _exchange(start, stop, clause_start, every)
     for steps in (1, 4, 9, 10, 23, 50):
-        due = [step for step in range(steps) if exchange.turn_at(step) is not None]
+        due = [step for step in range(steps) if exchange.pattern_at(step) is not None]
         assert exchange.num_due(steps) == len(due)
     assert exchange.first_due == (due[0] if due else None)
 
@@ -47,7 +47,7 @@ def test_turns_go_on_where_only_the_way_of_the_messages_changes() -> None:
     agreed = replace(exchange.agreement, codec_start=0)
     sent = tuple(Message("all-reduce", "f32", 10, turn) for turn in range(3))
     exchange = replace(exchange, agreement=agreed, cycle=(0, 1, 2), messages=sent)
-    assert [exchange.turn_at(step) for step in range(4, 9)] == [1, 2, 0, 1, 2]
+    assert [exchange.pattern_at(step) for step in range(4, 9)] == [1, 2, 0, 1, 2]
     often = [times for _, times in exchange.message_rates(10)]
     assert often == [1 / 10, 2 / 10, 2 / 10]
 

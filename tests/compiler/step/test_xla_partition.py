@@ -20,7 +20,7 @@ from diamond.compiler.plan.plan import distinct_due_exchanges
 from diamond.compiler.plan.text import print_plan, read_plan
 from diamond.compiler.program.certify import CertificateError, certify
 from diamond.compiler.program.program import Program
-from diamond.compiler.step.xla_partition import Partition
+from diamond.compiler.step.xla_partition import XlaPartition
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.vocabulary import (
     AllReduce,
@@ -275,7 +275,7 @@ def test_a_model_that_was_made_before_keeps_its_names() -> None:
 def test_cuts_go_in_and_come_out_whatever_lies_around_them() -> None:
     mesh = make_mesh((2, 4), ("site", "chip"), jax.devices()[:8])
     cut = PartitionSpec(None, "chip")
-    partition = Partition("chip", (cut,), "chip.tensor")
+    partition = XlaPartition("chip", (cut,), "chip.tensor")
     sites = PartitionSpec("site")
 
     def body(params: Any, batch: jax.Array) -> tuple[jax.Array, Any]:

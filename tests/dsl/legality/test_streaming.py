@@ -7,7 +7,7 @@ import pytest
 
 from diamond.compiler.passes.begin_plan import TaskShapes, begin_plan
 from diamond.compiler.passes.place_exchanges import place_exchanges
-from diamond.compiler.plan import LANDING, Exchange, TensorSpec
+from diamond.compiler.plan import APPLY_PENDING, Exchange, TensorSpec
 from diamond.dsl.legality import Finding, Refusal, check_legality, check_tensors
 from diamond.dsl.vocabulary import (
     AllReduce,
@@ -33,10 +33,10 @@ def exchanges_of(scheme: Scheme) -> list[Exchange]:
 
 def landed_at(exchange: Exchange, steps: int) -> list[int]:
     """Returns the steps of a run at which an exchange's mean is merged."""
-    turns = [(step, exchange.turn_at(step)) for step in range(steps)]
+    patterns = [(step, exchange.pattern_at(step)) for step in range(steps)]
     if exchange.delay:
-        return [step for step, turn in turns if turn == LANDING]
-    return [step for step, turn in turns if turn is not None]
+        return [step for step, pattern in patterns if pattern == APPLY_PENDING]
+    return [step for step, pattern in patterns if pattern is not None]
 
 
 STREAMS = [

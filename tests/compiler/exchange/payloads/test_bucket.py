@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from diamond.compiler.exchange.payloads.bucket import (
+    leaf_shapes,
     make_bucket,
     pack,
     round_up,
-    shapes_of,
     unpack,
 )
 
@@ -26,7 +26,7 @@ def test_unpacking_undoes_packing(shapes, block, chunks) -> None:
         str(i): np.random.default_rng(i).normal(size=shape).astype(np.float32)
         for i, shape in enumerate(shapes)
     }
-    bucket = make_bucket(shapes_of(tree), block=block, chunks=chunks)
+    bucket = make_bucket(leaf_shapes(tree), block=block, chunks=chunks)
 
     @jax.jit
     def both_ways(tree):
@@ -42,7 +42,7 @@ def test_unpacking_undoes_packing(shapes, block, chunks) -> None:
 
 def test_leaves_start_at_blocks_and_padding_is_zero() -> None:
     tree = [jnp.ones(3), jnp.full((2, 3), 2.0)]
-    vector = pack(tree, make_bucket(shapes_of(tree), block=4, chunks=3))
+    vector = pack(tree, make_bucket(leaf_shapes(tree), block=4, chunks=3))
     assert vector.tolist() == [1, 1, 1, 0, 2, 2, 2, 2, 2, 2, 0, 0]
 
 

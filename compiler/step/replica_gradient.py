@@ -36,6 +36,10 @@ from diamond.compiler.parallelism.zero_compressed import (
 from diamond.compiler.plan import MeshAxis, TensorSpec, local_tensor
 from diamond.compiler.plan.scopes import SCOPE, strategy_scope
 from diamond.compiler.step.clip_and_accumulate import Gradients, accumulate_gradients
+from diamond.compiler.step.global_batch import (
+    gather_over_mesh,
+    make_gradient_cached_loss,
+)
 from diamond.compiler.step.local_loss import Loss, make_local_loss
 from diamond.compiler.step.model_variables import (
     Variables,
@@ -50,14 +54,10 @@ from diamond.compiler.step.task import (
     Metrics,
     Params,
     Task,
-    gather_by,
+    override_gather,
     split_aux,
 )
 from diamond.compiler.step.weighted_loss import add_weight_factor
-from diamond.compiler.step.whole_batch import (
-    gather_over_mesh,
-    make_gradient_cached_loss,
-)
 
 Residuals = dict[str, Any]
 
@@ -105,7 +105,7 @@ class ShardedModel(NamedTuple):
             return params
         return self.zero.select_shards(params)
 
-    def to_kept(self, owned: Params) -> Params:
+    def to_stored(self, owned: Params) -> Params:
         """Returns parameters as they are kept, from the shards that devices own."""
         if self.zero is None or self.zero.stage == 3:
             return owned
@@ -132,12 +132,12 @@ class ShardedModel(NamedTuple):
         if self.task.variables is not None:
             batch = add_example_places(batch, self.axes)
         if point is not None:
-            params = self.to_kept(point)
+            params = self.to_stored(point)
         if not self.task.gathered:
             return self._sum_gradients(params, variables, batch)
         axes = [axis.name for axis in find_tight_axes(self.axes)]
         if self.microbatches == 1:
-            with gather_by(lambda x: gather_over_mesh(x, axes)):
+            with override_gather(lambda x: gather_over_mesh(x, axes)):
                 return self._sum_gradients(params, variables, batch)
         # A microbatch is compared with all others, so their outputs are needed first.
         whole = params

@@ -40,9 +40,9 @@ from diamond.compiler.step.clip_and_accumulate import (
 )
 from diamond.compiler.step.local_loss import Loss
 from diamond.compiler.step.model_variables import Variables
-from diamond.compiler.step.task import Batch, Metrics, Params, gather_by
+from diamond.compiler.step.task import Batch, Metrics, Params, override_gather
 
-EXAMPLES = "examples"
+EXAMPLES_SCOPE = "examples"
 _GRADIENT = "diamond.gradient"  # begins the names of gradients in a batch
 Outputs = dict[int, jax.Array]  # what a loss gathers, by the number of the call
 ScaledLoss = Callable[[Variables, Batch], tuple[jax.Array, tuple[Metrics, Variables]]]
@@ -87,7 +87,7 @@ def make_gradient_cached_loss(
         differentiable: Outputs, variables: Variables, batch: Batch
     ) -> tuple[jax.Array, tuple[Metrics, Variables]]:
         known = iter({**gathered, **differentiable}.values())
-        with gather_by(lambda _: next(known)):
+        with override_gather(lambda _: next(known)):
             return scaled_loss(variables, batch)
 
     def differentiate(
@@ -104,7 +104,7 @@ def make_gradient_cached_loss(
         examples = dict(batch)
         gradients = [examples.pop(f"{_GRADIENT}.{i}", None) for i in gathered]
         known = iter(zip(gathered.values(), gradients, strict=True))
-        with gather_by(lambda output: _replace_output(output, *next(known))):
+        with override_gather(lambda output: _replace_output(output, *next(known))):
             return loss(params, variables, examples)
 
     # Pass 1: the outputs of all microbatches, without keeping activations.
@@ -147,7 +147,7 @@ def _collect_outputs(
             outputs[len(outputs)] = x
             return jnp.zeros((num_parts * len(x), *x.shape[1:]), x.dtype)
 
-        with gather_by(record):
+        with override_gather(record):
             _, (_, variables) = loss(variables, batch)
         return variables, outputs
 
@@ -195,7 +195,7 @@ def find_gathered(
             # The marker survives dead-code elimination only if a gather feeds another.
             return jnp.where(marker, x, x)
 
-        with gather_by(record):
+        with override_gather(record):
             loss(params, batch)
         return outputs
 
@@ -223,7 +223,7 @@ def _is_float(x: Any) -> bool:
 
 def _gather_axis(x: jax.Array, axis: str) -> jax.Array:
     """All-gathers along one axis; the backward pass sums in fp32 at least."""
-    scope = f"{SCOPE}{axis}.{EXAMPLES}"
+    scope = f"{SCOPE}{axis}.{EXAMPLES_SCOPE}"
 
     def all_gather(x: jax.Array) -> jax.Array:
         with jax.named_scope(scope):
