@@ -42,9 +42,12 @@ if TYPE_CHECKING:
     from diamond.dsl.vocabulary.centralization import *
     from diamond.dsl.vocabulary.compression import *
     from diamond.dsl.vocabulary.consistency import *
+    from diamond.dsl.vocabulary.data import *
     from diamond.dsl.vocabulary.evaluation import *
     from diamond.dsl.vocabulary.hugging_face import read_transformer as read_transformer
+    from diamond.dsl.vocabulary.losses import *
     from diamond.dsl.vocabulary.metrics import *
+    from diamond.dsl.vocabulary.models import *
     from diamond.dsl.vocabulary.parallelism import *
     from diamond.dsl.vocabulary.partition import *
     from diamond.dsl.vocabulary.scheme import student_of as student_of

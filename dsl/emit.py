@@ -16,16 +16,17 @@ from diamond.dsl.syntax.printer import NOWHERE, build_node, build_settings
 from diamond.dsl.vocabulary import units
 from diamond.dsl.vocabulary.arguments import ArgumentSpec, Field, Unit
 from diamond.dsl.vocabulary.hardware import Hardware
-from diamond.dsl.vocabulary.scheme import Scheme, Train
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.training import Train
 
 
-def emit(scheme: Scheme, *, in_full: bool = False) -> str:
+def emit(scheme: Scheme, *, with_defaults: bool = False) -> str:
     """Formats a scheme as text, in the layout of `fmt`; the text loads back equal.
 
     Args:
         scheme: The scheme.
-        in_full: Whether to include default values, except None, which the language
+        with_defaults: Includes default values, except None, which the language
             cannot express. The scheme then loads back equal, except that the optimizer
             has all of its arguments.
 
@@ -52,15 +53,15 @@ def emit(scheme: Scheme, *, in_full: bool = False) -> str:
     for word in ("model", "data"):
         term = getattr(scheme, word)
         if term is not None:
-            settings = build_settings(term, in_full=in_full)
+            settings = build_settings(term, with_defaults=with_defaults)
             add(word, settings, label=_name(term_name(term)))
-    if in_full or scheme.train != Train():
-        add("train", build_settings(scheme.train, in_full=in_full))
+    if with_defaults or scheme.train != Train():
+        add("train", build_settings(scheme.train, with_defaults=with_defaults))
     if scheme.hardware or scheme.interruptions:
         links = []
         for link in scheme.hardware:
             values = [_quantity(link.bandwidth, "bits_per_second")]
-            if link.latency or in_full:
+            if link.latency or with_defaults:
                 values.append(_quantity(link.latency, "seconds"))
             links.append(tree.LinkSetting(_name(link.axis), tuple(values), NOWHERE))
         add("hardware", [*links, *build_settings(Hardware(scheme.interruptions))])
@@ -69,7 +70,7 @@ def emit(scheme: Scheme, *, in_full: bool = False) -> str:
         add("mesh", [tree.Setting(*size, NOWHERE) for size in sizes])
     strategies: list[tree.Statement] = []
     for parallel in scheme.parallelism:
-        strategy = build_node(parallel.strategy, in_full=in_full)
+        strategy = build_node(parallel.strategy, with_defaults=with_defaults)
         assert isinstance(strategy, tree.Name | tree.CallNode)
         axis = _name(parallel.axis)
         strategies.append(tree.StrategySetting(strategy, axis, NOWHERE))
@@ -80,13 +81,13 @@ def emit(scheme: Scheme, *, in_full: bool = False) -> str:
     if strategies:
         add("parallelism", strategies)
     for replicas in scheme.replicas:
-        settings = build_settings(replicas, in_full=in_full)
+        settings = build_settings(replicas, with_defaults=with_defaults)
         clauses = [setting for setting in settings if setting.name.text != "axis"]
         add("replicas", clauses, over=_name(replicas.axis))
     if scheme.distill is not None:
-        add("distill", build_settings(scheme.distill, in_full=in_full))
+        add("distill", build_settings(scheme.distill, with_defaults=with_defaults))
     if scheme.policy is not None:
-        add("policy", build_settings(scheme.policy, in_full=in_full))
+        add("policy", build_settings(scheme.policy, with_defaults=with_defaults))
     return format_tree(tree.File(_name(scheme.name), tuple(blocks), NOWHERE))
 
 

@@ -21,8 +21,8 @@ OVERRIDE = "--set"
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
-    """The places of a scheme's parts: in a file, and in its overrides.
+class SourceMap:
+    """The source_map of a scheme's parts: in a file, and in its overrides.
 
     Spans index the concatenation of all texts, so that one syntax tree can have nodes
     of several. `localize` converts them to spans of one text.
@@ -76,12 +76,12 @@ class Places:
         )
 
     def locate(self, finding: Finding) -> Diagnostic:
-        """Returns a finding as a diagnostic, with its places."""
+        """Returns a finding as a diagnostic, with its source_map."""
         return self.localize(locate(finding, self.spans))
 
     @contextlib.contextmanager
-    def locate_refusals(self) -> Iterator[None]:
-        """Adds places to the findings of a `Refusal` that is raised in this context.
+    def locate_errors(self) -> Iterator[None]:
+        """Adds spans to the findings of a `Refusal` that is raised in this context.
 
         Rules about a model's tensors run when it is built, after the text was read.
 
@@ -132,16 +132,16 @@ def load_text(text: str, name: str = "<text>", overrides: Sequence[str] = ()) ->
 
 def load_source(
     source: Source, overrides: Sequence[str] = ()
-) -> tuple[Scheme, tuple[Diagnostic, ...], Places]:
+) -> tuple[Scheme, tuple[Diagnostic, ...], SourceMap]:
     """Loads a scheme from a source; see `load_scheme`.
 
     Returns:
-        The scheme, the warnings, and the places of its parts.
+        The scheme, the warnings, and the source_map of its parts.
     """
-    scheme, diagnostics, places = _check_source(source, overrides)
+    scheme, diagnostics, source_map = _check_source(source, overrides)
     if scheme is None:
         raise SchemeError(diagnostics, source)
-    return scheme, diagnostics, places
+    return scheme, diagnostics, source_map
 
 
 def diagnose(
@@ -160,28 +160,32 @@ def diagnose(
 
 def _check_source(
     source: Source, overrides: Sequence[str]
-) -> tuple[Scheme | None, tuple[Diagnostic, ...], Places]:
+) -> tuple[Scheme | None, tuple[Diagnostic, ...], SourceMap]:
     texts = [overrides] if isinstance(overrides, str) else overrides
-    places = Places(source, tuple(Source(OVERRIDE, text) for text in texts))
+    source_map = SourceMap(source, tuple(Source(OVERRIDE, text) for text in texts))
     file, problems = parse(source)
     if file is None:
-        return None, problems, places
+        return None, problems, source_map
     # Computed before the overrides add theirs, since a refused one does not change the
     # tree.
     damage = tuple(diagnostic.span or Span(0, 0) for diagnostic in problems)
-    for text, start in zip(texts, places.starts()[1:], strict=True):
+    for text, start in zip(texts, source_map.starts()[1:], strict=True):
         try:
             file = apply_override(file, text, start)
         except SchemeError as refusal:
             problems += refusal.diagnostics
     scheme, diagnostics, spans = check(file, source, damage)
-    places = replace(places, spans=spans)
-    relevant = [d for d in diagnostics if not _follows_from_short_run(d, places)]
+    source_map = replace(source_map, spans=spans)
+    relevant = [d for d in diagnostics if not _follows_from_short_run(d, source_map)]
     ordered = sorted([*problems, *relevant], key=lambda d: d.span or Span(0, 0))
-    return (None if problems else scheme), tuple(map(places.localize, ordered)), places
+    return (
+        (None if problems else scheme),
+        tuple(map(source_map.localize, ordered)),
+        source_map,
+    )
 
 
-def _follows_from_short_run(warning: Diagnostic, places: Places) -> bool:
+def _follows_from_short_run(warning: Diagnostic, source_map: SourceMap) -> bool:
     """Whether a warning is only due to an override that shortens the run.
 
     `--set train.steps=2` is a test run: the user knows that checkpoints and schedules
@@ -189,7 +193,9 @@ def _follows_from_short_run(warning: Diagnostic, places: Places) -> bool:
     """
     if warning.code not in ("D053", "D066") or not warning.labels or not warning.span:
         return False
-    return places.index(warning.span) == 0 < places.index(warning.labels[0].span)
+    return (
+        source_map.index(warning.span) == 0 < source_map.index(warning.labels[0].span)
+    )
 
 
 def verify_scheme(scheme: Scheme) -> tuple[Diagnostic, ...]:
@@ -199,7 +205,7 @@ def verify_scheme(scheme: Scheme) -> tuple[Diagnostic, ...]:
         The warnings.
 
     Raises:
-        SchemeError: With every error, without places.
+        SchemeError: With every error, without source_map.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis

@@ -9,7 +9,7 @@
 
 Overrides change the tree, not the scheme, so that the checker treats them like the
 file: they can use constants, fix an error of the file, and have errors with their own
-places.
+source_map.
 """
 
 import re
@@ -28,8 +28,9 @@ from diamond.dsl.syntax.printer import build_node
 from diamond.dsl.vocabulary.arguments import Field, field_of, fields_of
 from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
-from diamond.dsl.vocabulary.scheme import Link, Train
+from diamond.dsl.vocabulary.scheme import Link
 from diamond.dsl.vocabulary.tables import BLOCKS, find_block_form, find_term
+from diamond.dsl.vocabulary.training import Train
 
 NamePath: TypeAlias = tuple[tree.Name, ...]
 PATH = re.compile(r"\s*[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*\s*", re.ASCII)
@@ -47,7 +48,7 @@ def apply_override(file: tree.File, text: str, start: int) -> tree.File:
     Args:
         file: The tree.
         text: The override, `path=value`.
-        start: The offset of the override's text in the spans; see `load.Places`.
+        start: The offset of the override's text in the spans; see `load.SourceMap`.
 
     Raises:
         SchemeError: If the text is not an override, or its path does not exist.

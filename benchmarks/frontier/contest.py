@@ -14,7 +14,8 @@ import numpy as np
 import diamond
 from diamond.compiler.step.task import Task
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary.training import Call, Transformer
+from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.training import Call
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.tasks.optimizers import build_schedule
 from diamond.runtime.tasks.task import make_task

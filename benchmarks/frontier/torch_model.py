@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from diamond.dsl.vocabulary.training import Transformer
+from diamond.dsl.vocabulary.models import Transformer
 
 EPS = 1e-6
 ROPE_BASE = 10_000.0

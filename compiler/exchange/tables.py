@@ -64,7 +64,7 @@ from diamond.compiler.exchange.staleness import DelayDistribution, make_distribu
 from diamond.compiler.random_bits import Stream
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.tables import check_implementations
-from diamond.dsl.vocabulary.traits import ANY_SHAPE, BLOCKWISE_CODECS
+from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS, VECTOR_CODECS
 
 T = TypeVar("T")
 Form = TypeVar("Form", Codec, Compressor)
@@ -228,7 +228,7 @@ check_implementations("outer", OUTERS, f"OUTERS {_FILE}")
 check_implementations("correction", CORRECTIONS, f"CORRECTIONS {_FILE}")
 check_implementations("consistency", RULES, f"RULES {_FILE}")
 assert set(BLOCKWISE_CODECS) <= set(CODECS), (
-    "a codec declared `by_blocks` needs a row in CODECS"
+    "a codec declared `is_blockwise` needs a row in CODECS"
 )
 
 
@@ -250,8 +250,8 @@ def make_compressor(term: Any, context: ExchangeContext) -> Compressor:
 
 
 def _skip_vectors(codec: Form, term: Any) -> Form:
-    """Makes a codec or compressor skip vectors, unless its term takes `any_shape`."""
-    if isinstance(term, ANY_SHAPE):
+    """Makes a codec or compressor skip vectors, unless it `encodes_vectors`."""
+    if isinstance(term, VECTOR_CODECS):
         return codec
     return codec._replace(
         skip_reason=lambda shape: skip_vectors(shape) or codec.skip_reason(shape)

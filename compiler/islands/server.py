@@ -56,7 +56,7 @@ from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.vocabulary import Hogwild, Local, Replicas, Scheme
 from diamond.dsl.vocabulary.members import (
     STALE_RULES,
-    count_shares,
+    count_batch_shards,
     find_outer_replicas,
     needs_server,
     replace_outer_replicas,
@@ -191,7 +191,7 @@ def plan_worker(scheme: Scheme, task: Task, batch_shapes: BatchShapes) -> Plan:
     outermost, *inner = scheme.mesh
     # Under `local` nothing but the exchange crosses the axis, and that is taken out.
     apart = Replicas(outermost.name, consistency=Local(every=1))
-    mesh = (replace(outermost, size=count_shares(scheme)), *inner)
+    mesh = (replace(outermost, size=count_batch_shards(scheme)), *inner)
     scheme = replace(replace_outer_replicas(scheme, apart), mesh=mesh)
     plan = plan_scheme(scheme, task, batch_shapes)
     inside = tuple(e for e in plan.exchanges if e.agreement.axis != outermost.name)

@@ -28,7 +28,7 @@ References: M. Shoeybi, M. Patwary, R. Puri, P. LeGresley, J. Casper and B. Cata
 arXiv 1909.08053, 2019.
 """
 
-from diamond.dsl.vocabulary.optax.traits import SHARDED_DIMS
+from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS
 
 
 def count_shards(name: str, size: int, num_devices: int) -> int:

@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from diamond.dsl import vocabulary
-from diamond.dsl.vocabulary import scheme as families
 
 # The logical name of a first dim that stacks layers.
 LAYERS = "layers"
@@ -34,7 +33,7 @@ class MeshAxis:
     is_loose: bool = False
     bandwidth: float | None = None
     latency: float | None = None
-    strategy: families.Strategy | None = None
+    strategy: vocabulary.Strategy | None = None
     examples: tuple[int, ...] = ()
     repeats: int = 1
     has_quorum: bool = False

@@ -9,9 +9,9 @@ from diamond.dsl.check.messages import family_noun
 from diamond.dsl.check.presets import PRESETS, load_preset
 from diamond.dsl.syntax.printer import (
     build_node,
+    format_after_key,
     format_key,
     format_node,
-    format_rest,
     format_term,
 )
 from diamond.dsl.vocabulary.arguments import Field, fields_of
@@ -198,7 +198,9 @@ def _settings(name: str) -> str:
     """Returns what a preset sets, as it is written in its file, on one line."""
     block = load_preset(name)
     assert block is not None
-    written = (f"`{format_key(one)} {format_rest(one)}`" for one in block.statements)
+    written = (
+        f"`{format_key(one)} {format_after_key(one)}`" for one in block.statements
+    )
     return ", ".join(written)
 
 

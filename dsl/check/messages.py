@@ -78,7 +78,7 @@ def read_name(node: tree.Name, owner: str, path: SchemePath, ctx: Context) -> st
     return to_identifier(node.text)
 
 
-def implemented_words(family: str) -> list[str]:
+def list_term_names(family: str) -> list[str]:
     """Returns the names of a family's terms that the compiler implements."""
     return [row.name for row in FAMILIES[family] if row.is_implemented]
 
@@ -107,7 +107,7 @@ def report_unknown_term(
         f"{taker} cannot be `{name.text}`: there is no {family_noun(family)} with this "
         "name",
         name.span,
-        expected=join_words(implemented_words(family)) or None,
+        expected=join_words(list_term_names(family)) or None,
         help=suggest_term(name.text, family, arguments)
         or _suggest_argument(name.text, family, arguments)
         or suggest_preset(name.text, family)
@@ -187,14 +187,14 @@ def report_no_term(
         "D024",
         f"{where} cannot be {describe_value(node)}",
         node.span,
-        expected=join_words(implemented_words(family)) or None,
+        expected=join_words(list_term_names(family)) or None,
         help=suggest_without_quotes(node, [row.name for row in FAMILIES[family]]),
     )
 
 
 def report_unbuilt_term(name: tree.Name, family: str, ctx: Context) -> Unreadable:
     """Reports a term that is part of the language, but not implemented yet."""
-    implemented = implemented_words(family)
+    implemented = list_term_names(family)
     return ctx.report(
         "D035",
         f"`{name.text}` is part of the language, but this release does not "
@@ -224,7 +224,7 @@ def report_unknown_argument(
 
 def report_missing(field: Field, owner: Owner, ctx: Context) -> Unreadable:
     """Reports a missing required value."""
-    terms = field.spec.family and join_words(implemented_words(field.spec.family))
+    terms = field.spec.family and join_words(list_term_names(field.spec.family))
     return ctx.report(
         "D025",
         f"`{owner.word}` needs its {owner.noun} `{field.name}`",

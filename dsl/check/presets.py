@@ -77,7 +77,7 @@ RECIPES = {
     ("outer", "sgd"): "average",
 }
 # Words that mean another term if they have arguments.
-WITH_ARGUMENTS = {("outer", "sgd"): "nesterov(lr = 1.0, momentum = 0.0)"}
+RECIPES_WITH_ARGUMENTS = {("outer", "sgd"): "nesterov(lr = 1.0, momentum = 0.0)"}
 NUMBER = re.compile(r"(?<== )[0-9.]+")
 
 
@@ -91,7 +91,7 @@ def suggest_term(
         'write `local(every = 500, outer = nesterov)`, or `include diloco` first in ...'
     """
     key = (family, word.lower())
-    text = (arguments and WITH_ARGUMENTS.get(key)) or RECIPES.get(key)
+    text = (arguments and RECIPES_WITH_ARGUMENTS.get(key)) or RECIPES.get(key)
     if text is None:
         return None
     alternative = ""

@@ -8,8 +8,8 @@ from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.data import why_outside
 from diamond.dsl.vocabulary.hugging_face import CONFIG, find_differences, read_settings
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.training import Transformer
 
 
 def adopt_settings(scheme: Scheme, source: Source, ctx: Context) -> Scheme:

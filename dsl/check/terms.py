@@ -8,7 +8,7 @@ from typing import Any
 from diamond.dsl.check.context import UNREADABLE, Context, SchemePath, Unreadable, Where
 from diamond.dsl.check.messages import (
     Owner,
-    implemented_words,
+    list_term_names,
     report_auto,
     report_duplicate,
     report_missing,
@@ -61,7 +61,7 @@ def read_value(node: tree.Value, field: Field, where: Where, ctx: Context) -> An
         if field.spec.family is None:
             expected = describe_expected(field)
         elif field.spec.family != "optimizer":
-            expected = join_words(implemented_words(field.spec.family))
+            expected = join_words(list_term_names(field.spec.family))
         return report_auto(node.span, where, expected, field.is_required, ctx)
     if isinstance(node, tree.ScheduleNode):
         return _read_schedule(node, field, where, ctx)
@@ -151,7 +151,7 @@ def _read_length(node: tree.Length | None, where: Where, ctx: Context) -> Any:
     words = f"the length of a phase of `{owner}`"
     length = where.part(f"for {node.span.start}", words)
     if isinstance(node, tree.Measured):
-        mismatch = units.to_base(1, node.unit.text, "steps")
+        mismatch = units.to_base_unit(1, node.unit.text, "steps")
         if isinstance(mismatch, units.UnitMismatch):
             return report_wrong_unit(mismatch, node.span, length, ctx)
         node = node.name

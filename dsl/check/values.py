@@ -63,7 +63,7 @@ def _read_number(
             return report_wrong_type(node, field, where, ctx)
         refusal = check_value(Epochs(node.value), field, str(where))
         return ctx.add(refusal, node.span) if refusal else Epochs(node.value)
-    value = units.to_base(node.value, node.unit, field.spec.unit)
+    value = units.to_base_unit(node.value, node.unit, field.spec.unit)
     if isinstance(value, units.UnitMismatch):
         return report_wrong_unit(value, node.span, where, ctx)
     if float not in field.plain_types and isinstance(value, float):

@@ -4,11 +4,10 @@ from collections.abc import Iterator
 from pathlib import PurePath
 
 from diamond.dsl.legality.finding import Finding, no_effect
-from diamond.dsl.vocabulary.data import Images, Table
+from diamond.dsl.vocabulary.data import Arrays, Data, Images, Table, Text
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
-from diamond.dsl.vocabulary.scheme import Data, Scheme
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import Arrays, Text
 
 
 def check_file_names(scheme: Scheme) -> Iterator[Finding]:

@@ -4,6 +4,13 @@ from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import Finding, PartLabel
+from diamond.dsl.vocabulary.losses import (
+    BinaryCrossEntropy,
+    CrossEntropy,
+    Huber,
+    Loss,
+    MeanSquaredError,
+)
 from diamond.dsl.vocabulary.metrics import (
     F1,
     R2,
@@ -13,16 +20,10 @@ from diamond.dsl.vocabulary.metrics import (
     Perplexity,
     TopKAccuracy,
 )
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.plugins import PluginLoss
-from diamond.dsl.vocabulary.scheme import Loss, Scheme
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import METRICS, term_name
-from diamond.dsl.vocabulary.training import (
-    BinaryCrossEntropy,
-    CrossEntropy,
-    Huber,
-    MeanSquaredError,
-    Transformer,
-)
 
 CLASSES, NUMBERS = (CrossEntropy,), (MeanSquaredError, Huber)
 LOSSES: dict[type, tuple[type, ...]] = {

@@ -9,7 +9,9 @@ from diamond.dsl.legality.finding import (
     no_effect,
     suggest_multiple,
 )
-from diamond.dsl.vocabulary.data import Images, Table
+from diamond.dsl.vocabulary.data import Digits, Images, Table, Text
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
+from diamond.dsl.vocabulary.models import ConvNet, Mlp, Model, ResNet, Transformer
 from diamond.dsl.vocabulary.parallelism import (
     Ensemble,
     Expert,
@@ -19,19 +21,9 @@ from diamond.dsl.vocabulary.parallelism import (
     Zero,
 )
 from diamond.dsl.vocabulary.plugins import PluginModel
-from diamond.dsl.vocabulary.scheme import Model, Scheme
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import MODELS, term_name
-from diamond.dsl.vocabulary.training import (
-    BinaryCrossEntropy,
-    ConvNet,
-    CrossEntropy,
-    Digits,
-    Mlp,
-    ResNet,
-    Text,
-    Transformer,
-)
-from diamond.dsl.vocabulary.traits import predicts_numbers
+from diamond.dsl.vocabulary.traits import has_numeric_targets
 
 DIGITS_SIDE = 8  # pixels
 
@@ -66,7 +58,7 @@ def check_model_input(scheme: Scheme) -> Iterator[Finding]:
 def check_loss(scheme: Scheme) -> Iterator[Finding]:
     """Checks that the loss for classes and tokens is a cross entropy."""
     data, loss = scheme.data, scheme.train.loss
-    if isinstance(data, Digits | Text | Images) and predicts_numbers(loss):
+    if isinstance(data, Digits | Text | Images) and has_numeric_targets(loss):
         is_binary = isinstance(loss, BinaryCrossEntropy)
         yield Finding(
             "D051",

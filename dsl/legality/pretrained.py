@@ -6,10 +6,10 @@ from diamond.dsl.legality.data import why_outside
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import phases_with
 from diamond.dsl.vocabulary.compression import OneBit
+from diamond.dsl.vocabulary.models import Mlp, Transformer
 from diamond.dsl.vocabulary.parallelism import Ensemble, Expert
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import Mlp, Transformer
 
 
 def check_weights(scheme: Scheme) -> Iterator[Finding]:

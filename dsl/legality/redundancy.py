@@ -13,7 +13,7 @@ from diamond.dsl.vocabulary.members import needs_server
 from diamond.dsl.vocabulary.parallelism import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.traits import SHARING_CODECS
+from diamond.dsl.vocabulary.traits import SHARED_STATE_CODECS
 
 # A clause -> the term that `coded` needs, as a type and in words, and why.
 _CODED_CLAUSES = {
@@ -80,7 +80,7 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
                     labels=((path, "the quorum"),),
                 )
         for phase in clause_phases(block, "compression"):
-            if isinstance(phase.term, SHARING_CODECS):
+            if isinstance(phase.term, SHARED_STATE_CODECS):
                 yield Finding(
                     "D170",
                     f"`{term_name(phase.term)}` learns from every mean, which a late "

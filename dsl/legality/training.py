@@ -13,13 +13,14 @@ from diamond.dsl.legality.phases import KIND_CLAUSES
 from diamond.dsl.legality.timeline import all_segments, phases_with
 from diamond.dsl.vocabulary.centralization import ParameterServer
 from diamond.dsl.vocabulary.compression import Dgc, OneBit
+from diamond.dsl.vocabulary.data import Arrays
 from diamond.dsl.vocabulary.optax.check_call import check_call
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE, WITHOUT_MOMENTUM
 from diamond.dsl.vocabulary.parallelism import Ensemble, Expert, Zero
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import COMPRESSION, term_name
-from diamond.dsl.vocabulary.training import Arrays, Call
+from diamond.dsl.vocabulary.training import Call
 from diamond.dsl.vocabulary.traits import exchanges_gradients
 
 
@@ -193,7 +194,7 @@ _BACKLOG = (
     "mostly discard",
     "int8",
 )
-SENT_LATE = tuple(row.term for row in COMPRESSION if row.sends_late)
+SENT_LATE = tuple(row.term for row in COMPRESSION if row.defers_gradients)
 UNCLIPPABLE: dict[type, tuple[str, str]] = {
     ParameterServer: (
         "each member only has the gradient of its shard",

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, no_effect
 from diamond.dsl.legality.timeline import active_strategies
+from diamond.dsl.vocabulary.models import Llama3Scaling, Transformer
 from diamond.dsl.vocabulary.parallelism import Sequence
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.training import Llama3Scaling, Transformer
 
 
 def check_window(scheme: Scheme) -> Iterator[Finding]:

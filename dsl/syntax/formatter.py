@@ -10,11 +10,11 @@ from diamond.dsl.syntax.grammar import span_of
 from diamond.dsl.syntax.lexer import lex
 from diamond.dsl.syntax.parser import parse
 from diamond.dsl.syntax.printer import (
+    format_after_key,
     format_block,
     format_header,
     format_key,
     format_node,
-    format_rest,
 )
 from diamond.dsl.syntax.tree import (
     Block,
@@ -158,7 +158,7 @@ class _Layout:
             case Include():
                 lines, owned = [key.rstrip()], ()
             case ShardRule():
-                lines, owned = [f"{key} {format_rest(statement)}"], ()
+                lines, owned = [f"{key} {format_after_key(statement)}"], ()
             case LinkSetting():
                 lines = self.values(f"{key} = ", statement.values)
                 owned = tuple(s for v in statement.values for s in _bracket_spans(v))

@@ -62,7 +62,7 @@ def build_parser() -> Lark:
 
 
 @cache
-def language() -> Lark:
+def load_parser() -> Lark:
     """Returns the parser of the language.
 
     Building it takes longer than checking a scheme, so the package includes the tables.
@@ -71,7 +71,7 @@ def language() -> Lark:
     public function.
 
     Example:
-        >>> language().options.parser
+        >>> load_parser().options.parser
         'lalr'
     """
     if lark.__version__ != tables.LARK:
@@ -91,7 +91,7 @@ def raw_tokens(text: str) -> Iterator[Token]:
         >>> [token.type for token in raw_tokens("a = ?")]
         ['NAME', 'EQUAL', 'UNKNOWN']
     """
-    parser = language().parse_interactive(text)
+    parser = load_parser().parse_interactive(text)
     yield from parser.lexer_thread.lex(  # type: ignore[no-untyped-call]
         parser.parser_state
     )
@@ -108,7 +108,7 @@ class IncrementalParser:
     """
 
     def __init__(self) -> None:
-        self._parser = language().parse_interactive()
+        self._parser = load_parser().parse_interactive()
         self._no_trees = copy(self._parser.parser_state.parse_conf)
         self._no_trees.callbacks = {}
 

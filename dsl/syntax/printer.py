@@ -32,12 +32,12 @@ from diamond.dsl.vocabulary.units import MEASURES, format_quantity
 NOWHERE = Span(0, 0)
 
 
-def format_term(term: object, in_full: bool = False) -> str:
+def format_term(term: object, with_defaults: bool = False) -> str:
     """Formats a term, a schedule of terms, an optimizer, or a plain value.
 
     Args:
         term: The term.
-        in_full: Whether to include default values.
+        with_defaults: Whether to include default values.
 
     Example:
         >>> from diamond.dsl.vocabulary import Local
@@ -47,14 +47,14 @@ def format_term(term: object, in_full: bool = False) -> str:
         >>> format_term(Call("adam", (("learning_rate", 1e-3),)))
         'adam(lr = 0.001)'
     """
-    return format_node(build_node(term, in_full=in_full))
+    return format_node(build_node(term, with_defaults=with_defaults))
 
 
 def build_node(
     value: object,
     field: Field | None = None,
     *,
-    in_full: bool = False,
+    with_defaults: bool = False,
     span: Span = NOWHERE,
 ) -> Value:
     """Returns the syntax node of a value; the inverse of the checker.
@@ -63,7 +63,7 @@ def build_node(
         value: A term, a schedule of terms, an optimizer, or a plain value.
         field: The argument of the value, which decides whether a string is written as a
             word or in quotes.
-        in_full: Whether to include default values.
+        with_defaults: Whether to include default values.
         span: The span of all nodes.
 
     Example:
@@ -91,7 +91,10 @@ def build_node(
             )
             return Name(value, span) if takes_words else String(value, span)
         case tuple():
-            items = (build_node(item, in_full=in_full, span=span) for item in value)
+            items = (
+                build_node(item, with_defaults=with_defaults, span=span)
+                for item in value
+            )
             return ListNode(tuple(items), span)
         case Auto():
             return AutoWord(span)
@@ -99,7 +102,7 @@ def build_node(
             return ScheduleNode(
                 tuple(
                     (
-                        build_node(phase, in_full=in_full, span=span),
+                        build_node(phase, with_defaults=with_defaults, span=span),
                         Number(length, "steps", str(length), span) if length else None,
                     )
                     for phase, length in phases
@@ -107,22 +110,22 @@ def build_node(
                 span,
             )
     name = Name(value.name if isinstance(value, Call) else term_name(value), span)
-    settings = build_settings(value, in_full=in_full, span=span)
+    settings = build_settings(value, with_defaults=with_defaults, span=span)
     return CallNode(name, settings, span) if settings else name
 
 
 def build_settings(
-    term: object, *, in_full: bool = False, span: Span = NOWHERE
+    term: object, *, with_defaults: bool = False, span: Span = NOWHERE
 ) -> tuple[Setting, ...]:
     """Returns the arguments of a term as settings.
 
-    `in_full` includes default values, except None, which the language cannot express.
+    `with_defaults` adds defaults, except None, which the language cannot express.
     """
     values: list[tuple[str, object, Field | None]]
     if isinstance(term, Call):
         signature = find_signature(term.name)
         arguments: dict[str, object] = dict(term.arguments)
-        if in_full and signature:
+        if with_defaults and signature:
             defaults = {p.name: p.default for p in signature.parameters}
             arguments = {**defaults, **arguments}
         parameters = {n: signature and signature.parameter(n) for n in arguments}
@@ -135,11 +138,13 @@ def build_settings(
         values = [
             (field.name, getattr(term, field.name), field)
             for field in fields_of(type(term))
-            if getattr(term, field.name) != (None if in_full else field.default)
+            if getattr(term, field.name) != (None if with_defaults else field.default)
         ]
     return tuple(
         Setting(
-            Name(name, span), build_node(value, field, in_full=in_full, span=span), span
+            Name(name, span),
+            build_node(value, field, with_defaults=with_defaults, span=span),
+            span,
         )
         for name, value, field in values
     )
@@ -197,7 +202,7 @@ def format_key(statement: Statement) -> str:
             return f"shard {format_node(statement.pattern)}"
 
 
-def format_rest(statement: Statement) -> str:
+def format_after_key(statement: Statement) -> str:
     """Returns the part of a statement after that of `format_key`."""
     match statement:
         case Include():
@@ -222,7 +227,7 @@ def format_header(block: Block) -> str:
 def format_block(block: Block) -> str:
     """Returns a block on one line."""
     statements = (
-        f"{format_key(s)} {format_rest(s)}".rstrip() for s in block.statements
+        f"{format_key(s)} {format_after_key(s)}".rstrip() for s in block.statements
     )
     inner = "; ".join(statements)
     return (

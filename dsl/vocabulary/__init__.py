@@ -7,7 +7,9 @@ from diamond.dsl.vocabulary.consistency import *
 from diamond.dsl.vocabulary.data import *
 from diamond.dsl.vocabulary.evaluation import *
 from diamond.dsl.vocabulary.hardware import Hosts as Hosts
+from diamond.dsl.vocabulary.losses import *
 from diamond.dsl.vocabulary.metrics import *
+from diamond.dsl.vocabulary.models import *
 from diamond.dsl.vocabulary.parallelism import *
 from diamond.dsl.vocabulary.partition import *
 from diamond.dsl.vocabulary.phases import AUTO as AUTO
@@ -17,13 +19,11 @@ from diamond.dsl.vocabulary.phases import Scheduled as Scheduled
 from diamond.dsl.vocabulary.phases import phases_of as phases_of
 from diamond.dsl.vocabulary.policy import Policy as Policy
 from diamond.dsl.vocabulary.scheme import Axis as Axis
-from diamond.dsl.vocabulary.scheme import Distill as Distill
 from diamond.dsl.vocabulary.scheme import Link as Link
 from diamond.dsl.vocabulary.scheme import Parallel as Parallel
 from diamond.dsl.vocabulary.scheme import Replicas as Replicas
 from diamond.dsl.vocabulary.scheme import Scheme as Scheme
 from diamond.dsl.vocabulary.scheme import Shard as Shard
-from diamond.dsl.vocabulary.scheme import Train as Train
 from diamond.dsl.vocabulary.tables import FAMILIES as FAMILIES
 from diamond.dsl.vocabulary.tables import TermEntry as TermEntry
 from diamond.dsl.vocabulary.tables import term_name as term_name

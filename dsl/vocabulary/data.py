@@ -1,9 +1,69 @@
 """Training data from tables and from folders of images."""
 
+from typing import Any
+
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.partition import Partition, partition_argument
-from diamond.dsl.vocabulary.training import held_out_argument
+from diamond.dsl.vocabulary.plugins import PluginData
+
+
+def held_out_argument(default: float) -> Any:
+    """Returns the field `held_out` of data of which a share is evaluated."""
+    return arg(
+        "share held out for evaluation",
+        default=default,
+        unit="ratio",
+        minimum=0.0,
+        maximum=0.9,
+    )
+
+
+@record
+class Digits(Term):
+    """The 1,797 handwritten digits of scikit-learn: 8 x 8 images in ten classes."""
+
+    batch: int = arg("examples a step, over all members", default=256, minimum=1)
+    held_out: float = held_out_argument(0.2)
+    partition: Partition | None = partition_argument()
+
+
+@record
+class Text(Term):
+    """Text files; the Python standard library's source where none is named."""
+
+    batch: int = arg("sequences a step, over all members", default=32, minimum=1)
+    files: str | None = arg("file pattern under the scheme's folder", default=None)
+    tokenizer: str | None = arg(
+        "a `tokenizer.json` of the library tokenizers; without it, tokens are bytes",
+        default=None,
+    )
+    separator: str | None = arg(
+        "token of the tokenizer to put after each file; no token then attends to those "
+        "of another file",
+        default=None,
+    )
+    held_out: float = held_out_argument(0.05)
+
+
+@record
+class Arrays(Term):
+    """Inputs and targets from .npz or .npy files under the scheme's folder."""
+
+    file: str = arg("a .npz file, or the .npy file of the inputs")
+    batch: int = arg("examples a step, over all members", default=256, minimum=1)
+    inputs: str = arg("name of the inputs in the .npz file", default="x")
+    targets: str = arg(
+        "name of the targets in the .npz file, or a .npy file", default="y"
+    )
+    held_out: float | str = arg(
+        "share held out for evaluation, or a .npz file that is",
+        default=0.1,
+        unit="ratio",
+        minimum=0.0,
+        maximum=0.9,
+    )
+    partition: Partition | None = partition_argument()
 
 
 @record
@@ -98,3 +158,6 @@ class Images(Term):
         "random changes of the images to train on", default=(), family="augmentation"
     )
     held_out: float = held_out_argument(0.1)
+
+
+Data = Digits | Text | Arrays | Table | Images | PluginData

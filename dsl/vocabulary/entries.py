@@ -27,26 +27,26 @@ class CodecEntry(TermEntry):
     """A codec, with the properties that decide what it can be combined with.
 
     Attributes:
-        by_blocks: Whether it encodes each block of values separately, so that servers,
+        is_blockwise: Whether it encodes each block separately, so that servers,
             neighbours and owners of shards can decode single blocks.
-        any_shape: Whether it also encodes vectors; otherwise biases and norms, which
+        encodes_vectors: Whether it encodes vectors; otherwise biases and norms, which
             are small and sensitive, are sent uncompressed.
-        adds_up: Whether the sum of its messages is the message for the sum.
+        is_additive: Whether the sum of its messages is the message for the sum.
         needs_feedback: Whether training may not converge without feedback, so that it
             is refused where feedback is not possible.
         gradients_only: Whether it only works on gradients, not on displacements of
             parameters.
-        sends_late: Whether it keeps most of a gradient for later exchanges.
+        defers_gradients: Whether it keeps most of a gradient for later exchanges.
         shares_state: Whether it learns from each mean something that all members must
             have alike, such as a basis, so that none may miss an exchange.
     """
 
-    by_blocks: bool = False
-    any_shape: bool = False
-    adds_up: bool = False
+    is_blockwise: bool = False
+    encodes_vectors: bool = False
+    is_additive: bool = False
     needs_feedback: bool = False
     gradients_only: bool = False
-    sends_late: bool = False
+    defers_gradients: bool = False
     shares_state: bool = False
 
 

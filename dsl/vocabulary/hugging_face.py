@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary.arguments import fields_of
-from diamond.dsl.vocabulary.training import LinearScaling, Llama3Scaling, Transformer
+from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
 
 CONFIG = "config.json"
 MAX_BYTES = 2**20

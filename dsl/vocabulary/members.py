@@ -37,7 +37,7 @@ def needs_server(block: Replicas) -> bool:
     return any(isinstance(t, (*STALE_RULES, ParameterServer, Coded)) for t in terms)
 
 
-def count_shares(scheme: Scheme) -> int:
+def count_batch_shards(scheme: Scheme) -> int:
     """Returns into how many different shares the members divide a batch."""
     redundancy = find_outer_replicas(scheme).redundancy
     repeats = redundancy.stragglers + 1 if isinstance(redundancy, Coded) else 1

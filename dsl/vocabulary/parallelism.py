@@ -116,3 +116,11 @@ class Coded(Redundancy):
         default=1,
         minimum=1,
     )
+
+
+Strategy = Zero | Tensor | Sequence | Pipeline | Expert | Features | Ensemble
+
+
+# Logical names of dims that a tensor axis shards, and of those that it does not.
+SHARDED_DIMS = ("heads", "kv_heads", "mlp", "vocab")
+UNSHARDED_DIMS = ("embed", "none", "_")

@@ -13,33 +13,35 @@ from diamond.dsl.vocabulary import (
     consistency,
     data,
     evaluation,
+    losses,
     metrics,
+    models,
     parallelism,
     partition,
-    training,
 )
 from diamond.dsl.vocabulary import compression as codecs
 from diamond.dsl.vocabulary.entries import CodecEntry, RuleEntry
 from diamond.dsl.vocabulary.entries import TermEntry as TermEntry
 from diamond.dsl.vocabulary.hardware import Hardware, Hosts
 from diamond.dsl.vocabulary.policy import Policy
-from diamond.dsl.vocabulary.scheme import Distill, Replicas, Train
+from diamond.dsl.vocabulary.scheme import Replicas
+from diamond.dsl.vocabulary.training import Distill, Train
 
 MODELS = (
-    TermEntry("mlp", training.Mlp),
-    TermEntry("convnet", training.ConvNet),
-    TermEntry("resnet", training.ResNet),
-    TermEntry("transformer", training.Transformer),
+    TermEntry("mlp", models.Mlp),
+    TermEntry("convnet", models.ConvNet),
+    TermEntry("resnet", models.ResNet),
+    TermEntry("transformer", models.Transformer),
 )
-ADAPTERS = (TermEntry("lora", training.Lora, cites=("hu2021lora",)),)
+ADAPTERS = (TermEntry("lora", models.Lora, cites=("hu2021lora",)),)
 ROPE_SCALING = (
-    TermEntry("linear", training.LinearScaling, cites=("chen2023extending",)),
-    TermEntry("llama3", training.Llama3Scaling),
+    TermEntry("linear", models.LinearScaling, cites=("chen2023extending",)),
+    TermEntry("llama3", models.Llama3Scaling),
 )
 DATA = (
-    TermEntry("digits", training.Digits),
-    TermEntry("text", training.Text),
-    TermEntry("arrays", training.Arrays),
+    TermEntry("digits", data.Digits),
+    TermEntry("text", data.Text),
+    TermEntry("arrays", data.Arrays),
     TermEntry("table", data.Table),
     TermEntry("images", data.Images),
 )
@@ -52,10 +54,10 @@ PARTITIONS = (
 )
 AUGMENTATIONS = (TermEntry("flip", data.Flip), TermEntry("crop", data.Crop))
 LOSSES = (
-    TermEntry("cross_entropy", training.CrossEntropy),
-    TermEntry("binary_cross_entropy", training.BinaryCrossEntropy),
-    TermEntry("mean_squared_error", training.MeanSquaredError),
-    TermEntry("huber", training.Huber),
+    TermEntry("cross_entropy", losses.CrossEntropy),
+    TermEntry("binary_cross_entropy", losses.BinaryCrossEntropy),
+    TermEntry("mean_squared_error", losses.MeanSquaredError),
+    TermEntry("huber", losses.Huber),
 )
 METRICS = (
     TermEntry("accuracy", metrics.Accuracy),
@@ -118,27 +120,35 @@ CORRECTIONS = (
 )
 DELAYS = (TermEntry("delays", consistency.Delays),)
 COMPRESSION = (
-    CodecEntry("none", codecs.NoCompression, any_shape=True, adds_up=True),
-    CodecEntry("cast", codecs.Cast, by_blocks=True, any_shape=True),
+    CodecEntry("none", codecs.NoCompression, encodes_vectors=True, is_additive=True),
+    CodecEntry("cast", codecs.Cast, is_blockwise=True, encodes_vectors=True),
     CodecEntry(
-        "int8", codecs.Int8, cites=("dettmers2016bit",), by_blocks=True, any_shape=True
+        "int8",
+        codecs.Int8,
+        cites=("dettmers2016bit",),
+        is_blockwise=True,
+        encodes_vectors=True,
     ),
     CodecEntry(
         "int4",
         codecs.Int4,
         cites=("dettmers2016bit", "dettmers2022bit"),
-        by_blocks=True,
-        any_shape=True,
+        is_blockwise=True,
+        encodes_vectors=True,
     ),
     CodecEntry(
-        "qsgd", codecs.Qsgd, cites=("alistarh2017qsgd",), by_blocks=True, any_shape=True
+        "qsgd",
+        codecs.Qsgd,
+        cites=("alistarh2017qsgd",),
+        is_blockwise=True,
+        encodes_vectors=True,
     ),
     CodecEntry("ternary", codecs.Ternary, cites=("wen2017terngrad",)),
     CodecEntry(
         "sign",
         codecs.Sign,
         cites=("bernstein2018signsgd",),
-        by_blocks=True,
+        is_blockwise=True,
         needs_feedback=True,
     ),
     CodecEntry(
@@ -152,14 +162,14 @@ COMPRESSION = (
         "topk",
         codecs.TopK,
         cites=("stich2018sparsified", "alistarh2018convergence"),
-        sends_late=True,
+        defers_gradients=True,
     ),
     CodecEntry(
         "randomk",
         codecs.RandomK,
         cites=("stich2018sparsified",),
-        adds_up=True,
-        sends_late=True,
+        is_additive=True,
+        defers_gradients=True,
     ),
     CodecEntry(
         "dgc",
@@ -167,21 +177,21 @@ COMPRESSION = (
         cites=("lin2018deep",),
         shares_state=True,
         gradients_only=True,
-        sends_late=True,
+        defers_gradients=True,
     ),
     CodecEntry(
         "powersgd",
         codecs.PowerSgd,
         cites=("vogels2019powersgd",),
         shares_state=True,
-        adds_up=True,
+        is_additive=True,
     ),
     CodecEntry(
         "gradiveq",
         codecs.Gradiveq,
         cites=("yu2018gradiveq",),
         shares_state=True,
-        adds_up=True,
+        is_additive=True,
     ),
 )
 STRATEGIES = (

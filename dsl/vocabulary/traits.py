@@ -3,9 +3,13 @@
 from typing import Final
 
 from diamond.dsl.vocabulary import centralization, compression, consistency
-from diamond.dsl.vocabulary.scheme import Loss
+from diamond.dsl.vocabulary.losses import (
+    BinaryCrossEntropy,
+    Huber,
+    Loss,
+    MeanSquaredError,
+)
 from diamond.dsl.vocabulary.tables import COMPRESSION, CONSISTENCY, term_name
-from diamond.dsl.vocabulary.training import BinaryCrossEntropy, Huber, MeanSquaredError
 
 Terms = tuple[type, ...]
 GRADIENT_RULES: Final[Terms] = tuple(
@@ -18,13 +22,19 @@ DIVERGING_RULES: Final[Terms] = tuple(
     rule for rule in LOOSE_RULES if rule is not consistency.Local
 )
 
-BLOCKWISE_CODECS: Final[Terms] = tuple(row.term for row in COMPRESSION if row.by_blocks)
-ANY_SHAPE: Final[Terms] = tuple(row.term for row in COMPRESSION if row.any_shape)
-ADDITIVE_CODECS: Final[Terms] = tuple(row.term for row in COMPRESSION if row.adds_up)
-SHARING_CODECS: Final[Terms] = tuple(r.term for r in COMPRESSION if r.shares_state)
+BLOCKWISE_CODECS: Final[Terms] = tuple(
+    row.term for row in COMPRESSION if row.is_blockwise
+)
+VECTOR_CODECS: Final[Terms] = tuple(
+    row.term for row in COMPRESSION if row.encodes_vectors
+)
+ADDITIVE_CODECS: Final[Terms] = tuple(
+    row.term for row in COMPRESSION if row.is_additive
+)
+SHARED_STATE_CODECS: Final[Terms] = tuple(r.term for r in COMPRESSION if r.shares_state)
 GOSSIP_CODECS: Final[Terms] = (
     compression.NoCompression,
-    *(row.term for row in COMPRESSION if row.by_blocks and not row.needs_feedback),
+    *(row.term for row in COMPRESSION if row.is_blockwise and not row.needs_feedback),
 )
 GRADIENT_ONLY_CODECS: Final[Terms] = tuple(
     row.term for row in COMPRESSION if row.gradients_only
@@ -85,12 +95,12 @@ def is_power_of_two(number: int) -> bool:
     return number & (number - 1) == 0
 
 
-def predicts_numbers(loss: Loss) -> bool:
+def has_numeric_targets(loss: Loss) -> bool:
     """Whether a loss compares each output with a number, instead of classes.
 
     Example:
         >>> from diamond.dsl.vocabulary import CrossEntropy
-        >>> predicts_numbers(Huber()), predicts_numbers(CrossEntropy())
+        >>> has_numeric_targets(Huber()), has_numeric_targets(CrossEntropy())
         (True, False)
     """
     return isinstance(loss, BinaryCrossEntropy | MeanSquaredError | Huber)

@@ -63,7 +63,7 @@ class UnitMismatch:
     help: str | None = None
 
 
-def to_base(
+def to_base_unit(
     value: int | float, unit: str | None, kind: Unit | None
 ) -> int | float | UnitMismatch:
     """Converts a number to the base unit of its kind, or returns why its unit is wrong.
@@ -76,9 +76,12 @@ def to_base(
         kind: The expected kind of unit; None for a number without a unit.
 
     Example:
-        >>> to_base(30, "ms", "seconds"), to_base(1, "Gbit/s", "bits_per_second")
+        >>> (
+        ...     to_base_unit(30, "ms", "seconds"),
+        ...     to_base_unit(1, "Gbit/s", "bits_per_second"),
+        ... )
         (0.03, 1000000000)
-        >>> to_base(30, "ms", "steps").message
+        >>> to_base_unit(30, "ms", "steps").message
         'takes a number of steps, not a time'
     """
     if unit is None:
@@ -196,6 +199,6 @@ def format_quantity(value: int | float, unit: Unit) -> str:
         largest = MAX_INT64 if isinstance(value, int) else 10**15
         is_whole = count.denominator == 1 and count <= largest
         number = int(count) if is_whole else _to_float(count)
-        if to_base(number, name, unit) == value:  # nothing was lost to rounding
+        if to_base_unit(number, name, unit) == value:  # nothing was lost to rounding
             texts.append(f"{number!r} {name}")
     return min(texts, key=len)

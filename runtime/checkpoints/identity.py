@@ -65,7 +65,7 @@ def describe_run(
         "scheme": text,
         "scheme_sha256": hashlib.sha256(text.encode()).hexdigest(),
         "steps": scheme.train.steps,
-        "optimizer": own.get(OPTIMIZER) or format_term(optimizer, in_full=True),
+        "optimizer": own.get(OPTIMIZER) or format_term(optimizer, with_defaults=True),
         "spanning": sorted(schedules),
         "mesh": {axis.name: axis.size for axis in scheme.mesh},
         "versions": _read_versions(),
@@ -197,7 +197,9 @@ def check_identity(
         optimizer = before.get(OPTIMIZER, "")
         # One that cannot be parsed is of another version of Diamond.
         with contextlib.suppress(SchemeError):
-            optimizer = format_term(parse_term("optimizer", optimizer), in_full=True)
+            optimizer = format_term(
+                parse_term("optimizer", optimizer), with_defaults=True
+            )
         if optimizer == now["optimizer"]:
             before = {**before, OPTIMIZER: after[OPTIMIZER]}
     lines = _describe_differences(before, after)

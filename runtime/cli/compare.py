@@ -182,7 +182,7 @@ def _plan_row(
     file: str, tried: tuple[str, ...], overrides: tuple[str, ...], link: "Link | None"
 ) -> Row:
     # Before JAX is imported, so that errors of the file come at once.
-    scheme, places = load_scheme(file, (*overrides, *tried), quietly=bool(tried))
+    scheme, source_map = load_scheme(file, (*overrides, *tried), quietly=bool(tried))
 
     import jax
 
@@ -196,7 +196,7 @@ def _plan_row(
     # An earlier scheme may have switched 64-bit types on.
     jax.config.update("jax_enable_x64", scheme.train.precision == "fp64")
     session = open_session(scheme, Path(file).parent, engine=None)
-    with places.locate_refusals():
+    with source_map.locate_errors():
         plan = session.estimate_activations()
     sent, busy = plan.wire_bytes(), plan.wire_seconds()
     unknown = {name for t in plan.traffic if t.by_partitioner for name in t.axes}

@@ -48,11 +48,11 @@ def compile(
     if emit == "ast":
         click.echo(_print_syntax_tree(file))
         return 0
-    scheme, places = load_scheme(file, overrides)
+    scheme, source_map = load_scheme(file, overrides)
     if emit == "scheme":
         from diamond.dsl.emit import emit as emit_scheme
 
-        click.echo(emit_scheme(scheme, in_full=True), nl=False)
+        click.echo(emit_scheme(scheme, with_defaults=True), nl=False)
         return 0
 
     with freeze_imports():
@@ -64,7 +64,7 @@ def compile(
         engine=None if emit == "plan" else "mesh",
         num_devices=devices,
     )
-    with places.locate_refusals():
+    with source_map.locate_errors():
         if emit == "plan":
             from diamond.compiler.plan.text import print_plan
 

@@ -57,7 +57,7 @@ def explain(
         if certify or devices or overrides:
             raise click.UsageError(f"`explain {file}` takes no option except --format")
         return _explain_code(file, output_format)
-    scheme, places = load_scheme(file, overrides)
+    scheme, source_map = load_scheme(file, overrides)
 
     with freeze_imports():
         from diamond.compiler.plan.text import plan_to_data
@@ -77,7 +77,7 @@ def explain(
         are_virtual=devices is not None,
         own_data=present,
     )
-    with places.locate_refusals():
+    with source_map.locate_errors():
         certificate = session.certify() if certify else None
         plan = session.plan
     if output_format == "text":

@@ -94,7 +94,7 @@ def run(
         # The first process prints the warnings for all, unless `launch` already has.
         is_quiet = bool(process.process_id) or process.parent is not None
         site_policy = load_policy(policy)
-        scheme, places = load_scheme(
+        scheme, source_map = load_scheme(
             file, overrides, quietly=is_quiet, policy=site_policy
         )
         folder = Path("runs") / scheme.name if out is None else out
@@ -120,7 +120,7 @@ def run(
             note=progress.note,
         )
         log = open_tensorboard(folder / "tensorboard") if tensorboard else None
-        with places.locate_refusals():
+        with source_map.locate_errors():
             limits = []
             if policy is not None and site_policy is not None and engine == "mesh":
                 limits = session.enforce(site_policy, Path(f"{policy}.sent"))

@@ -9,7 +9,7 @@ from diamond.runtime.failures import SetupError
 
 if TYPE_CHECKING:
     from diamond.dsl.diagnostics.diagnostic import Diagnostic
-    from diamond.dsl.load import Places
+    from diamond.dsl.load import SourceMap
 
 
 def load_scheme(
@@ -18,7 +18,7 @@ def load_scheme(
     *,
     quietly: bool = False,
     policy: Policy | None = None,
-) -> "tuple[Scheme, Places]":
+) -> "tuple[Scheme, SourceMap]":
     """Loads a scheme and prints the checker's warnings, unless `quietly`.
 
     Args:
@@ -28,7 +28,7 @@ def load_scheme(
         policy: The policy of this site, which the scheme must keep to.
 
     Returns:
-        The scheme, and the places of its parts in the file, for later diagnostics.
+        The scheme, and the spans of its parts in the file, for later diagnostics.
 
     Raises:
         SchemeError: If it has errors, or the policy refuses it.
@@ -38,13 +38,13 @@ def load_scheme(
     from diamond.dsl.syntax.source_file import read_source
 
     source = read_source(file)
-    scheme, warnings, places = load_source(source, overrides)
+    scheme, warnings, source_map = load_source(source, overrides)
     if not quietly:
         print_diagnostics(warnings, source)
-    refusals = find_refusals(scheme, places, policy)
+    refusals = find_refusals(scheme, source_map, policy)
     if refusals:
         raise SchemeError(refusals, source)
-    return scheme, places
+    return scheme, source_map
 
 
 def load_policy(file: str | None) -> Policy | None:
@@ -65,7 +65,7 @@ def load_policy(file: str | None) -> Policy | None:
 
 
 def find_refusals(
-    scheme: Scheme, places: "Places", policy: Policy | None
+    scheme: Scheme, source_map: "SourceMap", policy: Policy | None
 ) -> "tuple[Diagnostic, ...]":
     """Returns why the policy of a site refuses a scheme; empty if it does not."""
     from dataclasses import replace
@@ -74,4 +74,4 @@ def find_refusals(
 
     findings = check_policy(replace(scheme, policy=policy))
     # The policy stands in another file, so it has no place in that of the scheme.
-    return tuple(places.locate(replace(each, labels=())) for each in findings)
+    return tuple(source_map.locate(replace(each, labels=())) for each in findings)

@@ -15,13 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.dsl.legality.data import misnamed_files
-from diamond.dsl.vocabulary.scheme import Loss
-from diamond.dsl.vocabulary.training import (
-    Arrays,
-    BinaryCrossEntropy,
-    CrossEntropy,
-)
-from diamond.dsl.vocabulary.traits import predicts_numbers
+from diamond.dsl.vocabulary.data import Arrays
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
+from diamond.dsl.vocabulary.traits import has_numeric_targets
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import Fingerprint, LogFn, no_log
@@ -291,7 +287,7 @@ def _count_classes(
     rows = targets.rows
     if isinstance(loss, BinaryCrossEntropy):
         _check_probabilities(targets)
-    if predicts_numbers(loss) or not len(rows):
+    if has_numeric_targets(loss) or not len(rows):
         return None
     are_integers = rows.dtype.kind in "iub"
     are_tokens = inputs.shape == rows.shape and len(rows.shape) == 2

@@ -6,7 +6,7 @@ from importlib.metadata import distribution
 
 import numpy as np
 
-from diamond.dsl.vocabulary.training import Digits
+from diamond.dsl.vocabulary.data import Digits
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import CONTENTS, Fingerprint
 from diamond.runtime.data.sampling import split_held_out

@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.data import Images, Table
+from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Images, Table, Text
+from diamond.dsl.vocabulary.losses import Loss
+from diamond.dsl.vocabulary.models import Model, Transformer
 from diamond.dsl.vocabulary.plugins import PluginData
-from diamond.dsl.vocabulary.scheme import Data, Loss, Model, has_epochs, replace_epochs
+from diamond.dsl.vocabulary.scheme import has_epochs, replace_epochs
 from diamond.dsl.vocabulary.tables import check_implementations
-from diamond.dsl.vocabulary.training import Arrays, Digits, Text, Transformer
 from diamond.runtime.data.arrays import DEFAULT_LOSS, open_arrays
 from diamond.runtime.data.dataset import Dataset, LogFn, no_log
 from diamond.runtime.data.digits import open_digits

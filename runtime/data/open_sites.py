@@ -8,9 +8,9 @@ from typing import Any, TypeVar
 
 from diamond.dsl.legality.parallelism.features import PARTY, find_party_axis
 from diamond.dsl.legality.sites import SITE, count_sites
-from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.data import Data, Table
 from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
-from diamond.dsl.vocabulary.scheme import Data, Scheme
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (

@@ -12,7 +12,7 @@ import jax
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.dsl.vocabulary.training import Text
+from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
     CONTENTS,

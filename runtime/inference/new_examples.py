@@ -10,8 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from diamond.dsl.vocabulary.data import Images, Table
-from diamond.dsl.vocabulary.training import Arrays
+from diamond.dsl.vocabulary.data import Arrays, Images, Table
 from diamond.runtime.data.arrays import READ_ERRORS
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import CACHE

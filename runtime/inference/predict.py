@@ -7,7 +7,7 @@ import jax
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.dsl.vocabulary.training import BinaryCrossEntropy, CrossEntropy
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.runtime.failures import InvalidSchemeError, format_reason
 from diamond.runtime.inference.new_examples import Source, read_new_examples
 from diamond.runtime.inference.trained_run import build_model, read_run

@@ -15,7 +15,8 @@ import jax.numpy as jnp
 
 from diamond.compiler.parallelism.layers.precision import wide_einsum
 from diamond.compiler.parallelism.layers.ring_attention import split_heads
-from diamond.dsl.vocabulary.training import Text, Transformer
+from diamond.dsl.vocabulary.data import Text
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.text import VOCABULARY
 from diamond.runtime.failures import InvalidSchemeError

@@ -16,10 +16,10 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.legality.timeline import active_strategies
 from diamond.dsl.load import load_text
 from diamond.dsl.syntax.printer import format_term
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Ensemble, Expert, Pipeline
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.training import Transformer
 from diamond.runtime import files
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason

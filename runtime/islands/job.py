@@ -10,7 +10,7 @@ import numpy as np
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary.members import (
-    count_shares,
+    count_batch_shards,
     find_outer_replicas,
     needs_server,
 )
@@ -54,7 +54,7 @@ class Job:
 
     def read_lot(self, lot: int) -> Batch:
         """Returns one member's share of a batch; see `ledger`."""
-        num_shares = count_shares(self.session.scheme)
+        num_shares = count_batch_shards(self.session.scheme)
         return self.session.data.batch_at(*locate_lot(lot, num_shares, self._batch))
 
     def evaluate(self, program: Program, state: State, step: int) -> Message:

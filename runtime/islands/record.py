@@ -10,7 +10,7 @@ from statistics import fmean
 from typing import Any, TextIO
 
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.members import count_shares
+from diamond.dsl.vocabulary.members import count_batch_shards
 from diamond.runtime import files
 from diamond.runtime.failures import RunError, SetupError, format_reason
 from diamond.runtime.progress import Progress
@@ -45,7 +45,7 @@ class Record:
         sent_bytes: int,
     ) -> None:
         self._events, self.log, self._progress = events, log, progress
-        self._axis, self._num_shares = scheme.mesh[0], count_shares(scheme)
+        self._axis, self._num_shares = scheme.mesh[0], count_batch_shards(scheme)
         self._batch = getattr(scheme.data, "batch", 0)
         self._sent_bytes = sent_bytes * self._axis.size  # by all members
         self._losses: list[float] = []

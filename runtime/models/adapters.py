@@ -23,7 +23,7 @@ from flax import nnx
 from numpy.typing import NDArray
 
 from diamond.compiler.parallelism.layers.group import Group
-from diamond.dsl.vocabulary.training import Lora
+from diamond.dsl.vocabulary.models import Lora
 from diamond.runtime.models.layers import Dense
 
 M = TypeVar("M", bound=nnx.Module)

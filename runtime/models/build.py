@@ -6,10 +6,9 @@ import jax
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.step.task import Params, TokenGroups
+from diamond.dsl.vocabulary.models import ConvNet, Lora, Mlp, Model, ResNet, Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
-from diamond.dsl.vocabulary.scheme import Model
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import ConvNet, Lora, Mlp, ResNet, Transformer
 from diamond.runtime.models.adapters import add_adapters
 from diamond.runtime.models.convnet import ConvNetModule
 from diamond.runtime.models.functional import Functional, ModuleFactory

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from diamond.dsl.vocabulary.training import ConvNet
+from diamond.dsl.vocabulary.models import ConvNet
 from diamond.runtime.models.layers import (
     CHANNEL_NORMS,
     HEAD_STD,

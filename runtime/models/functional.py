@@ -20,7 +20,7 @@ from jax.sharding import PartitionSpec
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
 from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, Params
 from diamond.dsl.diagnostics.wording import find_nearest
-from diamond.dsl.vocabulary.optax.traits import SHARDED_DIMS, UNSHARDED_DIMS
+from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS, UNSHARDED_DIMS
 from diamond.runtime.models.variables import (
     Path,
     TrainedVariables,

@@ -24,8 +24,8 @@ from diamond.compiler.parallelism.expert import (
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.step.task import TokenGroups
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
-from diamond.dsl.vocabulary.training import Transformer
 from diamond.runtime.models.layers import Dense, normal_param
 from diamond.runtime.models.transformer import AttentionHalf, EmbedAndHead
 

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
-from diamond.dsl.vocabulary.training import Mlp
+from diamond.dsl.vocabulary.models import Mlp
 from diamond.runtime.models.layers import CHANNEL_NORMS, HEAD_STD, Dense
 
 ACTIVATIONS = {

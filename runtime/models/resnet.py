@@ -18,7 +18,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
-from diamond.dsl.vocabulary.training import ResNet
+from diamond.dsl.vocabulary.models import ResNet
 from diamond.runtime.models.convnet import Conv
 from diamond.runtime.models.layers import CHANNEL_NORMS, HEAD_STD, Dense
 

@@ -17,9 +17,9 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
 from diamond.compiler.plan import LAYERS
 from diamond.compiler.step.task import Batch, Mean, Params
 from diamond.compiler.step.weighted_loss import pop_weight_factor
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
-from diamond.dsl.vocabulary.scheme import Train
-from diamond.dsl.vocabulary.training import Transformer
+from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models.adapters import add_adapters
 from diamond.runtime.models.functional import (
     Functional,

@@ -31,7 +31,7 @@ from diamond.compiler.parallelism.layers.remat import (
 from diamond.compiler.parallelism.layers.ring_attention import split_heads
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.sequence import TokenGroup
-from diamond.dsl.vocabulary.training import LinearScaling, Llama3Scaling, Transformer
+from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
 from diamond.runtime.models.layers import (
     HEAD_STD,
     NORMS,

@@ -19,8 +19,8 @@ from diamond.compiler.step.task import (
     split_aux,
 )
 from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
-from diamond.dsl.vocabulary.scheme import Loss, Train
-from diamond.dsl.vocabulary.training import BinaryCrossEntropy, CrossEntropy
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
+from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import Functional
 from diamond.runtime.models.adapters import train_adapters
 from diamond.runtime.models.build import apply_with_metrics, apply_with_penalty

@@ -15,11 +15,13 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
 )
 from diamond.compiler.step.task import Batch, Params, Task
 from diamond.dsl.legality.timeline import active_strategies
+from diamond.dsl.vocabulary.data import Digits, Text
+from diamond.dsl.vocabulary.models import Lora, Model, Transformer
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline
 from diamond.dsl.vocabulary.plugins import PluginData
-from diamond.dsl.vocabulary.scheme import Model, Scheme, Train
-from diamond.dsl.vocabulary.training import Digits, Lora, Text, Transformer
-from diamond.dsl.vocabulary.traits import predicts_numbers
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.training import Train
+from diamond.dsl.vocabulary.traits import has_numeric_targets
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.open_sites import open_scheme_data
 from diamond.runtime.data.text import TextDataset
@@ -87,7 +89,7 @@ def make_built_in_task(
     shapes = data.example_shapes()
     num_outputs = count_outputs(scheme, shapes, data.classes)
     # Numbers may be whole without being tokens.
-    has_tokens = are_tokens(shapes) and not predicts_numbers(train.loss)
+    has_tokens = are_tokens(shapes) and not has_numeric_targets(train.loss)
 
     model = _ModelSpec(
         term,

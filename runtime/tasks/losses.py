@@ -14,8 +14,8 @@ from diamond.compiler.parallelism.layers.precision import (
     widen_to_fp32,
 )
 from diamond.compiler.step.task import Mean
-from diamond.dsl.vocabulary.scheme import Loss, Train
-from diamond.dsl.vocabulary.training import BinaryCrossEntropy, CrossEntropy, Huber
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Huber, Loss
+from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.dataset import WEIGHT
 from diamond.runtime.tasks.targets import to_classes
 
@@ -36,7 +36,7 @@ def make_example_losses(
         group: Devices along a tensor axis, each of which may hold a slice of them.
 
     Example:
-        >>> from diamond.dsl.vocabulary.training import MeanSquaredError
+        >>> from diamond.dsl.vocabulary.losses import MeanSquaredError
         >>> losses = make_example_losses(MeanSquaredError())
         >>> losses(jnp.ones((2, 1)), jnp.array([1.0, 3.0])).tolist()
         [0.0, 4.0]

@@ -23,6 +23,7 @@ from diamond.compiler.step.task import (
     Task,
 )
 from diamond.dsl.legality.metrics import fits_loss
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.metrics import (
     F1,
     R2,
@@ -33,9 +34,8 @@ from diamond.dsl.vocabulary.metrics import (
     Perplexity,
     TopKAccuracy,
 )
-from diamond.dsl.vocabulary.scheme import Loss, Train
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import BinaryCrossEntropy, CrossEntropy
+from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.arrays import is_one_hot
 from diamond.runtime.tasks.targets import to_classes
 

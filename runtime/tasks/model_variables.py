@@ -12,7 +12,7 @@ import jax
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, ModelVariables, Task
-from diamond.dsl.vocabulary.scheme import Train
+from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import Functional
 from diamond.runtime.tasks.precision import make_rounding, widen_to_fp64
 

@@ -13,10 +13,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.dsl.vocabulary.scheme import Scheme, Train
+from diamond.dsl.vocabulary.data import Arrays
+from diamond.dsl.vocabulary.losses import CrossEntropy
+from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import Arrays, CrossEntropy, Transformer
-from diamond.dsl.vocabulary.traits import predicts_numbers
+from diamond.dsl.vocabulary.training import Train
+from diamond.dsl.vocabulary.traits import has_numeric_targets
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
@@ -84,7 +87,7 @@ def count_outputs(
     """
     loss, dims = scheme.train.loss, shapes["y"].shape[1:]
     is_transformer = isinstance(scheme.model, Transformer)
-    if predicts_numbers(loss):
+    if has_numeric_targets(loss):
         if is_transformer:
             raise ValueError(
                 f"`{term_name(loss)}` cannot be combined with `transformer`, which "

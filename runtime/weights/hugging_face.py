@@ -24,8 +24,8 @@ from diamond.dsl.vocabulary.hugging_face import (
     read_settings,
     write_config,
 )
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.training import Transformer
 from diamond.runtime.files import parse_json
 from diamond.runtime.models.adapters import NAME
 from diamond.runtime.weights.lazy import Stack, Tensor

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary.hugging_face import CONFIG
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.training import Transformer
 from diamond.runtime.failures import DataError, format_reason
 from diamond.runtime.weights.start import TOKENIZER
 

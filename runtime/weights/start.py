@@ -13,9 +13,10 @@ from numpy.typing import NDArray
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.task import Params, Task
 from diamond.dsl.legality.data import why_outside
+from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.hugging_face import CONFIG
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.training import Text, Transformer
 from diamond.runtime.failures import DataError, InvalidSchemeError
 from diamond.runtime.models.adapters import is_of_adapter
 from diamond.runtime.models.variables import flatten, nest

@@ -48,9 +48,9 @@ def test_emitting_is_canonical(scheme: Scheme) -> None:
 
 @given(schemes())
 def test_a_scheme_in_full_loads_equal_but_for_its_optimizer(scheme: Scheme) -> None:
-    text = emit(scheme, in_full=True)
+    text = emit(scheme, with_defaults=True)
     loaded, _ = load_text(text)
-    assert emit(loaded, in_full=True) == text
+    assert emit(loaded, with_defaults=True) == text
     train = dataclasses.replace(loaded.train, optimizer=scheme.train.optimizer)
     assert dataclasses.replace(loaded, train=train) == scheme
 
@@ -63,7 +63,7 @@ def test_what_is_distilled_is_written_last_and_read_back() -> None:
         distill=Distill(Mlp(width=8), steps=20, temperature=3.0),
     )
     for in_full in (False, True):
-        text = emit(scheme, in_full=in_full)
+        text = emit(scheme, with_defaults=in_full)
         assert "distill {" in text.split("ensemble(consolidation = vote)")[1]
         assert load_text(text)[0].distill == scheme.distill
     assert load_text(emit(scheme))[0] == scheme
@@ -72,7 +72,7 @@ def test_what_is_distilled_is_written_last_and_read_back() -> None:
 def test_a_scheme_in_full_leaves_no_default_out() -> None:
     rule = Scheduled(((Synchronous(), 5), (Local(every=2, outer=Nesterov()), None)))
     site = Replicas("site", ParameterServer(), rule, Int8())
-    text = " ".join(emit(Scheme("a", replicas=(site,)), in_full=True).split())
+    text = " ".join(emit(Scheme("a", replicas=(site,)), with_defaults=True).split())
     for written in (
         "train { optimizer = adam( lr = 0.001, b1 = 0.9, b2 = 0.999, eps = 1e-08,",
         "loss = cross_entropy",
@@ -88,12 +88,12 @@ def test_a_scheme_in_full_leaves_no_default_out() -> None:
 
 def test_a_strategy_in_full_has_its_defaults() -> None:
     scheme = Scheme("a", parallelism=(Parallel(Zero(), "host"),))
-    assert "zero(stage = " in emit(scheme, in_full=True)
+    assert "zero(stage = " in emit(scheme, with_defaults=True)
 
 
 def test_a_link_in_full_has_its_latency() -> None:
     scheme = Scheme("a", hardware=(Link("site", 1e9),))
-    assert "link site = 1 Gbit/s, 0 s" in emit(scheme, in_full=True)
+    assert "link site = 1 Gbit/s, 0 s" in emit(scheme, with_defaults=True)
 
 
 @given(st.data())

@@ -1,4 +1,4 @@
-"""Loading: where a scheme was written is known as long as its places are kept."""
+"""Loading: where a scheme was written is known as long as its source map is kept."""
 
 import pytest
 
@@ -17,9 +17,9 @@ def test_what_is_found_later_is_shown_where_it_was_written(
     override: str | None,
 ) -> None:
     source = Source("a.diamond", TEXT)
-    scheme, _, places = load_source(source, [override] if override else [])
+    scheme, _, source_map = load_source(source, [override] if override else [])
     findings = tuple(check_tensors(scheme, ["head/w"]))
-    with pytest.raises(SchemeError) as refusal, places.locate_refusals():
+    with pytest.raises(SchemeError) as refusal, source_map.locate_errors():
         raise Refusal(findings)
     assert refusal.value.source == source
     [found] = refusal.value.diagnostics

@@ -18,8 +18,7 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
 )
 from diamond.dsl.legality.timeline import active_strategies, strategies_of
-from diamond.dsl.vocabulary.optax.traits import SHARDED_DIMS, UNSHARDED_DIMS
-from diamond.dsl.vocabulary.parallelism import Tensor
+from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS, UNSHARDED_DIMS, Tensor
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
 

@@ -4,14 +4,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from diamond.dsl.legality.finding import Finding, SchemePath
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Ensemble
-from diamond.dsl.vocabulary.scheme import Distill, Scheme, student_of
+from diamond.dsl.vocabulary.scheme import Scheme, student_of
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import (
-    BinaryCrossEntropy,
-    Transformer,
-)
-from diamond.dsl.vocabulary.traits import predicts_numbers
+from diamond.dsl.vocabulary.training import Distill
+from diamond.dsl.vocabulary.traits import has_numeric_targets
 
 
 def check_axes_outside_ensembles(scheme: Scheme) -> Iterator[Finding]:
@@ -41,7 +40,7 @@ def check_votes(scheme: Scheme) -> Iterator[Finding]:
             ("train", "loss"),
             "its targets are 0 or 1",
         )
-    elif predicts_numbers(scheme.train.loss):
+    elif has_numeric_targets(scheme.train.loss):
         obstacle = (
             "there is no majority of numbers",
             ("train", "loss"),
@@ -89,7 +88,7 @@ def check_teachers(scheme: Scheme) -> Iterator[Finding]:
 def check_probabilities(scheme: Scheme) -> Iterator[Finding]:
     """Checks that members predict classes or tokens, which have probabilities."""
     loss = scheme.train.loss
-    if scheme.distill is not None and predicts_numbers(loss):
+    if scheme.distill is not None and has_numeric_targets(loss):
         yield Finding(
             "D119",
             "`distill` compares the probabilities of classes or tokens, which "

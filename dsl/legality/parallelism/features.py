@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.models import DIGITS_SIDE
 from diamond.dsl.legality.timeline import active_strategies
-from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.data import Digits, Table
+from diamond.dsl.vocabulary.models import Mlp
 from diamond.dsl.vocabulary.parallelism import Expert, Features, Pipeline, Sequence
 from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import Digits, Mlp
 
 # Strategies for models of tokens, which have no columns.
 TOKEN_STRATEGIES = (Expert, Pipeline, Sequence)

@@ -16,10 +16,10 @@ from diamond.dsl.legality.finding import (
 )
 from diamond.dsl.legality.timeline import active_strategies
 from diamond.dsl.legality.training import splits_batch
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Features, Pipeline, Sequence, Tensor
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import Transformer
 
 
 def check_block_count(scheme: Scheme) -> Iterator[Finding]:

@@ -9,10 +9,11 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
 )
 from diamond.dsl.legality.timeline import active_strategies, strategies_of
+from diamond.dsl.vocabulary.data import Digits, Text
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Sequence, Tensor
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import Digits, Text, Transformer
 
 
 def check_token_data(scheme: Scheme) -> Iterator[Finding]:

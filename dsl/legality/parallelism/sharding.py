@@ -10,6 +10,7 @@ from diamond.dsl.legality.timeline import (
     replicas_outermost_first,
     strategies_of,
 )
+from diamond.dsl.vocabulary.models import Mlp, Transformer
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE
 from diamond.dsl.vocabulary.parallelism import (
     Ensemble,
@@ -21,7 +22,6 @@ from diamond.dsl.vocabulary.parallelism import (
 )
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import Mlp, Transformer
 from diamond.dsl.vocabulary.traits import VERSIONED_RULES
 
 

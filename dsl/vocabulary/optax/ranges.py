@@ -34,7 +34,7 @@ _NAMES: tuple[tuple[ArgumentSpec, str], ...] = (
 )
 RANGES = {name: spec for spec, names in _NAMES for name in names.split()}
 # Arguments whose range differs from that of their name in other functions.
-OWN_RANGES = {
+RANGE_OVERRIDES = {
     ("optimistic_adam_v2", "beta"): NOT_NEGATIVE,
     ("optimistic_gradient_descent", "beta"): NOT_NEGATIVE,
 }

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import ArgumentSpec, Field
-from diamond.dsl.vocabulary.optax.ranges import ANY, OWN_RANGES, RANGES
+from diamond.dsl.vocabulary.optax.ranges import ANY, RANGE_OVERRIDES, RANGES
 
 Kind = Literal["number", "integer", "boolean", "string", "schedule"]
 HINTS = {"integer": int, "boolean": bool, "string": str}
@@ -88,7 +88,7 @@ def _read_signatures(functions: dict[str, dict[str, Any]]) -> tuple[Signature, .
                 kind,
                 is_required=not default,
                 default=default[0] if default else None,
-                range=OWN_RANGES.get((function, name)),
+                range=RANGE_OVERRIDES.get((function, name)),
             )
             for name, (kind, *default) in arguments.items()
         )

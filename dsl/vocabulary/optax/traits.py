@@ -37,7 +37,3 @@ WITHOUT_MOMENTUM = frozenset(
         "sign_sgd",
     }
 )
-
-# Logical names of dims that a tensor axis shards, and of those that it does not.
-SHARDED_DIMS = ("heads", "kv_heads", "mlp", "vocab")
-UNSHARDED_DIMS = ("embed", "none", "_")

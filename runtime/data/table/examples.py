@@ -10,8 +10,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.scheme import Loss
-from diamond.dsl.vocabulary.training import BinaryCrossEntropy, CrossEntropy
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.runtime.data.blocks import BlockChecksums
 from diamond.runtime.data.dataset import WEIGHT, Batch, Fingerprint
 from diamond.runtime.data.paths import name_contents

@@ -27,7 +27,7 @@ import pyarrow as pa
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.parallelism.features import PARTY, list_shared_columns
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.scheme import Loss
+from diamond.dsl.vocabulary.losses import Loss
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import Fingerprint, GatherResults, LogFn, no_log
 from diamond.runtime.data.paths import CACHE, make_cache, name_contents

@@ -7,10 +7,9 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss
 from diamond.dsl.vocabulary.partition import ByColumn
-from diamond.dsl.vocabulary.scheme import Loss
-from diamond.dsl.vocabulary.training import BinaryCrossEntropy
-from diamond.dsl.vocabulary.traits import predicts_numbers
+from diamond.dsl.vocabulary.traits import has_numeric_targets
 from diamond.runtime.data.table.columns import (
     Floats,
     Kind,
@@ -107,7 +106,9 @@ def choose_columns(blocks: Sequence[Block], term: Table, loss: Loss) -> Layout:
             )
     held = kinds[target]
     has_text = "text" in held
-    needs_numbers = predicts_numbers(loss) and not isinstance(loss, BinaryCrossEntropy)
+    needs_numbers = has_numeric_targets(loss) and not isinstance(
+        loss, BinaryCrossEntropy
+    )
     if not held <= ({"numbers"} if needs_numbers else {"numbers", "text"}):
         raise DataError(f"the target `{target}` holds {_list(held)}, and not numbers")
     return Layout(
@@ -115,7 +116,7 @@ def choose_columns(blocks: Sequence[Block], term: Table, loss: Loss) -> Layout:
         tuple(find_width(blocks, n) if "vectors" in kinds[n] else 0 for n in inputs),
         tuple(categories),
         target,
-        isinstance(loss, BinaryCrossEntropy) or not predicts_numbers(loss),
+        isinstance(loss, BinaryCrossEntropy) or not has_numeric_targets(loss),
         has_text,
     )
 

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.scheme import Loss
+from diamond.dsl.vocabulary.losses import Loss
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import Dataset, LogFn, list_classes, no_log
 from diamond.runtime.data.paths import CACHE, make_cache

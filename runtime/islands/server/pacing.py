@@ -5,7 +5,7 @@ from typing import Any, Protocol
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import (
     STALE_RULES,
-    count_shares,
+    count_batch_shards,
     find_outer_replicas,
 )
 from diamond.runtime.islands.ledger import Ledger
@@ -195,7 +195,7 @@ def make_pacing(scheme: Scheme, start: int) -> Pacing:
             getattr(rule, "bound", None),
         )
     num_shares, backup = (
-        count_shares(scheme),
+        count_batch_shards(scheme),
         getattr(block.centralization, "backup", 0),
     )
     return AllTogether(

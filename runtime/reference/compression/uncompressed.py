@@ -3,7 +3,7 @@
 A leaf is dense, that is, sent uncompressed, in any of these cases:
 
 - its path matches a shell pattern of the codec's `exclude`;
-- it has fewer than 2 dims, and the codec does not take `any_shape`;
+- it has fewer than 2 dims, and the codec does not take `encodes_vectors`;
 - the codec is `sign` or `onebit` and the leaf is smaller than a block;
 - the codec is `powersgd` and the factors would not be less than half as large as the
   leaf.
@@ -17,7 +17,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from diamond.dsl.vocabulary import OneBit, PowerSgd, Sign
-from diamond.dsl.vocabulary.traits import ANY_SHAPE
+from diamond.dsl.vocabulary.traits import VECTOR_CODECS
 from diamond.runtime.reference.vectors import Array, Leaves, average
 
 ONE_BIT_BLOCK = 1024
@@ -45,7 +45,7 @@ def _is_coded(term: Any, leaf: Array, path: str) -> bool:
     if isinstance(term, Sign | OneBit):
         block = term.block if isinstance(term, Sign) else ONE_BIT_BLOCK
         return leaf.ndim >= 2 and leaf.size >= block
-    return leaf.ndim >= 2 or isinstance(term, ANY_SHAPE)
+    return leaf.ndim >= 2 or isinstance(term, VECTOR_CODECS)
 
 
 def select(leaves: Leaves, coded: Sequence[bool]) -> Leaves:

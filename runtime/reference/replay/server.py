@@ -27,7 +27,7 @@ from diamond.compiler.step.task import EXAMPLE_INDICES, Task
 from diamond.dsl.vocabulary import Replicas, Scheme
 from diamond.dsl.vocabulary.members import (
     STALE_RULES,
-    count_shares,
+    count_batch_shards,
     find_outer_replicas,
     replace_outer_replicas,
     resize_members,
@@ -66,7 +66,7 @@ class ServerReplay:
     def __init__(self, scheme: Scheme, task: Task, read_lot: Callable[[int], Batch]):
         self._block, self._read_lot = find_outer_replicas(scheme), read_lot
         self._rule: Any = self._block.consistency
-        self._size, self._num_shares = scheme.mesh[0].size, count_shares(scheme)
+        self._size, self._num_shares = scheme.mesh[0].size, count_batch_shards(scheme)
         self._per_step = self._size if isinstance(self._rule, STALE_RULES) else 1
         self._examples, self._seed = task.site_examples, scheme.train.seed
         # One member, whose inner axes are all exact.

@@ -29,8 +29,8 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.dsl.vocabulary.scheme import Train
-from diamond.dsl.vocabulary.training import Digits
+from diamond.dsl.vocabulary.data import Digits
+from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import open_data
 from diamond.runtime.models.layers import NORMS
 from diamond.runtime.reference import ReferenceEngine

@@ -15,7 +15,7 @@ from diamond.compiler.parallelism.sequence import TokenGroup, zigzag_order
 from diamond.compiler.plan.text import print_plan, read_plan
 from diamond.compiler.program.build import build
 from diamond.dsl.vocabulary import Sequence, Zero
-from diamond.dsl.vocabulary.training import Transformer
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.transformer import (
     apply_rope,
     causal_attention,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from diamond.dsl.check.messages import implemented_words
-from diamond.dsl.check.presets import RECIPES, WITH_ARGUMENTS
+from diamond.dsl.check.messages import list_term_names
+from diamond.dsl.check.presets import RECIPES, RECIPES_WITH_ARGUMENTS
 from diamond.dsl.diagnostics.wording import (
     SYNONYMS,
     did_you_mean,
@@ -61,10 +61,10 @@ def test_every_other_word_leads_to_a_word_of_the_language() -> None:
 
 @pytest.mark.parametrize(("family", "word"), RECIPES)
 def test_every_recipe_can_be_written(family: str, word: str) -> None:
-    assert word not in implemented_words(family)
+    assert word not in list_term_names(family)
     assert parse_term(family, RECIPES[family, word])
 
 
-@pytest.mark.parametrize(("family", "word"), WITH_ARGUMENTS)
+@pytest.mark.parametrize(("family", "word"), RECIPES_WITH_ARGUMENTS)
 def test_every_recipe_with_arguments_can_be_written(family: str, word: str) -> None:
-    assert parse_term(family, WITH_ARGUMENTS[family, word])
+    assert parse_term(family, RECIPES_WITH_ARGUMENTS[family, word])

@@ -29,7 +29,7 @@ CODES_BLOCKS = (Cast(), Int8(), Int4(), Qsgd(), Sign())
 OTHERS = [
     row.term()
     for row in COMPRESSION
-    if not row.by_blocks and row.term is not NoCompression
+    if not row.is_blockwise and row.term is not NoCompression
 ]
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import lark
 
-from diamond.dsl.syntax.grammar import build_parser, language
+from diamond.dsl.syntax.grammar import build_parser, load_parser
 from diamond.grammar import tables
 from docs.generate.parser_tables import grammar_digest, parser_tables
 
@@ -21,7 +21,7 @@ def test_the_tables_are_those_of_the_grammar(
 
 
 def test_both_parsers_read_the_same() -> None:
-    built, loaded = build_parser(), language()
+    built, loaded = build_parser(), load_parser()
     assert lark.__version__ == tables.LARK, "the tables are of another Lark"
     for example in (ROOT / "examples").glob("*.diamond"):
         text = example.read_text().replace(",\n", ",")

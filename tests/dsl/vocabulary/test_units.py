@@ -5,7 +5,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from diamond.dsl.vocabulary.arguments import Unit
-from diamond.dsl.vocabulary.units import UNITS, UnitMismatch, format_quantity, to_base
+from diamond.dsl.vocabulary.units import (
+    UNITS,
+    UnitMismatch,
+    format_quantity,
+    to_base_unit,
+)
 
 MEASURED: list[Unit] = ["seconds", "bits_per_second", "bytes"]
 
@@ -29,7 +34,7 @@ MEASURED: list[Unit] = ["seconds", "bits_per_second", "bytes"]
     ],
 )
 def test_conversion(value: float, unit: str, wanted: Unit, base: float) -> None:
-    assert to_base(value, unit, wanted) == base
+    assert to_base_unit(value, unit, wanted) == base
 
 
 @pytest.mark.parametrize(
@@ -44,7 +49,7 @@ def test_conversion(value: float, unit: str, wanted: Unit, base: float) -> None:
     ],
 )
 def test_misfits(unit: str, wanted: Unit, message: str, help: str | None) -> None:
-    misfit = to_base(1, unit, wanted)
+    misfit = to_base_unit(1, unit, wanted)
     assert isinstance(misfit, UnitMismatch)
     assert misfit.message.endswith(message)
     assert misfit.help == help
@@ -54,10 +59,10 @@ def test_misfits(unit: str, wanted: Unit, message: str, help: str | None) -> Non
 def test_written_values_read_back(value: float, unit: Unit) -> None:
     number, _, name = format_quantity(value, unit).partition(" ")
     count = float(number) if set(number) & set(".e") else int(number)
-    assert to_base(count, name, unit) == value
+    assert to_base_unit(count, name, unit) == value
 
 
 @given(st.floats(allow_infinity=True), st.sampled_from(["Gbit/s", "ns", "GiB", None]))
 def test_no_number_is_a_surprise(value: float, unit: str | None) -> None:
     for wanted in UNITS:
-        assert isinstance(to_base(value, unit, wanted), int | float | UnitMismatch)
+        assert isinstance(to_base_unit(value, unit, wanted), int | float | UnitMismatch)

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from diamond.dsl.vocabulary.training import Arrays
+from diamond.dsl.vocabulary.data import Arrays
 from diamond.runtime.data import DataError
 from diamond.runtime.data.arrays import open_arrays
 from diamond.runtime.data.blocks import BlockRows

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from sklearn.datasets import load_digits
 
-from diamond.dsl.vocabulary.training import Digits
+from diamond.dsl.vocabulary.data import Digits
 from diamond.runtime.data.digits import open_digits
 
 

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Images, Table
-from diamond.dsl.vocabulary.training import Arrays, Digits, Mlp, Text, Transformer
+from diamond.dsl.vocabulary.data import Arrays, Digits, Text
+from diamond.dsl.vocabulary.models import Mlp, Transformer
 from diamond.runtime.data import DataError, open_data
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from diamond.dsl.vocabulary.training import Text
+from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data import DataError
 from diamond.runtime.data.text import (
     CHUNK_SIZE,

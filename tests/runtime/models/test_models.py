@@ -9,8 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.dsl.vocabulary.scheme import Model
-from diamond.dsl.vocabulary.training import ConvNet, Mlp, ResNet, Transformer
+from diamond.dsl.vocabulary.models import ConvNet, Mlp, Model, ResNet, Transformer
 from diamond.runtime.models import functional, module_factory
 from diamond.runtime.tasks.losses import cross_entropy
 

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.dsl.vocabulary.training import Transformer
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models import functional, module_factory
 from diamond.runtime.models.transformer import (
     apply_rope,

@@ -20,20 +20,20 @@ from diamond.dsl.vocabulary import (
 from diamond.runtime.reference.compression.uncompressed import are_compressed
 from tests.runtime.reference.exchanges import Exchange, mean_once, members
 
-ANY_SHAPE = [Cast, Int8, Int4, Qsgd]
+VECTOR_CODECS = [Cast, Int8, Int4, Qsgd]
 MATRICES = [Sign, OneBit, Ternary, TopK, RandomK, Dgc, PowerSgd, Gradiveq]
 SHAPES = [(), (9,), (33, 33), (3, 3, 121)]
 PATHS = ("a/scale", "a/b", "a/w", "c/w")
 
 
-@pytest.mark.parametrize("kind", ANY_SHAPE + MATRICES)
+@pytest.mark.parametrize("kind", VECTOR_CODECS + MATRICES)
 def test_leaves_of_fewer_than_two_dims_are_dense_for_some(kind):
     like = [np.ones(shape) for shape in SHAPES]
-    first = kind in ANY_SHAPE
+    first = kind in VECTOR_CODECS
     assert are_compressed(kind(), like, PATHS) == [first, first, True, True]
 
 
-@pytest.mark.parametrize("kind", ANY_SHAPE + MATRICES)
+@pytest.mark.parametrize("kind", VECTOR_CODECS + MATRICES)
 def test_excluded_leaves_are_dense(kind):
     like = [np.ones(shape) for shape in SHAPES]
     assert are_compressed(kind(exclude=("a/*",)), like, PATHS)[2:] == [False, True]
@@ -57,7 +57,7 @@ def test_factors_must_be_less_than_half_a_matrix():
 
 
 @pytest.mark.parametrize("num", [1, 2, 3])
-@pytest.mark.parametrize("kind", ANY_SHAPE + MATRICES)
+@pytest.mark.parametrize("kind", VECTOR_CODECS + MATRICES)
 @pytest.mark.parametrize("everything", [True, False])
 def test_dense_leaves_cross_exactly(kind, num, everything):
     term = kind(exclude=("leaf*",) if everything else ("leaf0", "leaf1"))

@@ -12,17 +12,11 @@ import pytest
 from flax import nnx
 
 from diamond.compiler.step.task import Task
-from diamond.dsl.vocabulary.scheme import Scheme, Train
-from diamond.dsl.vocabulary.training import (
-    Arrays,
-    Call,
-    CrossEntropy,
-    Digits,
-    MeanSquaredError,
-    Mlp,
-    Text,
-    Transformer,
-)
+from diamond.dsl.vocabulary.data import Arrays, Digits, Text
+from diamond.dsl.vocabulary.losses import CrossEntropy, MeanSquaredError
+from diamond.dsl.vocabulary.models import Mlp, Transformer
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.training import Call, Train
 from diamond.runtime.tasks.task import make_task
 
 KEY = jax.random.key(0)
