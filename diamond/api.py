@@ -12,7 +12,7 @@ import jax
 import optax
 from flax import nnx
 
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
@@ -131,7 +131,7 @@ def compile(
     own = UserParts(model, loss, optimizer).with_plugins(scheme)
     task = own.make_task(scheme, data, shapes, _batch_reader(batch, data))
     task = start_from_weights(task, scheme, Path(root))
-    return build(scheme, task, shapes, devices, overlap=overlap)
+    return build_program(scheme, task, shapes, devices, overlap=overlap)
 
 
 def open_data(scheme: Scheme, root: str | Path = ".") -> Dataset:

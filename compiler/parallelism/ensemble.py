@@ -47,12 +47,12 @@ from diamond.compiler.plan import MeshAxis
 from diamond.dsl import vocabulary
 
 
-def ensemble_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
+def find_ensemble_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
     """Returns the axis of an ensemble, if there is one.
 
     Example:
         >>> seat = MeshAxis("seat", 4, strategy=vocabulary.Ensemble())
-        >>> ensemble_axis([seat, MeshAxis("chip", 2)]).name
+        >>> find_ensemble_axis([seat, MeshAxis("chip", 2)]).name
         'seat'
     """
     return next((a for a in axes if isinstance(a.strategy, vocabulary.Ensemble)), None)

@@ -59,13 +59,13 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import custom_vjp
 
-from diamond.compiler.parallelism.layers.group import Group
+from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.dsl.vocabulary.parallelism import Expert
 
-EXPERT = "expert"
+EXPERT_DIM = "expert"
 
 
-class ExpertGroup(Group):
+class ExpertGroup(DeviceGroup):
     """The devices along an axis that hold some experts each, inside `shard_map`."""
 
     def to_experts(self, inputs: jax.Array) -> jax.Array:

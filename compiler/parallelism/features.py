@@ -36,16 +36,16 @@ from diamond.compiler.plan import MeshAxis
 from diamond.dsl import vocabulary
 from diamond.dsl.legality.finding import near_multiples
 
-COLUMNS = "features"
-INPUTS = "x"  # the array of a batch that models of the language take
+FEATURES_DIM = "features"
+INPUTS_KEY = "x"  # the array of a batch that models of the language take
 
 
-def columns_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
+def find_features_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
     """Returns the axis of `features`, if it has several devices.
 
     Example:
         >>> party = MeshAxis("party", 2, strategy=vocabulary.Features())
-        >>> columns_axis([MeshAxis("site", 4), party]).name
+        >>> find_features_axis([MeshAxis("site", 4), party]).name
         'party'
     """
     return next(
@@ -54,7 +54,7 @@ def columns_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
     )
 
 
-def cut_columns(
+def shard_columns(
     axes: Sequence[MeshAxis], share: Mapping[str, jax.ShapeDtypeStruct]
 ) -> dict[str, jax.ShapeDtypeStruct]:
     """Returns the shapes of a batch of which each device has only some columns.
@@ -63,15 +63,15 @@ def cut_columns(
         ValueError: If an example has no columns, or their number is not a multiple of
             the axis's size.
     """
-    axis, shapes = columns_axis(axes), dict(share)
-    if axis is None or INPUTS not in shapes:
+    axis, shapes = find_features_axis(axes), dict(share)
+    if axis is None or INPUTS_KEY not in shapes:
         return shapes
-    inputs = shapes[INPUTS]
+    inputs = shapes[INPUTS_KEY]
     over = f"`features over {axis.name}`"
     if len(inputs.shape) < 2:
         raise ValueError(
-            f"{over} splits the columns of examples, but `{INPUTS}` of an example is "
-            "a single value"
+            f"{over} splits the columns of examples, but `{INPUTS_KEY}` of an "
+            "example is a single value"
         )
     examples, columns, *others = inputs.shape
     if columns % axis.size:
@@ -86,5 +86,5 @@ def cut_columns(
             f"`{axis.name}`"
         )
     local = (examples, columns // axis.size, *others)
-    shapes[INPUTS] = jax.ShapeDtypeStruct(local, inputs.dtype)
+    shapes[INPUTS_KEY] = jax.ShapeDtypeStruct(local, inputs.dtype)
     return shapes

@@ -57,7 +57,8 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.parallelism.layers.precision import move_as_bits
-from diamond.compiler.parallelism.stages.slots import NOWHERE, StageTick, assign_slots
+from diamond.compiler.parallelism.stages.schedules import make_axis_table
+from diamond.compiler.parallelism.stages.slots import UNUSED, StageTick, assign_slots
 from diamond.compiler.parallelism.stages.split_backward import split_backward
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.parallelism.stages.stage import (
@@ -66,8 +67,10 @@ from diamond.compiler.parallelism.stages.stage import (
     Variables,
     write_slot,
 )
-from diamond.compiler.parallelism.stages.table import Table
+from diamond.compiler.parallelism.stages.table import ScheduleTable
 from diamond.compiler.parallelism.stages.ticks import TickRange, split_ticks
+from diamond.compiler.plan import MeshAxis
+from diamond.compiler.plan.scopes import SCOPE, strategy_scope
 
 T = TypeVar("T")
 Step = Callable[[Any, Any, Any], tuple[jax.Array, Any, Any]]
@@ -83,7 +86,7 @@ class Pipeline(NamedTuple):
     """
 
     axis: str
-    table: Table
+    table: ScheduleTable
     scope: str
 
     def send(self, x: jax.Array, by: int) -> jax.Array:
@@ -146,17 +149,18 @@ class Pipeline(NamedTuple):
 
 
 def pipeline_value_and_grad(
-    pipeline: Pipeline, stack: PipelineParts, share: float = 1.0
+    axis: MeshAxis, stack: PipelineParts, share: float = 1.0
 ) -> Step:
     """Returns a function (parameters, variables, batch) -> (loss, gradient, variables).
 
     The loss is a mean, and the gradient is multiplied by `share`.
 
     Args:
-        pipeline: The stages.
+        axis: The stages.
         stack: The model in parts.
         share: Factor of all gradients.
     """
+    pipeline = Pipeline(axis.name, make_axis_table(axis), SCOPE + strategy_scope(axis))
     table, rows = pipeline.table, assign_slots(pipeline.table)
 
     def step(params: Any, variables: Any, batch: Any) -> tuple[jax.Array, Any, Any]:
@@ -216,5 +220,5 @@ def _tick(
 def _write_arrival(buffer: jax.Array, x: jax.Array, slot: Any) -> jax.Array:
     """Writes a received array to its slot, if this stage uses it."""
     return jax.lax.cond(  # type: ignore[no-any-return]
-        slot == NOWHERE, lambda: buffer, lambda: write_slot(buffer, x, slot)
+        slot == UNUSED, lambda: buffer, lambda: write_slot(buffer, x, slot)
     )

@@ -39,13 +39,13 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.parallelism.layers.group import Group
+from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.ring_attention import ring_attention
 
 Attend = Callable[[jax.Array, jax.Array, jax.Array], jax.Array]
 
 
-class TokenGroup(NamedTuple):
+class SequenceGroup(NamedTuple):
     """The devices along an axis that share each row of tokens, inside `shard_map`.
 
     Attributes:
@@ -92,8 +92,8 @@ class TokenGroup(NamedTuple):
             return jax.tree.map(lambda x: jax.lax.psum(x, self.axis), tree)
 
     @property
-    def _group(self) -> Group:
-        return Group(self.axis, self.size, self.scope)
+    def _group(self) -> DeviceGroup:
+        return DeviceGroup(self.axis, self.size, self.scope)
 
 
 def zigzag_order(tokens: int, size: int) -> NDArray[np.int64]:

@@ -13,14 +13,14 @@ from itertools import repeat
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.expert import EXPERT
-from diamond.compiler.parallelism.features import COLUMNS
+from diamond.compiler.parallelism.expert import EXPERT_DIM
+from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.tensor import count_shards
 from diamond.compiler.plan import MeshAxis, TensorSpec, local_tensor
 from diamond.dsl import vocabulary
 
 
-def cut_tensors(
+def shard_tensors(
     tensors: Sequence[TensorSpec], axes: Sequence[MeshAxis]
 ) -> tuple[TensorSpec, ...]:
     """Returns the tensors with the shardings of the axes' strategies.
@@ -28,7 +28,7 @@ def cut_tensors(
     Example:
         >>> host = MeshAxis("host", 4, strategy=vocabulary.Zero())
         >>> tensor = TensorSpec("w", (6, 8), "float32", ("embed", "mlp"))
-        >>> cut_tensors([tensor], [host])[0].cuts
+        >>> shard_tensors([tensor], [host])[0].cuts
         ((), ('host',))
     """
     sizes = {axis.name: axis.size for axis in axes}
@@ -57,9 +57,11 @@ def _find_dim(
         case vocabulary.Pipeline():
             candidates = [0] if tensor.is_stacked else []
         case vocabulary.Expert():
-            candidates = [i for i, name in enumerate(tensor.dims) if name == EXPERT]
+            candidates = [i for i, name in enumerate(tensor.dims) if name == EXPERT_DIM]
         case vocabulary.Features():
-            candidates = [i for i, name in enumerate(tensor.dims) if name == COLUMNS]
+            candidates = [
+                i for i, name in enumerate(tensor.dims) if name == FEATURES_DIM
+            ]
         case vocabulary.Tensor():
             named = enumerate(zip(tensor.dims, tensor.shape, strict=False))
             candidates = [
@@ -79,7 +81,7 @@ def _find_dim(
     return candidates[0] if candidates else None
 
 
-def drop_gathered_cuts(tensor: TensorSpec, axes: Sequence[MeshAxis]) -> TensorSpec:
+def drop_gathered_axes(tensor: TensorSpec, axes: Sequence[MeshAxis]) -> TensorSpec:
     """Returns a tensor with the shardings that it has between steps.
 
     Stages 1 and 2 of `zero` shard the update, but not the parameters.

@@ -41,7 +41,7 @@ from diamond.dsl import vocabulary
 UNUSED = "not used by the optimizer"
 
 
-class Residuals(NamedTuple):
+class ZeroCodecState(NamedTuple):
     """The state of a codec on one device.
 
     Attributes:
@@ -81,16 +81,18 @@ class CompressedReduceScatter(NamedTuple):
     buckets: tuple[TensorBucket, ...]
     uncompressed: Mapping[int, str]
 
-    def init(self, dtype: Any) -> Residuals:
+    def init(self, dtype: Any) -> ZeroCodecState:
         """Returns the initial residuals."""
         sizes = [bucket.layout.elements * self.wire.size for bucket in self.buckets]
         has_feedback = self.codec.feedback
         worker = [jnp.zeros(size, dtype) if has_feedback else None for size in sizes]
-        return Residuals(tuple(worker), jnp.uint32(0) if self.codec.is_random else None)
+        return ZeroCodecState(
+            tuple(worker), jnp.uint32(0) if self.codec.is_random else None
+        )
 
     def mean(
-        self, gradients: Sequence[Any], residuals: Residuals
-    ) -> tuple[Leaves, Residuals]:
+        self, gradients: Sequence[Any], residuals: ZeroCodecState
+    ) -> tuple[Leaves, ZeroCodecState]:
         """Returns this device's shards of the mean of everyone's whole gradients."""
         # Only the buckets of uncompressed tensors are reduced here, and tensors without
         # shards, which are all uncompressed.
@@ -110,7 +112,7 @@ class CompressedReduceScatter(NamedTuple):
             worker.append(residual)
             for index, shard in zip(bucket.indices, own, strict=True):
                 shards[index] = shard
-        return shards, Residuals(tuple(worker), increment_count(residuals.uses))
+        return shards, ZeroCodecState(tuple(worker), increment_count(residuals.uses))
 
     def _average(
         self,
@@ -170,7 +172,7 @@ def make_compressed_reduce_scatter(
         >>> [bucket.indices for bucket in compressed.buckets], compressed.uncompressed
         ([(0,)], {1: 'with pieces smaller than a block of 4'})
     """
-    axis = next((axis for axis in axes if is_compressed(axis)), None)
+    axis = next((axis for axis in axes if is_compressed_zero(axis)), None)
     zero = None if axis is None else make_zero_group(axis, tensors)
     if axis is None or zero is None:
         return None
@@ -222,7 +224,7 @@ def make_compressed_reduce_scatter(
     )
 
 
-def is_compressed(axis: MeshAxis) -> bool:
+def is_compressed_zero(axis: MeshAxis) -> bool:
     """Whether an axis is one of `zero` with a codec."""
     term = axis.strategy
     if not isinstance(term, vocabulary.Zero) or axis.size == 1:

@@ -9,9 +9,9 @@ import jax
 import numpy as np
 
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.parallelism.sharding import drop_gathered_cuts
+from diamond.compiler.parallelism.sharding import drop_gathered_axes
 from diamond.compiler.parallelism.zero_compressed import (
-    is_compressed,
+    is_compressed_zero,
     make_compressed_reduce_scatter,
 )
 from diamond.compiler.plan import MemoryItem, Plan, TensorSpec, local_tensor
@@ -27,11 +27,11 @@ def count_memory(plan: Plan) -> Plan:
     """
     sizes = {axis.name: axis.size for axis in plan.axes}
     kept = [
-        local_tensor(drop_gathered_cuts(tensor, plan.axes), sizes)
+        local_tensor(drop_gathered_axes(tensor, plan.axes), sizes)
         for tensor in plan.tensors
     ]
     # Gradients that are compressed on their way to shards are held whole until then.
-    gradient_sizes = {a.name: 1 if is_compressed(a) else a.size for a in plan.axes}
+    gradient_sizes = {a.name: 1 if is_compressed_zero(a) else a.size for a in plan.axes}
     gradients = [
         local_tensor(tensor, gradient_sizes)
         for tensor in plan.tensors

@@ -10,9 +10,9 @@ from diamond.compiler.exchange.contract import ExchangeContext
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.exchange.tables import make_mixer
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.parallelism.features import cut_columns
+from diamond.compiler.parallelism.features import shard_columns
 from diamond.compiler.parallelism.sequence import count_token_chunks
-from diamond.compiler.parallelism.sharding import cut_tensors, drop_gathered_cuts
+from diamond.compiler.parallelism.sharding import drop_gathered_axes, shard_tensors
 from diamond.compiler.parallelism.stages.schedules import count_microbatches
 from diamond.compiler.passes.begin_plan import TaskShapes, make_mesh_axes
 from diamond.compiler.passes.check_elementwise import check_elementwise
@@ -187,14 +187,14 @@ def _trace_shapes(
         optimizer = with_clipping(task.user_optimizer, clip, ())
         is_stacked = task.pipeline_parts is not None
         tensors = mark_frozen(tensors, optimizer, params, is_stacked=is_stacked)
-    tensors = cut_tensors(tensors, axes)
+    tensors = shard_tensors(tensors, axes)
     sizes = {axis.name: axis.size for axis in axes}
     local_tensors = tuple(local_tensor(tensor, sizes) for tensor in tensors)
     kept_tensors = [
-        local_tensor(drop_gathered_cuts(tensor, axes), sizes) for tensor in tensors
+        local_tensor(drop_gathered_axes(tensor, axes), sizes) for tensor in tensors
     ]
     tokens = _shard_tokens(axes, share)
-    batch_share = cut_columns(axes, tokens)
+    batch_share = shard_columns(axes, tokens)
     owned = find_owned_shapes(
         scheme, local_tensors, _with_shapes(params, local_tensors)
     )

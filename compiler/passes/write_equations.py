@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.parallelism.ensemble import ensemble_axis
-from diamond.compiler.parallelism.features import columns_axis
+from diamond.compiler.parallelism.ensemble import find_ensemble_axis
+from diamond.compiler.parallelism.features import find_features_axis
 from diamond.compiler.parallelism.sharding import is_gathered_after_update
 from diamond.compiler.parallelism.stages.schedules import count_microbatches
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
@@ -55,7 +55,7 @@ def write_equations(plan: Plan) -> Plan:
             f"a <- d a + (1 - d) x, d = min({plan.average_decay:g}, (1 + n)/(10 + n)) "
             "after step n; a is evaluated"
         )
-    ensemble = ensemble_axis(plan.axes)
+    ensemble = find_ensemble_axis(plan.axes)
     if ensemble is not None:
         assert isinstance(ensemble.strategy, vocabulary.Ensemble)
         lines.append(
@@ -91,7 +91,7 @@ def _describe_share(plan: Plan) -> str:
     tokens = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
     if tokens > 1:
         text += f", 1/{tokens} of the tokens of each"
-    columns = columns_axis(plan.axes)
+    columns = find_features_axis(plan.axes)
     if columns:
         text += f", 1/{columns.size} of the columns of each"
     microbatches = plan.accumulate * count_microbatches(plan.axes)

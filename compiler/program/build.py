@@ -17,7 +17,7 @@ from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.vocabulary import Scheme
 
 
-def build(
+def build_program(
     scheme: Scheme,
     task: Task,
     batch_shapes: BatchShapes,

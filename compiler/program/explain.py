@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby
 
-from diamond.compiler.parallelism.ensemble import ensemble_axis
-from diamond.compiler.parallelism.features import COLUMNS
+from diamond.compiler.parallelism.ensemble import find_ensemble_axis
+from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.plan import (
@@ -36,7 +36,7 @@ _SUMS = {
     EXAMPLES_SCOPE: "gathers what the loss compares, and sums its gradients",
     STATISTICS_SCOPE: "computes batch statistics over the examples of all devices",
     VARIABLES_SCOPE: "averages the model's variables that are not parameters",
-    COLUMNS: "sums the products of each party's columns and the first layer",
+    FEATURES_DIM: "sums the products of each party's columns and the first layer",
 }
 # `needs_gradient` and `is_updated` of parameters that are not trained like the others.
 _FROZEN = {
@@ -205,7 +205,7 @@ def _exchanges(plan: Plan) -> list[str]:
             lines.append(f"  turn {pattern}, {count}:")
             messages = exchange.messages_of(pattern)
             lines += [f"    {line}" for line in _format_messages(messages)]
-    alone = "each member" if ensemble_axis(plan.axes) else "one device"
+    alone = "each member" if find_ensemble_axis(plan.axes) else "one device"
     return lines or [f"none: {alone} trains alone"]
 
 
@@ -231,7 +231,7 @@ def _pipeline(axis: MeshAxis) -> list[str]:
     if not isinstance(axis.strategy, vocabulary.Pipeline) or axis.size == 1:
         return []
     table = make_table(axis.strategy, axis.size)
-    max_inputs = [str(table.max_held(stage)) for stage in range(table.stages)]
+    max_inputs = [str(table.max_live_inputs(stage)) for stage in range(table.stages)]
     return [
         format_term(axis.strategy),
         *draw_table(table),
@@ -261,7 +261,7 @@ def _wire(plan: Plan) -> list[list[str]]:
         if name in unknown:
             rows.append([name, "chosen by XLA's partitioner", "", ""])
             continue
-        share = format_share(sent_bytes, count_dense_bytes(plan, axis))
+        share = format_ratio(sent_bytes, count_dense_bytes(plan, axis))
         time = f"{seconds[name] * 1e3:.3g} ms" if name in seconds else ""
         rows.append([name, format_quantity(sent_bytes, "B"), share, time])
     return rows if len(rows) > 1 else []
@@ -279,11 +279,11 @@ def count_dense_bytes(plan: Plan, axis: MeshAxis) -> float:
     return 2 * (axis.size - 1) / axis.size * values * item_bytes
 
 
-def format_share(sent_bytes: float, dense_bytes: float) -> str:
+def format_ratio(sent_bytes: float, dense_bytes: float) -> str:
     """Formats what is sent as a share of what a dense all-reduce sends.
 
     Example:
-        >>> format_share(10, 40), format_share(60, 40), format_share(10, 0)
+        >>> format_ratio(10, 40), format_ratio(60, 40), format_ratio(10, 0)
         ('1/4', '1.5', '')
     """
     if not dense_bytes:

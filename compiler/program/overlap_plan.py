@@ -19,14 +19,14 @@ from diamond.compiler.step.bound_exchanges import (
 from diamond.dsl.vocabulary import Local, Pipelined, Scheme, phases_of
 
 
-def has_late_means(scheme: Scheme) -> bool:
+def has_delayed_means(scheme: Scheme) -> bool:
     """Whether a rule of a scheme applies means with a delay.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis
         >>> from diamond.dsl.vocabulary import Replicas
         >>> replicas = (Replicas("host", consistency=Pipelined()),)
-        >>> has_late_means(Scheme("two", mesh=(Axis("host", 2),), replicas=replicas))
+        >>> has_delayed_means(Scheme("two", mesh=(Axis("host", 2),), replicas=replicas))
         True
     """
     rules = [

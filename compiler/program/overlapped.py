@@ -25,7 +25,7 @@ from diamond.compiler.program.executables import (
 from diamond.compiler.program.wire_lane import (
     BeforeLane,
     Means,
-    Piece,
+    StepPart,
     WireLane,
     find_lane_exchanges,
 )
@@ -226,7 +226,7 @@ class OverlappedExecutables(Executables):
     def _compile(
         self,
         key: tuple[str, DueExchanges],
-        piece: Piece,
+        piece: StepPart,
         mesh: Mesh,
         *args: Any,
         donate: Any = (),

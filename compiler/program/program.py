@@ -10,7 +10,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from diamond.compiler.exchange.redundancy.coded import repeat_rows
-from diamond.compiler.parallelism.ensemble import ensemble_axis
+from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.parallelism.sequence import zigzag_order
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import (
@@ -18,16 +18,11 @@ from diamond.compiler.plan.plan import (
     due_exchanges,
     newly_begun,
 )
-from diamond.compiler.program.activation_memory import add_activation_memory
+from diamond.compiler.program.batches import find_local_rows, put_global_array
 from diamond.compiler.program.certify import Certificate, certify
-from diamond.compiler.program.executables import (
-    Executables,
-    find_local_rows,
-    pad_examples,
-    put_global_array,
-)
+from diamond.compiler.program.estimates import add_activation_memory, add_flops
+from diamond.compiler.program.executables import Executables, pad_examples
 from diamond.compiler.program.explain import explain
-from diamond.compiler.program.flops import add_flops
 from diamond.compiler.program.interruptions import describe_interruptions
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import PREDICTED, Params, Task
@@ -176,7 +171,7 @@ class Program:
         ensemble has a leading dim for its members.
         """
         params, export = self._consolidate(state), self.task.export
-        is_ensemble = ensemble_axis(self.plan.axes) is not None
+        is_ensemble = find_ensemble_axis(self.plan.axes) is not None
         return jax.vmap(export)(params) if is_ensemble else export(params)
 
     def _consolidate(self, state: State) -> Params:
@@ -208,7 +203,7 @@ class Program:
         if self.task.module is None:
             raise ValueError("this task cannot build a model from parameters")
         params = self._consolidate(state)
-        ensemble = ensemble_axis(self.plan.axes)
+        ensemble = find_ensemble_axis(self.plan.axes)
         if (ensemble is None) != (member is None):
             has = (
                 f"{ensemble.size} models: name a `member`" if ensemble else "one model"

@@ -57,7 +57,7 @@ class BeforeLane(NamedTuple):
     variables: Tree
 
 
-class Piece(NamedTuple):
+class StepPart(NamedTuple):
     """A part of a step: a function of global arrays, with its results' specs."""
 
     run: Callable[..., Any]
@@ -98,7 +98,7 @@ class WireLane(NamedTuple):
             and (pattern == APPLY_PENDING or not self.exchanges[name].rule.delay)
         )
 
-    def before_lane(self, due: DueExchanges) -> Piece:
+    def before_lane(self, due: DueExchanges) -> StepPart:
         """Returns (arrays, batch) -> (`BeforeLane`, a loss per shard of the batch)."""
         context, active = self.context, self.context.select_due(due)
         before = self._select_gradients_before_lane(active)
@@ -120,9 +120,9 @@ class WireLane(NamedTuple):
             in_specs = (self._state_specs, context.specs.for_batch(batch))
             return context.shard_map(body, in_specs, out_specs)(arrays, batch)  # type: ignore[no-any-return]
 
-        return Piece(run, out_specs)
+        return StepPart(run, out_specs)
 
-    def after_lane(self, due: DueExchanges) -> Piece:
+    def after_lane(self, due: DueExchanges) -> StepPart:
         """Returns (arrays, `BeforeLane`, means) -> (arrays, contributions)."""
         context, active = self.context, self.context.select_due(due)
         before = self._select_gradients_before_lane(active)
@@ -160,9 +160,9 @@ class WireLane(NamedTuple):
         used = self._mean_specs(self.select_used(due))
         in_specs = (self._state_specs, self._before_lane_specs(before), used)
         out_specs = (self._state_specs, dict.fromkeys(sent, self.device_spec))
-        return Piece(context.shard_map(body, in_specs, out_specs), out_specs)
+        return StepPart(context.shard_map(body, in_specs, out_specs), out_specs)
 
-    def on_lane(self, name: str, pattern: int) -> Piece:
+    def on_lane(self, name: str, pattern: int) -> StepPart:
         """Returns (contribution, the mixer's state, queue) -> (mean, state, queue).
 
         The queue is one number per device, which each program on the lane gets from the
@@ -185,7 +185,7 @@ class WireLane(NamedTuple):
 
         in_specs = (self.device_spec, spec, self.device_spec)
         out_specs = (self._mean_specs([name])[name], spec, self.device_spec)
-        return Piece(self.context.shard_map(body, in_specs, out_specs), out_specs)
+        return StepPart(self.context.shard_map(body, in_specs, out_specs), out_specs)
 
     def needs_one_program(self, due: DueExchanges) -> bool:
         """Whether a step that needs states on the lane is still a single program.

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from diamond.compiler.parallelism.ensemble import (
     average_predictions,
     count_votes,
-    ensemble_axis,
+    find_ensemble_axis,
 )
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.step.task import PREDICTED, Batch, Params, Predictions, Task
@@ -36,7 +36,7 @@ def make_measure(axes: Sequence[MeshAxis], task: Task) -> Measure:
         axes: The mesh.
         task: What is trained.
     """
-    axis = ensemble_axis(axes)
+    axis = find_ensemble_axis(axes)
     if axis is None:
         return task.measure
     assert isinstance(axis.strategy, vocabulary.Ensemble)
@@ -84,7 +84,7 @@ def check_consolidation(
     Raises:
         ValueError: If the loss is the caller's own, or there is nothing to vote on.
     """
-    axis = ensemble_axis(axes)
+    axis = find_ensemble_axis(axes)
     if axis is None:
         return
     assert isinstance(axis.strategy, vocabulary.Ensemble)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.parallelism.ensemble import ensemble_axis
+from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.step.bound_exchanges import ActiveExchanges
 from diamond.compiler.step.context import StepContext
@@ -79,7 +79,7 @@ def lower(context: StepContext) -> Lowering:
     """Returns the functions that carry a plan out on a mesh."""
     plan, task, model = context.plan, context.task, context.model
     specs = context.specs
-    ensemble = ensemble_axis(plan.axes)
+    ensemble = find_ensemble_axis(plan.axes)
     # The members of an ensemble are never averaged: their dim stays.
     member_dims = 1 if ensemble else 0
 

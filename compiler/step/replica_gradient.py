@@ -22,11 +22,10 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.parallelism.model_axes import ModelAxes, find_model_axes
-from diamond.compiler.parallelism.pipeline import Pipeline, pipeline_value_and_grad
+from diamond.compiler.parallelism.pipeline import pipeline_value_and_grad
 from diamond.compiler.parallelism.stages.schedules import (
     count_microbatches,
-    make_axis_table,
-    pipeline_axis,
+    find_pipeline_axis,
 )
 from diamond.compiler.parallelism.zero import ZeroGroup, make_zero_group
 from diamond.compiler.parallelism.zero_compressed import (
@@ -34,7 +33,6 @@ from diamond.compiler.parallelism.zero_compressed import (
     make_compressed_reduce_scatter,
 )
 from diamond.compiler.plan import MeshAxis, TensorSpec, local_tensor
-from diamond.compiler.plan.scopes import SCOPE, strategy_scope
 from diamond.compiler.step.clip_and_accumulate import Gradients, accumulate_gradients
 from diamond.compiler.step.global_batch import (
     gather_over_mesh,
@@ -362,7 +360,7 @@ def shard_model(
     # their gradients are summed. A codec forms the mean of gradients by itself.
     summing_groups = (None if compressed else zero, groups.sequence, groups.expert)
     scale = 1 / math.prod(group.size for group in summing_groups if group)
-    stage_axis, loss, pipeline = pipeline_axis(axes), None, None
+    stage_axis, loss, pipeline = find_pipeline_axis(axes), None, None
     if stage_axis is not None and task.gathered:
         raise ValueError(
             f"`pipeline over {stage_axis.name}` takes the loss on its last stage "
@@ -377,11 +375,9 @@ def shard_model(
             "to the scheme, pass a model of your own too, or use `zero`"
         )
     else:
-        scope = SCOPE + strategy_scope(stage_axis)
-        stages = Pipeline(stage_axis.name, make_axis_table(stage_axis), scope)
         names = find_pooled_axes(task, axes)
         parts = task.pipeline_parts(groups, names)
-        pipeline = pipeline_value_and_grad(stages, parts, scale)
+        pipeline = pipeline_value_and_grad(stage_axis, parts, scale)
         if names:
             pipeline = name_statistics(pipeline, names)
     return ShardedModel(

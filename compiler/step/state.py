@@ -13,11 +13,11 @@ import jax
 import numpy as np
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.parallelism.ensemble import ensemble_axis
-from diamond.compiler.parallelism.features import INPUTS, columns_axis
+from diamond.compiler.parallelism.ensemble import find_ensemble_axis
+from diamond.compiler.parallelism.features import INPUTS_KEY, find_features_axis
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
-from diamond.compiler.parallelism.sharding import drop_gathered_cuts
-from diamond.compiler.parallelism.zero_compressed import is_compressed
+from diamond.compiler.parallelism.sharding import drop_gathered_axes
+from diamond.compiler.parallelism.zero_compressed import is_compressed_zero
 from diamond.compiler.plan import Plan, TensorSpec
 from diamond.compiler.plan.scopes import strategy_scope
 from diamond.compiler.step.bound_exchanges import BoundExchange
@@ -90,7 +90,7 @@ def find_replica_dims(plan: Plan, exchanges: tuple[BoundExchange, ...]) -> Repli
             **{
                 strategy_scope(axis): everywhere
                 for axis in plan.axes
-                if is_compressed(axis)
+                if is_compressed_zero(axis)
             },
         },
     )
@@ -167,12 +167,14 @@ class ArraySpecs(NamedTuple):
 
     def for_batch(self, names: Iterable[str]) -> dict[str, PartitionSpec]:
         """Returns the spec of each array of a batch, by its name."""
-        return {name: self.inputs if name == INPUTS else self.batch for name in names}
+        return {
+            name: self.inputs if name == INPUTS_KEY else self.batch for name in names
+        }
 
     def for_evaluation(self, names: Iterable[str]) -> dict[str, PartitionSpec]:
         """Returns the spec of each array of an evaluation, by its name."""
         return {
-            name: self.evaluated_inputs if name == INPUTS else self.evaluated
+            name: self.evaluated_inputs if name == INPUTS_KEY else self.evaluated
             for name in names
         }
 
@@ -188,7 +190,7 @@ def make_specs(
         task: What is trained.
         params: Shapes of the parameters of one copy, whole.
     """
-    kept_tensors = [drop_gathered_cuts(tensor, plan.axes) for tensor in plan.tensors]
+    kept_tensors = [drop_gathered_axes(tensor, plan.axes) for tensor in plan.tensors]
 
     def like_params(leading: Sequence[str], tensors: Sequence[TensorSpec]) -> Params:
         specs = [
@@ -209,7 +211,7 @@ def make_specs(
     splitting = tuple(axis.name for axis in plan.axes if axis.splits_batch)
     tokens = tuple(axis.name for axis in plan.axes if axis.splits_tokens)
     batch = PartitionSpec(splitting or None, *([tokens] if tokens else []))
-    columns, ensemble = columns_axis(plan.axes), ensemble_axis(plan.axes)
+    columns, ensemble = find_features_axis(plan.axes), find_ensemble_axis(plan.axes)
     models = (ensemble.name,) if ensemble else ()
     evaluating = tuple(name for name in splitting if name not in models) or None
     parties = (columns.name,) if columns else ()

@@ -17,7 +17,7 @@ import numpy as np
 from orbax.checkpoint.experimental import v1 as ocp
 
 from diamond.compiler.plan import Plan
-from diamond.compiler.program.executables import put_global_array
+from diamond.compiler.program.batches import put_global_array
 from diamond.runtime import files
 from diamond.runtime.checkpoints import leaves, manifest, reshard, resize
 from diamond.runtime.checkpoints.manifest import CorruptCheckpointError, LeafRecord

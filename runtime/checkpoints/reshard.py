@@ -19,9 +19,9 @@ import jax
 import numpy as np
 
 from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
-from diamond.compiler.parallelism.zero_compressed import Residuals
+from diamond.compiler.parallelism.zero_compressed import ZeroCodecState
 from diamond.compiler.plan import Plan, TensorSpec, local_tensor
-from diamond.compiler.program.executables import put_global_array
+from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.step.bound_exchanges import bind_exchanges
 from diamond.compiler.step.state import find_replica_dims
 
@@ -102,7 +102,7 @@ def find_residuals(state: Any) -> tuple[str, ...]:
         >>> find_residuals({"mixers": {"site.gradients.0": feedback}})
         ('mixers/site.gradients.0/',)
     """
-    kinds = (FeedbackState, Residuals)
+    kinds = (FeedbackState, ZeroCodecState)
     nodes, _ = jax.tree_util.tree_flatten_with_path(
         state, is_leaf=lambda node: isinstance(node, kinds)
     )

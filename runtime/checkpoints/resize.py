@@ -27,7 +27,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
-from diamond.compiler.program.executables import put_global_array
+from diamond.compiler.program.batches import put_global_array
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.checkpoints.manifest import LeafRecord
 

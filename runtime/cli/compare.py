@@ -271,7 +271,7 @@ def _name_rows(rows: Sequence[Row]) -> list[str]:
 
 
 def _format_rows(rows: Sequence[Row]) -> list[str]:
-    from diamond.compiler.program.explain import format_quantity, format_share
+    from diamond.compiler.program.explain import format_quantity, format_ratio
     from diamond.dsl.diagnostics.wording import format_table
 
     titles = [
@@ -287,7 +287,7 @@ def _format_rows(rows: Sequence[Row]) -> list[str]:
             [
                 name,
                 "?" if sent is None else format_quantity(sent, "B"),
-                "" if sent is None else format_share(sent, row.dense_bytes),
+                "" if sent is None else format_ratio(sent, row.dense_bytes),
                 "" if seconds is None else f"{seconds * 1e3:.3g} ms",
                 format_quantity(row.memory_bytes, "B"),
             ]

@@ -13,7 +13,7 @@ from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
-from diamond.runtime.models.adapters import is_of_adapter, merge_adapters
+from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
 from diamond.runtime.weights.hugging_face import (
     parse_without_code,
     write_adapter,
@@ -68,7 +68,7 @@ def export_weights(
             write_adapter(scheme, tensors, to)
         elif to.suffix == SUFFIX:
             if adapter:
-                names = filter(is_of_adapter, tensors)
+                names = filter(is_adapter_param, tensors)
                 tensors = {name: tensors[name] for name in names}
             write_tensors(to, tensors, {"scheme": scheme.name, "step": str(run.step)})
         elif to.suffix:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.layers.precision import wide_einsum
+from diamond.compiler.parallelism.layers.precision import fp32_einsum
 from diamond.compiler.parallelism.layers.ring_attention import split_heads
 from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.models import Transformer
@@ -21,7 +21,7 @@ from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.text import VOCABULARY
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.inference.trained_run import build_model, read_run
-from diamond.runtime.models.functional import Functional
+from diamond.runtime.models.functional import FunctionalModule
 
 # What stands for a character of which some bytes are missing.
 INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
@@ -66,13 +66,13 @@ class TokenCache:
         self._layer += 1
         q = jnp.swapaxes(q, 1, 2) / q.shape[3] ** 0.5
         q, heads = split_heads(q, keys.shape[1], 1), q.shape[1]
-        scores = wide_einsum("bhgqd,bhkd->bhgqk", q, keys)
+        scores = fp32_einsum("bhgqd,bhkd->bhgqk", q, keys)
         distance = self.position - jnp.arange(self.size)
         is_visible = distance >= 0
         if self.window is not None:
             is_visible &= distance < self.window
         weights = jax.nn.softmax(jnp.where(is_visible, scores, -jnp.inf), axis=-1)
-        output = wide_einsum("bhgqk,bhkd->bhgqd", weights.astype(values.dtype), values)
+        output = fp32_einsum("bhgqk,bhkd->bhgqd", weights.astype(values.dtype), values)
         return jnp.swapaxes(output.reshape(1, heads, 1, -1), 1, 2).astype(values.dtype)
 
 
@@ -184,7 +184,7 @@ class _SubwordTokenizer:
 
 def sample_tokens(
     term: Transformer,
-    model: Functional,
+    model: FunctionalModule,
     params: Any,
     prompt: Sequence[int],
     count: int,

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+from flax.nnx.traversals import unflatten_mapping
 from numpy.typing import NDArray
 
 from diamond.compiler.parallelism.stages.stacked_blocks import (
@@ -23,10 +24,9 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime import files
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
-from diamond.runtime.models import functional, module_factory
+from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.adapters import merge_adapters
-from diamond.runtime.models.functional import Functional
-from diamond.runtime.models.variables import nest
+from diamond.runtime.models.functional import FunctionalModule
 from diamond.runtime.training.evaluations import find_best
 from diamond.runtime.training.metrics import list_evaluations, read_records
 from diamond.runtime.training.run_folder import INPUTS, RunFolder
@@ -152,7 +152,7 @@ class TrainedModel(NamedTuple):
         params: Its parameters and batch statistics, in NumPy.
     """
 
-    functions: Functional
+    functions: FunctionalModule
     params: Any
 
 
@@ -184,15 +184,17 @@ def build_model(
     if adapt is not None:
         tensors = merge_adapters(tensors, adapt)
     if own is not None:
-        model = functional(own)
+        model = functionalize(own)
     elif isinstance(term, PluginModel):
-        model = functional(term.make_module)
+        model = functionalize(term.make_module)
     else:
         assert term is not None
         is_transformer = isinstance(term, Transformer)
         outputs = tensors["embed" if is_transformer else "head.bias"].shape[0]
         shape = (term.context,) if isinstance(term, Transformer) else inputs
-        factory = module_factory(term, shape, outputs, tokens=is_transformer)
-        model = functional(factory)
-    params = nest({tuple(name.split(".")): array for name, array in tensors.items()})
+        factory = make_module_factory(term, shape, outputs, tokens=is_transformer)
+        model = functionalize(factory)
+    params = unflatten_mapping(
+        {tuple(name.split(".")): array for name, array in tensors.items()}
+    )
     return TrainedModel(model, params)

@@ -22,12 +22,12 @@ import optax
 from flax import nnx
 from numpy.typing import NDArray
 
-from diamond.compiler.parallelism.layers.group import Group
+from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.dsl.vocabulary.models import Lora
 from diamond.runtime.models.layers import Dense
 
 M = TypeVar("M", bound=nnx.Module)
-NAME = "adapter"
+ADAPTER_KEY = "adapter"
 HEAD = "head"
 
 
@@ -45,7 +45,10 @@ class Adapter(nnx.Module):
         self.b = nnx.Param(b, dims=("rank", *dims[num:]))
 
     def __call__(
-        self, x: jax.Array, column_group: Group | None, row_group: Group | None
+        self,
+        x: jax.Array,
+        column_group: DeviceGroup | None,
+        row_group: DeviceGroup | None,
     ) -> jax.Array:
         """Maps `[rows, inputs]` to `[rows, outputs]`, both flat.
 
@@ -89,7 +92,8 @@ def add_adapters(module: M, term: Lora | None, rngs: nnx.Rngs) -> M:
 
 def _are_adapters(params: Any) -> Any:
     return jax.tree_util.tree_map_with_path(
-        lambda path, _: any(getattr(each, "key", None) == NAME for each in path), params
+        lambda path, _: any(getattr(each, "key", None) == ADAPTER_KEY for each in path),
+        params,
     )
 
 
@@ -119,11 +123,11 @@ def merge_adapters(
         >>> merged["up.kernel"][0].tolist(), list(merged)
         ([2.0, 2.0, 2.0], ['up.kernel'])
     """
-    merged = {name: x for name, x in tensors.items() if not is_of_adapter(name)}
+    merged = {name: x for name, x in tensors.items() if not is_adapter_param(name)}
     for name in tensors.keys() - merged.keys():
-        path, _, factor = name.rpartition(f".{NAME}.")
+        path, _, factor = name.rpartition(f".{ADAPTER_KEY}.")
         if factor == "a":
-            a, b = tensors[name], tensors[f"{path}.{NAME}.b"]
+            a, b = tensors[name], tensors[f"{path}.{ADAPTER_KEY}.b"]
             product = a.reshape(-1, term.rank) @ b.reshape(term.rank, -1)
             kernel = merged[f"{path}.kernel"]
             change = term.alpha / term.rank * product.reshape(kernel.shape)
@@ -131,6 +135,6 @@ def merge_adapters(
     return merged
 
 
-def is_of_adapter(name: str) -> bool:
+def is_adapter_param(name: str) -> bool:
     """Whether a parameter belongs to an adapter, by its name with dots."""
-    return NAME in name.split(".")
+    return ADAPTER_KEY in name.split(".")

@@ -11,8 +11,8 @@ from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.models.adapters import add_adapters
 from diamond.runtime.models.convnet import ConvNetModule
-from diamond.runtime.models.functional import Functional, ModuleFactory
-from diamond.runtime.models.layers import draw_weights
+from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
+from diamond.runtime.models.layers import init_weights
 from diamond.runtime.models.mixture import MixtureModule
 from diamond.runtime.models.mlp import MlpModule
 from diamond.runtime.models.resnet import ResNetModule
@@ -21,7 +21,7 @@ from diamond.runtime.models.transformer import TransformerModule
 Shape = tuple[int, ...]
 
 
-def module_factory(
+def make_module_factory(
     term: Model,
     inputs: Shape,
     outputs: int,
@@ -53,7 +53,7 @@ def module_factory(
     Example:
         >>> from flax import nnx
         >>> from diamond.dsl.vocabulary import Mlp
-        >>> make = module_factory(Mlp(width=16), (8, 8, 1), 10)
+        >>> make = make_module_factory(Mlp(width=16), (8, 8, 1), 10)
         >>> make(nnx.Rngs(0)).head.kernel.shape
         (16, 10)
     """
@@ -64,11 +64,11 @@ def module_factory(
                 f"the tokens of `{term_name(term)}` have no columns to cut"
             )
         if experts is not None:
-            return lambda rngs: draw_weights(
+            return lambda rngs: init_weights(
                 MixtureModule(term, experts, outputs, axes, remat=remat), rngs
             )
         return lambda rngs: add_adapters(
-            draw_weights(
+            init_weights(
                 TransformerModule(
                     term, outputs, axes, remat=remat, separator=separator
                 ),
@@ -90,14 +90,14 @@ def module_factory(
             )
         image = _image_shape(term, inputs)
         if isinstance(term, ResNet):
-            return lambda rngs: draw_weights(
+            return lambda rngs: init_weights(
                 ResNetModule(term, image[2], outputs), rngs
             )
-        return lambda rngs: draw_weights(ConvNetModule(term, image, outputs), rngs)
+        return lambda rngs: init_weights(ConvNetModule(term, image, outputs), rngs)
     assert isinstance(term, Mlp)
     size = math.prod(inputs)
     return lambda rngs: add_adapters(
-        draw_weights(MlpModule(term, size, outputs, axes), rngs), adapt, rngs
+        init_weights(MlpModule(term, size, outputs, axes), rngs), adapt, rngs
     )
 
 
@@ -139,7 +139,10 @@ def _image_shape(term: ConvNet | ResNet, inputs: Shape) -> tuple[int, int, int]:
 
 
 def apply_with_penalty(
-    model: Functional, params: Params, x: jax.Array, groups: TokenGroups | None = None
+    model: FunctionalModule,
+    params: Params,
+    x: jax.Array,
+    groups: TokenGroups | None = None,
 ) -> tuple[jax.Array, jax.Array | None]:
     """Returns a model's outputs, and the penalty to add to their mean loss.
 
@@ -160,7 +163,7 @@ def apply_with_penalty(
 
 
 def apply_with_metrics(
-    model: Functional, params: Params, x: jax.Array
+    model: FunctionalModule, params: Params, x: jax.Array
 ) -> tuple[jax.Array, dict[str, jax.Array]]:
     """Returns a model's outputs, and its own metrics with one value an example.
 

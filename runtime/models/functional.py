@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
+from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
@@ -23,12 +24,10 @@ from diamond.dsl.diagnostics.wording import find_nearest
 from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS, UNSHARDED_DIMS
 from diamond.runtime.models.variables import (
     Path,
-    TrainedVariables,
+    VariableFunctions,
     as_strings,
-    flatten,
     get_plain_value,
-    make_trained_variables,
-    nest,
+    make_variable_functions,
 )
 
 ModuleFactory = Callable[[nnx.Rngs], nnx.Module]
@@ -37,7 +36,7 @@ ModuleFactory = Callable[[nnx.Rngs], nnx.Module]
 _DIM_NAMES = (*SHARDED_DIMS, *UNSHARDED_DIMS, "head_dim")
 
 
-class Functional(NamedTuple):
+class FunctionalModule(NamedTuple):
     """An nnx module as pure functions.
 
     Attributes:
@@ -63,10 +62,10 @@ class Functional(NamedTuple):
     dims: Any
     dtypes: dict[str, Any]
     cast_inputs: Callable[[Any], Any] = lambda x: x
-    variables: TrainedVariables | None = None
+    variables: VariableFunctions | None = None
 
 
-def functional(model: nnx.Module | ModuleFactory) -> Functional:
+def functionalize(model: nnx.Module | ModuleFactory) -> FunctionalModule:
     """Turns an nnx module, or a function that makes one, into pure functions.
 
     Args:
@@ -80,7 +79,7 @@ def functional(model: nnx.Module | ModuleFactory) -> Functional:
         ValueError: If the module has parameters that are no floating-point numbers.
 
     Example:
-        >>> f = functional(lambda rngs: nnx.Linear(2, 3, rngs=rngs))
+        >>> f = functionalize(lambda rngs: nnx.Linear(2, 3, rngs=rngs))
         >>> params = f.init(jax.random.key(0))
         >>> f.apply(params, jnp.ones((4, 2))).shape
         (4, 3)
@@ -98,14 +97,14 @@ def functional(model: nnx.Module | ModuleFactory) -> Functional:
     return _make_functional(parts, lambda key: _split(factory(nnx.Rngs(key))))
 
 
-def take_part(
+def select_submodule(
     model: nnx.Module | ModuleFactory, take: Callable[[Any], Any]
 ) -> Any | ModuleFactory:
     """Returns a part of a module, or a function that makes that part.
 
     Example:
         >>> make = lambda rngs: nnx.Sequential(nnx.Linear(2, 3, rngs=rngs))
-        >>> f = functional(take_part(make, lambda module: module.layers[0]))
+        >>> f = functionalize(select_submodule(make, lambda module: module.layers[0]))
         >>> f.init(jax.random.key(0))["kernel"].shape
         (2, 3)
     """
@@ -115,7 +114,7 @@ def take_part(
     return lambda rngs: take(factory(rngs))
 
 
-def with_precision(model: Functional, precision: str) -> Functional:
+def with_precision(model: FunctionalModule, precision: str) -> FunctionalModule:
     """Returns a model that computes in a precision, whatever its parameters' dtype.
 
     Args:
@@ -124,7 +123,7 @@ def with_precision(model: Functional, precision: str) -> Functional:
             `fp64` the model computes in the dtype of its parameters.
 
     Example:
-        >>> f = functional(lambda rngs: nnx.Linear(2, 3, rngs=rngs))
+        >>> f = functionalize(lambda rngs: nnx.Linear(2, 3, rngs=rngs))
         >>> params = f.init(jax.random.key(0))
         >>> with_precision(f, "bf16").merge(params).kernel[...].dtype
         dtype(bfloat16)
@@ -150,7 +149,7 @@ def with_precision(model: Functional, precision: str) -> Functional:
 
 
 def call_in_training(
-    part: Functional,
+    part: FunctionalModule,
     params: Params,
     variables: Params | None,
     batch: Batch,
@@ -280,7 +279,7 @@ def _init_variables(factory: ModuleFactory, shapes: _Parts) -> Any:
 
 def _make_functional(
     parts: _Parts, make_parts: Callable[[jax.Array], _Parts]
-) -> Functional:
+) -> FunctionalModule:
     """Returns the functions of a module.
 
     Args:
@@ -299,11 +298,15 @@ def _make_functional(
     }
 
     def export(params: Params) -> Any:
-        leaves = flatten(params).items()
-        return nest({module_paths[p]: x for p, x in leaves if p in module_paths})
+        leaves = flatten_mapping(params).items()
+        return unflatten_mapping(
+            {module_paths[p]: x for p, x in leaves if p in module_paths}
+        )
 
     def merge_with(params: Params, values: Mapping[Path, Any]) -> Any:
-        state = nest({**initial, **flatten(export(params)), **values})
+        state = unflatten_mapping(
+            {**initial, **flatten_mapping(export(params)), **values}
+        )
         return nnx.merge(parts.graph, state, parts.constants)
 
     def merge(params: Params) -> Any:
@@ -319,14 +322,14 @@ def _make_functional(
     for path, variable in params.items():
         dims[as_strings(path)] = _read_dims(variable)
         dtypes[".".join(as_strings(path))] = variable.get_value().dtype
-    return Functional(
+    return FunctionalModule(
         lambda key: _to_dict(make_parts(key).params),
         apply,
         merge,
         export,
-        nest(dims),
+        unflatten_mapping(dims),
         dtypes,
-        variables=make_trained_variables(
+        variables=make_variable_functions(
             parts.variables,
             parts.statistics,
             lambda key: _to_dict(make_parts(key).variables),
@@ -339,7 +342,9 @@ def _make_functional(
 
 def _to_dict(state: Any) -> Params:
     leaves = nnx.to_flat_state(state)
-    return nest({as_strings(path): get_plain_value(leaf) for path, leaf in leaves})
+    return unflatten_mapping(
+        {as_strings(path): get_plain_value(leaf) for path, leaf in leaves}
+    )
 
 
 def _read_dims(variable: Any) -> tuple[str, ...]:

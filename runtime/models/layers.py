@@ -5,7 +5,7 @@ A parameter's metadata `dims` holds one logical name a dim, such as `("embed", "
 made, and refuses to make it where there is none.)
 
 Weights are made as zeros that know their standard deviation (`std` in the metadata);
-`draw_weights` then draws those of a whole module at once, in fp32. One draw compiles
+`init_weights` then draws those of a whole module at once, in fp32. One draw compiles
 several times as fast as one a weight.
 """
 
@@ -18,8 +18,8 @@ import jax.numpy as jnp
 from flax import nnx
 from jax.custom_derivatives import custom_vjp
 
-from diamond.compiler.parallelism.layers.group import Group
-from diamond.compiler.parallelism.layers.precision import wide_einsum, widen_to_fp32
+from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 
 Dims = tuple[str, ...]
@@ -29,7 +29,7 @@ HEAD_STD = 0.1
 
 
 def normal_param(shape: Sequence[int], std: float, dims: Dims) -> nnx.Param[jax.Array]:
-    """Returns a parameter that `draw_weights` draws from N(0, std^2)."""
+    """Returns a parameter that `init_weights` draws from N(0, std^2)."""
     return nnx.Param(jnp.zeros(tuple(shape), jnp.float32), dims=dims, std=std)
 
 
@@ -40,7 +40,7 @@ def constant_param(
     return nnx.Param(jnp.full(tuple(shape), value, jnp.float32), dims=dims)
 
 
-def draw_weights(module: M, rngs: nnx.Rngs) -> M:
+def init_weights(module: M, rngs: nnx.Rngs) -> M:
     """Draws the weights of a module, in the order of their paths, and returns it.
 
     Its dropout layers, which are made without, get their random streams after that, so
@@ -48,7 +48,7 @@ def draw_weights(module: M, rngs: nnx.Rngs) -> M:
 
     Example:
         >>> dense = Dense((3,), (2,), ("embed", "mlp"), std=1.0)
-        >>> bool((draw_weights(dense, nnx.Rngs(0)).kernel[...] != 0).all())
+        >>> bool((init_weights(dense, nnx.Rngs(0)).kernel[...] != 0).all())
         True
     """
     state = nnx.state(module, nnx.Param)
@@ -116,7 +116,7 @@ class Dense(nnx.Module):
         flat, kernel = x.reshape(-1, size), self.kernel[...].reshape(size, -1)
         if size > kernel.shape[1] and jax.default_backend() == "cpu":
             kernel = transpose_gradient(kernel)
-        y = wide_einsum("ij,jk->ik", flat, kernel) if self.wide else flat @ kernel
+        y = fp32_einsum("ij,jk->ik", flat, kernel) if self.wide else flat @ kernel
         if self.adapter is not None:
             y = y + self.adapter(flat, self.column_group, self.row_group)
         if self.row_group is not None:
@@ -161,7 +161,7 @@ class RmsNorm(nnx.Module):
     """
 
     def __init__(
-        self, width: int, *, eps: float = 1e-6, group: Group | None = None
+        self, width: int, *, eps: float = 1e-6, group: DeviceGroup | None = None
     ) -> None:
         self.eps, self.group = eps, group
         self.scale = constant_param((width,), 1.0, ("embed",))

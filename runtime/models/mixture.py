@@ -15,7 +15,7 @@ import numpy as np
 from flax import nnx
 
 from diamond.compiler.parallelism.expert import (
-    EXPERT,
+    EXPERT_DIM,
     ExpertSlots,
     assign_to_experts,
     balance_loss,
@@ -52,7 +52,7 @@ class Mixture(nnx.Module):
         self.experts = experts
         self.gated = term.mlp == "swiglu"
         width, hidden = term.width, max(1, round(term.width * term.expansion))
-        num_local = axes.local_size(EXPERT, experts.experts)
+        num_local = axes.local_size(EXPERT_DIM, experts.experts)
         units = axes.local_size("mlp", hidden)
         self.group = axes.expert
         self.tensor = axes.tensor if units != hidden else None
@@ -67,12 +67,12 @@ class Mixture(nnx.Module):
         self.up = normal_param(
             (num_local, width, 1 + self.gated, units),
             1 / math.sqrt(width),
-            (EXPERT, "embed", "gate", "mlp"),
+            (EXPERT_DIM, "embed", "gate", "mlp"),
         )
         self.down = normal_param(
             (num_local, units, width),
             1 / math.sqrt(2 * term.layers * hidden),
-            (EXPERT, "mlp", "embed"),
+            (EXPERT_DIM, "mlp", "embed"),
         )
 
     def __call__(self, x: jax.Array) -> tuple[jax.Array, RoutingStats]:

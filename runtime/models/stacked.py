@@ -22,18 +22,20 @@ from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models.adapters import add_adapters
 from diamond.runtime.models.functional import (
-    Functional,
+    FunctionalModule,
     call_in_training,
-    functional,
+    functionalize,
     with_precision,
 )
-from diamond.runtime.models.layers import draw_weights
+from diamond.runtime.models.layers import init_weights
 from diamond.runtime.models.mixture import MixtureBlock
-from diamond.runtime.models.transformer import Block, EmbedAndHead
-from diamond.runtime.models.variables import TrainedVariables
+from diamond.runtime.models.transformer import EmbedAndHead, TransformerBlock
+from diamond.runtime.models.variables import VariableFunctions
 
 
-def with_stacked_blocks(model: Functional, order: Sequence[int]) -> Functional:
+def with_stacked_blocks(
+    model: FunctionalModule, order: Sequence[int]
+) -> FunctionalModule:
     """Returns a model whose blocks' parameters are stacked along a leading dim.
 
     Args:
@@ -70,7 +72,7 @@ def with_stacked_blocks(model: Functional, order: Sequence[int]) -> Functional:
         whole, are_statistics = variables, dict(variables.are_statistics)
         if BLOCKS in are_statistics:
             are_statistics[BLOCKS] = are_statistics[BLOCKS]["0"]
-        variables = TrainedVariables(
+        variables = VariableFunctions(
             init=lambda key: stack(whole.init(key)),
             merge=lambda params, values, *rest: whole.merge(
                 unstack(params), unstack(values), *rest
@@ -118,15 +120,17 @@ def make_transformer_parts(
     """
 
     def make_ends(rngs: nnx.Rngs) -> nnx.Module:
-        return draw_weights(EmbedAndHead(term, vocab, axes), rngs)
+        return init_weights(EmbedAndHead(term, vocab, axes), rngs)
 
     def make_block(rngs: nnx.Rngs) -> nnx.Module:
         if experts:
             return MixtureBlock(term, experts, axes)
-        return add_adapters(draw_weights(Block(term, axes), rngs), train.adapt, rngs)
+        return add_adapters(
+            init_weights(TransformerBlock(term, axes), rngs), train.adapt, rngs
+        )
 
-    ends = with_precision(functional(make_ends), train.precision)
-    block = with_precision(functional(make_block), train.precision)
+    ends = with_precision(functionalize(make_ends), train.precision)
+    block = with_precision(functionalize(make_block), train.precision)
 
     def embed(
         params: Params, variables: Params | None, batch: Batch

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from flax import nnx
+from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from diamond.compiler.step.task import Params
 from diamond.runtime.models.example_keys import KEY_WORDS, make_example_keys
@@ -22,7 +23,7 @@ from diamond.runtime.models.example_keys import KEY_WORDS, make_example_keys
 Path = tuple[Any, ...]
 
 
-class TrainedVariables(NamedTuple):
+class VariableFunctions(NamedTuple):
     """The variables of a module that are no parameters, and how they change.
 
     Attributes:
@@ -43,18 +44,18 @@ class TrainedVariables(NamedTuple):
     are_statistics: Any
 
 
-def make_trained_variables(
+def make_variable_functions(
     variables: Any,
     statistics: frozenset[Path],
     init: Callable[[jax.Array], Params],
     merge: Callable[[Params, Mapping[Path, Any]], Any],
-) -> TrainedVariables:
+) -> VariableFunctions:
     """Returns how a module's variables change in training.
 
     Args:
         variables: Their nnx state, or its shapes.
         statistics: Paths of the running averages of batch normalization.
-        init: As in `TrainedVariables`.
+        init: As in `VariableFunctions`.
         merge: (parameters, path of each variable -> its value) -> the module.
     """
     kinds = {path: type(variable) for path, variable in nnx.to_flat_state(variables)}
@@ -79,7 +80,7 @@ def make_trained_variables(
 
     def read(module: Any, before: Params) -> Params:
         after = dict(nnx.to_flat_state(nnx.state(module, nnx.Variable)))
-        return nest(
+        return unflatten_mapping(
             {
                 as_strings(path): value
                 if issubclass(kinds[path], nnx.RngState)
@@ -89,7 +90,7 @@ def make_trained_variables(
         )
 
     def start_next_step(variables: Params) -> Params:
-        return nest(
+        return unflatten_mapping(
             {
                 as_strings(path): value + 1
                 if issubclass(kinds[path], nnx.RngCount)
@@ -99,8 +100,12 @@ def make_trained_variables(
         )
 
     are_statistics = {as_strings(path): path in statistics for path in kinds}
-    return TrainedVariables(
-        init, merge_for_training, read, start_next_step, nest(are_statistics)
+    return VariableFunctions(
+        init,
+        merge_for_training,
+        read,
+        start_next_step,
+        unflatten_mapping(are_statistics),
     )
 
 
@@ -114,7 +119,7 @@ def get_plain_value(variable: Any) -> Any:
 
 def select_paths(tree: Params, paths: Mapping[Path, Any]) -> Iterator[tuple[Path, Any]]:
     """Yields a module's paths with their values in a nested dict, where it has them."""
-    flat = flatten(tree)
+    flat = flatten_mapping(tree)
     for path in paths:
         if as_strings(path) in flat:
             yield path, flat[as_strings(path)]
@@ -123,26 +128,6 @@ def select_paths(tree: Params, paths: Mapping[Path, Any]) -> Iterator[tuple[Path
 def as_strings(path: Path) -> tuple[str, ...]:
     """Returns a path whose indices into lists are text, as keys of dicts have to be."""
     return tuple(map(str, path))
-
-
-def nest(flat: Mapping[Path, Any]) -> dict[Any, Any]:
-    """Returns the nested dict of some paths; `flatten` undoes it."""
-    tree: dict[Any, Any] = {}
-    for path, leaf in flat.items():
-        branch = tree
-        for part in path[:-1]:
-            branch = branch.setdefault(part, {})
-        branch[path[-1]] = leaf
-    return tree
-
-
-def flatten(tree: Mapping[str, Any], prefix: Path = ()) -> dict[Path, Any]:
-    """Returns the path of each leaf of a nested dict, with the leaf."""
-    flat: dict[Path, Any] = {}
-    for key, value in tree.items():
-        path = (*prefix, key)
-        flat |= flatten(value, path) if isinstance(value, Mapping) else {path: value}
-    return flat
 
 
 def _fold_in(keys: jax.Array, numbers: jax.Array) -> jax.Array:

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from diamond.compiler.parallelism.stages.optimizer_by_blocks import by_blocks
+from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
 from diamond.compiler.step.task import (
     Batch,
     Mean,
@@ -21,7 +21,7 @@ from diamond.compiler.step.task import (
 from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.training import Train
-from diamond.runtime.models import Functional
+from diamond.runtime.models import FunctionalModule
 from diamond.runtime.models.adapters import train_adapters
 from diamond.runtime.models.build import apply_with_metrics, apply_with_penalty
 from diamond.runtime.models.functional import with_precision
@@ -47,7 +47,7 @@ Metrics = dict[str, float]
 
 def build_task(
     train: Train,
-    model: Functional,
+    model: FunctionalModule,
     loss: UserLoss | None = None,
     optimizer: optax.GradientTransformation | None = None,
     num_stacked: int = 0,
@@ -74,7 +74,9 @@ def build_task(
         key = jax.eval_shape(lambda: jax.random.key(0))
         check_mask(train.optimizer, jax.eval_shape(model.init, key))
     else:
-        transformation = by_blocks(optimizer, num_stacked) if num_stacked else optimizer
+        transformation = (
+            vmap_over_blocks(optimizer, num_stacked) if num_stacked else optimizer
+        )
         _check_optimizer_init(transformation, model)
     check_dtypes(model, train.precision)
     if loss is None:
@@ -90,7 +92,9 @@ def build_task(
     return task._replace(user_optimizer=optimizer, is_optimizer_named=is_named)
 
 
-def make_mean_loss(model: Functional, losses: ExampleLosses) -> Callable[..., Any]:
+def make_mean_loss(
+    model: FunctionalModule, losses: ExampleLosses
+) -> Callable[..., Any]:
     """Returns a function (parameters, batch, groups of tokens) -> mean loss, or `Mean`.
 
     The loss includes the model's own penalty, such as that of uneven expert routing.
@@ -110,7 +114,7 @@ def make_mean_loss(model: Functional, losses: ExampleLosses) -> Callable[..., An
 
 
 def _build_with_scheme_loss(
-    train: Train, model: Functional, optimizer: optax.GradientTransformation
+    train: Train, model: FunctionalModule, optimizer: optax.GradientTransformation
 ) -> Task:
     term = train.loss
     losses = make_example_losses(train.loss)
@@ -151,7 +155,9 @@ def _build_with_scheme_loss(
 
 
 def _build_with_own_loss(
-    model: Functional, user_loss: UserLoss, optimizer: optax.GradientTransformation
+    model: FunctionalModule,
+    user_loss: UserLoss,
+    optimizer: optax.GradientTransformation,
 ) -> Task:
     def loss(params: Params, batch: Batch) -> jax.Array:
         return user_loss(model.merge(params), batch)
@@ -175,7 +181,7 @@ def _build_with_own_loss(
 
 
 def _check_optimizer_init(
-    optimizer: optax.GradientTransformation, model: Functional
+    optimizer: optax.GradientTransformation, model: FunctionalModule
 ) -> None:
     """Refuses an optimizer that cannot be initialized with the model's parameters."""
     if not hasattr(optimizer, "update"):

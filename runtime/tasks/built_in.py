@@ -25,7 +25,7 @@ from diamond.dsl.vocabulary.traits import has_numeric_targets
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.open_sites import open_scheme_data
 from diamond.runtime.data.text import TextDataset
-from diamond.runtime.models import Functional, functional, module_factory
+from diamond.runtime.models import FunctionalModule, functionalize, make_module_factory
 from diamond.runtime.models.functional import with_precision
 from diamond.runtime.models.stacked import make_transformer_parts, with_stacked_blocks
 from diamond.runtime.tasks.build_task import UserLoss, build_task, make_mean_loss
@@ -40,7 +40,7 @@ CACHE_SIZE = 32
 
 
 class _ModelSpec(NamedTuple):
-    """All that a built-in model depends on; see `module_factory`."""
+    """All that a built-in model depends on; see `make_module_factory`."""
 
     term: Model
     inputs: tuple[int, ...]
@@ -110,9 +110,9 @@ def make_built_in_task(
 
 
 @functools.lru_cache(maxsize=CACHE_SIZE)
-def _make_part(model: _ModelSpec, axes: ModelAxes) -> Functional:
+def _make_part(model: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
     """Returns one device's part of a model."""
-    factory = module_factory(
+    factory = make_module_factory(
         model.term,
         model.inputs,
         model.num_outputs,
@@ -123,7 +123,7 @@ def _make_part(model: _ModelSpec, axes: ModelAxes) -> Functional:
         separator=model.separator,
         adapt=model.adapt,
     )
-    return functional(factory)
+    return functionalize(factory)
 
 
 def _build_model_task(
@@ -178,7 +178,7 @@ def _build_model_task(
 
     task = build_task(train, whole, None, optimizer)._replace(sharded_loss=sharded_loss)
 
-    def make_trained_part(axes: ModelAxes) -> tuple[Functional, ModelLoss]:
+    def make_trained_part(axes: ModelAxes) -> tuple[FunctionalModule, ModelLoss]:
         part = _make_part(model, axes)
         return part, make_model_loss(train, num_outputs, axes.tensor)
 

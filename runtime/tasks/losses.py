@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from diamond.compiler.parallelism.layers.group import Group
+from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import (
     round_to_bf16,
     widen_to_fp32,
@@ -23,7 +23,7 @@ ExampleLosses = Callable[[jax.Array, jax.Array], jax.Array | Mean]
 
 
 def make_example_losses(
-    term: Loss, num_outputs: int | None = None, group: Group | None = None
+    term: Loss, num_outputs: int | None = None, group: DeviceGroup | None = None
 ) -> ExampleLosses:
     """Returns (outputs, targets) -> one loss an example, for a loss of the language.
 
@@ -69,7 +69,7 @@ def make_example_losses(
 
 
 def make_model_loss(
-    train: Train, num_outputs: int | None = None, group: Group | None = None
+    train: Train, num_outputs: int | None = None, group: DeviceGroup | None = None
 ) -> Callable[[Any, Mapping[str, jax.Array]], Any]:
     """Returns a scheme's loss as a caller would write it, `(model, batch) -> loss`.
 
@@ -117,7 +117,7 @@ def mean_loss(losses: jax.Array | Mean) -> jax.Array | Mean:
 def cross_entropy(
     logits: jax.Array,
     targets: jax.Array,
-    group: Group | None = None,
+    group: DeviceGroup | None = None,
     smoothing: float = 0.0,
 ) -> jax.Array:
     """Returns the negative log-likelihood of integer targets, in nats, an example.
@@ -150,7 +150,7 @@ def cross_entropy(
 
 
 def _class_losses(
-    logits: jax.Array, targets: jax.Array, group: Group | None, smoothing: float
+    logits: jax.Array, targets: jax.Array, group: DeviceGroup | None, smoothing: float
 ) -> jax.Array:
     """Returns the loss of each target, `[examples, ...]`."""
     logits = widen_to_fp32(logits)

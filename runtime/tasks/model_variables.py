@@ -13,7 +13,7 @@ import jax
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, ModelVariables, Task
 from diamond.dsl.vocabulary.training import Train
-from diamond.runtime.models import Functional
+from diamond.runtime.models import FunctionalModule
 from diamond.runtime.tasks.precision import make_rounding, widen_to_fp64
 
 ModelLoss = Callable[[Any, Batch], Any]
@@ -22,8 +22,8 @@ ModelLoss = Callable[[Any, Batch], Any]
 def add_model_variables(
     task: Task,
     train: Train,
-    model: Functional,
-    make_part: Callable[[ModelAxes], tuple[Functional, ModelLoss]],
+    model: FunctionalModule,
+    make_part: Callable[[ModelAxes], tuple[FunctionalModule, ModelLoss]],
     *,
     is_user_loss: bool = False,
 ) -> Task:

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from diamond.compiler.parallelism.layers.precision import round_to_bf16, widen_to_fp32
 from diamond.compiler.step.task import Batch, Mean, Params, Task, split_aux
-from diamond.runtime.models import Functional
+from diamond.runtime.models import FunctionalModule
 from diamond.runtime.tasks.user_pipeline import Rounding
 
 # The dtypes that a model's own parameters may have; for fp64 fp32 is widened.
@@ -34,7 +34,7 @@ def make_rounding(precision: str, is_user_loss: bool) -> Rounding:
     return Rounding(widen, widen, keep)
 
 
-def check_dtypes(model: Functional, precision: str) -> None:
+def check_dtypes(model: FunctionalModule, precision: str) -> None:
     """Refuses a model whose parameters have a dtype that the precision excludes.
 
     Raises:

@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.models import ModuleFactory, functional
+from diamond.runtime.models import ModuleFactory, functionalize
 from diamond.runtime.models.stacked import with_stacked_blocks
 from diamond.runtime.tasks.build_task import UserLoss, build_task
 from diamond.runtime.tasks.built_in import find_experts, make_built_in_task
@@ -109,7 +109,7 @@ def _make_task(
         )
     pipeline = next(active_strategies(scheme, Pipeline), None)
     if pipeline is None:
-        whole = functional(model)
+        whole = functionalize(model)
         task = build_task(train, whole, loss, optimizer)
         user_loss = make_model_loss(train) if loss is None else loss
         task = add_model_variables(

@@ -16,7 +16,7 @@ from diamond.dsl.vocabulary.plugins import PluginLoss, PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.models import ModuleFactory
-from diamond.runtime.models.functional import take_part
+from diamond.runtime.models.functional import select_submodule
 from diamond.runtime.tasks.build_task import UserLoss
 from diamond.runtime.tasks.metrics import add_metrics
 from diamond.runtime.tasks.task import make_task
@@ -132,7 +132,7 @@ def describe_module(model: nnx.Module | ModuleFactory) -> str:
     """
     if isinstance(model, nnx.Module):
         return _describe(model)
-    make_and_describe: Any = take_part(model, _describe)
+    make_and_describe: Any = select_submodule(model, _describe)
     texts: list[str] = []  # a text is no array, which `eval_shape` could return
     jax.eval_shape(lambda: texts.append(make_and_describe(nnx.Rngs(0))))
     return texts[0]

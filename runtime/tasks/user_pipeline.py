@@ -34,11 +34,11 @@ from diamond.dsl.legality.parallelism.pipeline import (
 )
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.models.functional import (
-    Functional,
+    FunctionalModule,
     ModuleFactory,
     call_in_training,
-    functional,
-    take_part,
+    functionalize,
+    select_submodule,
 )
 from diamond.runtime.tasks.loss_probe import (
     Loss,
@@ -78,9 +78,9 @@ class SplitModule(NamedTuple):
     """
 
     name: str
-    whole: Functional
-    ends: Functional
-    block: Functional
+    whole: FunctionalModule
+    ends: FunctionalModule
+    block: FunctionalModule
     num_blocks: int
 
     def apply_parts(self, params: Params, call: ModelCall) -> Any:
@@ -113,9 +113,9 @@ def split_module(model: nnx.Module | ModuleFactory) -> SplitModule:
     )
     return SplitModule(
         name,
-        functional(model),
-        functional(take_part(model, Ends)),
-        functional(take_part(model, lambda module: module.blocks[0])),
+        functionalize(model),
+        functionalize(select_submodule(model, Ends)),
+        functionalize(select_submodule(model, lambda module: module.blocks[0])),
         num_blocks,
     )
 
@@ -209,7 +209,7 @@ def inspect_module(
     """Returns what `read` tells of a module, without computing its parameters."""
     if isinstance(model, nnx.Module):
         return read(model)
-    make_and_read, results = take_part(model, read), []
+    make_and_read, results = select_submodule(model, read), []
     # The answer is no array, which `eval_shape` could return.
     jax.eval_shape(lambda: results.append(make_and_read(nnx.Rngs(0))))
     return results[0]

@@ -22,8 +22,8 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from diamond.compiler.parallelism.ensemble import average_predictions
-from diamond.compiler.program.build import build
-from diamond.compiler.program.executables import put_global_array
+from diamond.compiler.program.batches import put_global_array
+from diamond.compiler.program.build import build_program
 from diamond.compiler.step.task import Batch, Params, Predictions, Task
 from diamond.dsl.vocabulary import Distill, Scheme
 from diamond.dsl.vocabulary.scheme import student_of
@@ -101,8 +101,8 @@ def compile_student(
 
     labels = {TEACHER_LOGITS: jax.eval_shape(label, members, shapes)}
     distillation = make_distillation_task(task, _distill_term(scheme))
-    trainer = build(student, distillation, shapes | labels, devices)
-    evaluator = build(student, task, shapes, devices)
+    trainer = build_program(student, distillation, shapes | labels, devices)
+    evaluator = build_program(student, task, shapes, devices)
     replicated = NamedSharding(trainer.mesh, PartitionSpec())
     members = jax.tree.map(
         lambda leaf: put_global_array(leaf, leaf.shape, replicated), members

@@ -13,15 +13,14 @@ from diamond.compiler.islands.server import describe_pushes
 from diamond.compiler.passes.run_passes import verify_tensors
 from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan
-from diamond.compiler.program.activation_memory import add_activation_memory
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.certify import Certificate, CertificateError
+from diamond.compiler.program.estimates import add_activation_memory, add_flops
 from diamond.compiler.program.explain import explain
-from diamond.compiler.program.flops import add_flops
 from diamond.compiler.program.interruptions import describe_interruptions
 from diamond.compiler.program.overlap_plan import (
     can_overlap,
-    has_late_means,
+    has_delayed_means,
     split_devices,
 )
 from diamond.compiler.program.program import Program
@@ -136,7 +135,7 @@ class Session:
             overlap = has_twins and can_overlap(self.plan)
             if has_twins and not overlap:
                 mesh_devices, _ = split_devices(mesh_devices)
-            return build(
+            return build_program(
                 self.scheme,
                 self.task,
                 self.data.example_shapes(),
@@ -242,7 +241,7 @@ def open_session(
                 f"the {engine} engine runs in one process, not in {num_processes}"
             )
         devices_per_process(scheme.mesh, num_processes)  # raises if it is no integer
-    has_twins = engine == "mesh" and has_late_means(scheme)
+    has_twins = engine == "mesh" and has_delayed_means(scheme)
     has_twins &= num_processes > 1 if overlap is None else overlap
     prepare_devices = functools.partial(
         devices.prepare_devices,

@@ -27,7 +27,7 @@ from diamond.dsl.vocabulary.hugging_face import (
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.files import parse_json
-from diamond.runtime.models.adapters import NAME
+from diamond.runtime.models.adapters import ADAPTER_KEY
 from diamond.runtime.weights.lazy import Stack, Tensor
 from diamond.runtime.weights.safetensors import SINGLE, Tensors, write_tensors
 
@@ -185,10 +185,10 @@ def write_adapter(scheme: Scheme, tensors: Tensors, folder: Path) -> None:
     modules = set()
     for row in _list_rows(term):
         path = row.ours.removesuffix(".kernel")
-        if f"{path}.{NAME}.a" not in tensors or row.rows is None:
+        if f"{path}.{ADAPTER_KEY}.a" not in tensors or row.rows is None:
             continue
-        a = tensors[f"{path}.{NAME}.a"].reshape(row.rows, -1)
-        b = tensors[f"{path}.{NAME}.b"]
+        a = tensors[f"{path}.{ADAPTER_KEY}.a"].reshape(row.rows, -1)
+        b = tensors[f"{path}.{ADAPTER_KEY}.b"]
         # Stacked maps, such as q, k and v, have one A and a part of B each.
         parts = [b] if row.dim is None else list(np.moveaxis(b, row.dim, 0))
         for name, part in zip(row.theirs, parts, strict=True):

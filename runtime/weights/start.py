@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from numpy.typing import NDArray
 
 from diamond.compiler.step.model_variables import join_trees
@@ -18,8 +19,7 @@ from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.failures import DataError, InvalidSchemeError
-from diamond.runtime.models.adapters import is_of_adapter
-from diamond.runtime.models.variables import flatten, nest
+from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.weights.hugging_face import to_diamond
 from diamond.runtime.weights.lazy import Stack, Tensor
 from diamond.runtime.weights.safetensors import read_tensors
@@ -97,7 +97,7 @@ def replace_drawn(task: Task, tensors: Mapping[str, Tensor], name: str) -> Task:
     slots = {
         path: slot
         for path, slot in _name_slots(task, shapes).items()
-        if path in tensors or not is_of_adapter(path)  # which begin anew
+        if path in tensors or not is_adapter_param(path)  # which begin anew
     }
     _check_tensors(slots, tensors, name)
 
@@ -105,15 +105,17 @@ def replace_drawn(task: Task, tensors: Mapping[str, Tensor], name: str) -> Task:
 
     def init(key: jax.Array) -> Params:
         # What is drawn for nothing is left out by XLA: a large model took minutes.
-        drawn = flatten(task.init(key)).items()
-        return nest({p: jnp.zeros_like(x) if p in replaced else x for p, x in drawn})
+        drawn = flatten_mapping(task.init(key)).items()
+        return unflatten_mapping(
+            {p: jnp.zeros_like(x) if p in replaced else x for p, x in drawn}
+        )
 
     def start(drawn: Params) -> Params:
         parts: dict[tuple[str, ...], dict[int | None, Tensor]] = {}
         for name, slot in _name_slots(task, drawn).items():
             if name in tensors:
                 parts.setdefault(slot.path, {})[slot.block] = tensors[name]
-        flat = flatten(drawn)
+        flat = flatten_mapping(drawn)
         for path, blocks in parts.items():
             is_stacked = None not in blocks
             whole = (
@@ -123,7 +125,7 @@ def replace_drawn(task: Task, tensors: Mapping[str, Tensor], name: str) -> Task:
             )
             # Each drawn array is freed before the next tensor is read.
             flat[path] = _put(whole, flat.pop(path))
-        return nest({path: flat[path] for path in flatten(drawn)})
+        return unflatten_mapping({path: flat[path] for path in flatten_mapping(drawn)})
 
     return task._replace(init=init, start=start)
 
@@ -141,10 +143,10 @@ def _name_slots(task: Task, params: Params) -> dict[str, _Slot]:
     """Returns the place of each array by its path in the module, with dots."""
     slots = {
         path: _Slot(path, leaf.shape)
-        for path, leaf in flatten(params).items()
+        for path, leaf in flatten_mapping(params).items()
         if jax.numpy.issubdtype(leaf.dtype, np.floating)  # else counts and the like
     }
-    exported = flatten(task.export(nest(slots)))
+    exported = flatten_mapping(task.export(unflatten_mapping(slots)))
     return {".".join(map(str, path)): slot for path, slot in exported.items()}
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import jax
 
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.rules import check_legality
@@ -45,7 +45,7 @@ def program_of(
         name: jax.ShapeDtypeStruct(array.shape, array.dtype)
         for name, array in tiny_batch(0, examples_of(scheme)).items()
     }
-    return build(scheme, task or task_of(scheme), shapes, overlap=overlap)
+    return build_program(scheme, task or task_of(scheme), shapes, overlap=overlap)
 
 
 def checked(scheme: Scheme) -> Scheme:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from diamond.compiler.plan.plan import distinct_due_exchanges
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.vocabulary import (
     Asynchronous,
@@ -136,7 +136,7 @@ def test_a_rule_that_begins_later_begins_as_at_the_start(name) -> None:
         name: jax.ShapeDtypeStruct(array.shape, array.dtype)
         for name, array in tiny_batch(0).items()
     }
-    direct = build(alone, task, shapes)
+    direct = build_program(alone, task, shapes)
     state = direct.init(jax.random.key(0))
     for step in range(3, 12):
         begun, _ = later.step(begun, tiny_batch(step))

@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import (
     Elastic,
     Gossip,
@@ -98,7 +98,7 @@ def _stopped(scheme, step):
         name: jax.ShapeDtypeStruct(array.shape, array.dtype)
         for name, array in tiny_batch(0, examples_of(scheme)).items()
     }
-    return build(scheme, task, shapes)
+    return build_program(scheme, task, shapes)
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ import jax
 import pytest
 
 import diamond
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.rules import check_legality
@@ -112,7 +112,7 @@ def _build_own(scheme: Scheme, model: Any) -> Program:
     if model is Layered:  # its stages depend on the scheme
         return diamond.compile(scheme, model=model, loss=squares, batch=batch_at(0))
     shapes = {n: jax.ShapeDtypeStruct(x.shape, x.dtype) for n, x in batch_at(0).items()}
-    return build(scheme, _make_task(scheme.train, model), shapes)
+    return build_program(scheme, _make_task(scheme.train, model), shapes)
 
 
 @functools.cache

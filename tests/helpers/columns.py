@@ -6,7 +6,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Mlp, Scheme
@@ -47,7 +47,7 @@ def _task(scheme: Scheme) -> Task:
 
 def columns_program(scheme: Scheme) -> Program:
     """Compiles such a scheme."""
-    return build(scheme, columns_task(scheme), Images().example_shapes())
+    return build_program(scheme, columns_task(scheme), Images().example_shapes())
 
 
 def images_at(step: int) -> dict[str, np.ndarray]:

@@ -5,7 +5,7 @@ import functools
 import random
 from typing import Any
 
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.rules import check_legality
@@ -53,7 +53,7 @@ def _task(scheme: Scheme) -> Task:
 
 def mixed_program(scheme: Scheme) -> Program:
     """Compiles such a scheme."""
-    return build(scheme, task_of(scheme), Tokens().example_shapes())
+    return build_program(scheme, task_of(scheme), Tokens().example_shapes())
 
 
 def drawn_mixtures(number: int, precision: str = "fp64") -> list[Scheme]:

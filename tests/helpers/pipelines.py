@@ -5,7 +5,7 @@ import functools
 import random
 from typing import Any
 
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.rules import check_legality
@@ -55,7 +55,7 @@ def piped_task(scheme: Scheme) -> Task:
 
 def piped_program(scheme: Scheme) -> Program:
     """Compiles such a scheme."""
-    return build(scheme, piped_task(scheme), Tokens().example_shapes())
+    return build_program(scheme, piped_task(scheme), Tokens().example_shapes())
 
 
 def drawn_pipes(number: int) -> list[Scheme]:

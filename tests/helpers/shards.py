@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.rules import check_legality
@@ -91,7 +91,7 @@ def _task(scheme: Scheme) -> Task:
 
 def cut_program(scheme: Scheme) -> Program:
     """Compiles such a scheme."""
-    return build(scheme, task_of(scheme), Tokens().example_shapes())
+    return build_program(scheme, task_of(scheme), Tokens().example_shapes())
 
 
 def tokens_at(step: int) -> dict[str, np.ndarray]:

@@ -23,7 +23,7 @@ from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to
 from diamond.compiler.parallelism.layers.remat import SUMMED
 
 
-class Group(NamedTuple):
+class DeviceGroup(NamedTuple):
     """The devices along one mesh axis, inside `shard_map`.
 
     Attributes:

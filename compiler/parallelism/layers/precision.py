@@ -46,7 +46,7 @@ def widen_to_fp32(x: jax.Array) -> jax.Array:
     return x.astype(jnp.promote_types(x.dtype, jnp.float32))
 
 
-def wide_einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
+def fp32_einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
     """Returns an einsum of two arrays of one type, in at least fp32.
 
     Gradients are rounded to the type of the arrays first, so that their products are
@@ -54,7 +54,7 @@ def wide_einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
 
     Example:
         >>> x = jnp.ones((2, 3), jnp.bfloat16)
-        >>> wide_einsum("ij,kj->ik", x, x).dtype
+        >>> fp32_einsum("ij,kj->ik", x, x).dtype
         dtype('float32')
     """
     wide = jnp.promote_types(a.dtype, jnp.float32)

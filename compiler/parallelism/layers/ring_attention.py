@@ -50,7 +50,7 @@ import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 from jax.custom_derivatives import custom_vjp
 
-from diamond.compiler.parallelism.layers.group import Group
+from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.remat import SUMMED
 
 Pair = tuple[jax.Array, jax.Array]
@@ -71,7 +71,7 @@ class SoftmaxSums(NamedTuple):
     mix: jax.Array
 
 
-class QueryGradients(NamedTuple):
+class QueryResiduals(NamedTuple):
     """What the gradient needs of a chunk's tokens.
 
     Attributes:
@@ -121,7 +121,7 @@ def merge_sums(first: SoftmaxSums, second: SoftmaxSums) -> SoftmaxSums:
 
 
 def attend_chunk_vjp(
-    asked: QueryGradients, k: jax.Array, v: jax.Array, *, is_causal: bool = False
+    asked: QueryResiduals, k: jax.Array, v: jax.Array, *, is_causal: bool = False
 ) -> tuple[jax.Array, Pair]:
     """Returns the gradients by the queries, and by the keys and values."""
     q, logs, back, delta = asked
@@ -182,7 +182,9 @@ class _Gradients(NamedTuple):
     late: Pair
 
 
-def ring_attention(q: jax.Array, k: jax.Array, v: jax.Array, ring: Group) -> jax.Array:
+def ring_attention(
+    q: jax.Array, k: jax.Array, v: jax.Array, ring: DeviceGroup
+) -> jax.Array:
     """Mixes `v` of all devices by the causal softmax of `q k / sqrt(head_dim)`.
 
     Sums are computed in at least fp32.
@@ -215,7 +217,7 @@ def ring_attention(q: jax.Array, k: jax.Array, v: jax.Array, ring: Group) -> jax
     return mix
 
 
-def _forward(q: jax.Array, k: jax.Array, v: jax.Array, ring: Group) -> Pair:
+def _forward(q: jax.Array, k: jax.Array, v: jax.Array, ring: DeviceGroup) -> Pair:
     """Returns the mixes, and the logarithms of the sums of exponentials."""
     early, late = _halves(q / math.sqrt(q.shape[-1]))
     keys, values = _halves(k), _halves(v)
@@ -244,7 +246,7 @@ def _forward(q: jax.Array, k: jax.Array, v: jax.Array, ring: Group) -> Pair:
 
 
 def _backward(
-    residuals: Any, cotangent: jax.Array, ring: Group
+    residuals: Any, cotangent: jax.Array, ring: DeviceGroup
 ) -> tuple[jax.Array, ...]:
     """Returns the gradients by this device's queries, keys and values."""
     q, k, v, out, logs = residuals
@@ -274,13 +276,13 @@ def _backward(
     return tuple(x.astype(q.dtype) for x in (by_q, by_k, by_v))
 
 
-def _is_before(number: jax.Array, ring: Group) -> jax.Array:
+def _is_before(number: jax.Array, ring: DeviceGroup) -> jax.Array:
     """Whether a step brings the keys of a device with a lower rank."""
     return number <= ring.rank
 
 
 def _own_gradients(
-    early: QueryGradients, late: QueryGradients, keys: Pair, values: Pair
+    early: QueryResiduals, late: QueryResiduals, keys: Pair, values: Pair
 ) -> _Gradients:
     """Returns the gradients of the attention to a device's own keys and values."""
     first, seen_early = attend_chunk_vjp(early, keys[0], values[0], is_causal=True)
@@ -290,8 +292,8 @@ def _own_gradients(
 
 
 def _received_gradients(
-    early: QueryGradients,
-    late: QueryGradients,
+    early: QueryResiduals,
+    late: QueryResiduals,
     keys: Pair,
     values: Pair,
     is_before: jax.Array,
@@ -311,11 +313,11 @@ def _received_gradients(
 
 def _halve_queries(
     q: jax.Array, logs: jax.Array, back: jax.Array, delta: jax.Array
-) -> tuple[QueryGradients, QueryGradients]:
+) -> tuple[QueryResiduals, QueryResiduals]:
     by_tokens = zip(_halves(q), _halves(back), strict=True)
     by_heads = zip(_halves(logs, 2), _halves(delta, 2), strict=True)
     early, late = (
-        QueryGradients(q, logs, back, delta)
+        QueryResiduals(q, logs, back, delta)
         for (q, back), (logs, delta) in zip(by_tokens, by_heads, strict=True)
     )
     return early, late

@@ -22,7 +22,7 @@ class _EachLeftOut(optax.MaskedNode):  # type: ignore[misc]
     """Stands for blocks that an optimizer masks one by one, not as a whole."""
 
 
-def by_blocks(
+def vmap_over_blocks(
     optimizer: optax.GradientTransformation, num: int
 ) -> optax.GradientTransformation:
     """Returns an optimizer for stacked blocks, given one for the model's own tree.
@@ -37,7 +37,7 @@ def by_blocks(
         >>> matrices = lambda params: jax.tree.map(lambda x: x.ndim > 1, params)
         >>> decay = optax.add_decayed_weights(1.0, mask=matrices)
         >>> x = {"blocks": {"bias": jax.numpy.ones((2, 3))}}
-        >>> stacked = by_blocks(decay, 2)
+        >>> stacked = vmap_over_blocks(decay, 2)
         >>> updates, _ = stacked.update(x, stacked.init(x), x)
         >>> float(updates["blocks"]["bias"].sum())  # and 12 without it
         6.0

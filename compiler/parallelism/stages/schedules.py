@@ -62,22 +62,22 @@ from diamond.compiler.parallelism.stages.table import (
     Column,
     Done,
     Kind,
-    Table,
+    ScheduleTable,
     Work,
     is_ready,
     list_done,
     schedule_work,
-    verify,
+    verify_table,
 )
 from diamond.compiler.plan import MeshAxis
 from diamond.dsl import vocabulary
 
 
-def gpipe(stages: int, microbatches: int) -> Table:
+def gpipe(stages: int, microbatches: int) -> ScheduleTable:
     """Returns the table.
 
     Example:
-        >>> gpipe(2, 3).bubble, gpipe(2, 3).max_held(0)
+        >>> gpipe(2, 3).bubble, gpipe(2, 3).max_live_inputs(0)
         (0.25, 3)
     """
     numbers = range(microbatches)
@@ -86,12 +86,12 @@ def gpipe(stages: int, microbatches: int) -> Table:
     return schedule_work([forwards + backwards] * stages, microbatches, 1)
 
 
-def one_f_one_b(stages: int, microbatches: int) -> Table:
+def one_f_one_b(stages: int, microbatches: int) -> ScheduleTable:
     """Returns the table.
 
     Example:
         >>> table = one_f_one_b(2, 4)
-        >>> table.bubble, table.max_held(0), table.max_held(1)
+        >>> table.bubble, table.max_live_inputs(0), table.max_live_inputs(1)
         (0.2, 2, 1)
     """
     orders = [order_one_f_one_b(stage, stages, microbatches) for stage in range(stages)]
@@ -117,7 +117,7 @@ def alternate(
     return [*forwards[:first], *turns, *remaining]
 
 
-def interleaved(stages: int, microbatches: int, chunks: int) -> Table:
+def interleaved(stages: int, microbatches: int, chunks: int) -> ScheduleTable:
     """Returns the table.
 
     Raises:
@@ -147,7 +147,7 @@ def _work(kind: Kind, number: int, stages: int, chunks: int) -> Work:
     return Work(kind, group * stages + member, chunk)
 
 
-Maker = Callable[[int, int, int], Table]
+Maker = Callable[[int, int, int], ScheduleTable]
 
 SCHEDULES: dict[str, Maker] = {
     "gpipe": lambda stages, microbatches, chunks: gpipe(stages, microbatches),
@@ -161,7 +161,7 @@ SCHEDULES: dict[str, Maker] = {
 }
 
 
-def make_table(term: vocabulary.Pipeline, stages: int) -> Table:
+def make_table(term: vocabulary.Pipeline, stages: int) -> ScheduleTable:
     """Returns the verified table of a term of the language.
 
     Raises:
@@ -177,15 +177,15 @@ def make_table(term: vocabulary.Pipeline, stages: int) -> Table:
         raise ValueError(
             f"`{term.schedule}` has one chunk per stage, not {term.chunks}"
         )
-    verify(table)
+    verify_table(table)
     return table
 
 
-def zero_bubble(stages: int, microbatches: int) -> Table:
+def zero_bubble(stages: int, microbatches: int) -> ScheduleTable:
     """Returns the table.
 
     Example:
-        >>> zero_bubble(2, 4).bubble, zero_bubble(2, 4).max_held(1)
+        >>> zero_bubble(2, 4).bubble, zero_bubble(2, 4).max_live_inputs(1)
         (0.07692307692307693, 2)
     """
     orders = [order_one_f_one_b(stage, stages, microbatches) for stage in range(stages)]
@@ -202,7 +202,7 @@ def zero_bubble(stages: int, microbatches: int) -> Table:
                 weights[stage].append(Work("W", work.microbatch))
         done |= list_done(column, stages)
         ticks.append(column)
-    return Table(stages, microbatches, 1, tuple(ticks))
+    return ScheduleTable(stages, microbatches, 1, tuple(ticks))
 
 
 def _take_next(
@@ -218,7 +218,7 @@ def _take_next(
     return weights.pop(0) if weights else None
 
 
-def pipeline_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
+def find_pipeline_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
     """Returns the axis whose devices are stages, if there are several."""
     return next(
         (a for a in axes if isinstance(a.strategy, vocabulary.Pipeline) and a.size > 1),
@@ -228,11 +228,11 @@ def pipeline_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
 
 def count_microbatches(axes: Sequence[MeshAxis]) -> int:
     """Returns the number of microbatches of a pipeline."""
-    axis = pipeline_axis(axes)
+    axis = find_pipeline_axis(axes)
     return _pipeline_term(axis).microbatches if axis else 1
 
 
-def make_axis_table(axis: MeshAxis) -> Table:
+def make_axis_table(axis: MeshAxis) -> ScheduleTable:
     """Returns the schedule of a pipeline."""
     return make_table(_pipeline_term(axis), axis.size)
 

@@ -9,14 +9,14 @@ reused, so a buffer has as many as the busiest stage uses at once.
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from diamond.compiler.parallelism.stages.table import Kind, Table
+from diamond.compiler.parallelism.stages.table import Kind, ScheduleTable
 
-NOWHERE = -1
+UNUSED = -1
 KINDS: tuple[Kind | None, ...] = (None, "F", "B", "W")
 
 
 class StageTick(NamedTuple):
-    """What one stage does at one tick; `NOWHERE` for unused slots.
+    """What one stage does at one tick; `UNUSED` for unused slots.
 
     Attributes:
         kind: Index into `KINDS`.
@@ -33,12 +33,12 @@ class StageTick(NamedTuple):
     kind: int = 0
     microbatch: int = 0
     chunk: int = 0
-    position: int = NOWHERE
-    input: int = NOWHERE
-    gradient: int = NOWHERE
-    kept: int = NOWHERE
-    arriving_input: int = NOWHERE
-    arriving_gradient: int = NOWHERE
+    position: int = UNUSED
+    input: int = UNUSED
+    gradient: int = UNUSED
+    kept: int = UNUSED
+    arriving_input: int = UNUSED
+    arriving_gradient: int = UNUSED
 
 
 class Slots(NamedTuple):
@@ -68,7 +68,7 @@ class SlottedTable(NamedTuple):
 class _Times:
     """The tick of each piece of work, by (kind, microbatch, position)."""
 
-    table: Table
+    table: ScheduleTable
     at: dict[tuple[str, int, int], int]
 
     def assign(self, begin: tuple[Kind, int], end: Kind) -> Slots:
@@ -102,7 +102,7 @@ class _Times:
         return Slots(slots, max(map(len, buffers)))
 
 
-def assign_slots(table: Table) -> SlottedTable:
+def assign_slots(table: ScheduleTable) -> SlottedTable:
     """Returns a table with slots.
 
     Example:
@@ -131,9 +131,9 @@ def assign_slots(table: Table) -> SlottedTable:
                 work.microbatch,
                 work.chunk,
                 key[1],
-                inputs.of.get(key, NOWHERE),
-                gradients.of.get(key, NOWHERE),
-                kept.of.get(key, NOWHERE),
+                inputs.of.get(key, UNUSED),
+                gradients.of.get(key, UNUSED),
+                kept.of.get(key, UNUSED),
             )
         before, after = (stage - 1) % table.stages, (stage + 1) % table.stages
         return row._replace(
@@ -151,11 +151,11 @@ def assign_slots(table: Table) -> SlottedTable:
 
 
 def _find_arrival_slot(
-    table: Table, tick: int, sender: int, kind: Kind, offset: int, slots: Slots
+    table: ScheduleTable, tick: int, sender: int, kind: Kind, offset: int, slots: Slots
 ) -> int:
     """Returns the slot for an array that a neighbour sends at a tick."""
     work = table.ticks[tick][sender]
     if work is None or work.kind != kind:
-        return NOWHERE
+        return UNUSED
     position = table.position(sender, work) + offset
-    return slots.of.get((work.microbatch, position), NOWHERE)
+    return slots.of.get((work.microbatch, position), UNUSED)

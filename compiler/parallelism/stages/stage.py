@@ -13,7 +13,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     BlockOutput,
     PipelineParts,
 )
-from diamond.compiler.parallelism.stages.table import Table
+from diamond.compiler.parallelism.stages.table import ScheduleTable
 from diamond.compiler.parallelism.stages.ticks import Branch, TickRange
 
 
@@ -81,7 +81,7 @@ class Stage(NamedTuple):
         split_backward: The backward pass of a chunk, if it is split.
     """
 
-    table: Table
+    table: ScheduleTable
     stack: PipelineParts
     share: float
     ends: Any

@@ -37,7 +37,7 @@ class Work:
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class ScheduleTable:
     """A schedule, for given numbers of stages, microbatches and chunks.
 
     Attributes:
@@ -77,7 +77,7 @@ class Table:
         """Returns the index of a chunk in the model."""
         return work.chunk * self.stages + stage
 
-    def max_held(self, stage: int) -> int:
+    def max_live_inputs(self, stage: int) -> int:
         """Returns the most chunk inputs that a stage keeps at once.
 
         An input is kept from the forward pass until the last gradient that needs it.
@@ -96,7 +96,9 @@ Order = Sequence[Work]
 Done = set[tuple[str, int, int]]
 
 
-def schedule_work(orders: Sequence[Order], microbatches: int, chunks: int) -> Table:
+def schedule_work(
+    orders: Sequence[Order], microbatches: int, chunks: int
+) -> ScheduleTable:
     """Returns the table in which each stage works in order, as early as possible.
 
     Args:
@@ -122,7 +124,7 @@ def schedule_work(orders: Sequence[Order], microbatches: int, chunks: int) -> Ta
         column = tuple(order.pop(0) if is_next else None for order, is_next in pairs)
         done |= list_done(column, stages)
         ticks.append(column)
-    return Table(stages, microbatches, chunks, tuple(ticks))
+    return ScheduleTable(stages, microbatches, chunks, tuple(ticks))
 
 
 def is_ready(work: Work, stage: int, stages: int, chunks: int, done: Done) -> bool:
@@ -147,7 +149,7 @@ def list_done(column: Column, stages: int) -> Done:
     }
 
 
-def verify(table: Table) -> None:
+def verify_table(table: ScheduleTable) -> None:
     """Refuses a table with missing, repeated or premature work.
 
     That a stage does one piece of work per tick follows from the table's structure.
@@ -167,7 +169,7 @@ def verify(table: Table) -> None:
         done |= list_done(column, table.stages)
 
 
-def _verify_counts(table: Table) -> None:
+def _verify_counts(table: ScheduleTable) -> None:
     if any(len(column) != table.stages for column in table.ticks):
         raise ValueError(
             f"a tick does not have an entry for each of {table.stages} stages"
@@ -195,7 +197,7 @@ WIDTH = 76
 _LETTERS = "abcdefghijklmnopqrstuvwxyz"
 
 
-def draw_table(table: Table, width: int = WIDTH) -> tuple[str, ...]:
+def draw_table(table: ScheduleTable, width: int = WIDTH) -> tuple[str, ...]:
     r"""Draws a table; for a long one, only the first and the last ticks.
 
     Example:

@@ -13,7 +13,7 @@ import jax
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.parallelism.stages.slots import NOWHERE, SlottedTable, StageTick
+from diamond.compiler.parallelism.stages.slots import UNUSED, SlottedTable, StageTick
 from diamond.compiler.plan.scopes import branch_scope
 
 Positions = NDArray[Any]
@@ -61,7 +61,7 @@ def split_ticks(rows: SlottedTable) -> list[TickRange]:
     """
     array = np.array(rows.rows, np.int32)
     is_used = {
-        name: array[..., StageTick._fields.index(name)].max(axis=1) != NOWHERE
+        name: array[..., StageTick._fields.index(name)].max(axis=1) != UNUSED
         for name in ("arriving_input", "arriving_gradient")
     }
     forward, backward = is_used["arriving_input"], is_used["arriving_gradient"]

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from diamond.compiler.plan.text import print_plan, read_plan
-from diamond.compiler.program.build import build
-from diamond.compiler.program.flops import add_flops
+from diamond.compiler.program.build import build_program
+from diamond.compiler.program.estimates import add_flops
 from diamond.compiler.program.program import ShardedBatch
 from diamond.dsl.cite import citations
 from diamond.dsl.legality.finding import Refusal
@@ -45,7 +45,7 @@ NESTED = {
 def _compile(text, *overrides):
     scheme, _ = load_text(HEAD + text, overrides=overrides)
     data = open_data(scheme.data, root=Path(), seed=0)
-    return build(scheme, make_task(scheme, data), data.example_shapes()), data
+    return build_program(scheme, make_task(scheme, data), data.example_shapes()), data
 
 
 def _train(engine, data):

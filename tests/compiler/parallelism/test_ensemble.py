@@ -12,7 +12,7 @@ from flax import nnx
 
 from diamond.compiler.parallelism.ensemble import average_predictions, count_votes
 from diamond.compiler.plan.text import print_plan, read_plan
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import (
     Ensemble,
     Features,
@@ -150,7 +150,7 @@ def _numbers_at(step: int) -> dict[str, np.ndarray]:
 
 def _of_numbers(scheme: Scheme) -> Pair:
     task, shapes = make_task(scheme, _Numbers()), _Numbers().example_shapes()
-    return Pair(build(scheme, task, shapes), ReferenceEngine(scheme, task))
+    return Pair(build_program(scheme, task, shapes), ReferenceEngine(scheme, task))
 
 
 def test_numbers_are_averaged() -> None:
@@ -226,7 +226,7 @@ def test_a_loss_of_ones_own_is_refused() -> None:
     scheme = columns_scheme(SEATS, precision="fp32")
     task = make_task(scheme, Images(), loss=loss)
     with pytest.raises(ValueError, match="`ensemble over seat` joins what its members"):
-        build(scheme, task, Images().example_shapes())
+        build_program(scheme, task, Images().example_shapes())
 
 
 def test_votes_on_what_is_no_class_are_refused() -> None:
@@ -248,7 +248,7 @@ def test_a_module_of_ones_own_with_a_loss_of_the_language() -> None:
             return self.out(x.reshape(len(x), -1))
 
     task = make_task(Scheme("own", train=scheme.train), model=Flat)
-    program = build(scheme, task, Images().example_shapes())
+    program = build_program(scheme, task, Images().example_shapes())
     found = program.evaluate(program.init(jax.random.key(0)), images_at(0))
     assert found["loss"] < found["member_loss"]
 

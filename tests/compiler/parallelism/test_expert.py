@@ -13,12 +13,12 @@ from diamond.compiler.parallelism.expert import (
     balance_loss,
     expert_capacity,
 )
-from diamond.compiler.parallelism.sharding import cut_tensors
+from diamond.compiler.parallelism.sharding import shard_tensors
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import MeshAxis, StrategyTraffic, TensorSpec
 from diamond.compiler.plan.text import print_plan, read_plan
-from diamond.compiler.program.build import build
-from diamond.compiler.program.flops import add_flops
+from diamond.compiler.program.build import build_program
+from diamond.compiler.program.estimates import add_flops
 from diamond.dsl.vocabulary import (
     Axis,
     Expert,
@@ -344,7 +344,7 @@ def test_experts_are_cut_before_shards() -> None:
     # Whole, the 8 experts would be the largest dim; four of them are not.
     shape, dims = (8, 6), ("expert", "embed")
     axes = (MeshAxis("lane", 2, strategy=EXPERT), MeshAxis("host", 2, strategy=Zero()))
-    [tensor] = cut_tensors([TensorSpec("up", shape, "float32", dims)], axes)
+    [tensor] = shard_tensors([TensorSpec("up", shape, "float32", dims)], axes)
     assert tensor.cuts == (("lane",), ("host",))
     cutter = CopySharding(zero=2, experts=2, dims={"up": dims})
     cuts = [cut for [cut] in cutter.slices_by_device(Layout(("up",), (shape,)))]
@@ -374,7 +374,7 @@ def test_a_task_that_knows_no_experts_is_refused() -> None:
     scheme = mixed(LANE, precision="fp32")
     task = task_of(scheme)._replace(sharded_loss=None)
     with pytest.raises(ValueError, match="`expert over lane` cuts the experts"):
-        build(scheme, task, Tokens().example_shapes())
+        build_program(scheme, task, Tokens().example_shapes())
 
 
 def test_an_axis_of_one_device_has_all_experts() -> None:
@@ -384,6 +384,8 @@ def test_an_axis_of_one_device_has_all_experts() -> None:
         mesh=(Axis("lane", 1),),
         parallelism=(Parallel(EXPERT, "lane"),),
     )
-    program = build(alone, make_task(alone, Tokens()), Tokens().example_shapes())
+    program = build_program(
+        alone, make_task(alone, Tokens()), Tokens().example_shapes()
+    )
     assert program.plan.traffic == ()
     assert not any(tensor.cuts for tensor in program.plan.tensors)

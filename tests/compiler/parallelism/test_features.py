@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from diamond.compiler.plan.text import print_plan, read_plan
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import (
     Features,
     Int8,
@@ -184,18 +184,18 @@ def _shapes(*shape: int) -> dict[str, jax.ShapeDtypeStruct]:
 def test_columns_that_do_not_divide_are_refused(shape, message) -> None:
     scheme = columns_scheme(("party", 4, Features()), precision="fp32")
     with pytest.raises(ValueError, match=message):
-        build(scheme, columns_task(scheme), _shapes(*shape))
+        build_program(scheme, columns_task(scheme), _shapes(*shape))
 
 
 def test_a_model_of_the_callers_own_is_refused() -> None:
     scheme = columns_scheme(("party", 2, Features()), precision="fp32")
     task = columns_task(scheme)._replace(sharded_loss=None)
     with pytest.raises(ValueError, match="`features over party` cuts the inputs"):
-        build(scheme, task, Images().example_shapes())
+        build_program(scheme, task, Images().example_shapes())
 
 
 def test_tokens_have_no_columns() -> None:
     scheme = cut_scheme(PARTIES, precision="fp32")
     assert isinstance(scheme.model, Transformer)
     with pytest.raises(ValueError, match="tokens of `transformer` have no columns"):
-        build(scheme, make_task(scheme, Tokens()), Tokens().example_shapes())
+        build_program(scheme, make_task(scheme, Tokens()), Tokens().example_shapes())

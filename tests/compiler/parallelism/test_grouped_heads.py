@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 from diamond.compiler.parallelism.layers.ring_attention import (
-    QueryGradients,
+    QueryResiduals,
     attend_chunk,
     attend_chunk_vjp,
 )
 from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.vocabulary import Pipeline, Scheme, Sequence, Tensor, Zero
-from diamond.runtime.models.transformer import causal_attention
+from diamond.runtime.models.attention import causal_attention
 from diamond.runtime.reference import ReferenceEngine
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
@@ -97,7 +97,7 @@ def test_pieces_are_those_of_repeated_keys(kv_heads: int) -> None:
     attend, pull = jax.jit(attend_chunk), jax.jit(attend_chunk_vjp)
     jax.tree.map(np.testing.assert_allclose, attend(q, k, v), attend(q, *many))
     logs, drift = jax.random.normal(KEY, (2, 2, 4, 4))
-    asked = QueryGradients(q, logs, back, drift)
+    asked = QueryResiduals(q, logs, back, drift)
     by_q, by_kv = pull(asked, k, v)
     by_q_many, by_many = pull(asked, *many)
     np.testing.assert_allclose(by_q, by_q_many, atol=1e-12)

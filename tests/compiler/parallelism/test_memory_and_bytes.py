@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from diamond.compiler.plan import StrategyTraffic
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Sequence, Tensor, Transformer, Zero
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.shards import EXAMPLES, MODEL, TOKENS, cut_program, cut_scheme
@@ -143,7 +143,9 @@ class _Long:
 def _temporary(*axes: tuple[str, int, Any], **settings: Any) -> int:
     model = Transformer(layers=1, width=32, heads=16, context=256, expansion=2.0)
     scheme = cut_scheme(*axes, model=model, precision="fp32", **settings)
-    program = build(scheme, make_task(scheme, _Long()), _Long().example_shapes())
+    program = build_program(
+        scheme, make_task(scheme, _Long()), _Long().example_shapes()
+    )
     step = program.executables.compile_step(frozenset())
     return int(step.memory_analysis().temp_size_in_bytes)
 

@@ -10,9 +10,9 @@ import optax
 import pytest
 
 import diamond
-from diamond.compiler.parallelism.stages.optimizer_by_blocks import by_blocks
+from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
 from diamond.dsl.vocabulary import Pipeline, Tensor, Zero
-from diamond.runtime.models import functional
+from diamond.runtime.models import functionalize
 from tests.helpers.modules import RULES, Ladder, numbers_at, squares, staged_scheme
 
 Tree = Any
@@ -73,7 +73,7 @@ def moved(optimizer: Any, params: Tree, *gradients: Tree) -> Tree:
 def test_blocks_are_updated_as_in_the_model(name: str) -> None:
     own, given = OPTIMIZERS[name], [drawn(seed) for seed in range(3)]
     expected = stacked(moved(own, *given))
-    found = moved(by_blocks(own, 2), *map(stacked, given))
+    found = moved(vmap_over_blocks(own, 2), *map(stacked, given))
     for a, b in zip(*map(jax.tree.leaves, (expected, found)), strict=True):
         np.testing.assert_allclose(a, b, rtol=1e-6)
 
@@ -81,7 +81,7 @@ def test_blocks_are_updated_as_in_the_model(name: str) -> None:
 def test_the_state_is_that_of_stacked_parameters() -> None:
     """What was saved of a run has the same arrays."""
     optimizer, params = optax.adamw(0.1), stacked(drawn(0))
-    plain, made = optimizer.init(params), by_blocks(optimizer, 2).init(params)
+    plain, made = optimizer.init(params), vmap_over_blocks(optimizer, 2).init(params)
     assert jax.tree.structure(plain) == jax.tree.structure(made)
     assert [x.shape for x in jax.tree.leaves(plain)] == [
         x.shape for x in jax.tree.leaves(made)
@@ -93,7 +93,7 @@ def test_a_pipeline_decays_matrices_alone() -> None:
     scheme = staged_scheme(Pipeline("gpipe", microbatches=2), 2, precision="fp32")
     batch = {name: np.float32(array) for name, array in numbers_at(0).items()}
     program = diamond.compile(scheme, Ladder, squares, optimizer=optimizer, batch=batch)
-    state, whole = program.init(jax.random.key(0)), functional(Ladder)
+    state, whole = program.init(jax.random.key(0)), functionalize(Ladder)
     state, _ = program.step(state, batch)
 
     @jax.jit

@@ -11,7 +11,7 @@ from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan, busiest_traffic
 from diamond.compiler.plan.text import print_plan, read_plan
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.explain import explain
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Pipeline, Tensor, Transformer, Zero
@@ -42,7 +42,7 @@ def _temporary(schedule: str, microbatches: int) -> int:
     term = Pipeline(schedule, microbatches=microbatches)
     scheme = piped(term, 2, model=SMALL, precision="fp32")
     data = _Rows(microbatches)
-    program = build(scheme, make_task(scheme, data), data.example_shapes())
+    program = build_program(scheme, make_task(scheme, data), data.example_shapes())
     compiled = program.executables.compile_step(frozenset())
     return compiled.memory_analysis().temp_size_in_bytes
 
@@ -96,7 +96,7 @@ def test_the_page_shows_the_ticks(schedule: str) -> None:
     assert "over 16 of 16 examples, in 4 microbatches of 4" in page
     assert f"in {table.bubble:.1%} of which a stage is idle" in page
     assert "x collective-permute of f32 (" in page
-    held = ", ".join(str(table.max_held(stage)) for stage in range(2))
+    held = ", ".join(str(table.max_live_inputs(stage)) for stage in range(2))
     assert f"by stage: {held} of" in page
     assert read_plan(print_plan(program.plan)) == program.plan
 

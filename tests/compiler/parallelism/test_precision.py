@@ -13,10 +13,10 @@ from flax import nnx
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.compat import make_abstract_mesh
-from diamond.compiler.parallelism.layers.group import Group
-from diamond.compiler.parallelism.layers.precision import move_as_bits, wide_einsum
+from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.layers.precision import fp32_einsum, move_as_bits
 from diamond.compiler.plan.text import print_plan, read_plan
-from diamond.compiler.program.flops import add_flops
+from diamond.compiler.program.estimates import add_flops
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import (
     Call,
@@ -260,7 +260,7 @@ def test_gradients_of_a_token_that_is_everywhere_are_added_up_in_fp32() -> None:
 
 def test_a_product_of_bf16_is_fp32_and_its_gradients_are_bf16() -> None:
     a, b = jnp.ones((2, 256), BF16), jnp.ones((256, 3), BF16) + 1 / 128
-    found, pull = jax.vjp(functools.partial(wide_einsum, "ij,jk->ik"), a, b)
+    found, pull = jax.vjp(functools.partial(fp32_einsum, "ij,jk->ik"), a, b)
     assert found.dtype == np.dtype("float32")
     np.testing.assert_array_equal(found, 258.0)  # which bf16 does not have
     by_a, by_b = pull(found)
@@ -269,7 +269,7 @@ def test_a_product_of_bf16_is_fp32_and_its_gradients_are_bf16() -> None:
 
 def test_what_is_passed_on_crosses_as_bits_and_what_is_added_up_in_fp32() -> None:
     x = jnp.ones((2, 4, 8), BF16)
-    group = Group("host", 2, "diamond:host.tensor")
+    group = DeviceGroup("host", 2, "diamond:host.tensor")
 
     def inside(x: Any) -> Any:
         return group.sum_over_group(x), group.send_to_next(x), group.all_to_all(x, 2, 1)

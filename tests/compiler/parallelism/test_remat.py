@@ -18,7 +18,7 @@ from diamond.compiler.parallelism.layers.remat import (
     checkpoint_policy,
 )
 from diamond.compiler.plan import ON_HOST
-from diamond.compiler.program.activation_memory import add_activation_memory
+from diamond.compiler.program.estimates import add_activation_memory
 from diamond.compiler.program.liveness import (
     device_bytes,
     estimate_peak_bytes,

@@ -8,24 +8,26 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from diamond.compiler.parallelism.stages.schedules import SCHEDULES, make_table
-from diamond.compiler.parallelism.stages.slots import NOWHERE, assign_slots
+from diamond.compiler.parallelism.stages.slots import UNUSED, assign_slots
 from diamond.compiler.parallelism.stages.table import (
-    Table,
+    ScheduleTable,
     Work,
     draw_table,
     schedule_work,
-    verify,
+    verify_table,
 )
 from diamond.dsl.vocabulary import Pipeline
 
 STAGES, MICROBATCHES, CHUNKS = st.integers(1, 6), st.integers(1, 14), st.integers(1, 4)
 
 
-def _made(schedule: str, stages: int, microbatches: int, chunks: int = 1) -> Table:
+def _made(
+    schedule: str, stages: int, microbatches: int, chunks: int = 1
+) -> ScheduleTable:
     return SCHEDULES[schedule](stages, microbatches, chunks)
 
 
-def _waiting(table: Table, lengths: dict[str, int]) -> Fraction:
+def _waiting(table: ScheduleTable, lengths: dict[str, int]) -> Fraction:
     """Idle share where kinds of work take some time each and nobody waits for ticks.
 
     Times are taken anew from the order of each stage, by what each work needs.
@@ -73,10 +75,10 @@ def test_zero_bubble_waits_less(stages: int, num: int) -> None:
 @given(STAGES, MICROBATCHES)
 def test_microbatches_held(stages: int, num: int) -> None:
     for stage in range(stages):
-        assert _made("gpipe", stages, num).max_held(stage) == num
-        held = _made("one_f_one_b", stages, num).max_held(stage)
+        assert _made("gpipe", stages, num).max_live_inputs(stage) == num
+        held = _made("one_f_one_b", stages, num).max_live_inputs(stage)
         assert held == min(num, stages - stage)
-        assert _made("zero_bubble", stages, num).max_held(stage) <= stages
+        assert _made("zero_bubble", stages, num).max_live_inputs(stage) <= stages
 
 
 @given(st.sampled_from(list(SCHEDULES)), STAGES, st.integers(1, 3), CHUNKS)
@@ -85,11 +87,11 @@ def test_every_table_is_sound(
 ) -> None:
     chunks = chunks if schedule == "interleaved" else 1
     table = _made(schedule, stages, stages * groups, chunks)
-    verify(table)
+    verify_table(table)
     _replay(table)
 
 
-def _replay(table: Table) -> None:
+def _replay(table: ScheduleTable) -> None:
     """Follows values through the slots: each work finds what was made for it."""
     rows = assign_slots(table)
     inputs: dict[tuple[int, int], tuple[int, int]] = {}
@@ -113,13 +115,13 @@ def _replay(table: Table) -> None:
                 assert kept[stage, row.kept] == (m, place)
         for stage, row in enumerate(rows.rows[tick]):
             before, after = (stage - 1) % table.stages, (stage + 1) % table.stages
-            if row.arriving_input != NOWHERE:
+            if row.arriving_input != UNUSED:
                 sent = column[before]
                 assert sent is not None and sent.kind == "F"
                 arrived = (sent.microbatch, table.position(before, sent) + 1)
                 assert row.arriving_input < rows.inputs
                 inputs[stage, row.arriving_input] = arrived
-            if row.arriving_gradient != NOWHERE:
+            if row.arriving_gradient != UNUSED:
                 sent = column[after]
                 assert sent is not None and sent.kind == "B"
                 arrived = (sent.microbatch, table.position(after, sent) - 1)
@@ -138,19 +140,19 @@ def test_a_table_with_work_too_early_is_refused() -> None:
     first, second, *rest = table.ticks
     swapped = dataclasses.replace(table, ticks=(second, first, *rest))
     with pytest.raises(ValueError, match="runs before its inputs are ready"):
-        verify(swapped)
+        verify_table(swapped)
 
 
 def test_a_table_that_does_something_twice_or_not_at_all_is_refused() -> None:
     table = _made("one_f_one_b", 2, 2)
     shorter = dataclasses.replace(table, ticks=table.ticks[:-1])
     with pytest.raises(ValueError, match="0 times"):
-        verify(shorter)
+        verify_table(shorter)
     longer = dataclasses.replace(table, ticks=(*table.ticks, (Work("F", 0), None)))
     with pytest.raises(ValueError, match="2 times"):
-        verify(longer)
+        verify_table(longer)
     with pytest.raises(ValueError, match="for each of 2 stages"):
-        verify(dataclasses.replace(table, ticks=((None,), *table.ticks)))
+        verify_table(dataclasses.replace(table, ticks=((None,), *table.ticks)))
 
 
 def test_orders_that_wait_for_each_other_are_refused() -> None:

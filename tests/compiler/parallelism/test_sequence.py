@@ -9,24 +9,21 @@ import pytest
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.compat import make_abstract_mesh, make_mesh
-from diamond.compiler.parallelism.layers.group import Group
+from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.ring_attention import ring_attention
-from diamond.compiler.parallelism.sequence import TokenGroup, zigzag_order
+from diamond.compiler.parallelism.sequence import SequenceGroup, zigzag_order
 from diamond.compiler.plan.text import print_plan, read_plan
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Sequence, Zero
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.runtime.models.transformer import (
-    apply_rope,
-    causal_attention,
-    rope_rates,
-)
+from diamond.runtime.models.attention import apply_rope, causal_attention
+from diamond.runtime.models.transformer import rope_frequencies
 from diamond.runtime.reference import ReferenceEngine
 from tests.helpers.shards import Tokens, cut_program, cut_scheme, task_of, tokens_at
 
 TOKENS, HEADS, SIZE = 16, 8, 4
 SHAPE = (2, TOKENS, HEADS, SIZE)
-RATES = rope_rates(Transformer(), SIZE)
+RATES = rope_frequencies(Transformer(), SIZE)
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +35,7 @@ def _in_fp64():
 def _over(devices: int, method: str):
     """Returns rotated attention over devices, as a function of whole arrays."""
     mesh = make_mesh((devices,), ("host",), jax.devices()[:devices])
-    group = TokenGroup("host", devices, method, "diamond:host.sequence")
+    group = SequenceGroup("host", devices, method, "diamond:host.sequence")
     spec = PartitionSpec(None, "host")
     order = zigzag_order(TOKENS, devices) if method == "ring" else np.arange(TOKENS)
 
@@ -85,7 +82,7 @@ def test_it_bears_large_scores(method: str) -> None:
 
 
 def test_half_precision_is_summed_in_single() -> None:
-    ring = Group("host", 2, "diamond:host.sequence")
+    ring = DeviceGroup("host", 2, "diamond:host.sequence")
     whole = PartitionSpec()
     q, k, v, back = (x.astype(jnp.bfloat16) for x in _drawn())
 
@@ -137,14 +134,14 @@ def test_examples_without_tokens_are_refused() -> None:
     scheme = cut_scheme(("lane", 2, Sequence("ring")))
     shapes = {**Tokens().example_shapes(), "z": jax.ShapeDtypeStruct((16,), "f4")}
     with pytest.raises(ValueError, match="`z` is a single value"):
-        build(scheme, task_of(scheme), shapes)
+        build_program(scheme, task_of(scheme), shapes)
 
 
 def test_a_model_of_the_callers_own_is_refused() -> None:
     scheme = cut_scheme(("lane", 2, Sequence("ring")))
     task = task_of(scheme)._replace(sharded_loss=None)
     with pytest.raises(ValueError, match="`sequence over lane` cuts the tokens"):
-        build(scheme, task, Tokens().example_shapes())
+        build_program(scheme, task, Tokens().example_shapes())
 
 
 def test_a_plan_says_so_and_reads_back() -> None:

@@ -12,7 +12,7 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.explain import explain
 from diamond.compiler.program.overlapped import OverlappedExecutables
 from diamond.compiler.program.program import Program
@@ -96,7 +96,7 @@ def test_layers_are_weighed_beside_the_next_steps() -> None:
     scheme = columns.columns_scheme(("site", 2, late), HOST)
     task, shapes = columns.columns_task(scheme), columns.Images().example_shapes()
     with jax.enable_x64(True):
-        program = build(scheme, task, shapes, overlap=True)
+        program = build_program(scheme, task, shapes, overlap=True)
         assert isinstance(program.executables, OverlappedExecutables)
         program.certify()
         pair = Pair(program, ReferenceEngine(scheme, task))

@@ -11,7 +11,7 @@ import pytest
 from diamond.compiler.exchange.compression.int8 import int8
 from diamond.compiler.plan import Message, Plan
 from diamond.compiler.plan.text import print_plan, read_plan
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.compiler.program.overlapped import OverlappedExecutables
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
@@ -200,7 +200,8 @@ def test_steps_that_are_cut_up_keep_what_was_lost() -> None:
     with jax.enable_x64(True):
         task, shapes = task_of(scheme), Tokens().example_shapes()
         pair = Pair(
-            build(scheme, task, shapes, overlap=True), ReferenceEngine(scheme, task)
+            build_program(scheme, task, shapes, overlap=True),
+            ReferenceEngine(scheme, task),
         )
         assert isinstance(pair.program.executables, OverlappedExecutables)
         follow_copies(pair, tokens_at, steps=STEPS, tolerance=1e-10)

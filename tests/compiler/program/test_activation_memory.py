@@ -9,7 +9,7 @@ import pytest
 import diamond
 from diamond.compiler.compat import scan_counts
 from diamond.compiler.plan.plan import distinct_due_exchanges
-from diamond.compiler.program.activation_memory import add_activation_memory
+from diamond.compiler.program.estimates import add_activation_memory
 from diamond.compiler.program.liveness import estimate_peak_bytes
 
 CHEAP = ["features", "onebit_adam", "powersgd", "text"]

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from diamond.compiler.program.executables import find_local_rows, put_global_array
+from diamond.compiler.program.batches import find_local_rows, put_global_array
 from diamond.dsl.vocabulary import Digits, Text
 from diamond.runtime.data import LocalDataset, open_data
 

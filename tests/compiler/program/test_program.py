@@ -4,7 +4,7 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.program.build import build
+from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Int8, Local, NoCompression, Scheduled, Synchronous
 from tests.compiler.programs import program_of, scheme_over
 from tests.helpers.schemes import task_of, tiny_batch
@@ -119,13 +119,13 @@ def test_too_few_devices_and_odd_batches_are_refused_with_the_numbers() -> None:
     shapes = {"x": jax.ShapeDtypeStruct((16, 6), np.float32)}
     shapes["y"] = jax.ShapeDtypeStruct((16, 3), np.float32)
     with pytest.raises(ValueError, match="needs 8 devices, but there are 4"):
-        build(scheme, task_of(scheme), shapes, jax.devices()[:4])
+        build_program(scheme, task_of(scheme), shapes, jax.devices()[:4])
     odd = {
         name: jax.ShapeDtypeStruct((18, s.shape[1]), s.dtype)
         for name, s in shapes.items()
     }
     with pytest.raises(ValueError, match=r"a batch of 18 .* 8 members .* 16 or 24"):
-        build(scheme, task_of(scheme), odd)
+        build_program(scheme, task_of(scheme), odd)
 
 
 def test_a_state_is_used_up_once(program) -> None:

@@ -10,7 +10,7 @@ import pytest
 from flax import nnx
 from jax.sharding import PartitionSpec
 
-from diamond.runtime.models import functional
+from diamond.runtime.models import functionalize
 
 KEY = jax.random.key(0)
 
@@ -37,7 +37,7 @@ class Holder(nnx.Module):
 
 
 def test_parameters_are_plain_dicts_of_arrays() -> None:
-    params = functional(Net).init(KEY)
+    params = functionalize(Net).init(KEY)
     paths = jax.tree_util.tree_flatten_with_path(params)[0]
     for path, leaf in paths:
         assert all(type(entry) is jax.tree_util.DictKey for entry in path)
@@ -48,7 +48,7 @@ def test_parameters_are_plain_dicts_of_arrays() -> None:
 
 def test_a_module_keeps_its_parameters_whatever_the_key() -> None:
     module = Net(nnx.Rngs(7))
-    f = functional(module)
+    f = functionalize(module)
     x = jnp.ones((2, 3))
     expected = module(x)
     for seed in (0, 1):
@@ -58,7 +58,7 @@ def test_a_module_keeps_its_parameters_whatever_the_key() -> None:
 
 def test_a_module_outlives_the_donation_of_its_parameters() -> None:
     module = nnx.Linear(2, 2, rngs=nnx.Rngs(0))
-    params = functional(module).init(KEY)
+    params = functionalize(module).init(KEY)
     jax.jit(lambda tree: jax.tree.map(jnp.zeros_like, tree), donate_argnums=0)(params)
     for leaf in jax.tree.leaves(params):
         leaf.delete()
@@ -76,7 +76,7 @@ class Own(nnx.Module):
 
 
 def test_a_class_may_take_rngs_by_name_only() -> None:
-    f = functional(Own)
+    f = functionalize(Own)
     params = f.init(KEY)
     expected = Own(rngs=nnx.Rngs(KEY)).layer.kernel
     np.testing.assert_array_equal(params["layer"]["kernel"], expected)
@@ -85,7 +85,7 @@ def test_a_class_may_take_rngs_by_name_only() -> None:
     def made(*, rngs: nnx.Rngs) -> nnx.Module:
         return Own(5, rngs=rngs)
 
-    assert functional(made).init(KEY)["layer"]["kernel"].shape == (3, 5)
+    assert functionalize(made).init(KEY)["layer"]["kernel"].shape == (3, 5)
 
 
 def test_a_class_may_take_rngs_after_other_arguments() -> None:
@@ -94,17 +94,17 @@ def test_a_class_may_take_rngs_after_other_arguments() -> None:
             assert rngs is not None
             super().__init__(width, rngs=rngs)
 
-    assert functional(Late).init(KEY)["layer"]["kernel"].shape == (3, 4)
+    assert functionalize(Late).init(KEY)["layer"]["kernel"].shape == (3, 4)
 
 
 def test_a_class_that_needs_more_is_refused_with_what_to_write() -> None:
     message = r"`Linear` needs `in_features`, `out_features`: .*Linear\(\.\.\., rngs"
     with pytest.raises(ValueError, match=message):
-        functional(nnx.Linear)
+        functionalize(nnx.Linear)
 
 
 def test_a_function_draws_by_the_key() -> None:
-    f = functional(Net)
+    f = functionalize(Net)
     first, again = f.init(KEY), jax.jit(f.init)(KEY)
     other = f.init(jax.random.key(1))
     jax.tree.map(np.testing.assert_array_equal, first, again)
@@ -115,7 +115,7 @@ def test_a_function_draws_by_the_key() -> None:
 
 def test_a_function_is_what_it_makes() -> None:
     x = jnp.ones((2, 3))
-    f = functional(Net)
+    f = functionalize(Net)
     np.testing.assert_allclose(
         f.apply(f.init(KEY), x),
         Net(nnx.Rngs(KEY))(x) - Net(nnx.Rngs(KEY)).shift + Net(nnx.Rngs(0)).shift,
@@ -124,7 +124,7 @@ def test_a_function_is_what_it_makes() -> None:
 
 
 def test_gradients_reach_shared_parameters_once() -> None:
-    f = functional(Net)
+    f = functionalize(Net)
     params = f.init(KEY)
     gradient = jax.grad(lambda p: jnp.sum(f.apply(p, jnp.ones((2, 3)))))(params)
     assert jax.tree.structure(gradient) == jax.tree.structure(params)
@@ -132,7 +132,7 @@ def test_gradients_reach_shared_parameters_once() -> None:
 
 
 def test_steps_compile_once() -> None:
-    f = functional(Net)
+    f = functionalize(Net)
     traces = 0
 
     @jax.jit
@@ -150,8 +150,8 @@ def test_steps_compile_once() -> None:
 
 def test_names_of_dims_are_found() -> None:
     own = nnx.Param(jnp.ones((2, 3)), dims=("embed", "mlp"))
-    assert functional(nnx.Dict(w=own)).dims == {"w": ("embed", "mlp")}
-    assert functional(nnx.Linear(2, 3, rngs=nnx.Rngs(0))).dims["bias"] == ()
+    assert functionalize(nnx.Dict(w=own)).dims == {"w": ("embed", "mlp")}
+    assert functionalize(nnx.Linear(2, 3, rngs=nnx.Rngs(0))).dims["bias"] == ()
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_names_that_flax_keeps_are_read_one_a_dim(
 ) -> None:
     with nnx.use_eager_sharding(False):
         model = nnx.Dict(w=nnx.Param(jnp.ones((2, 3)), out_sharding=sharding))
-    assert functional(model).dims == {"w": names}
+    assert functionalize(model).dims == {"w": names}
 
 
 def _named(*names: Any) -> nnx.Module:
@@ -182,14 +182,14 @@ def _named(*names: Any) -> nnx.Module:
 @pytest.mark.parametrize("slip", ["mpl", ("data", "mpl")])
 def test_a_name_that_is_nearly_one_that_is_cut_is_warned_of(slip: Any) -> None:
     with pytest.warns(UserWarning, match="`mpl`.* stays whole: did you mean `mlp`"):
-        assert functional(_named(slip, None)).dims == {"w": ("none", "none")}
+        assert functionalize(_named(slip, None)).dims == {"w": ("none", "none")}
 
 
 def test_other_names_of_a_modules_own_are_no_slips() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        functional(_named("head_dim", "hidden"))
-        functional(_named(("data", "mlp"), "embedding"))
+        functionalize(_named("head_dim", "hidden"))
+        functionalize(_named(("data", "mlp"), "embedding"))
 
 
 @pytest.mark.parametrize("as_module", [True, False])
@@ -198,7 +198,7 @@ def test_integers_are_no_parameters(as_module: bool) -> None:
         return Holder(nnx.Param(jnp.arange(3)))
 
     with pytest.raises(ValueError, match=r"parameter `inner` .*int32"):
-        functional(make(nnx.Rngs(0)) if as_module else make)
+        functionalize(make(nnx.Rngs(0)) if as_module else make)
 
 
 class Counting(nnx.Module):
@@ -219,7 +219,7 @@ class Counting(nnx.Module):
 
 @pytest.mark.parametrize("as_module", [True, False])
 def test_other_variables_change_in_training_alone(as_module: bool) -> None:
-    f = functional(Counting(nnx.Rngs(0)) if as_module else Counting)
+    f = functionalize(Counting(nnx.Rngs(0)) if as_module else Counting)
     assert f.variables is not None
     params, variables = f.init(KEY), f.variables.init(KEY)
     assert set(params) == {"norm"}
@@ -238,7 +238,7 @@ def test_other_variables_change_in_training_alone(as_module: bool) -> None:
 
 
 def test_a_stream_draws_new_numbers_in_each_step() -> None:
-    f = functional(lambda rngs: nnx.Dropout(0.5, rngs=rngs))
+    f = functionalize(lambda rngs: nnx.Dropout(0.5, rngs=rngs))
     assert f.variables is not None
     variables = f.variables.init(KEY)
 

@@ -9,12 +9,12 @@ import pytest
 from flax import nnx
 
 from diamond.compiler.compat import compiler_options
-from diamond.runtime.models.layers import Dense, LayerNorm, RmsNorm, draw_weights
+from diamond.runtime.models.layers import Dense, LayerNorm, RmsNorm, init_weights
 
 
 def test_dense_is_the_contraction_of_its_dims() -> None:
     dims = ("embed", "heads", "head_dim")
-    dense = draw_weights(Dense((6,), (2, 3), dims, std=1.0), nnx.Rngs(0))
+    dense = init_weights(Dense((6,), (2, 3), dims, std=1.0), nnx.Rngs(0))
     dense.bias.set_value(jnp.arange(6.0).reshape(2, 3))
     x = jax.random.normal(jax.random.key(1), (4, 5, 6))
     expected = jnp.einsum("bte,ehd->bthd", x, dense.kernel[...]) + dense.bias[...]
@@ -23,7 +23,7 @@ def test_dense_is_the_contraction_of_its_dims() -> None:
 
 def test_dense_joins_several_input_dims() -> None:
     dims = ("heads", "head_dim", "embed")
-    dense = draw_weights(Dense((2, 3), (6,), dims, std=1.0, bias=False), nnx.Rngs(0))
+    dense = init_weights(Dense((2, 3), (6,), dims, std=1.0, bias=False), nnx.Rngs(0))
     x = jax.random.normal(jax.random.key(1), (4, 5, 2, 3))
     expected = jnp.einsum("bthd,hde->bte", x, dense.kernel[...])
     np.testing.assert_allclose(dense(x), expected, atol=1e-5)
@@ -90,7 +90,7 @@ def test_layer_norm() -> None:
 
 
 def test_weights_have_the_size_they_ask_for() -> None:
-    dense = draw_weights(Dense((300,), (400,), ("a", "b"), std=0.02), nnx.Rngs(3))
+    dense = init_weights(Dense((300,), (400,), ("a", "b"), std=0.02), nnx.Rngs(3))
     kernel = np.asarray(dense.kernel[...])
     assert kernel.std() == pytest.approx(0.02, rel=0.02)
     assert abs(kernel.mean()) < 2e-4
@@ -103,5 +103,5 @@ def test_no_two_weights_are_equal() -> None:
             self.a = Dense((4,), (4,), ("x", "y"), std=1.0, bias=False)
             self.b = Dense((4,), (4,), ("x", "y"), std=1.0, bias=False)
 
-    pair = draw_weights(Pair(), nnx.Rngs(0))
+    pair = init_weights(Pair(), nnx.Rngs(0))
     assert not np.intersect1d(pair.a.kernel[...], pair.b.kernel[...]).size

@@ -10,9 +10,9 @@ import pytest
 from flax import nnx
 
 from diamond.dsl.vocabulary import Expert, Mlp, Transformer
-from diamond.runtime.models import functional, module_factory
+from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.build import apply_with_metrics, apply_with_penalty
-from diamond.runtime.models.layers import draw_weights
+from diamond.runtime.models.layers import init_weights
 from diamond.runtime.models.mixture import Mixture, MixtureModule
 
 TERM = Transformer(layers=2, width=8, heads=2, context=6, expansion=2.0)
@@ -22,7 +22,7 @@ X = np.random.default_rng(0).standard_normal((3, 6, 8)).astype(np.float32)
 
 
 def _mixture(experts: Expert, term: Transformer = TERM) -> Mixture:
-    return draw_weights(Mixture(term, experts), nnx.Rngs(0))
+    return init_weights(Mixture(term, experts), nnx.Rngs(0))
 
 
 @nnx.jit
@@ -88,8 +88,8 @@ def test_an_even_router_has_an_imbalance_of_one() -> None:
 
 
 def _model(experts: Expert | None):
-    factory = module_factory(TERM, (6,), 16, tokens=True, experts=experts)
-    model = functional(factory)
+    factory = make_module_factory(TERM, (6,), 16, tokens=True, experts=experts)
+    model = functionalize(factory)
     return model, jax.jit(model.init)(jax.random.key(0))
 
 
@@ -175,4 +175,4 @@ def test_its_call_gives_the_logits() -> None:
 
 def test_other_models_have_no_experts() -> None:
     with pytest.raises(ValueError, match="layers of a `transformer`"):
-        module_factory(Mlp(), (4,), 2, experts=ROOMY)
+        make_module_factory(Mlp(), (4,), 2, experts=ROOMY)

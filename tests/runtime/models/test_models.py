@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary.models import ConvNet, Mlp, Model, ResNet, Transformer
-from diamond.runtime.models import functional, module_factory
+from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.tasks.losses import cross_entropy
 
 SMALL = {"layers": 2, "width": 16, "heads": 2, "context": 12}
@@ -40,7 +40,7 @@ TOKENS = [
 def made(model: Model) -> tuple[Any, Any]:
     tokens = isinstance(model, Transformer)
     inputs = (12,) if tokens else (8, 8, 1)
-    f = functional(module_factory(model, inputs, 10, tokens=tokens))
+    f = functionalize(make_module_factory(model, inputs, 10, tokens=tokens))
     return f, jax.jit(f.init)(jax.random.key(0))
 
 
@@ -104,7 +104,7 @@ def test_a_convolution_is_a_convolution() -> None:
 
 
 def test_images_may_lack_channels_and_be_odd() -> None:
-    f = functional(module_factory(ConvNet(channels=2, width=4), (7, 9), 3))
+    f = functionalize(make_module_factory(ConvNet(channels=2, width=4), (7, 9), 3))
     params = jax.eval_shape(f.init, jax.random.key(0))
     images = jax.ShapeDtypeStruct((5, 7, 9), np.float32)
     assert jax.eval_shape(f.apply, params, images).shape == (5, 3)
@@ -133,4 +133,4 @@ def test_what_does_not_fit_is_refused(
     model: Model, inputs: tuple[int, ...], tokens: bool, message: str
 ) -> None:
     with pytest.raises(ValueError, match=message):
-        module_factory(model, inputs, 10, tokens=tokens)
+        make_module_factory(model, inputs, 10, tokens=tokens)

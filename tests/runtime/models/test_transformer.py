@@ -6,15 +6,12 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.runtime.models import functional, module_factory
-from diamond.runtime.models.transformer import (
-    apply_rope,
-    causal_attention,
-    rope_rates,
-)
+from diamond.runtime.models import functionalize, make_module_factory
+from diamond.runtime.models.attention import apply_rope, causal_attention
+from diamond.runtime.models.transformer import rope_frequencies
 
 SHAPE = (2, 6, 3, 4)
-RATES = rope_rates(Transformer(), SHAPE[3])
+RATES = rope_frequencies(Transformer(), SHAPE[3])
 
 
 def draw(seed: int) -> jax.Array:
@@ -59,7 +56,7 @@ def test_rotation_keeps_lengths_and_depends_on_distance_only() -> None:
 @pytest.mark.parametrize("positions", ["rope", "learned"])
 def test_no_token_sees_a_later_one(positions: str) -> None:
     term = Transformer(layers=2, width=16, heads=2, context=8, positions=positions)
-    f = functional(module_factory(term, (8,), 10, tokens=True))
+    f = functionalize(make_module_factory(term, (8,), 10, tokens=True))
     params, run = jax.jit(f.init)(jax.random.key(0)), jax.jit(f.apply)
     tokens = np.random.default_rng(1).integers(0, 10, (1, 8))
     changed = tokens.copy()
@@ -72,7 +69,7 @@ def test_no_token_sees_a_later_one(positions: str) -> None:
 @pytest.mark.parametrize("positions", ["rope", "learned"])
 def test_the_order_of_tokens_matters(positions: str) -> None:
     term = Transformer(layers=1, width=16, heads=2, context=8, positions=positions)
-    f = functional(module_factory(term, (8,), 10, tokens=True))
+    f = functionalize(make_module_factory(term, (8,), 10, tokens=True))
     params, run = jax.jit(f.init)(jax.random.key(0)), jax.jit(f.apply)
     last = [run(params, np.array([row]))[0, -1] for row in ([1, 2, 3], [2, 1, 3])]
     assert float(jnp.abs(last[0] - last[1]).max()) > 1e-4

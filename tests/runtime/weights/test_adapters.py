@@ -9,7 +9,7 @@ from flax import nnx
 
 import diamond
 from diamond.runtime.failures import SetupError
-from diamond.runtime.models.adapters import is_of_adapter, merge_adapters
+from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
 from diamond.runtime.weights.safetensors import read_tensors
 from tests.runtime.weights.test_start import named
 
@@ -78,7 +78,7 @@ def test_it_equals_one_device(root, on_one_device, name) -> None:
     for path, array in alone.items():
         np.testing.assert_allclose(after[path], array, atol=2e-4, err_msg=path)
         is_changed = not np.array_equal(array, before[path])
-        assert is_changed == is_of_adapter(path), path
+        assert is_changed == is_adapter_param(path), path
     assert certificate.rows
 
 
@@ -86,7 +86,9 @@ def test_only_adapters_are_sent_and_have_a_state(root) -> None:
     adapted, *_, state = train(make_scheme(), root)
     full, *_ = train(make_scheme(adapt=None), root)
     num_adapted = sum(
-        leaf.size for path, leaf in named(state.params).items() if is_of_adapter(path)
+        leaf.size
+        for path, leaf in named(state.params).items()
+        if is_adapter_param(path)
     )
     sent = {row.exchange: row.elements for row in adapted.rows}
     assert set(sent.values()) == {num_adapted}
@@ -126,7 +128,7 @@ def test_merged_or_alone(root, tmp_path) -> None:
     )
     start = read_tensors(root / WEIGHTS)
     assert merged.keys() == start.keys()
-    assert all(map(is_of_adapter, alone))
+    assert all(map(is_adapter_param, alone))
     again = merge_adapters({**start, **alone}, LORA)
     for name, array in merged.items():
         np.testing.assert_allclose(again[name], array, atol=1e-6)
