@@ -9,7 +9,7 @@ from typing import TypeAlias
 from diamond.dsl.check.checker import check, locate
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
-from diamond.dsl.legality import Finding, Refusal, check_legality
+from diamond.dsl.legality import Finding, LegalityError, check_legality
 from diamond.dsl.legality.finding import SchemePath
 from diamond.dsl.overrides import apply_override
 from diamond.dsl.syntax.parser import parse, shift_spans
@@ -81,16 +81,16 @@ class SourceMap:
 
     @contextlib.contextmanager
     def locate_errors(self) -> Iterator[None]:
-        """Adds spans to the findings of a `Refusal` that is raised in this context.
+        """Adds spans to the findings of a `LegalityError` raised in this context.
 
         Rules about a model's tensors run when it is built, after the text was read.
 
         Raises:
-            SchemeError: Instead of a `Refusal`, with the same findings.
+            SchemeError: Instead of a `LegalityError`, with the same findings.
         """
         try:
             yield
-        except Refusal as refusal:
+        except LegalityError as refusal:
             diagnostics = tuple(map(self.locate, refusal.findings))
             raise SchemeError(diagnostics, self.file) from refusal
 

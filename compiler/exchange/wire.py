@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.plan import Kind, Message, Pairs
+from diamond.compiler.plan import CollectiveKind, Message, Pairs
 from diamond.compiler.random_bits import Stream, fold_in, seed_from
 
 OuterAxes = tuple[tuple[str, int], ...]
@@ -169,7 +169,9 @@ class MessageRecorder:
     def wire(self, axis: str, size: int, outer: OuterAxes = ()) -> Wire:
         """Returns a wire that records its messages; with one member there are none."""
 
-        def record(kind: Kind, array: jax.Array, pairs: Pairs = ()) -> jax.Array:
+        def record(
+            kind: CollectiveKind, array: jax.Array, pairs: Pairs = ()
+        ) -> jax.Array:
             if size > 1:
                 dtype = hlo_dtype(array.dtype)
                 message = Message(kind, dtype, int(array.size), pairs=pairs, axis=axis)

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from diamond.compiler.plan.messages import Kind, Pairs
+from diamond.compiler.plan.messages import CollectiveKind, Pairs
 
 Array = np.ndarray[Any, Any]
 
@@ -28,7 +28,7 @@ class Crossing:
         pairs: Of a collective-permute, the ranks of senders and receivers.
     """
 
-    kind: Kind
+    kind: CollectiveKind
     operand: Array
     takes_max: bool = False
     pairs: Pairs = ()

@@ -24,13 +24,13 @@ from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.compat import compiler_options, inner_jaxprs, run_jaxpr
 from diamond.compiler.islands.crossing import Array, Crossing
-from diamond.compiler.plan import Kind
+from diamond.compiler.plan import CollectiveKind
 from diamond.compiler.step.state import add_dims, drop_dims
 
 # (whether these are a step's last collectives, a member's parts) -> what it gets.
 Exchange = Callable[[bool, Sequence[Crossing]], Sequence[Array]]
 
-_KINDS: dict[str, Kind] = {
+_KINDS: dict[str, CollectiveKind] = {
     "psum": "all-reduce",
     "pmax": "all-reduce",
     "all_gather": "all-gather",

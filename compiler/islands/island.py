@@ -32,7 +32,7 @@ from diamond.compiler.plan.plan import (
     DueExchanges,
     distinct_due_exchanges,
     due_exchanges,
-    newly_begun,
+    find_starting_exchanges,
 )
 from diamond.compiler.program.executables import Executables, add_shardings
 from diamond.compiler.program.program import Program
@@ -184,7 +184,7 @@ class Island:
         return self._build_smaller(group)[0].context.plan
 
     def _start_agreements(self, state: State, step: int) -> State:
-        begun = newly_begun(self._plan, step)
+        begun = find_starting_exchanges(self._plan, step)
         if not begun:
             return state
         arrays = self.program.executables.start_agreements(

@@ -48,7 +48,7 @@ class StepPieces:
         self._num_dims = len(plan.axes)
         self._gradient_specs: Any = PartitionSpec(*mesh.axis_names)
         if self.context.partition is not None:
-            self._num_dims = len(plan.copy_axes)
+            self._num_dims = len(plan.replica_axes)
             self._gradient_specs = self.context.specs.per_replica
         self._first_halves = cache(self._make_first_half)
         self._second_halves = cache(self._make_second_half)

@@ -34,7 +34,7 @@ import jax
 
 from diamond.compiler.plan import MeshAxis
 from diamond.dsl import vocabulary
-from diamond.dsl.legality.finding import near_multiples
+from diamond.dsl.legality.finding import format_near_multiples
 
 FEATURES_DIM = "features"
 INPUTS_KEY = "x"  # the array of a batch that models of the language take
@@ -82,7 +82,8 @@ def shard_columns(
         )
         raise ValueError(
             f"{over} cannot split {columns} {of} of an example into {axis.size} equal "
-            f"parts: use {near_multiples(columns, axis.size)}, or another size of "
+            f"parts: use {format_near_multiples(columns, axis.size)}, "
+            "or another size of "
             f"`{axis.name}`"
         )
     local = (examples, columns // axis.size, *others)

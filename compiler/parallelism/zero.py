@@ -66,7 +66,7 @@ from diamond.compiler.parallelism.layers.remat import checkpoint_policy
 from diamond.compiler.plan import MeshAxis, TensorSpec
 from diamond.compiler.plan.scopes import SCOPE, strategy_scope
 from diamond.dsl import vocabulary
-from diamond.dsl.legality.models import layer_of
+from diamond.dsl.legality.models import get_layer_name
 
 Leaves = list[Any]
 Tree = Any
@@ -236,7 +236,7 @@ def make_zero_group(axis: MeshAxis, tensors: Sequence[TensorSpec]) -> ZeroGroup 
             # Latency dominates for small messages, so the parameters of a layer with
             # the same type are sent together. Those without a gradient are separate,
             # since nothing is sent back for them.
-            key = layer_of(tensor.path), tensor.dtype, tensor.needs_gradient
+            key = get_layer_name(tensor.path), tensor.dtype, tensor.needs_gradient
             buckets.setdefault(key, []).append(index)
     return ZeroGroup(
         axis.name,

@@ -213,7 +213,7 @@ def make_compressed_reduce_scatter(
             shapes = tuple(shards[index].shape for index in indices)
             layout = make_bucket(shapes, block=codec.block)
             buckets.append(TensorBucket(indices, dims, layout))
-    outer = tuple((a.name, a.size) for a in axes if a.holds_copies)
+    outer = tuple((a.name, a.size) for a in axes if a.holds_replicas)
     return CompressedReduceScatter(
         key=strategy_scope(axis),
         zero=zero._replace(buckets=tuple(plain_buckets)),

@@ -16,17 +16,17 @@ import optax
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import unstack_blocks
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
-from diamond.compiler.passes.follow_optimizer import (
-    PLACES,
-    SEVERAL,
-    FollowedArray,
-    UpdateFollower,
+from diamond.compiler.passes.analyze_optimizer import (
+    DEPENDS_ON_POSITION,
+    MIXES_PARAMETERS,
+    AbstractValue,
+    ElementwiseAnalyzer,
 )
 
 _LAYOUT = "its state is not laid out as the parameters are"
 
 
-class NotElementwise(ValueError):
+class NotElementwiseError(ValueError):
     """An optimizer does not treat each value by itself; the message says why."""
 
 
@@ -71,15 +71,15 @@ def check_elementwise(
         >>> part = {"w": jax.ShapeDtypeStruct((2, 4), jax.numpy.float32)}
         >>> check_elementwise(optax.adam(0.1), whole, part, "`zero`")
     """
-    is_served, follower = isinstance(owned, list), UpdateFollower()
+    is_served, analyzer = isinstance(owned, list), ElementwiseAnalyzer()
     if is_stacked:
         num = jax.tree.leaves(params[BLOCKS])[0].shape[0]
         params = unstack_blocks(params, num)
         owned = owned if is_served else unstack_blocks(owned, num)
     cause = f"{where} gives each device a part of the parameters to update"
     try:
-        functions = find_update_functions(optimizer, params, follower)
-    except NotElementwise as reason:
+        functions = find_update_functions(optimizer, params, analyzer)
+    except NotElementwiseError as reason:
         clip = "or `optax.clip`" if is_served else "and `clip` of `train`"
         raise ValueError(
             f"{cause}, and this optimizer does not treat each value by itself: "
@@ -105,7 +105,7 @@ def check_elementwise(
                 f"{'`allreduce`' if is_served else '`zero`'}, which keeps them apart"
             )
     try:
-        on_device = find_update_functions(optimizer, owned, follower)
+        on_device = find_update_functions(optimizer, owned, analyzer)
     except Exception:  # it may look for names that a device's part does not have
         on_device = {}
     if not on_device or any(
@@ -120,23 +120,23 @@ def check_elementwise(
 
 
 def find_update_functions(
-    optimizer: optax.GradientTransformation, params: Any, follower: UpdateFollower
+    optimizer: optax.GradientTransformation, params: Any, analyzer: ElementwiseAnalyzer
 ) -> dict[str, int]:
     """Returns what an optimizer does with each parameter's values, as a number.
 
     Args:
         optimizer: The optimizer.
         params: The parameters' shapes.
-        follower: For one follower, equal numbers mean equal functions.
+        analyzer: For one analyzer, equal numbers mean equal functions.
 
     Raises:
-        NotElementwise: If a value's update or state depends on others.
+        NotElementwiseError: If a value's update or state depends on others.
 
     Example:
         >>> shape = jax.ShapeDtypeStruct((4, 4), jax.numpy.float32)
         >>> decay = optax.add_decayed_weights(0.1, mask={"a": True, "b": False})
         >>> functions = find_update_functions(
-        ...     decay, {"a": shape, "b": shape}, UpdateFollower()
+        ...     decay, {"a": shape, "b": shape}, ElementwiseAnalyzer()
         ... )
         >>> functions["a"] == functions["b"]
         False
@@ -147,38 +147,38 @@ def find_update_functions(
     # An optimizer may keep an array of another shape for a parameter, such as sums of
     # rows. A device would make one of its own rows, which is no part of that.
     if any(a.leaf is not None and a.shape != named[a.leaf][1].shape for a in arrays):
-        raise NotElementwise(_LAYOUT)
+        raise NotElementwiseError(_LAYOUT)
     indices = range(len(named))
     x, g = (
-        [FollowedArray(follower.number(name), index) for index in indices]
+        [AbstractValue(analyzer.intern(name), index) for index in indices]
         for name in ("parameter", "gradient")
     )
     state_arrays = [
-        FollowedArray(follower.number(a.name), a.leaf, a.leaf is None and a.shape == ())
+        AbstractValue(analyzer.intern(a.name), a.leaf, a.leaf is None and a.shape == ())
         for a in arrays
     ]
     update = jax.make_jaxpr(optimizer.update)(params, state, params)
-    first = follower.follow(init, x)
-    after = follower.follow(update, [*g, *state_arrays, *x])
+    first = analyzer.interpret(init, x)
+    after = analyzer.interpret(update, [*g, *state_arrays, *x])
 
     # What an optimizer does with a parameter is how it makes its update and the arrays
     # that it keeps for it, and how it makes those that belong to no parameter.
     owners = [array.leaf for array in arrays]
-    formulas: dict[int | None, list[Any]] = {index: [] for index in (None, *indices)}
+    expr_ids: dict[int | None, list[Any]] = {index: [] for index in (None, *indices)}
     for array in arrays:
-        formulas[array.leaf].append(array.name)
+        expr_ids[array.leaf].append(array.name)
     results = zip([*owners, *indices, *owners], [*first, *after], strict=True)
     for owner, value in results:
-        if value.fault:
-            raise NotElementwise(value.fault)
+        if value.violation:
+            raise NotElementwiseError(value.violation)
         if value.leaf not in (None, owner):
-            raise NotElementwise(SEVERAL)
+            raise NotElementwiseError(MIXES_PARAMETERS)
         if owner is not None and value.leaf is None and not value.is_uniform:
-            raise NotElementwise(PLACES)
-        formulas[owner].append(value.formula)
+            raise NotElementwiseError(DEPENDS_ON_POSITION)
+        expr_ids[owner].append(value.expr_id)
     return {
-        jax.tree_util.keystr(path, simple=True, separator="/"): follower.number(
-            *formulas[index], *formulas[None]
+        jax.tree_util.keystr(path, simple=True, separator="/"): analyzer.intern(
+            *expr_ids[index], *expr_ids[None]
         )
         for index, (path, _) in enumerate(named)
     }

@@ -16,14 +16,14 @@ from jax.sharding import PartitionSpec
 from diamond.compiler.compat import dce_jaxpr, inner_jaxprs, make_abstract_mesh
 from diamond.compiler.exchange.wire import hlo_dtype
 from diamond.compiler.plan import (
-    Kind,
+    CollectiveKind,
     MeshAxis,
     Message,
     StrategyTraffic,
     TensorSpec,
     local_tensor,
 )
-from diamond.compiler.plan.scopes import branch_shares, innermost_scope
+from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
 from diamond.compiler.step.clip_and_accumulate import (
     clip_by_global_norm,
     find_sharded_parameters,
@@ -33,7 +33,7 @@ from diamond.compiler.step.task import Task
 from diamond.compiler.step.xla_partition import find_partition
 from diamond.dsl.vocabulary import Train
 
-_KINDS: dict[str, Kind] = {
+_KINDS: dict[str, CollectiveKind] = {
     "psum": "all-reduce",
     "psum_invariant": "all-reduce",
     "pmax": "all-reduce",
@@ -85,7 +85,7 @@ def count_collectives(
     if is_local and not task.gathered:
         # Else replicas add up the weight of the loss, take batch statistics, or compare
         # their examples.
-        sharing = [axis for axis in sharing if not axis.holds_copies]
+        sharing = [axis for axis in sharing if not axis.holds_replicas]
     if not sharing:
         return ()
     clipping = []
@@ -204,11 +204,11 @@ def _find_collectives(
 
 
 def _read_collective(
-    equation: Any, kind: Kind, scope: str, count: int
+    equation: Any, kind: CollectiveKind, scope: str, count: int
 ) -> Iterator[_Collective]:
     axis_names = equation.params.get("axes") or equation.params["axis_name"]
     axes = (axis_names,) if isinstance(axis_names, str) else tuple(axis_names)
-    name = innermost_scope(scope)
+    name = parse_innermost_scope(scope)
     if name is None:
         raise AssertionError(f"a {kind} over {axes} in `{scope}` has no place in plans")
     pairs = tuple(sorted(equation.params.get("perm", ())))
@@ -216,5 +216,5 @@ def _read_collective(
         aval = operand.aval
         message = Message(kind, hlo_dtype(aval.dtype), int(aval.size), pairs=pairs)
         # Stages take a branch at different ticks, and thus not equally often.
-        by_stage = tuple(int(count * share) for share in branch_shares(scope))
+        by_stage = tuple(int(count * share) for share in parse_branch_fractions(scope))
         yield _Collective(name, " x ".join(axes), message, by_stage or (count,))

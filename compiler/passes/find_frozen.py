@@ -15,7 +15,7 @@ import optax
 from diamond.compiler.compat import dce_jaxpr
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import unstack_blocks
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
-from diamond.compiler.passes.follow_optimizer import FollowedArray, UpdateFollower
+from diamond.compiler.passes.analyze_optimizer import AbstractValue, ElementwiseAnalyzer
 from diamond.compiler.plan import TensorSpec
 
 
@@ -51,18 +51,18 @@ def mark_frozen(
     update = jax.make_jaxpr(optimizer.update)(params, state, params)
     _, is_used = dce_jaxpr(update.jaxpr, [True] * len(update.jaxpr.outvars))
 
-    follower = UpdateFollower()
-    inputs = [FollowedArray(follower.number(var)) for var in update.jaxpr.invars]
-    updates = follower.follow(update, inputs)
+    analyzer = ElementwiseAnalyzer()
+    inputs = [AbstractValue(analyzer.intern(var)) for var in update.jaxpr.invars]
+    updates = analyzer.interpret(update, inputs)
     facts = {}
     for index, (path, shape) in enumerate(
         jax.tree_util.tree_flatten_with_path(params)[0]
     ):
         # An update is the constant 0 if it is computed as `jnp.zeros_like` does it.
         zeros = jax.make_jaxpr(jnp.zeros_like)(shape)
-        [zero] = follower.follow(zeros, [inputs[index]])
+        [zero] = analyzer.interpret(zeros, [inputs[index]])
         name = jax.tree_util.keystr(path, simple=True, separator="/")
-        facts[name] = is_used[index], updates[index].formula != zero.formula
+        facts[name] = is_used[index], updates[index].expr_id != zero.expr_id
     first_block = f"{BLOCKS}/0/" if is_stacked else f"{BLOCKS}/"
     marked = []
     for tensor in tensors:

@@ -14,7 +14,7 @@ from diamond.compiler.exchange.contract import ExchangeContext
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.plan import Agreement, Exchange, Plan, TensorSpec
 from diamond.compiler.step.bound_exchanges import bind_rule, count_fragments
-from diamond.dsl.legality.models import layer_of
+from diamond.dsl.legality.models import get_layer_name
 
 
 def place_exchanges(plan: Plan) -> Plan:
@@ -96,7 +96,7 @@ def split_into_fragments(
     """
     if fragments == 1:
         return (tuple(range(len(tensors))),)
-    layers = list(dict.fromkeys(layer_of(tensor.path) for tensor in tensors))
+    layers = list(dict.fromkeys(get_layer_name(tensor.path) for tensor in tensors))
     if len(layers) < fragments:
         raise ValueError(
             f"`fragments = {fragments}`, but the model has {len(layers)} layers to cut "
@@ -104,5 +104,5 @@ def split_into_fragments(
         )
     indices: list[list[int]] = [[] for _ in range(fragments)]
     for index, tensor in enumerate(tensors):
-        indices[layers.index(layer_of(tensor.path)) % fragments].append(index)
+        indices[layers.index(get_layer_name(tensor.path)) % fragments].append(index)
     return tuple(tuple(fragment) for fragment in indices)

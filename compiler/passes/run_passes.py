@@ -10,8 +10,8 @@ from diamond.compiler.passes.route_exchanges import route_exchanges
 from diamond.compiler.passes.write_equations import write_equations
 from diamond.compiler.plan import Plan, TensorSpec
 from diamond.compiler.plan.verify import verify
-from diamond.dsl.legality import Refusal, check_tensors
-from diamond.dsl.legality.compression import check_codec_reach
+from diamond.dsl.legality import LegalityError, check_tensors
+from diamond.dsl.legality.compression import check_zero_codec_coverage
 from diamond.dsl.vocabulary import Scheme
 
 PASSES: tuple[Callable[[Plan], Plan], ...] = (
@@ -33,8 +33,8 @@ def run_passes(scheme: Scheme, shapes: TaskShapes) -> Plan:
     compressed = make_compressed_reduce_scatter(make_mesh_axes(scheme), shapes.tensors)
     if compressed is not None:
         num_tensors = sum(len(bucket.indices) for bucket in compressed.buckets)
-        if findings := tuple(check_codec_reach(scheme, num_tensors)):
-            raise Refusal(findings)
+        if findings := tuple(check_zero_codec_coverage(scheme, num_tensors)):
+            raise LegalityError(findings)
     plan = begin_plan(scheme, shapes)
     verify(plan, after="begin")
     for step in PASSES:
@@ -51,4 +51,4 @@ def verify_tensors(scheme: Scheme, tensors: Sequence[TensorSpec]) -> None:
     """
     findings = tuple(check_tensors(scheme, [tensor.path for tensor in tensors]))
     if findings:
-        raise Refusal(findings)
+        raise LegalityError(findings)

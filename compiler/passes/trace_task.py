@@ -27,13 +27,13 @@ from diamond.compiler.step.ensembles import check_consolidation
 from diamond.compiler.step.model_variables import init_variables
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl import vocabulary
-from diamond.dsl.legality.finding import Finding, Refusal, near_multiples
+from diamond.dsl.legality.finding import Finding, LegalityError, format_near_multiples
 from diamond.dsl.legality.parallelism.dims import (
     NamedParameter,
     check_parameters,
-    dim_names,
+    resolve_dim_names,
 )
-from diamond.dsl.legality.timeline import active_strategies, phases_with
+from diamond.dsl.legality.timeline import active_strategies, iter_phases
 from diamond.dsl.vocabulary import AllReduce, ParameterServer, Scheme, Tensor
 from diamond.dsl.vocabulary.tables import term_name
 
@@ -63,7 +63,7 @@ def find_owned_shapes(
     return params
 
 
-def name_dims(scheme: Scheme, task: Task) -> Task:
+def assign_dim_names(scheme: Scheme, task: Task) -> Task:
     """Returns a task whose dims are named by rules of the scheme, or by its module.
 
     Args:
@@ -81,9 +81,9 @@ def name_dims(scheme: Scheme, task: Task) -> Task:
     ]
     findings = tuple(check_parameters(scheme, params))
     if findings:
-        raise Refusal(findings)
+        raise LegalityError(findings)
     tree = jax.tree.structure(task.dims, is_leaf=lambda node: isinstance(node, tuple))
-    names = [dim_names(scheme, tensor) for tensor in params]
+    names = [resolve_dim_names(scheme, tensor) for tensor in params]
     return task._replace(dims=jax.tree.unflatten(tree, names))
 
 
@@ -129,12 +129,12 @@ def _check_coded(axes: Sequence[MeshAxis], shapes: TaskShapes) -> None:
                 help="take a model without batch normalization and a loss that is a "
                 "plain mean over examples, or leave `redundancy` out",
             )
-            raise Refusal((finding,))
+            raise LegalityError((finding,))
 
 
 def _check_weights(scheme: Scheme, task: Task) -> None:
     """Checks that the numbers of examples are known where they are weights."""
-    for _, term in phases_with(scheme, AllReduce):
+    for _, term in iter_phases(scheme, AllReduce):
         if term.weights == "examples" and not task.site_examples:
             raise ValueError(
                 "`weights = examples` needs the number of examples of each site, which "
@@ -164,7 +164,7 @@ def _shard_tokens(axes: Sequence[MeshAxis], share: BatchShapes) -> BatchShapes:
             if tokens % chunks:
                 raise ValueError(
                     f"{over} cuts {tokens} tokens into {chunks} equal chunks: take "
-                    f"{near_multiples(tokens, chunks)} tokens an example"
+                    f"{format_near_multiples(tokens, chunks)} tokens an example"
                 )
             local = (examples, tokens // axis.size, *others)
             shapes[name] = jax.ShapeDtypeStruct(local, shape.dtype)

@@ -71,7 +71,7 @@ def _describe_routing(
 ) -> Iterator[str]:
     """Says which tokens are routed together, and how many an expert takes."""
     microbatches = plan.accumulate * count_microbatches(plan.axes)
-    examples = plan.repeats * plan.batch // (plan.num_shares * microbatches)
+    examples = plan.repeats * plan.batch // (plan.num_batch_shards * microbatches)
     token_shares = math.prod(a.size for a in plan.axes if a.splits_tokens)
     tokens = "T tokens" if token_shares == 1 else "the T tokens that a device has"
     yield (
@@ -86,7 +86,7 @@ def _describe_routing(
 
 def _describe_share(plan: Plan) -> str:
     """Says which part of a batch one device computes with."""
-    examples = plan.repeats * plan.batch // plan.num_shares
+    examples = plan.repeats * plan.batch // plan.num_batch_shards
     text = f"{examples} of {plan.batch} examples"
     tokens = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
     if tokens > 1:

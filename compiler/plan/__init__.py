@@ -24,11 +24,13 @@ from diamond.compiler.plan.exchanges import Route as Route
 from diamond.compiler.plan.exchanges import Subject as Subject
 from diamond.compiler.plan.exchanges import is_tight as is_tight
 from diamond.compiler.plan.messages import ITEM_BYTES as ITEM_BYTES
-from diamond.compiler.plan.messages import Kind as Kind
+from diamond.compiler.plan.messages import CollectiveKind as CollectiveKind
 from diamond.compiler.plan.messages import Message as Message
 from diamond.compiler.plan.messages import Pairs as Pairs
 from diamond.compiler.plan.messages import StrategyTraffic as StrategyTraffic
-from diamond.compiler.plan.messages import busiest_traffic as busiest_traffic
+from diamond.compiler.plan.messages import (
+    select_busiest_traffic as select_busiest_traffic,
+)
 from diamond.compiler.plan.plan import ON_HOST as ON_HOST
 from diamond.compiler.plan.plan import TEMPORARIES as TEMPORARIES
 from diamond.compiler.plan.plan import MemoryItem as MemoryItem

@@ -44,7 +44,7 @@ def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
     """
     centralizations: tuple[Phase[Any], ...] = phases_of(block.centralization)
     consistencies: tuple[Phase[Any], ...] = phases_of(block.consistency)
-    codecs = codec_phases(block.compression)
+    codecs = expand_codec_phases(block.compression)
     starts = sorted(
         {phase.start for phase in (*centralizations, *consistencies)}
         | {phase.start for phase in codecs}
@@ -78,11 +78,14 @@ def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
     return tuple(merged)
 
 
-def codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
+def expand_codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
     """Returns the phases of a compression clause, with its codecs' own warm-ups.
 
     Example:
-        >>> [phase.start for phase in codec_phases(vocabulary.PowerSgd(start=100))]
+        >>> [
+        ...     phase.start
+        ...     for phase in expand_codec_phases(vocabulary.PowerSgd(start=100))
+        ... ]
         [0, 100]
     """
     phases: list[CodecPhase] = []

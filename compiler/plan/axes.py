@@ -39,7 +39,7 @@ class MeshAxis:
     has_quorum: bool = False
 
     @property
-    def holds_copies(self) -> bool:
+    def holds_replicas(self) -> bool:
         """Whether members have models of their own: replicas, or an ensemble."""
         return self.strategy is None or isinstance(self.strategy, vocabulary.Ensemble)
 
@@ -47,7 +47,7 @@ class MeshAxis:
     def splits_batch(self) -> bool:
         """Whether the members along the axis get different examples."""
         shared = isinstance(self.strategy, vocabulary.Zero | vocabulary.Expert)
-        return self.holds_copies or shared
+        return self.holds_replicas or shared
 
     @property
     def splits_tokens(self) -> bool:

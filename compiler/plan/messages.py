@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-Kind = Literal[
+CollectiveKind = Literal[
     "all-reduce", "all-gather", "reduce-scatter", "all-to-all", "collective-permute"
 ]
 Pairs = tuple[tuple[int, int], ...]
@@ -34,7 +34,7 @@ class Message:
         axis: The mesh axis that it crosses; empty: that of its exchange or traffic.
     """
 
-    kind: Kind
+    kind: CollectiveKind
     dtype: str
     elements: int
     turn: int = 0
@@ -94,12 +94,14 @@ class StrategyTraffic:
         return tuple(self.axis.split(" x "))
 
     @property
-    def stage_note(self) -> str:
+    def stage_suffix(self) -> str:
         """The stages in words; "" if all devices send alike."""
         return f" at stage {', '.join(map(str, self.stages))}" if self.stages else ""
 
 
-def busiest_traffic(traffic: Sequence[StrategyTraffic]) -> tuple[StrategyTraffic, ...]:
+def select_busiest_traffic(
+    traffic: Sequence[StrategyTraffic],
+) -> tuple[StrategyTraffic, ...]:
     """Returns the traffic of the stage that sends most over each axis.
 
     Traffic that is the same at all stages is returned too.

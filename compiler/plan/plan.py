@@ -6,7 +6,11 @@ from dataclasses import dataclass
 
 from diamond.compiler.plan.axes import MeshAxis, TensorSpec, local_tensor
 from diamond.compiler.plan.exchanges import APPLY_PENDING, Agreement, Exchange
-from diamond.compiler.plan.messages import Message, StrategyTraffic, busiest_traffic
+from diamond.compiler.plan.messages import (
+    Message,
+    StrategyTraffic,
+    select_busiest_traffic,
+)
 from diamond.dsl.vocabulary import Call
 
 TEMPORARIES = "activations and temporaries, an estimate"
@@ -87,10 +91,10 @@ class Plan:
     @property
     def num_members(self) -> int:
         """Number of copies of the model: replicas, and members of an ensemble."""
-        return math.prod(axis.size for axis in self.axes if axis.holds_copies)
+        return math.prod(axis.size for axis in self.axes if axis.holds_replicas)
 
     @property
-    def num_shares(self) -> int:
+    def num_batch_shards(self) -> int:
         """Number of equal shares that a batch is cut into."""
         return math.prod(axis.size for axis in self.axes if axis.splits_batch)
 
@@ -102,12 +106,12 @@ class Plan:
     @property
     def shard_axes(self) -> tuple[str, ...]:
         """Names of the axes that one copy is sharded over, outermost first."""
-        return tuple(axis.name for axis in self.axes if not axis.holds_copies)
+        return tuple(axis.name for axis in self.axes if not axis.holds_replicas)
 
     @property
-    def copy_axes(self) -> tuple[str, ...]:
+    def replica_axes(self) -> tuple[str, ...]:
         """Names of the axes whose members have a copy each, outermost first."""
-        return tuple(axis.name for axis in self.axes if axis.holds_copies)
+        return tuple(axis.name for axis in self.axes if axis.holds_replicas)
 
     @property
     def local_tensors(self) -> tuple[TensorSpec, ...]:
@@ -151,7 +155,7 @@ class Plan:
                 busy[axis.name] += _seconds(axis, message) * rate
         return busy
 
-    def seconds_of(self, exchange: Exchange) -> float | None:
+    def exchange_seconds(self, exchange: Exchange) -> float | None:
         """Returns the time that one exchange takes on its axis's link, mean a step.
 
         None where nothing is known of the link.
@@ -205,7 +209,7 @@ class Plan:
         """Returns all messages of the busiest devices, with axis and rate a step."""
         of_strategies = [
             (self.axis(name), message, 1.0)
-            for traffic in busiest_traffic(self.traffic)
+            for traffic in select_busiest_traffic(self.traffic)
             for name in traffic.axes
             for message in traffic.messages
         ]
@@ -246,7 +250,7 @@ def distinct_due_exchanges(plan: Plan) -> tuple[DueExchanges, ...]:
     return tuple(dict.fromkeys(due_exchanges(plan, step) for step in range(plan.steps)))
 
 
-def newly_begun(plan: Plan, step: int) -> frozenset[str]:
+def find_starting_exchanges(plan: Plan, step: int) -> frozenset[str]:
     """Returns the exchanges whose agreements begin at a step other than the first."""
     if step == 0:
         return frozenset()

@@ -32,11 +32,11 @@ def strategy_scope(axis: MeshAxis) -> str:
     return f"{axis.name}.{term_name(axis.strategy)}"
 
 
-def innermost_scope(text: str) -> str | None:
+def parse_innermost_scope(text: str) -> str | None:
     """Returns the innermost name in the metadata of an operation, if there is one.
 
     Example:
-        >>> innermost_scope(
+        >>> parse_innermost_scope(
         ...     "jit(body)/transpose(jvp(diamond:host.zero))/reduce_scatter"
         ... )
         'host.zero'
@@ -53,13 +53,13 @@ def branch_scope(counts: Sequence[int], turns: int) -> str:
         turns: Iterations of the loop.
 
     Example:
-        >>> branch_shares("jit(body)/" + branch_scope([4, 2], 8) + "/psum")
+        >>> parse_branch_fractions("jit(body)/" + branch_scope([4, 2], 8) + "/psum")
         (Fraction(1, 2), Fraction(1, 4))
     """
     return f"{_TURNS}{','.join(map(str, counts))}of{turns}"
 
 
-def branch_shares(text: str) -> tuple[Fraction, ...]:
+def parse_branch_fractions(text: str) -> tuple[Fraction, ...]:
     """Returns the share of a loop's iterations in which each stage runs an operation.
 
     It is that of the innermost branch; empty outside of branches, where all devices run

@@ -41,17 +41,17 @@ _NODE_FIELDS = {
 _TERMS = ("centralization", "consistency", "compression", "strategy", "optimizer")
 
 
-def print_plan(plan: Plan) -> str:
+def format_plan(plan: Plan) -> str:
     """Returns a plan's text; equal plans have equal texts.
 
     Example:
-        >>> print(print_plan(Plan("tiny", 10, 8, "fp32")))
+        >>> print(format_plan(Plan("tiny", 10, 8, "fp32")))
         plan name="tiny" steps=10 batch=8 precision="fp32" ...
     """
     return "\n".join(_lines("plan", plan_to_data(plan), 0)) + "\n"
 
 
-def read_plan(text: str) -> Plan:
+def parse_plan(text: str) -> Plan:
     """Reads a plan back from its text.
 
     Raises:

@@ -1,7 +1,7 @@
 """The verifier: invariants of every plan, checked after each pass."""
 
 from diamond.compiler.plan import Plan
-from diamond.compiler.plan.text import print_plan
+from diamond.compiler.plan.text import format_plan
 
 
 class PlanError(Exception):
@@ -20,7 +20,7 @@ def verify(plan: Plan, *, after: str) -> None:
     """
     problem = next(filter(None, (check(plan) for check in _CHECKS)), None)
     if problem:
-        raise PlanError(f"after {after}: {problem}\n\n{print_plan(plan)}")
+        raise PlanError(f"after {after}: {problem}\n\n{format_plan(plan)}")
 
 
 def _axes_are_distinct(plan: Plan) -> str | None:
@@ -49,8 +49,10 @@ def _agreements_tile_time(plan: Plan) -> str | None:
 
 
 def _batch_divides(plan: Plan) -> str | None:
-    if plan.batch % plan.num_shares:
-        return f"a batch of {plan.batch} does not divide by {plan.num_shares} shares"
+    if plan.batch % plan.num_batch_shards:
+        return (
+            f"a batch of {plan.batch} does not divide by {plan.num_batch_shards} shares"
+        )
     return None
 
 

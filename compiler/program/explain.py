@@ -90,7 +90,7 @@ def _mesh(plan: Plan) -> list[list[str]]:
             latency = f"{(axis.latency or 0) * 1e3:g} ms"
             link = f"{format_quantity(axis.bandwidth, 'bit/s', 1000)}, {latency}"
         if axis.strategy is not None:
-            members = "members train alone" if axis.holds_copies else "one copy"
+            members = "members train alone" if axis.holds_replicas else "one copy"
             use = f"{format_term(axis.strategy)}, {members}"
         elif any(agreement.axis == axis.name for agreement in plan.agreements):
             tie = (
@@ -148,7 +148,7 @@ def _traffic(plan: Plan) -> list[str]:
             traffic.name.rpartition(".")[2],
             f"cuts {num_cut} of {len(plan.tensors)} tensors",
         )
-        lines.append(f"{traffic.name}{traffic.stage_note}: {purpose}")
+        lines.append(f"{traffic.name}{traffic.stage_suffix}: {purpose}")
         if traffic.by_partitioner:
             lines.append("  messages are chosen by XLA's partitioner, and counted")
             lines.append("  in the compiled program")
@@ -334,7 +334,7 @@ def _work(plan: Plan) -> list[list[str]]:
         cost = f"{plan.repeats} times the compute; a mesh only simulates lateness"
         rows.append(["gradient coding", cost])
     if plan.flops is not None:
-        total = plan.flops * plan.num_shares
+        total = plan.flops * plan.num_batch_shards
         if any(isinstance(axis.strategy, vocabulary.Features) for axis in plan.axes):
             return [*rows, ["all copies' step", format_quantity(total, "FLOP", 1000)]]
         per_device = total / plan.num_devices

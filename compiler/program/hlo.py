@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.compiler.plan import Message, Pairs
-from diamond.compiler.plan.scopes import branch_shares, innermost_scope
+from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
 
 _KINDS = (
     "all-reduce",
@@ -120,7 +120,7 @@ def read_collectives(text: str, axes: dict[str, int]) -> tuple[Collective, ...]:
             if times is None:
                 collective = _mark(collective, LOOP)
             elif is_branch:
-                turns = branch_shares(line)
+                turns = parse_branch_fractions(line)
                 collective = collective._replace(times=times, turns=turns)
                 collective = collective if turns else _mark(collective, BRANCH)
             else:
@@ -206,7 +206,7 @@ def _read(line: str, axes: dict[str, int]) -> Collective | None:
         for dtype, elements in _operands(kind, match, size)
     )
     return Collective(
-        innermost_scope(line), crossed, messages, line.strip(), marks=marks
+        parse_innermost_scope(line), crossed, messages, line.strip(), marks=marks
     )
 
 

@@ -70,7 +70,7 @@ def find_overlapping(plan: Plan) -> dict[str, BoundExchange]:
 
 def describe_hidden_time(plan: Plan, exchange: Exchange) -> str:
     """Describes how much time an exchange saves by overlap."""
-    seconds = plan.seconds_of(exchange)
+    seconds = plan.exchange_seconds(exchange)
     text = "with overlap, can run during the next steps"
     if seconds is None:
         return text

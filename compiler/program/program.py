@@ -16,7 +16,7 @@ from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import (
     distinct_due_exchanges,
     due_exchanges,
-    newly_begun,
+    find_starting_exchanges,
 )
 from diamond.compiler.program.batches import find_local_rows, put_global_array
 from diamond.compiler.program.certify import Certificate, certify
@@ -98,7 +98,7 @@ class Program:
         placed = batch if isinstance(batch, ShardedBatch) else self.shard(batch)
         due = due_exchanges(self.plan, done)
         self._limit_steps_in_flight()
-        begun = newly_begun(self.plan, done)
+        begun = find_starting_exchanges(self.plan, done)
         if begun:
             arrays = self.executables.start_agreements(arrays, begun)
         arrays, metrics = self.executables.run(due, arrays, dict(placed))
@@ -221,7 +221,7 @@ class Program:
             member: Its index, row-major over the replica axes.
         """
         _check_alive(state.params)
-        replicas = [axis for axis in self.plan.axes if axis.holds_copies]
+        replicas = [axis for axis in self.plan.axes if axis.holds_replicas]
         ranks = np.unravel_index(member, [axis.size for axis in replicas])
         pairs = zip(ranks, replicas, strict=True)
         loose = tuple(int(index) for index, axis in pairs if axis.is_loose)

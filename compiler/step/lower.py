@@ -139,7 +139,7 @@ def make_partitioned_gradient(
     context: StepContext, partition: XlaPartition, active: ActiveExchanges
 ) -> Callable[[StateArrays, Batch], tuple[Any, Params]]:
     """Returns (arrays, batch) -> (losses, gradients), cut by XLA's partitioner."""
-    specs, model, copies = context.specs, context.model, context.plan.copy_axes
+    specs, model, copies = context.specs, context.model, context.plan.replica_axes
     has_views = any(bound.rule.view is not None for bound, _ in active)
     # The copies of a tight axis have equal parameters, which have no dim for it. But
     # each copy may view them at another age.
@@ -184,7 +184,7 @@ def _make_partitioned_step(
 
     def update(arrays: StateArrays, gradients: Params) -> StateArrays:
         local = context.drop_replica_dims(arrays)
-        gradients = drop_dims(gradients, len(context.plan.copy_axes))
+        gradients = drop_dims(gradients, len(context.plan.replica_axes))
         local = apply_gradients(local, gradients, context.task, context.model, active)
         return context.add_replica_dims(local)
 

@@ -188,7 +188,7 @@ def _is_float(array: jax.Array) -> bool:
 
 def _are_pooled(model: ModelVariables, axis: MeshAxis) -> bool:
     """Whether batch statistics are taken over all devices along an axis."""
-    return not (model.has_local_statistics and axis.holds_copies)
+    return not (model.has_local_statistics and axis.holds_replicas)
 
 
 def find_tight_axes(axes: Sequence[MeshAxis]) -> list[MeshAxis]:

@@ -226,7 +226,7 @@ def make_specs(
         owned=like_params(replica_dims.params, plan.tensors),
         one_replica=like_params(models, kept_tensors),
         one_replica_variables=PartitionSpec(*models),
-        per_replica=like_params(plan.copy_axes, kept_tensors),
+        per_replica=like_params(plan.replica_axes, kept_tensors),
         batch=batch,
         inputs=PartitionSpec(splitting or None, columns.name) if columns else batch,
         losses=PartitionSpec(*_in_order(plan, {*splitting, *tokens})),

@@ -96,7 +96,7 @@ def find_partition(
     if axis is None:
         return None
     for other in axes:
-        if other is not axis and not other.holds_copies and other.size > 1:
+        if other is not axis and not other.holds_replicas and other.size > 1:
             raise ValueError(
                 f"`tensor over {axis.name}` leaves the layers of your own model to "
                 f"XLA's partitioner, and `{term_name(other.strategy)} over "

@@ -6,7 +6,7 @@ The terms make a scheme of one axis, which the language's own rules judge: what 
 
 import jax
 
-from diamond.compiler.plan.agreements import codec_phases
+from diamond.compiler.plan.agreements import expand_codec_phases
 from diamond.dsl import vocabulary
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.vocabulary import scheme as families
@@ -75,7 +75,7 @@ def check_unscheduled(replicas: vocabulary.Replicas) -> None:
             "update it puts Adam's second moment back, which no transformation of "
             f"gradients can: {_COMPILE}, or give `compression=Sign()`"
         )
-    if len(codec_phases(codec)) > 1:
+    if len(expand_codec_phases(codec)) > 1:
         name = "warmup" if isinstance(codec, vocabulary.Dgc) else "start"
         raise ValueError(
             _describe_change(f"`{term_name(codec)}({name} = {getattr(codec, name)})`")

@@ -6,7 +6,7 @@ from pathlib import Path
 from diamond.dsl.check.context import Context
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Source
-from diamond.dsl.legality.data import why_outside
+from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.vocabulary.hugging_face import CONFIG, find_differences, read_settings
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -19,7 +19,7 @@ def adopt_settings(scheme: Scheme, source: Source, ctx: Context) -> Scheme:
     `config.json`: the weights may be of Diamond, or not be here yet.
     """
     name, model, path = scheme.train.pretrained, scheme.model, ("train", "pretrained")
-    if name is None or not isinstance(model, Transformer) or why_outside(name):
+    if name is None or not isinstance(model, Transformer) or find_path_problem(name):
         return scheme
     folder = Path(source.name).parent / name
     if not (folder / CONFIG).is_file():

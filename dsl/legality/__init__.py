@@ -1,7 +1,7 @@
 """Legality: rules about which clauses can be combined, for text and Python."""
 
 from diamond.dsl.legality.finding import Finding as Finding
-from diamond.dsl.legality.finding import Refusal as Refusal
+from diamond.dsl.legality.finding import LegalityError as LegalityError
 from diamond.dsl.legality.finding import raise_errors as raise_errors
 from diamond.dsl.legality.rules import check_legality as check_legality
 from diamond.dsl.legality.rules import iter_findings as iter_findings

@@ -5,11 +5,11 @@ from typing import NamedTuple
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.legality.phases import KIND_CLAUSES
+from diamond.dsl.legality.phases import SYNC_CLAUSES
 from diamond.dsl.legality.timeline import (
-    all_segments,
+    iter_phases,
+    iter_segments,
     overlapping_segments,
-    phases_with,
 )
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
 from diamond.dsl.vocabulary.consistency import Average, Local
@@ -28,7 +28,7 @@ from diamond.dsl.vocabulary.traits import (
 
 # Arguments of `local` that need the mean of all copies, which gossip does not compute:
 # with gossip, they must have these values.
-VALUES_UNDER_GOSSIP = {
+GOSSIP_LOCAL_ARGUMENTS = {
     "outer": Average(),
     "state": "keep",
     "fragments": 1,
@@ -53,9 +53,9 @@ class Support(NamedTuple):
     reason: str
 
 
-def check_rules_taken(scheme: Scheme) -> Iterator[Finding]:
+def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
     """Checks that a centralization supports its axis's consistency rule."""
-    for segment in all_segments(scheme, *KIND_CLAUSES):
+    for segment in iter_segments(scheme, *SYNC_CLAUSES):
         center, rule = segment.phases
         support = _find_supported_rules(center.term)
         if isinstance(rule.term, Auto) or support is None:
@@ -77,7 +77,7 @@ def check_rules_taken(scheme: Scheme) -> Iterator[Finding]:
                 labels=((path, f"`{support.choice}` here"),),
             )
         elif isinstance(center.term, Gossip) and isinstance(rule.term, Local):
-            for argument, value in VALUES_UNDER_GOSSIP.items():
+            for argument, value in GOSSIP_LOCAL_ARGUMENTS.items():
                 if getattr(rule.term, argument) != value:
                     yield Finding(
                         "D054",
@@ -147,7 +147,7 @@ SIZES = (
 def check_member_counts(scheme: Scheme) -> Iterator[Finding]:
     """Checks that a centralization works for its number of members."""
     sizes = {axis.name: axis.size for axis in scheme.mesh}
-    for phase, term in phases_with(scheme, AllReduce, Gossip, ParameterServer):
+    for phase, term in iter_phases(scheme, AllReduce, Gossip, ParameterServer):
         axis, size = phase.axis, sizes[phase.axis]
         members = ((("mesh", axis), f"{size} members"),)
         for name, value, sizes_that_fit, reason in SIZES:
@@ -186,7 +186,7 @@ def check_member_counts(scheme: Scheme) -> Iterator[Finding]:
 
 def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
     """Checks that no axis outside a parameter server exchanges gradients."""
-    for outer, inner in overlapping_segments(scheme, *KIND_CLAUSES):
+    for outer, inner in overlapping_segments(scheme, *SYNC_CLAUSES):
         server = inner.phases[0]
         if exchanges_gradients(*outer.terms) and isinstance(
             server.term, ParameterServer

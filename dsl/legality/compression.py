@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.centralization import Support
-from diamond.dsl.legality.finding import Finding, no_effect
-from diamond.dsl.legality.timeline import all_segments, compressed_shards
+from diamond.dsl.legality.finding import Finding, warn_no_effect
+from diamond.dsl.legality.timeline import iter_segments, iter_zero_codecs
 from diamond.dsl.vocabulary.arguments import field_of
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
 from diamond.dsl.vocabulary.compression import (
@@ -41,9 +41,9 @@ NEEDS_ALL_MEMBERS = (
 LOSES_NOTHING = "parameters are sent, and the sender still has the exact ones"
 
 
-def check_codecs_taken(scheme: Scheme) -> Iterator[Finding]:
+def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
     """Checks that a centralization can combine a codec's messages."""
-    for segment in all_segments(scheme, "centralization", "compression"):
+    for segment in iter_segments(scheme, "centralization", "compression"):
         center, codec = segment.phases
         if isinstance(codec.term, Auto):
             continue
@@ -122,7 +122,7 @@ def _find_supported_codecs(center: object, codec: object) -> Support | None:
 
 def check_gradient_codecs(scheme: Scheme) -> Iterator[Finding]:
     """Checks that codecs for gradients are only used for gradients."""
-    for segment in all_segments(scheme, "consistency", "compression"):
+    for segment in iter_segments(scheme, "consistency", "compression"):
         rule, codec = segment.phases
         if isinstance(rule.term, Auto):
             continue
@@ -155,12 +155,12 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
     """
     codecs = [
         segment.phases[1]
-        for segment in all_segments(scheme, "centralization", "compression")
+        for segment in iter_segments(scheme, "centralization", "compression")
         if not _forbids_feedback(segment.phases[0].term)
     ]
     codecs += [
         codec
-        for _, codec in compressed_shards(scheme)
+        for _, codec in iter_zero_codecs(scheme)
         if isinstance(codec.term, BLOCKWISE_CODECS)
     ]
     for codec in codecs:
@@ -185,7 +185,7 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
 
 
 # Why a codec cannot encode each piece of a gradient separately, for its owner.
-NEEDS_WHOLE_GRADIENT: tuple[tuple[Terms, str], ...] = (
+NEEDS_FULL_GRADIENT: tuple[tuple[Terms, str], ...] = (
     (
         ADDITIVE_CODECS,
         "all members must share its encoding, to sum whole tensors",
@@ -199,12 +199,12 @@ NEEDS_WHOLE_GRADIENT: tuple[tuple[Terms, str], ...] = (
 def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
     """Checks that a codec under `zero` can encode pieces of a gradient separately."""
     expected = join_words(r.name for r in COMPRESSION if r.term in BLOCKWISE_CODECS)
-    for axis, codec in compressed_shards(scheme):
+    for axis, codec in iter_zero_codecs(scheme):
         if isinstance(codec.term, BLOCKWISE_CODECS):
             continue
         word = term_name(codec.term)
         reason = "it encodes whole tensors"
-        for codecs, special_reason in NEEDS_WHOLE_GRADIENT:
+        for codecs, special_reason in NEEDS_FULL_GRADIENT:
             if isinstance(codec.term, codecs):
                 reason = special_reason
         yield Finding(
@@ -223,9 +223,9 @@ def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
 
 def check_unused_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
     """Warns of a codec under `zero` over an axis of size 1."""
-    for axis, codec in compressed_shards(scheme):
+    for axis, codec in iter_zero_codecs(scheme):
         if axis.size == 1:
-            yield no_effect(
+            yield warn_no_effect(
                 f"`compression` of `zero` over `{axis.name}` has no effect: nothing "
                 "is sent over an axis of size 1",
                 codec.path,
@@ -234,14 +234,14 @@ def check_unused_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_codec_reach(scheme: Scheme, num_encoded: int) -> Iterator[Finding]:
+def check_zero_codec_coverage(scheme: Scheme, num_encoded: int) -> Iterator[Finding]:
     """Checks that a codec under `zero` encodes at least one tensor.
 
     Args:
         scheme: The scheme.
         num_encoded: How many tensors of its model are large enough for the codec.
     """
-    for axis, codec in compressed_shards(scheme):
+    for axis, codec in iter_zero_codecs(scheme):
         if num_encoded == 0 and axis.size > 1:
             word = term_name(codec.term)
             yield Finding(

@@ -6,15 +6,15 @@ from typing import NamedTuple
 from diamond.dsl.legality.finding import (
     Finding,
     SchemePath,
-    near_multiples,
+    format_near_multiples,
     suggest_multiple,
 )
-from diamond.dsl.legality.phases import KIND_CLAUSES, exchange_kind_path
+from diamond.dsl.legality.phases import SYNC_CLAUSES, locate_exchange_kind
 from diamond.dsl.legality.timeline import (
     Segment,
-    all_segments,
+    iter_phases,
+    iter_segments,
     overlapping_segments,
-    phases_with,
 )
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
 from diamond.dsl.vocabulary.compression import Gradiveq, OneBit
@@ -35,7 +35,7 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
     At any other step the copies over the inner axis differ, and each of them would get
     different parameters from the outer exchange.
     """
-    for outer, inner in overlapping_segments(scheme, *KIND_CLAUSES):
+    for outer, inner in overlapping_segments(scheme, *SYNC_CLAUSES):
         period = exchange_period(*outer.terms)
         inner_period = exchange_period(*inner.terms)
         if period is None or inner_period is None:
@@ -59,19 +59,19 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
             )
         elif (starts[0] - starts[1]) % inner_period:
             outside, inside = exchange_kind(*outer.terms), exchange_kind(*inner.terms)
-            distances = near_multiples(abs(starts[0] - starts[1]), inner_period)
+            distances = format_near_multiples(abs(starts[0] - starts[1]), inner_period)
             yield Finding(
                 "D047",
                 f"`{outside}` over `{outer.axis}` starts at step {starts[0]}, and "
                 f"`{inside}` over the inner axis `{inner.axis}` at step {starts[1]}, "
                 f"with exchanges every {inner_period} steps: the two never exchange "
                 "at the same step",
-                exchange_kind_path(outer),
+                locate_exchange_kind(outer),
                 expected=f"starts whose distance is a multiple of {inner_period} "
                 f"steps, such as {distances}",
                 help="change the length of a phase before one of the two",
                 labels=(
-                    (exchange_kind_path(inner), f"`{inner.axis}` is `{inside}` here"),
+                    (locate_exchange_kind(inner), f"`{inner.axis}` is `{inside}` here"),
                 ),
             )
 
@@ -85,12 +85,14 @@ def _describe_period(segment: Segment, period: int) -> tuple[str, SchemePath]:
     rule = segment.phases[1]
     if hasattr(rule.term, "every"):
         return f"`every = {period}` over `{segment.axis}`", (*rule.path, "every")
-    return f"`gossip` at every step over `{segment.axis}`", exchange_kind_path(segment)
+    return f"`gossip` at every step over `{segment.axis}`", locate_exchange_kind(
+        segment
+    )
 
 
 def check_averaged_states(scheme: Scheme) -> Iterator[Finding]:
     """Checks that no axis averages optimizer states that an inner one resets."""
-    for wide, narrow in overlapping_segments(scheme, *KIND_CLAUSES):
+    for wide, narrow in overlapping_segments(scheme, *SYNC_CLAUSES):
         outer, inner = wide.phases[1], narrow.phases[1]
         states = [getattr(rule.term, "state", None) for rule in (outer, inner)]
         if states == ["average", "reset"]:
@@ -108,7 +110,7 @@ def check_averaged_states(scheme: Scheme) -> Iterator[Finding]:
 
 def check_phase_ends(scheme: Scheme) -> Iterator[Finding]:
     """Checks that a `local` phase before another one ends with an exchange."""
-    for phase, rule in phases_with(scheme, Local):
+    for phase, rule in iter_phases(scheme, Local):
         length = 0 if phase.stop is None else phase.stop - phase.start
         if length % rule.every:
             yield Finding(
@@ -127,7 +129,7 @@ def check_run_end(scheme: Scheme) -> Iterator[Finding]:
     See `streaming` for models that are exchanged in fragments or with a delay.
     """
     steps = scheme.train.steps
-    for segment in all_segments(scheme, *KIND_CLAUSES):
+    for segment in iter_segments(scheme, *SYNC_CLAUSES):
         center, phase = segment.phases
         rule, remaining = phase.term, steps - phase.start
         every = getattr(rule, "every", None)
@@ -166,7 +168,7 @@ def check_run_end(scheme: Scheme) -> Iterator[Finding]:
 
 def check_local_every_step(scheme: Scheme) -> Iterator[Finding]:
     """Warns if `local` averages at every step."""
-    for segment in all_segments(scheme, *KIND_CLAUSES):
+    for segment in iter_segments(scheme, *SYNC_CLAUSES):
         center, phase = segment.phases
         if phase.term == Local(every=1) and not isinstance(center.term, Gossip):
             yield Finding(
@@ -200,7 +202,7 @@ class ArgumentConflict(NamedTuple):
 
 def check_arguments(scheme: Scheme) -> Iterator[Finding]:
     """Checks that the arguments of each term can be combined."""
-    for phase, term in phases_with(scheme, object):
+    for phase, term in iter_phases(scheme, object):
         for conflict in _find_conflicts(term):
             others = [conflict.other] if conflict.other else []
             yield Finding(
@@ -266,7 +268,7 @@ def _find_conflicts(term: object) -> Iterator[ArgumentConflict]:
 
 
 def _find_fragment_conflicts(term: Local) -> Iterator[ArgumentConflict]:
-    every, fragments, limit = term.every, term.fragments, longest_delay(term)
+    every, fragments, limit = term.every, term.fragments, max_delay(term)
     meetings = ("every", f"one exchange every {every} steps")
     if term.correction is not None and is_streaming(term):
         yield ArgumentConflict(
@@ -307,23 +309,23 @@ def _find_fragment_conflicts(term: Local) -> Iterator[ArgumentConflict]:
         )
 
 
-def longest_delay(term: Local) -> int:
+def max_delay(term: Local) -> int:
     """Returns the largest `delay` that the other arguments allow.
 
     The mean of one fragment may arrive in the step that sends the next fragment. A
     single fragment must be merged before it is sent again.
 
     Example:
-        >>> longest_delay(Local(8)), longest_delay(Local(8, fragments=2))
+        >>> max_delay(Local(8)), max_delay(Local(8, fragments=2))
         (7, 4)
     """
     interval = term.every // term.fragments
     return interval if term.fragments > 1 else interval - 1
 
 
-def check_beside_streaming(scheme: Scheme) -> Iterator[Finding]:
+def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
     """Checks that a streaming axis is the only loose one, and resets no states."""
-    loose = [s for s in all_segments(scheme, *KIND_CLAUSES) if is_loose(*s.terms)]
+    loose = [s for s in iter_segments(scheme, *SYNC_CLAUSES) if is_loose(*s.terms)]
     for segment in loose:
         phase = segment.phases[1]
         rule = phase.term
@@ -358,6 +360,6 @@ def check_beside_streaming(scheme: Scheme) -> Iterator[Finding]:
                 help="leave `fragments`, `delay` and `merge` out, or make "
                 f"`{other.axis}` synchronous",
                 labels=(
-                    (exchange_kind_path(other), f"`{other.axis}` is `{kind}` here"),
+                    (locate_exchange_kind(other), f"`{other.axis}` is `{kind}` here"),
                 ),
             )

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from pathlib import PurePath
 
-from diamond.dsl.legality.finding import Finding, no_effect
+from diamond.dsl.legality.finding import Finding, warn_no_effect
 from diamond.dsl.vocabulary.data import Arrays, Data, Images, Table, Text
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -12,7 +12,7 @@ from diamond.dsl.vocabulary.tables import term_name
 
 def check_file_names(scheme: Scheme) -> Iterator[Finding]:
     """Checks that data files have a supported type and are in the scheme's folder."""
-    for argument, message, help in misnamed_files(scheme.data):
+    for argument, message, help in find_file_name_problems(scheme.data):
         yield Finding("D141", message, ("data", argument), help=help)
 
 
@@ -22,7 +22,7 @@ def check_held_out(scheme: Scheme) -> Iterator[Finding]:
     if not isinstance(term, Table):
         return
     if term.group and term.time:
-        yield no_effect(
+        yield warn_no_effect(
             "`time` has no effect beside `group`, which decides what is held out",
             ("data", "time"),
             "one of the two",
@@ -32,7 +32,7 @@ def check_held_out(scheme: Scheme) -> Iterator[Finding]:
     for name in ("group", "time"):
         if getattr(term, name) and not has_share:
             held_out = "files are" if isinstance(term.held_out, str) else "nothing is"
-            yield no_effect(
+            yield warn_no_effect(
                 f"`{name}` has no effect: {held_out} held out",
                 ("data", name),
                 "a share as `held_out`, such as 10 %",
@@ -67,11 +67,11 @@ def check_separator(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def misnamed_files(term: Data | None) -> Iterator[tuple[str, str, str]]:
+def find_file_name_problems(term: Data | None) -> Iterator[tuple[str, str, str]]:
     """Yields each argument with an unsupported file name, the reason, and the fix.
 
     Example:
-        >>> next(misnamed_files(Arrays(file="table.csv")))[1]
+        >>> next(find_file_name_problems(Arrays(file="table.csv")))[1]
         '`table.csv` is neither a .npz nor a .npy file'
     """
     if isinstance(term, Text | Table | Images) and term.files is not None:
@@ -108,18 +108,18 @@ def misnamed_files(term: Data | None) -> Iterator[tuple[str, str, str]]:
 
 
 def _check_folder(argument: str, name: str) -> Iterator[tuple[str, str, str]]:
-    reason = why_outside(name)
+    reason = find_path_problem(name)
     if reason:
         yield argument, f"`{name}` {reason}", "use files in the scheme's folder"
 
 
-def why_outside(name: str) -> str | None:
+def find_path_problem(name: str) -> str | None:
     """Returns why a name is not that of a file in the scheme's folder, or None.
 
     A scheme may come from somebody else, so it cannot read files elsewhere.
 
     Example:
-        >>> why_outside("../corpus.txt"), why_outside("corpus/*.txt")
+        >>> find_path_problem("../corpus.txt"), find_path_problem("corpus/*.txt")
         ("is outside the scheme's folder", None)
     """
     if "://" in name:

@@ -11,7 +11,7 @@ from diamond.dsl.records import record
 from diamond.dsl.vocabulary.phases import Scheduled
 from diamond.dsl.vocabulary.scheme import Replicas
 
-# Names from the outermost part of a scheme to an inner one, such as
+# DimNames from the outermost part of a scheme to an inner one, such as
 # `("replicas", "site", "consistency")`.
 SchemePath: TypeAlias = tuple[str, ...]
 # Another part of the scheme that a diagnostic points at, with a message.
@@ -62,7 +62,7 @@ class Finding:
         )
 
 
-class Refusal(SchemeError):
+class LegalityError(SchemeError):
     """A scheme breaks legality rules, whose findings have paths but no places.
 
     It contains the findings, so that the loader of the text can add places.
@@ -80,8 +80,8 @@ class Refusal(SchemeError):
             for finding in self.findings
         )
 
-    def __reduce__(self) -> tuple[type["Refusal"], tuple[tuple[Finding, ...]]]:
-        return Refusal, (self.findings,)
+    def __reduce__(self) -> tuple[type["LegalityError"], tuple[tuple[Finding, ...]]]:
+        return LegalityError, (self.findings,)
 
 
 def raise_errors(findings: Iterable[Finding], prefix: str = "") -> None:
@@ -119,11 +119,11 @@ def phase_path(replicas: Replicas, clause: str, index: int) -> SchemePath:
     return (*path, str(index)) if scheduled else path
 
 
-def near_multiples(number: int, divisor: int) -> str:
+def format_near_multiples(number: int, divisor: int) -> str:
     """Formats the nearest multiples of a divisor below and above a number.
 
     Example:
-        >>> near_multiples(50, 12), near_multiples(3, 8)
+        >>> format_near_multiples(50, 12), format_near_multiples(3, 8)
         ('48 or 60', '8 or 16')
     """
     below = max(number - number % divisor, divisor)  # 0 would be no useful advice
@@ -137,10 +137,10 @@ def suggest_multiple(number: int, divisor: int) -> str:
         >>> suggest_multiple(50, 12)
         'a multiple of 12, such as 48 or 60'
     """
-    return f"a multiple of {divisor}, such as {near_multiples(number, divisor)}"
+    return f"a multiple of {divisor}, such as {format_near_multiples(number, divisor)}"
 
 
-def no_effect(
+def warn_no_effect(
     message: str, path: SchemePath, expected: str, labels: tuple[PartLabel, ...] = ()
 ) -> Finding:
     """Returns the warning about a legal setting without effect."""
@@ -149,11 +149,11 @@ def no_effect(
     )
 
 
-def list_some(names: Sequence[str], limit: int = 5, *, similar_to: str = "") -> str:
+def format_names(names: Sequence[str], limit: int = 5, *, similar_to: str = "") -> str:
     """Lists a few of many names, those most similar to a given one first.
 
     Example:
-        >>> list_some(["embed/w", "head/w", "norm/w"], 2, similar_to="hed/w")
+        >>> format_names(["embed/w", "head/w", "norm/w"], 2, similar_to="hed/w")
         '`head/w` and `embed/w`, 1 more'
     """
     similar = difflib.get_close_matches(similar_to, names, n=limit, cutoff=0.5)

@@ -33,7 +33,10 @@ def check_duplicate_axes(scheme: Scheme) -> Iterator[Finding]:
 def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
     """Checks that every axis that a block refers to is in the mesh."""
     names = [axis.name for axis in scheme.mesh]
-    roles = [*_roles(scheme), *(("hardware", link.axis) for link in scheme.hardware)]
+    roles = [
+        *_list_roles(scheme),
+        *(("hardware", link.axis) for link in scheme.hardware),
+    ]
     for block, axis in roles:
         if axis not in names:
             is_link = block == "hardware"
@@ -49,7 +52,7 @@ def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def _roles(scheme: Scheme) -> list[tuple[str, str]]:
+def _list_roles(scheme: Scheme) -> list[tuple[str, str]]:
     """Returns the blocks that give an axis a role, each with the axis."""
     return [("replicas", replicas.axis) for replicas in scheme.replicas] + [
         ("parallelism", parallel.axis) for parallel in scheme.parallelism
@@ -79,7 +82,7 @@ def check_unused_axes(scheme: Scheme) -> Iterator[Finding]:
     misspelling of this axis.
     """
     names = {axis.name for axis in scheme.mesh}
-    roles = {axis for _, axis in _roles(scheme)}
+    roles = {axis for _, axis in _list_roles(scheme)}
     for axis in scheme.mesh:
         if roles <= names and axis.size > 1 and axis.name not in roles:
             yield Finding(
@@ -141,22 +144,24 @@ def check_size_limits(scheme: Scheme) -> Iterator[Finding]:
                 )
 
 
-def check_unbuilt_terms(scheme: Scheme) -> Iterator[Finding]:
+def check_unimplemented_terms(scheme: Scheme) -> Iterator[Finding]:
     """Checks that every term, and every argument of a term, is implemented."""
     for parallel in scheme.parallelism:
         path: SchemePath = ("parallelism", parallel.axis)
-        yield from _find_unbuilt(parallel.strategy, "strategy", path)
+        yield from _find_unimplemented(parallel.strategy, "strategy", path)
     for replicas in scheme.replicas:
         if replicas.redundancy is not None:
             path = ("replicas", replicas.axis, "redundancy")
-            yield from _find_unbuilt(replicas.redundancy, "redundancy", path)
+            yield from _find_unimplemented(replicas.redundancy, "redundancy", path)
         for clause in CLAUSES:
             for index, phase in enumerate(phases_of(getattr(replicas, clause))):
                 path = phase_path(replicas, clause, index)
-                yield from _find_unbuilt(phase.value, clause, path)
+                yield from _find_unimplemented(phase.value, clause, path)
 
 
-def _find_unbuilt(term: object, family: str, path: SchemePath) -> Iterator[Finding]:
+def _find_unimplemented(
+    term: object, family: str, path: SchemePath
+) -> Iterator[Finding]:
     implemented = [row.name for row in FAMILIES[family] if row.is_implemented]
     if isinstance(term, Auto):
         message = f"`{path[-1]}` is `auto`, but this release has no planner"
@@ -173,7 +178,9 @@ def _find_unbuilt(term: object, family: str, path: SchemePath) -> Iterator[Findi
     for field in fields_of(type(term)):
         value = getattr(term, field.name)
         if field.spec.family and value is not None:
-            yield from _find_unbuilt(value, field.spec.family, (*path, field.name))
+            yield from _find_unimplemented(
+                value, field.spec.family, (*path, field.name)
+            )
         elif not field.spec.is_implemented and value != field.default:
             yield Finding(
                 "D036",

@@ -26,7 +26,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import METRICS, term_name
 
 CLASSES, NUMBERS = (CrossEntropy,), (MeanSquaredError, Huber)
-LOSSES: dict[type, tuple[type, ...]] = {
+LOSSES_BY_METRIC: dict[type, tuple[type, ...]] = {
     Accuracy: (*CLASSES, BinaryCrossEntropy),
     TopKAccuracy: CLASSES,
     F1: (*CLASSES, BinaryCrossEntropy),
@@ -37,14 +37,14 @@ LOSSES: dict[type, tuple[type, ...]] = {
 }
 
 
-def fits_loss(metric: type, loss: Loss) -> bool:
+def supports_loss(metric: type, loss: Loss) -> bool:
     """Whether a metric can be computed from the outputs of a model with this loss.
 
     Example:
-        >>> fits_loss(F1, CrossEntropy()), fits_loss(R2, CrossEntropy())
+        >>> supports_loss(F1, CrossEntropy()), supports_loss(R2, CrossEntropy())
         (True, False)
     """
-    return isinstance(loss, LOSSES[metric])
+    return isinstance(loss, LOSSES_BY_METRIC[metric])
 
 
 def check_metrics(scheme: Scheme) -> Iterator[Finding]:
@@ -52,7 +52,7 @@ def check_metrics(scheme: Scheme) -> Iterator[Finding]:
     loss, model = scheme.train.loss, scheme.model
     if model is None or isinstance(loss, PluginLoss):
         return
-    names = [row.name for row in METRICS if fits_loss(row.term, loss)]
+    names = [row.name for row in METRICS if supports_loss(row.term, loss)]
     subject = f"`{term_name(loss)}`"
     label: PartLabel = (("train", "loss"), "the loss")
     if isinstance(model, Transformer):

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import (
     Finding,
-    near_multiples,
-    no_effect,
+    format_near_multiples,
     suggest_multiple,
+    warn_no_effect,
 )
 from diamond.dsl.vocabulary.data import Digits, Images, Table, Text
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
@@ -146,7 +146,7 @@ def check_model_dims(scheme: Scheme) -> Iterator[Finding]:
                 ("model", "kv_heads"),
                 expected=f"a number that divides {heads}",
                 help="change `kv_heads`, or `heads` to a multiple of it, such as "
-                f"{near_multiples(heads, kv_heads)}",
+                f"{format_near_multiples(heads, kv_heads)}",
                 labels=labels,
             )
     elif isinstance(model, ConvNet) and isinstance(scheme.data, Digits | Images):
@@ -218,7 +218,7 @@ def check_statistics(scheme: Scheme) -> Iterator[Finding]:
     if not is_known or scheme.train.statistics == "batch":
         return
     if _find_training_setting(model) != "norm":
-        yield no_effect(
+        yield warn_no_effect(
             f"`statistics = {scheme.train.statistics}` has no effect: "
             f"`{term_name(model)}` has no batch normalization",
             ("train", "statistics"),
@@ -257,14 +257,14 @@ def _find_training_setting(model: Model | None) -> str | None:
     return "dropout" if getattr(model, "dropout", 0) else None
 
 
-def layer_of(path: str) -> str:
+def get_layer_name(path: str) -> str:
     """Returns the layer that a tensor belongs to, given its path.
 
     Repeated layers have a number in their paths (`blocks/0`, `block_3`), so the layer
     is the path up to the first name with a digit, or else the first name.
 
     Example:
-        >>> layer_of("blocks/0/mlp/w"), layer_of("head/w")
+        >>> get_layer_name("blocks/0/mlp/w"), get_layer_name("head/w")
         ('blocks/0', 'head')
     """
     names = path.split("/")

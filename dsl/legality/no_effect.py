@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from diamond.dsl.legality.finding import Finding, SchemePath, no_effect
-from diamond.dsl.legality.timeline import all_segments, phases_with
+from diamond.dsl.legality.finding import Finding, SchemePath, warn_no_effect
+from diamond.dsl.legality.timeline import iter_phases, iter_segments
 from diamond.dsl.vocabulary.arguments import format_number
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import Dgc, Gradiveq, OneBit, PowerSgd, TopK
@@ -20,11 +20,11 @@ from diamond.dsl.vocabulary.tables import term_name
 
 def check_staleness(scheme: Scheme) -> Iterator[Finding]:
     """Warns of rules for stale gradients without stale gradients."""
-    for phase, term in phases_with(scheme, StaleSynchronous, Asynchronous, Hogwild):
+    for phase, term in iter_phases(scheme, StaleSynchronous, Asynchronous, Hogwild):
         axis, path = phase.axis, phase.path
         name = "bound" if isinstance(term, StaleSynchronous) else "max_staleness"
         if getattr(term, name) == 0:
-            yield no_effect(
+            yield warn_no_effect(
                 f"`{term_name(term)}({name} = 0)` over `{axis}` equals `synchronous`: "
                 "nothing is delayed",
                 (*path, name),
@@ -33,13 +33,13 @@ def check_staleness(scheme: Scheme) -> Iterator[Finding]:
         elif not isinstance(term, Asynchronous):
             continue
         elif term.compensation == "dc" and term.strength == 0:
-            yield no_effect(
+            yield warn_no_effect(
                 f"`compensation = dc` over `{axis}` has no effect: its strength is 0",
                 (*path, "strength"),
                 "a strength above 0, such as 0.04",
             )
         elif term.compensation != "dc" and term.strength != Asynchronous().strength:
-            yield no_effect(
+            yield warn_no_effect(
                 f"`strength` of `asynchronous` over `{axis}` has no effect: it only "
                 "applies to `compensation = dc`",
                 (*path, "strength"),
@@ -50,7 +50,7 @@ def check_staleness(scheme: Scheme) -> Iterator[Finding]:
 
 def check_delays(scheme: Scheme) -> Iterator[Finding]:
     """Warns of a distribution of delays that never delays anything."""
-    for phase, term in phases_with(scheme, object):
+    for phase, term in iter_phases(scheme, object):
         delays = getattr(term, "delays", None)
         if not isinstance(delays, Delays):
             continue
@@ -58,7 +58,7 @@ def check_delays(scheme: Scheme) -> Iterator[Finding]:
         # delays are whole already, and any mean above 0 gives some.
         longest = 2 * delays.mean if delays.distribution == "uniform" else delays.mean
         if longest <= (0 if delays.distribution == "geometric" else 0.5):
-            yield no_effect(
+            yield warn_no_effect(
                 f"the distribution of delays over `{phase.axis}` never delays "
                 f"anything: `mean = {format_number(delays.mean)}`",
                 (*phase.path, "delays"),
@@ -68,7 +68,7 @@ def check_delays(scheme: Scheme) -> Iterator[Finding]:
 
 def check_merge(scheme: Scheme) -> Iterator[Finding]:
     """Checks that copies are merged with their mean."""
-    for phase, rule in phases_with(scheme, Local):
+    for phase, rule in iter_phases(scheme, Local):
         if rule.merge == 1:
             yield Finding(
                 "D062",
@@ -84,7 +84,7 @@ def check_merge(scheme: Scheme) -> Iterator[Finding]:
 def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
     """Warns of `two_phase` with a codec that always gathers."""
     reported: set[SchemePath] = set()
-    for segment in all_segments(scheme, "centralization", "compression"):
+    for segment in iter_segments(scheme, "centralization", "compression"):
         center, codec = segment.phases
         path = (*center.path, "algorithm")
         if (
@@ -95,7 +95,7 @@ def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
         ):
             reported.add(path)
             word = term_name(codec.term)
-            yield no_effect(
+            yield warn_no_effect(
                 f"`algorithm = two_phase` over `{segment.axis}` has no effect on "
                 f"`{word}`, whose values are always gathered",
                 path,
@@ -107,7 +107,7 @@ def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
 def check_codec_starts(scheme: Scheme) -> Iterator[Finding]:
     """Checks that the warm-up of a codec ends before its phase."""
     steps = scheme.train.steps
-    for phase, term in phases_with(scheme, OneBit, PowerSgd, Dgc):
+    for phase, term in iter_phases(scheme, OneBit, PowerSgd, Dgc):
         name = "warmup" if isinstance(term, Dgc) else "start"
         dense_steps = getattr(term, name)
         stop = steps if phase.stop is None else min(phase.stop, steps)
@@ -130,7 +130,7 @@ def check_codec_starts(scheme: Scheme) -> Iterator[Finding]:
 def check_codec_savings(scheme: Scheme) -> Iterator[Finding]:
     """Warns of a codec that does not reduce the bytes sent."""
     sizes = {axis.name: axis.size for axis in scheme.mesh}
-    for phase, term in phases_with(scheme, TopK, Dgc, Gradiveq):
+    for phase, term in iter_phases(scheme, TopK, Dgc, Gradiveq):
         axis, size = phase.axis, sizes[phase.axis]
         if isinstance(term, Gradiveq):
             if term.keep == term.slice:

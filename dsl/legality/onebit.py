@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.legality.timeline import phases_with
+from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.compression import Dgc, OneBit, RandomK, TopK
 from diamond.dsl.vocabulary.consistency import Local
@@ -16,9 +16,9 @@ from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 
-ADAMS = ("adam", "adamw")
+ADAM_OPTIMIZERS = ("adam", "adamw")
 # Arguments of Adam with which its momentum is not the one that `onebit` sends.
-NOT_PLAIN = {
+UNSUPPORTED_ADAM_ARGUMENTS = {
     "nesterov": "its update also needs the gradient, but `onebit` only sends momenta",
     "mu_dtype": "`onebit` sends Adam's momentum, in the type of the parameters",
 }
@@ -29,25 +29,26 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
     call = scheme.train.optimizer
     if find_signature(call.name) is None:  # it is reported as unknown
         return
-    for codec, _ in phases_with(scheme, OneBit):
+    for codec, _ in iter_phases(scheme, OneBit):
         labels = ((codec.path, "`onebit` here"),)
-        if call.name not in ADAMS:
+        if call.name not in ADAM_OPTIMIZERS:
             yield Finding(
                 "D080",
                 f"`{call.name}` cannot be combined with `onebit` over `{codec.axis}`, "
                 "which compresses Adam's own momentum and freezes its variance",
                 ("train", "optimizer"),
-                expected=join_words(ADAMS),
+                expected=join_words(ADAM_OPTIMIZERS),
                 help="use only one of the two, or `sign` for compression",
                 labels=labels,
             )
             continue
         for name, value in call.arguments:
-            if name in NOT_PLAIN and value:
+            if name in UNSUPPORTED_ADAM_ARGUMENTS and value:
                 yield Finding(
                     "D080",
                     f"`{name} = {format_term(value)}` of `{call.name}` cannot be "
-                    f"combined with `onebit` over `{codec.axis}`: {NOT_PLAIN[name]}",
+                    f"combined with `onebit` over `{codec.axis}`: "
+                    f"{UNSUPPORTED_ADAM_ARGUMENTS[name]}",
                     ("train", "optimizer", name),
                     expected=f"`{call.name}` without `{name}`",
                     help=f"leave `{name}` out, or use `sign` for compression",
@@ -57,7 +58,7 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
 
 def check_phases_before_onebit(scheme: Scheme) -> Iterator[Finding]:
     """Checks that 1-bit Adam is the first codec of its schedule."""
-    for codec, _ in phases_with(scheme, OneBit):
+    for codec, _ in iter_phases(scheme, OneBit):
         if codec.start > 0:
             yield Finding(
                 "D059",
@@ -72,7 +73,7 @@ def check_phases_before_onebit(scheme: Scheme) -> Iterator[Finding]:
 
 def check_onebit_warmup(scheme: Scheme) -> Iterator[Finding]:
     """Checks that every value has a second moment when 1-bit Adam freezes it."""
-    for codec, onebit in phases_with(scheme, OneBit):
+    for codec, onebit in iter_phases(scheme, OneBit):
         freeze_step = codec.start + onebit.start
         unsettled = [
             (
@@ -80,7 +81,7 @@ def check_onebit_warmup(scheme: Scheme) -> Iterator[Finding]:
                 f"`state = reset` over `{phase.axis}` resets it to zero",
                 "`state = keep` or `state = average`",
             )
-            for phase, rule in phases_with(scheme, Local)
+            for phase, rule in iter_phases(scheme, Local)
             if rule.state == "reset"
             and (phase.stop is None or phase.stop > freeze_step)
         ]
@@ -91,16 +92,16 @@ def check_onebit_warmup(scheme: Scheme) -> Iterator[Finding]:
                 "so it is zero for some",
                 "a codec that sends every value, such as `int8`",
             )
-            for phase, term in phases_with(scheme, TopK, RandomK, Dgc)
+            for phase, term in iter_phases(scheme, TopK, RandomK, Dgc)
             if phase.start < freeze_step
         ]
-        for path, reason, way_out in unsettled:
+        for path, reason, alternative in unsettled:
             yield Finding(
                 "D098",
                 f"`onebit` over `{codec.axis}` freezes Adam's second moment and "
                 f"divides by it, but {reason}",
                 path,
-                expected=way_out,
-                help=f"use {way_out}, or `sign` instead of `onebit`",
+                expected=alternative,
+                help=f"use {alternative}, or `sign` instead of `onebit`",
                 labels=((codec.path, "`onebit` here"),),
             )

@@ -8,8 +8,8 @@ from diamond.dsl.legality.timeline import (
     ClausePhase,
     Segment,
     clause_phases,
+    iter_phases,
     overlapping_segments,
-    phases_with,
     replicas_outermost_first,
 )
 from diamond.dsl.vocabulary.centralization import Gossip, ParameterServer
@@ -28,7 +28,7 @@ from diamond.dsl.vocabulary.traits import (
 )
 
 # The clauses that decide whether an axis is tight or loose.
-KIND_CLAUSES = ("centralization", "consistency")
+SYNC_CLAUSES = ("centralization", "consistency")
 
 
 def check_gradients_outside_loose(scheme: Scheme) -> Iterator[Finding]:
@@ -37,7 +37,7 @@ def check_gradients_outside_loose(scheme: Scheme) -> Iterator[Finding]:
     The copies over the loose axis have different parameters, so the average of their
     gradients is not the gradient of any copy.
     """
-    for tight, loose in overlapping_segments(scheme, *KIND_CLAUSES):
+    for tight, loose in overlapping_segments(scheme, *SYNC_CLAUSES):
         if not (exchanges_gradients(*tight.terms) and is_loose(*loose.terms)):
             continue
         outside, inside = exchange_kind(*tight.terms), exchange_kind(*loose.terms)
@@ -45,15 +45,17 @@ def check_gradients_outside_loose(scheme: Scheme) -> Iterator[Finding]:
             "D045",
             f"`{tight.axis}` is `{outside}` {tight.format_steps()} while the inner "
             f"axis `{loose.axis}` is `{inside}` {loose.format_steps()}",
-            exchange_kind_path(tight),
+            locate_exchange_kind(tight),
             expected=f"`{tight.axis}` to exchange parameters wherever `{loose.axis}` "
             "is loose: the average gradient of different copies is meaningless",
             help=f"swap the two axes in `mesh`, or make `{loose.axis}` synchronous",
-            labels=((exchange_kind_path(loose), f"`{loose.axis}` is `{inside}` here"),),
+            labels=(
+                (locate_exchange_kind(loose), f"`{loose.axis}` is `{inside}` here"),
+            ),
         )
 
 
-def exchange_kind_path(segment: Segment) -> SchemePath:
+def locate_exchange_kind(segment: Segment) -> SchemePath:
     """Returns the path of the term that makes an axis loose or tight.
 
     Under gossip copies always differ, with any consistency rule.
@@ -132,12 +134,12 @@ def check_unreached_phases(scheme: Scheme) -> Iterator[Finding]:
 def check_changes_after_gossip(scheme: Scheme) -> Iterator[Finding]:
     """Checks that no clause of an axis changes after its copies start to gossip."""
     first: dict[str, ClausePhase] = {}
-    for phase, _ in phases_with(scheme, Gossip):
+    for phase, _ in iter_phases(scheme, Gossip):
         first.setdefault(phase.axis, phase)
     for axis, gossip in first.items():
         later = [
             phase
-            for phase, _ in phases_with(scheme, object)
+            for phase, _ in iter_phases(scheme, object)
             if phase.axis == axis and phase.start > gossip.start
         ]
         if later:

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from diamond.dsl.legality.data import why_outside
+from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.legality.timeline import phases_with
+from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.compression import OneBit
 from diamond.dsl.vocabulary.models import Mlp, Transformer
 from diamond.dsl.vocabulary.parallelism import Ensemble, Expert
@@ -17,7 +17,7 @@ def check_weights(scheme: Scheme) -> Iterator[Finding]:
     name, path = scheme.train.pretrained, ("train", "pretrained")
     if name is None:
         return
-    reason = why_outside(name)
+    reason = find_path_problem(name)
     if reason:
         help = "use weights in the scheme's folder"
         yield Finding("D150", f"`{name}` {reason}", path, help=help)
@@ -54,7 +54,7 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
                 help="leave `adapt` out, and all parameters are trained",
                 labels=((("parallelism", parallel.axis), "the experts"),),
             )
-    for codec, _ in phases_with(scheme, OneBit):
+    for codec, _ in iter_phases(scheme, OneBit):
         yield Finding(
             "D153",
             f"`onebit` over `{codec.axis}` needs the momentum of all parameters, and "

@@ -35,13 +35,13 @@ from diamond.dsl.vocabulary.scheme import Scheme, drop_plugins, has_epochs
 
 Rule = Callable[[Scheme], Iterator[Finding]]
 
-GENERAL: tuple[Rule, ...] = (
+GENERAL_RULES: tuple[Rule, ...] = (
     mesh.check_duplicate_axes,
     mesh.check_unknown_axes,
     mesh.check_conflicting_roles,
     mesh.check_unused_axes,
     mesh.check_unused_links,
-    mesh.check_unbuilt_terms,
+    mesh.check_unimplemented_terms,
     training.check_empty_scheme,
     training.check_optimizer_call,
     training.check_schedule_lengths,
@@ -70,9 +70,9 @@ GENERAL: tuple[Rule, ...] = (
     transformer.check_rope,
 )
 # Their findings about unimplemented terms are dropped, since the user cannot fix them.
-BETWEEN_TERMS: tuple[Rule, ...] = (
+COMBINATION_RULES: tuple[Rule, ...] = (
     consistency.check_arguments,
-    centralization.check_rules_taken,
+    centralization.check_supported_rules,
     centralization.check_member_counts,
     centralization.check_axes_outside_servers,
     sites.check_weights,
@@ -80,7 +80,7 @@ BETWEEN_TERMS: tuple[Rule, ...] = (
     policy.check_policy,
     redundancy.check_quorum,
     redundancy.check_coded,
-    compression.check_codecs_taken,
+    compression.check_supported_codecs,
     compression.check_gradient_codecs,
     compression.check_feedback,
     training.check_server_optimizer,
@@ -96,7 +96,7 @@ BETWEEN_TERMS: tuple[Rule, ...] = (
     phases.check_final_rules,
     onebit.check_phases_before_onebit,
     phases.check_server_changes,
-    consistency.check_beside_streaming,
+    consistency.check_streaming_conflicts,
     streaming.check_fragment_counts,
     streaming.check_last_fragments,
     consistency.check_nested_periods,
@@ -106,10 +106,10 @@ BETWEEN_TERMS: tuple[Rule, ...] = (
     consistency.check_local_every_step,
     sharding.check_repeated_strategies,
     sharding.check_shards_outside_replicas,
-    sharding.check_cut_models,
-    sharding.check_cut_layers,
-    sharding.check_cut_optimizer,
-    sharding.check_cut_versions,
+    sharding.check_supported_models,
+    sharding.check_tensor_divisibility,
+    sharding.check_sharded_optimizer,
+    sharding.check_zero_with_staleness,
     dims.check_unknown_dims,
     dims.check_unused_shard_rules,
     compression.check_zero_codecs,
@@ -118,7 +118,7 @@ BETWEEN_TERMS: tuple[Rule, ...] = (
     ensemble.check_votes,
     ensemble.check_teachers,
     ensemble.check_probabilities,
-    features.check_beside_features,
+    features.check_strategy_conflicts,
     features.check_column_count,
     features.check_parties,
     sequence.check_token_data,
@@ -128,7 +128,7 @@ BETWEEN_TERMS: tuple[Rule, ...] = (
     pipeline.check_chunks,
     pipeline.check_microbatch_groups,
     pipeline.check_microbatch_size,
-    pipeline.check_beside_pipeline,
+    pipeline.check_stage_conflicts,
     expert.check_expert_count,
     expert.check_expert_choices,
     expert.check_unused_capacity,
@@ -142,7 +142,7 @@ BETWEEN_TERMS: tuple[Rule, ...] = (
 
 
 # These compare something with the length of the run, which is unknown in epochs.
-ABOUT_LENGTH: tuple[Rule, ...] = (
+RUN_LENGTH_RULES: tuple[Rule, ...] = (
     training.check_schedule_lengths,
     training.check_unused_settings,
     phases.check_unreached_phases,
@@ -175,22 +175,22 @@ def iter_findings(scheme: Scheme) -> Iterator[Finding]:
     yield from too_large
     if too_large:
         return
-    skipped = ABOUT_LENGTH if has_epochs(scheme) else ()
-    for rule in GENERAL:
+    skipped = RUN_LENGTH_RULES if has_epochs(scheme) else ()
+    for rule in GENERAL_RULES:
         if rule not in skipped:
             yield from rule(scheme)
-    unbuilt = {finding.path for finding in mesh.check_unbuilt_terms(scheme)}
+    unimplemented = {finding.path for finding in mesh.check_unimplemented_terms(scheme)}
     # Rules about segments find the same problem in every segment of a phase.
     yielded: set[Finding] = set()
-    for rule in BETWEEN_TERMS:
+    for rule in COMBINATION_RULES:
         for finding in () if rule in skipped else rule(scheme):
-            if finding not in yielded and not _is_about(finding, unbuilt):
+            if finding not in yielded and not _points_into(finding, unimplemented):
                 yielded.add(finding)
                 yield finding
     yield from ensemble.check_student(scheme, iter_findings)
 
 
-def _is_about(finding: Finding, parts: set[SchemePath]) -> bool:
+def _points_into(finding: Finding, parts: set[SchemePath]) -> bool:
     """Whether a finding points at one of these parts, or at something inside one."""
     paths = (finding.path, *(path for path, _ in finding.labels))
     return any(path[:size] in parts for path in paths for size in range(len(path) + 1))

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.legality.timeline import all_segments, phases_with
+from diamond.dsl.legality.timeline import iter_phases, iter_segments
 from diamond.dsl.vocabulary.arguments import fields_of
 from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
 from diamond.dsl.vocabulary.compression import OneBit
@@ -121,7 +121,7 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
 def check_weights(scheme: Scheme) -> Iterator[Finding]:
     """Checks that members that are weighted by their examples have their own."""
     site_axis = find_site_axis(scheme)
-    for phase, term in phases_with(scheme, AllReduce):
+    for phase, term in iter_phases(scheme, AllReduce):
         if term.weights != "examples" or site_axis is None:
             continue
         if phase.axis != site_axis.name:
@@ -147,7 +147,7 @@ def check_weights(scheme: Scheme) -> Iterator[Finding]:
 
 def check_corrections(scheme: Scheme) -> Iterator[Finding]:
     """Checks that corrections get the gradients and the means that they need."""
-    for segment in all_segments(scheme, "centralization", "consistency"):
+    for segment in iter_segments(scheme, "centralization", "consistency"):
         center, rule = segment.phases
         correction = getattr(rule.term, "correction", None)
         reduce = getattr(center.term, "reduce", "mean")
@@ -163,7 +163,7 @@ def check_corrections(scheme: Scheme) -> Iterator[Finding]:
             )
         if not isinstance(correction, Proximal):
             continue
-        for phase, term in phases_with(scheme, ParameterServer, OneBit):
+        for phase, term in iter_phases(scheme, ParameterServer, OneBit):
             word = term_name(term)
             yield Finding(
                 "D146",

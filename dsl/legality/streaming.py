@@ -4,14 +4,14 @@ from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 
 from diamond.dsl.diagnostics.wording import format_count
-from diamond.dsl.legality.consistency import longest_delay
-from diamond.dsl.legality.finding import Finding, PartLabel, list_some
-from diamond.dsl.legality.models import count_layers, layer_of
-from diamond.dsl.legality.phases import KIND_CLAUSES
+from diamond.dsl.legality.consistency import max_delay
+from diamond.dsl.legality.finding import Finding, PartLabel, format_names
+from diamond.dsl.legality.models import count_layers, get_layer_name
+from diamond.dsl.legality.phases import SYNC_CLAUSES
 from diamond.dsl.legality.timeline import (
-    all_segments,
-    compressed_shards,
-    phases_with,
+    iter_phases,
+    iter_segments,
+    iter_zero_codecs,
 )
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -19,7 +19,7 @@ from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import is_streaming
 
 # Limits the search for long periods.
-MAX_TRIED = 1000
+MAX_SUGGESTED_FRAGMENTS = 1000
 MAX_LAYERS_SHOWN = 8
 
 
@@ -28,19 +28,19 @@ def check_fragment_counts(scheme: Scheme) -> Iterator[Finding]:
     if scheme.model is not None:
         name, num_layers, layers = count_layers(scheme.model)
         label = (("model", name), f"{num_layers} layers to split at: {layers}")
-        yield from _find_extra_fragments(
+        yield from _check_fragments_fit(
             scheme, num_layers, f", or raise `{name}` of `model`", label
         )
 
 
-def _find_extra_fragments(
+def _check_fragments_fit(
     scheme: Scheme, num_layers: int, advice: str, *labels: PartLabel
 ) -> Iterator[Finding]:
     """Yields a finding for each rule with more fragments than the model has layers."""
-    for phase, rule in phases_with(scheme, Local):
+    for phase, rule in iter_phases(scheme, Local):
         if rule.fragments <= num_layers:
             continue
-        counts = range(min(num_layers, rule.every, MAX_TRIED), 0, -1)
+        counts = range(min(num_layers, rule.every, MAX_SUGGESTED_FRAGMENTS), 0, -1)
         fitting = next(count for count in counts if rule.every % count == 0)
         yield Finding(
             "D087",
@@ -60,7 +60,7 @@ def check_last_fragments(scheme: Scheme) -> Iterator[Finding]:
     steps later.
     """
     steps = scheme.train.steps
-    for segment in all_segments(scheme, *KIND_CLAUSES):
+    for segment in iter_segments(scheme, *SYNC_CLAUSES):
         phase = segment.phases[1]
         rule, axis, remaining = phase.term, phase.axis, steps - phase.start
         is_over = segment.stop is not None and segment.stop <= steps
@@ -68,7 +68,7 @@ def check_last_fragments(scheme: Scheme) -> Iterator[Finding]:
             continue
         if is_over or segment.start >= steps:
             continue
-        if rule.every % rule.fragments or rule.delay > longest_delay(rule):
+        if rule.every % rule.fragments or rule.delay > max_delay(rule):
             continue  # `check_arguments` reports it
         interval = rule.every // rule.fragments
         if remaining < rule.every + rule.delay:
@@ -139,11 +139,11 @@ def check_tensors(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding]:
         >>> finding.code, finding.path
         ('D088', ('replicas', 'site', 'compression', 'exclude', '0'))
     """
-    layers = tuple(dict.fromkeys(map(layer_of, paths)))
-    advice = f"; its layers are {list_some(layers, MAX_LAYERS_SHOWN)}"
-    yield from _find_extra_fragments(scheme, len(layers), advice)
-    phases = [phase for phase, _ in phases_with(scheme, object)]
-    phases += [codec for _, codec in compressed_shards(scheme)]
+    layers = tuple(dict.fromkeys(map(get_layer_name, paths)))
+    advice = f"; its layers are {format_names(layers, MAX_LAYERS_SHOWN)}"
+    yield from _check_fragments_fit(scheme, len(layers), advice)
+    phases = [phase for phase, _ in iter_phases(scheme, object)]
+    phases += [codec for _, codec in iter_zero_codecs(scheme)]
     for phase in phases:
         for index, pattern in enumerate(getattr(phase.term, "exclude", ())):
             if not any(fnmatchcase(path, pattern) for path in paths):
@@ -154,5 +154,5 @@ def check_tensors(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding]:
                     (*phase.path, "exclude", str(index)),
                     expected="a pattern of tensors' names, such as `*/bias` or "
                     "`head/*`",
-                    help=f"names are {list_some(paths, similar_to=pattern)}",
+                    help=f"names are {format_names(paths, similar_to=pattern)}",
                 )

@@ -12,7 +12,7 @@ from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import phases_of
 from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
 
-Kind = TypeVar("Kind")
+TermT = TypeVar("TermT")
 
 
 @record
@@ -82,9 +82,9 @@ def clause_phases(replicas: Replicas, clause: str) -> list[ClausePhase]:
     ]
 
 
-def phases_with(
-    scheme: Scheme, *kinds: type[Kind]
-) -> Iterator[tuple[ClausePhase, Kind]]:
+def iter_phases(
+    scheme: Scheme, *kinds: type[TermT]
+) -> Iterator[tuple[ClausePhase, TermT]]:
     """Yields the phases of all replica axes whose term has one of the given types.
 
     Also yields the term itself, whose type is then known to type checkers.
@@ -93,7 +93,7 @@ def phases_with(
         >>> from diamond.dsl.vocabulary import Int8
         >>> site = Replicas("site", compression=Int8())
         >>> scheme = Scheme("a", mesh=(Axis("site", 2),), replicas=(site,))
-        >>> [phase.path for phase, _ in phases_with(scheme, Int8)]
+        >>> [phase.path for phase, _ in iter_phases(scheme, Int8)]
         [('replicas', 'site', 'compression')]
     """
     for replicas in replicas_outermost_first(scheme):
@@ -129,7 +129,7 @@ def segments(replicas: Replicas, *clauses: str) -> list[Segment]:
     return result
 
 
-def all_segments(scheme: Scheme, *clauses: str) -> Iterator[Segment]:
+def iter_segments(scheme: Scheme, *clauses: str) -> Iterator[Segment]:
     """Yields the segments of every replica axis of the mesh."""
     for replicas in replicas_outermost_first(scheme):
         yield from segments(replicas, *clauses)
@@ -156,10 +156,10 @@ def overlapping_segments(
 
 def all_strategies(scheme: Scheme) -> Iterator[tuple[Axis, object]]:
     """Yields every strategy, each after its axis."""
-    return strategies_of(scheme, object)
+    return iter_strategies(scheme, object)
 
 
-def strategies_of(scheme: Scheme, kind: type[Kind]) -> Iterator[tuple[Axis, Kind]]:
+def iter_strategies(scheme: Scheme, kind: type[TermT]) -> Iterator[tuple[Axis, TermT]]:
     """Yields the strategies of one type, each after its axis."""
     axes = {axis.name: axis for axis in scheme.mesh}
     for parallel in scheme.parallelism:
@@ -167,12 +167,14 @@ def strategies_of(scheme: Scheme, kind: type[Kind]) -> Iterator[tuple[Axis, Kind
             yield axes[parallel.axis], parallel.strategy
 
 
-def active_strategies(scheme: Scheme, kind: type[Kind]) -> Iterator[tuple[Axis, Kind]]:
+def active_strategies(
+    scheme: Scheme, kind: type[TermT]
+) -> Iterator[tuple[Axis, TermT]]:
     """Yields the strategies of one type over more than one device."""
-    return (pair for pair in strategies_of(scheme, kind) if pair[0].size > 1)
+    return (pair for pair in iter_strategies(scheme, kind) if pair[0].size > 1)
 
 
-def compressed_shards(scheme: Scheme) -> Iterator[tuple[Axis, ClausePhase]]:
+def iter_zero_codecs(scheme: Scheme) -> Iterator[tuple[Axis, ClausePhase]]:
     """Yields the axes of `zero` with compressed gradients, each with its codec.
 
     The codec is an argument of the strategy, so there is one phase for the whole run.
@@ -182,10 +184,10 @@ def compressed_shards(scheme: Scheme) -> Iterator[tuple[Axis, ClausePhase]]:
         >>> from diamond.dsl.vocabulary import Parallel
         >>> laid = (Parallel(Zero(compression=Int8()), "host"),)
         >>> scheme = Scheme("a", mesh=(Axis("host", 2),), parallelism=laid)
-        >>> [codec.path for _, codec in compressed_shards(scheme)]
+        >>> [codec.path for _, codec in iter_zero_codecs(scheme)]
         [('parallelism', 'host', 'compression')]
     """
-    for axis, zero in strategies_of(scheme, Zero):
+    for axis, zero in iter_strategies(scheme, Zero):
         if not isinstance(zero.compression, NoCompression):
             path = ("parallelism", axis.name, "compression")
             yield axis, ClausePhase(axis.name, path, zero.compression, 0, None)

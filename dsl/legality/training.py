@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from diamond.dsl.legality.finding import (
     Finding,
     PartLabel,
-    no_effect,
     suggest_multiple,
+    warn_no_effect,
 )
-from diamond.dsl.legality.phases import KIND_CLAUSES
-from diamond.dsl.legality.timeline import all_segments, phases_with
+from diamond.dsl.legality.phases import SYNC_CLAUSES
+from diamond.dsl.legality.timeline import iter_phases, iter_segments
 from diamond.dsl.vocabulary.centralization import ParameterServer
 from diamond.dsl.vocabulary.compression import Dgc, OneBit
 from diamond.dsl.vocabulary.data import Arrays
@@ -39,7 +39,7 @@ def check_optimizer_call(scheme: Scheme) -> Iterator[Finding]:
 
 # Arguments for the step at which a part of a schedule ends, and the minimum number of
 # steps after it: a warm-up needs at least one.
-STEPS_AFTER = {
+MIN_STEPS_AFTER = {
     "warmup": 1,
     "warmup_steps": 1,
     "transition_begin": 1,
@@ -47,7 +47,7 @@ STEPS_AFTER = {
     "transition_steps": 0,
 }
 # Schedules that decay by a factor every `transition_steps`, and so never end.
-ENDLESS = ("exponential_decay", "warmup_exponential_decay_schedule")
+UNBOUNDED_SCHEDULES = ("exponential_decay", "warmup_exponential_decay_schedule")
 
 
 def check_schedule_lengths(scheme: Scheme) -> Iterator[Finding]:
@@ -62,13 +62,13 @@ def check_schedule_lengths(scheme: Scheme) -> Iterator[Finding]:
             continue
         path = ("train", "optimizer", argument)
         ends = {n: v for n, v in schedule.arguments if isinstance(v, int)}
-        if schedule.name in ENDLESS:
+        if schedule.name in UNBOUNDED_SCHEDULES:
             ends.pop("transition_steps", None)
         elif "transition_steps" in ends:
             ends["transition_steps"] += ends.get("transition_begin", 0)
         late_arguments = [
             name
-            for name, rest in STEPS_AFTER.items()
+            for name, rest in MIN_STEPS_AFTER.items()
             if ends.get(name, 0) + rest > steps
         ]
         if late_arguments:
@@ -78,7 +78,7 @@ def check_schedule_lengths(scheme: Scheme) -> Iterator[Finding]:
                 f"`{name}` of `{schedule.name}` ends at step {ends[name]}, but the "
                 f"run has {steps} steps",
                 (*path, name),
-                expected=f"at most {steps - STEPS_AFTER[name]} steps",
+                expected=f"at most {steps - MIN_STEPS_AFTER[name]} steps",
                 help="shorten it, unless you will continue the run with more `steps`",
                 labels=((("train", "steps"), "the run's length"),),
                 severity="warning",
@@ -141,7 +141,7 @@ def check_unused_settings(scheme: Scheme) -> Iterator[Finding]:
     for name in ("evaluate", "checkpoint"):
         every = getattr(scheme.train, name)
         if every is not None and every > steps:
-            yield no_effect(
+            yield warn_no_effect(
                 f"`{name} = {every}` of `train` has no effect: the run only has "
                 f"{steps} steps",
                 ("train", name),
@@ -154,7 +154,7 @@ def check_unused_inputs(scheme: Scheme) -> Iterator[Finding]:
     """Checks that a name of inputs has an effect."""
     data = scheme.data
     if isinstance(data, Arrays) and data.file.endswith(".npy") and data.inputs != "x":
-        yield no_effect(
+        yield warn_no_effect(
             "`inputs` of `arrays` has no effect: a .npy file has only one array",
             ("data", "inputs"),
             "no `inputs`, or a .npz file",
@@ -168,7 +168,7 @@ def check_evaluations(scheme: Scheme) -> Iterator[Finding]:
         return
     for name, term in (("keep", train.keep), ("stop", train.stop)):
         if term is not None:
-            yield no_effect(
+            yield warn_no_effect(
                 f"`{name} = {term_name(term)}` of `train` has no effect: the run only "
                 "evaluates at its end",
                 ("train", name),
@@ -194,14 +194,14 @@ _BACKLOG = (
     "mostly discard",
     "int8",
 )
-SENT_LATE = tuple(row.term for row in COMPRESSION if row.defers_gradients)
+ACCUMULATING_CODECS = tuple(row.term for row in COMPRESSION if row.defers_gradients)
 UNCLIPPABLE: dict[type, tuple[str, str]] = {
     ParameterServer: (
         "each member only has the gradient of its shard",
         "allreduce",
     ),
     OneBit: ("it exchanges Adam's momentum, not gradients", "sign"),
-    **dict.fromkeys(SENT_LATE, _BACKLOG),
+    **dict.fromkeys(ACCUMULATING_CODECS, _BACKLOG),
 }
 
 
@@ -209,24 +209,24 @@ def check_gradient_clip(scheme: Scheme) -> Iterator[Finding]:
     """Checks that `clip` gets whole gradients, whose norm it needs."""
     if scheme.train.clip is None:
         return
-    phases = [phase for phase, _ in phases_with(scheme, ParameterServer, OneBit)]
-    for segment in all_segments(scheme, *KIND_CLAUSES, "compression"):
+    phases = [phase for phase, _ in iter_phases(scheme, ParameterServer, OneBit)]
+    for segment in iter_segments(scheme, *SYNC_CLAUSES, "compression"):
         center, rule, codec = segment.phases
         # Sparse codecs only accumulate gradients with feedback.
-        sends_late = isinstance(codec.term, SENT_LATE) and getattr(
+        sends_late = isinstance(codec.term, ACCUMULATING_CODECS) and getattr(
             codec.term, "feedback", True
         )
         if sends_late and exchanges_gradients(center.term, rule.term):
             phases.append(codec)
     for phase in phases:
         word = term_name(phase.term)
-        reason, way_out = UNCLIPPABLE[type(phase.term)]
+        reason, alternative = UNCLIPPABLE[type(phase.term)]
         yield Finding(
             "D140",
             f"`clip` cannot be combined with `{word}` over `{phase.axis}`: {reason}",
             ("train", "clip"),
-            expected=f"`{way_out}` over `{phase.axis}`",
-            help=f"leave `clip` out, or use `{way_out}`",
+            expected=f"`{alternative}` over `{phase.axis}`",
+            help=f"leave `clip` out, or use `{alternative}`",
             labels=((phase.path, f"`{word}` here"),),
         )
 
@@ -237,7 +237,7 @@ def check_server_optimizer(scheme: Scheme) -> Iterator[Finding]:
     reason = NOT_ELEMENTWISE.get(call.name)
     if "mask" in dict(call.arguments):
         reason = reason or "its `mask` names whole parameters"
-    for phase, _ in phases_with(scheme, ParameterServer):
+    for phase, _ in iter_phases(scheme, ParameterServer):
         if reason:
             yield Finding(
                 "D080",
@@ -259,7 +259,7 @@ def check_doubled_momentum(scheme: Scheme) -> Iterator[Finding]:
     has_momentum = signature is not None and call.name not in WITHOUT_MOMENTUM
     if parameter:
         has_momentum = bool(dict(call.arguments).get("momentum", parameter.default))
-    for phase, dgc in phases_with(scheme, Dgc):
+    for phase, dgc in iter_phases(scheme, Dgc):
         if has_momentum and dgc.momentum > 0:
             yield Finding(
                 "D069",

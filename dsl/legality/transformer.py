@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from diamond.dsl.legality.finding import Finding, no_effect
+from diamond.dsl.legality.finding import Finding, warn_no_effect
 from diamond.dsl.legality.timeline import active_strategies
 from diamond.dsl.vocabulary.models import Llama3Scaling, Transformer
 from diamond.dsl.vocabulary.parallelism import Sequence
@@ -32,7 +32,7 @@ def check_rope(scheme: Scheme) -> Iterator[Finding]:
         return
     path, scaling = ("model", "rope_scaling"), model.rope_scaling
     if model.positions != "rope":
-        yield no_effect(
+        yield warn_no_effect(
             f"`rope_scaling` has no effect with `positions = {model.positions}`",
             path,
             "`positions = rope`",

@@ -6,13 +6,13 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.cli import options
 from diamond.runtime.cli.garbage import freeze_imports
-from diamond.runtime.cli.output import exit_code_of, print_diagnostics, print_json
+from diamond.runtime.cli.output import get_exit_code, print_diagnostics, print_json
 from diamond.runtime.cli.plugin import plugins
-from diamond.runtime.cli.scheme import find_refusals, load_policy
+from diamond.runtime.cli.scheme import find_policy_violations, load_policy
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc check examples/*.diamond",
         "diamondc check my.diamond --set mesh.host=4",
         "diamondc check my.diamond --format json",
@@ -47,9 +47,9 @@ def check(
         except SchemeError as error:
             results.append((error.diagnostics, error.source))
         else:
-            refusals = find_refusals(scheme, places, site_policy)
-            results.append((warnings + refusals, text))
-    exit_code = max(exit_code_of(diagnostics) for diagnostics, _ in results)
+            violations = find_policy_violations(scheme, places, site_policy)
+            results.append((warnings + violations, text))
+    exit_code = max(get_exit_code(diagnostics) for diagnostics, _ in results)
     if output_format == "json":
         print_json(
             [

@@ -7,11 +7,11 @@ import click
 
 from diamond.runtime.cli.garbage import freeze_imports
 from diamond.runtime.cli.guard import exit_now, run_guarded
-from diamond.runtime.cli.output import ignore_closed_stream, print_note
-from diamond.runtime.cli.tracebacks import keep_tracebacks
+from diamond.runtime.cli.output import ignore_write_errors, print_note
+from diamond.runtime.cli.tracebacks import capture_tracebacks
 from diamond.runtime.failures import PeerLostError
 
-SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 88}
+CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 88}
 
 EPILOG = """\b
 Examples:
@@ -40,7 +40,7 @@ Completion in the shell, for bash, zsh or fish:
 """
 
 
-class Subcommands(click.Group):
+class LazyGroup(click.Group):
     """The subcommands, each a function in a module with the same name."""
 
     NAMES = (
@@ -78,7 +78,7 @@ class Subcommands(click.Group):
         return command
 
 
-@click.group(cls=Subcommands, context_settings=SETTINGS, epilog=EPILOG)
+@click.group(cls=LazyGroup, context_settings=CONTEXT_SETTINGS, epilog=EPILOG)
 @click.version_option(package_name="diamondc", message="diamondc %(version)s")
 def diamondc() -> None:
     """A compiler for distributed training schemes.
@@ -92,8 +92,8 @@ def diamondc() -> None:
 def main() -> None:
     """Runs the command and exits with its exit code."""
     if sys.stderr:  # None if it was closed before the start
-        sys.stderr = ignore_closed_stream(sys.stderr)
-    tracebacks = keep_tracebacks()
+        sys.stderr = ignore_write_errors(sys.stderr)
+    tracebacks = capture_tracebacks()
     code = run_guarded(diamondc, sys.argv[1:], tracebacks)
     if tracebacks and not code:  # with other codes, the error is already reported
         print_note("".join(tracebacks))

@@ -68,7 +68,7 @@ def _read_tries(
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc compare examples/digits.diamond examples/two_sites.diamond",
         "diamondc compare my.diamond --try replicas.host.compression=int8,powersgd",
         'diamondc compare my.diamond --link "50 Mbit/s, 20 ms" \\',
@@ -182,7 +182,7 @@ def _plan_row(
     file: str, tried: tuple[str, ...], overrides: tuple[str, ...], link: "Link | None"
 ) -> Row:
     # Before JAX is imported, so that errors of the file come at once.
-    scheme, source_map = load_scheme(file, (*overrides, *tried), quietly=bool(tried))
+    scheme, source_map = load_scheme(file, (*overrides, *tried), quiet=bool(tried))
 
     import jax
 
@@ -237,9 +237,9 @@ def _read_costs(rows: Sequence[Row]) -> tuple[str, list[float | None]]:
 
 
 def _draw_rows(rows: Sequence[Row], to: Path, link: str | None) -> None:
-    from diamond.runtime.cli.plot import explain_missing_matplotlib
+    from diamond.runtime.cli.plot import require_matplotlib
 
-    with explain_missing_matplotlib():
+    with require_matplotlib():
         from diamond.runtime.training.plot import plot_bars
     unit, costs = _read_costs(rows)
     axis = _name_axis(rows)

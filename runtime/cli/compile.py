@@ -15,12 +15,12 @@ from diamond.runtime.cli.scheme import load_scheme
 if TYPE_CHECKING:
     from diamond.compiler.program.program import Program
 
-FORMS = ("ast", "scheme", "plan", "jaxpr", "stablehlo", "hlo")
+REPRESENTATIONS = ("ast", "scheme", "plan", "jaxpr", "stablehlo", "hlo")
 
 
 @click.command(
     "compile",
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc compile my.diamond --emit scheme --set train.steps=100",
         "diamondc compile my.diamond --emit hlo > my.hlo",
     ),
@@ -28,7 +28,7 @@ FORMS = ("ast", "scheme", "plan", "jaxpr", "stablehlo", "hlo")
 @options.scheme_file
 @click.option(
     "--emit",
-    type=click.Choice(FORMS),
+    type=click.Choice(REPRESENTATIONS),
     default="plan",
     show_default=True,
     help="The representation to print, from the syntax tree to the optimized HLO.",
@@ -46,7 +46,7 @@ def compile(
     constants, overrides and all defaults filled in.
     """
     if emit == "ast":
-        click.echo(_print_syntax_tree(file))
+        click.echo(_format_syntax_tree(file))
         return 0
     scheme, source_map = load_scheme(file, overrides)
     if emit == "scheme":
@@ -66,16 +66,16 @@ def compile(
     )
     with source_map.locate_errors():
         if emit == "plan":
-            from diamond.compiler.plan.text import print_plan
+            from diamond.compiler.plan.text import format_plan
 
-            text = print_plan(session.plan)
+            text = format_plan(session.plan)
         else:
-            text = _print_steps(session.program, emit)
+            text = _format_steps(session.program, emit)
     click.echo(text, nl=False)
     return 0
 
 
-def _print_syntax_tree(file: str) -> str:
+def _format_syntax_tree(file: str) -> str:
     from diamond.dsl.diagnostics.diagnostic import SchemeError
     from diamond.dsl.syntax.parser import parse
     from diamond.dsl.syntax.source_file import read_source
@@ -98,7 +98,7 @@ def _node_to_data(node: Any) -> Any:
     return data
 
 
-def _print_steps(program: "Program", form: str) -> str:
+def _format_steps(program: "Program", form: str) -> str:
     """Returns the text of each distinct step, below the names of its exchanges."""
     from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT
     from diamond.compiler.plan.plan import distinct_due_exchanges

@@ -14,7 +14,7 @@ from diamond.runtime.cli.scheme import load_scheme
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc explain examples/digits.diamond",
         "diamondc explain examples/two_sites.diamond --certify",
         "diamondc explain my.diamond --devices 512 --set mesh.host=512",

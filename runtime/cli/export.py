@@ -10,7 +10,7 @@ from diamond.runtime.cli.plugin import plugins
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc export runs/digits --to digits.safetensors",
         "diamondc export runs/tuned --to tuned-llama",
     )

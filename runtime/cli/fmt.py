@@ -11,13 +11,13 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.cli import options
-from diamond.runtime.cli.output import exit_code_of, print_diagnostics, print_note
+from diamond.runtime.cli.output import get_exit_code, print_diagnostics, print_note
 
 STDIN = "-"
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc fmt examples/*.diamond",
         "diamondc fmt --diff my.diamond",
         "diamondc fmt - < my.diamond",
@@ -45,7 +45,7 @@ def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
             formatted.append((source, format_text(source), is_stdin))
         except SchemeError as error:
             print_diagnostics(error.diagnostics, error.source)
-            exit_code = max(exit_code, exit_code_of(error.diagnostics))
+            exit_code = max(exit_code, get_exit_code(error.diagnostics))
 
     # Files are only written after all have been read.
     num_changed = num_same = 0

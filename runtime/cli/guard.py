@@ -14,16 +14,16 @@ import click
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.runtime import failures
 from diamond.runtime.cli.output import (
-    exit_code_of,
+    get_exit_code,
     print_diagnostics,
     print_error,
     print_note,
 )
 from diamond.runtime.failures import Failure, RunError, RunInterruptedError, SetupError
 
-BUG = 70
+BUG_EXIT_CODE = 70
 # Errors of the environment, not of the code: full disks, missing permissions.
-MACHINE_ERRORS = {
+ENVIRONMENT_ERRNOS = {
     errno.ENOSPC,
     errno.EDQUOT,
     errno.EFBIG,
@@ -61,7 +61,7 @@ def run_guarded(
         return 130
     except SchemeError as error:
         print_diagnostics(error.diagnostics, error.source)
-        return exit_code_of(error.diagnostics)
+        return get_exit_code(error.diagnostics)
     except BrokenPipeError:
         # The reader of stdout has closed it, as `head` does. Python flushes stdout
         # again at exit, which must not fail.
@@ -124,7 +124,7 @@ def _as_failure(error: Exception) -> Failure | None:
         return peer_failure
     if failures.is_out_of_memory(error):
         return RunError(f"out of memory: {failures.OUT_OF_MEMORY_ADVICE}")
-    if isinstance(error, OSError) and error.errno in MACHINE_ERRORS:
+    if isinstance(error, OSError) and error.errno in ENVIRONMENT_ERRNOS:
         file = f"{error.filename}: " if error.filename else ""
         return SetupError(f"{file}{failures.format_reason(error)}")
     return None
@@ -144,4 +144,4 @@ def _report_bug(error: Exception, tracebacks: Sequence[str]) -> int:
         file.writelines(f"\nin a thread:\n{text}" for text in tracebacks)
     print_error(f"diamondc has a bug: {_first_line(error)}")
     print_note(f"this is not an error in your scheme; the report is in {file.name}")
-    return BUG
+    return BUG_EXIT_CODE

@@ -11,14 +11,14 @@ import click
 from click.core import ParameterSource
 
 from diamond.runtime.cli import options
-from diamond.runtime.cli.plugin import FILES, plugins
+from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.elastic import find_elastic_mesh
 from diamond.runtime.processes.layout import devices_per_process
 
 SCHEDULERS = ("slurm", "mpi", "k8s")
-REJOIN = 300.0
+DEFAULT_REJOIN_SECONDS = 300.0
 DIAMONDC = ("-m", "diamond.runtime.cli")  # arguments of Python
 
 
@@ -57,7 +57,7 @@ def _parse_resources(
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc launch my.diamond --hosts 2 --set train.checkpoint=50",
         "diamondc launch my.diamond --hosts 2:4 --restarts 10 --out runs/long",
         "diamondc launch my.diamond --hosts 4 --print slurm > job.sh",
@@ -114,7 +114,7 @@ def _parse_resources(
     type=click.FloatRange(min=1),
     metavar="SECONDS",
     help="With --hosts MIN:MAX, how long to run with fewer hosts before trying all "
-    f"again; by default, {REJOIN:.0f}.",
+    f"again; by default, {DEFAULT_REJOIN_SECONDS:.0f}.",
 )
 @click.option(
     "--engine",
@@ -251,7 +251,7 @@ def launch(
             launch_actors(
                 scheme,
                 [*DIAMONDC, *command],
-                sources=[file, *click.get_current_context().meta[FILES]],
+                sources=[file, *click.get_current_context().meta[PLUGIN_FILES_KEY]],
                 folder=folder,
                 min_hosts=hosts[0] or 1,
                 max_hosts=max_hosts,
@@ -320,7 +320,9 @@ def launch(
             heartbeat=heartbeat,
             patience=patience,
             restarts=restarts,
-            membership=ElasticConfig(elastic, rejoin or REJOIN) if elastic else None,
+            membership=ElasticConfig(elastic, rejoin or DEFAULT_REJOIN_SECONDS)
+            if elastic
+            else None,
         )
     )
     return 0
@@ -331,7 +333,7 @@ def _pass_on(overrides: Sequence[str], policy: str | None) -> list[str]:
     passed = [part for override in overrides for part in ("--set", override)]
     if policy is not None:
         passed += ["--policy", policy]
-    for plugin in click.get_current_context().meta[FILES]:
+    for plugin in click.get_current_context().meta[PLUGIN_FILES_KEY]:
         passed += ["--plugin", plugin]
     return passed
 

@@ -95,6 +95,6 @@ runs = click.argument(
 scheme_file = click.argument("file", type=click.Path())
 
 
-def examples(*lines: str) -> str:
+def format_examples(*lines: str) -> str:
     """Returns examples of commands, for the end of a subcommand's help."""
     return "\n".join(["\b", "Examples:", *(f"  {line}" for line in lines)])

@@ -13,22 +13,22 @@ import click
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.diagnostics.source import Source
 
-UNREADABLE = "D001"
+UNREADABLE_FILE_CODE = "D001"
 MIN_WIDTH = 40
 
 
 def print_note(text: str) -> None:
     """Writes a message to stderr."""
-    click.echo(wrap_for(sys.stderr, text), err=True)
+    click.echo(wrap_to_terminal(sys.stderr, text), err=True)
 
 
-def wrap_for(stream: TextIO, text: str) -> str:
+def wrap_to_terminal(stream: TextIO, text: str) -> str:
     """Breaks the lines of a message between words, if a terminal is narrower.
 
     Each continues with an indent, and paths and options stay whole.
 
     Example:
-        >>> wrap_for(io.StringIO(), "any text " * 20) == "any text " * 20
+        >>> wrap_to_terminal(io.StringIO(), "any text " * 20) == "any text " * 20
         True
     """
     if not stream.isatty():
@@ -57,7 +57,7 @@ class _TolerantFile(io.FileIO):
             return len(data)
 
 
-def ignore_closed_stream(stream: TextIO) -> TextIO:
+def ignore_write_errors(stream: TextIO) -> TextIO:
     """Returns a stream that stays writable when its terminal or pipe is closed.
 
     A run must not fail because nobody reads its progress any more.
@@ -76,8 +76,12 @@ def ignore_closed_stream(stream: TextIO) -> TextIO:
 def print_error(text: str) -> None:
     """Writes an error to stderr."""
     stream = sys.stderr
-    label = click.style("error", fg="red", bold=True) if in_color(stream) else "error"
-    message = wrap_for(stream, f"error: {text}").removeprefix("error")
+    label = (
+        click.style("error", fg="red", bold=True)
+        if _should_use_color(stream)
+        else "error"
+    )
+    message = wrap_to_terminal(stream, f"error: {text}").removeprefix("error")
     click.echo(f"{label}{message}", file=stream, color=True)
 
 
@@ -86,7 +90,7 @@ def print_diagnostics(diagnostics: Iterable[Diagnostic], source: Source | None) 
     from diamond.dsl.diagnostics.render import render_all
 
     stream = sys.stderr
-    text = render_all(diagnostics, source, color=in_color(stream))
+    text = render_all(diagnostics, source, color=_should_use_color(stream))
     if text:
         click.echo(text, file=stream, color=True)
 
@@ -98,15 +102,15 @@ def print_json(data: Any) -> None:
     click.echo(to_json_line(data))
 
 
-def exit_code_of(diagnostics: Sequence[Diagnostic]) -> int:
+def get_exit_code(diagnostics: Sequence[Diagnostic]) -> int:
     """Returns 0 if nothing is an error, 2 if a file could not be read, else 1."""
     codes = {each.code for each in diagnostics if each.severity == "error"}
     if not codes:
         return 0
-    return 2 if codes == {UNREADABLE} else 1
+    return 2 if codes == {UNREADABLE_FILE_CODE} else 1
 
 
-def in_color(stream: TextIO) -> bool:
+def _should_use_color(stream: TextIO) -> bool:
     """Whether to use colour: on a terminal, unless NO_COLOR is set."""
     if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
         return False

@@ -11,7 +11,7 @@ from diamond.runtime.failures import SetupError
 
 
 @contextlib.contextmanager
-def explain_missing_matplotlib() -> Iterator[None]:
+def require_matplotlib() -> Iterator[None]:
     """Says how to install what pictures need."""
     try:
         yield
@@ -22,7 +22,7 @@ def explain_missing_matplotlib() -> Iterator[None]:
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc plot runs/digits --to digits.png",
         "diamondc plot runs/dense runs/int8 runs/local --to runs.pdf",
         "diamondc plot runs/* --axis host --to runs.svg",
@@ -52,7 +52,7 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> int:
     from diamond.dsl.diagnostics.wording import format_count
     from diamond.runtime.training.run_folder import list_runs
 
-    with explain_missing_matplotlib():
+    with require_matplotlib():
         from diamond.runtime.training.plot import plot_runs
     folders = runs or list_runs(Path("runs"))
     plot_runs(folders, to, axis)

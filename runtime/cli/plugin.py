@@ -10,7 +10,7 @@ import click
 from diamond.runtime.cli.garbage import collect_at_exit
 from diamond.runtime.failures import SetupError
 
-FILES = "diamond.plugins"
+PLUGIN_FILES_KEY = "diamond.plugins"
 
 
 def _load(
@@ -18,7 +18,7 @@ def _load(
 ) -> None:
     """Runs each file before the command reads a scheme."""
     # For `launch`, whose processes load them too.
-    context.meta[FILES] = files
+    context.meta[PLUGIN_FILES_KEY] = files
     for file in files:
         path = Path(file)
         if path.suffix != ".py" or not path.is_file():

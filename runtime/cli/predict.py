@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 CSV = ".csv"
 # A row has one of what an array has many of.
-TITLES = {
+COLUMN_HEADERS = {
     "files": "file",
     "classes": "class",
     "probabilities": "probability",
@@ -24,7 +24,7 @@ TITLES = {
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc predict runs/photos holidays/ --to holidays.csv",
         "diamondc predict runs/visits new.parquet --to predicted.csv",
         "diamondc predict runs/digits new.npy --to predicted.npz",
@@ -75,7 +75,7 @@ def _write_csv(to: Path, arrays: "Mapping[str, NDArray[Any]]") -> None:
     for name, array in arrays.items():
         if name == "names":
             continue
-        name = TITLES[name]
+        name = COLUMN_HEADERS[name]
         rows = array.reshape(len(array), -1)
         if name == "probability" and "names" in arrays:
             titles += arrays["names"].tolist()

@@ -12,11 +12,11 @@ from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.failures import RunError
 
 # Those of docs/fidelity.md.
-BOUNDS = {"fp64": 1e-10, "fp32": 1e-5, "bf16": 2e-3}
+TOLERANCES = {"fp64": 1e-10, "fp32": 1e-5, "bf16": 2e-3}
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc replay runs/sites", "diamondc replay runs/sites --engine reference"
     ),
 )
@@ -82,7 +82,7 @@ def replay(run: Path, engine: str) -> int:
     if engine != "actors":
         with progress.busy("following in the reference engine"):
             losses, params = replays.replay_reference(job, events)
-        bound = BOUNDS[precision]
+        bound = TOLERANCES[precision]
         beyond = [step for step, error in losses if not error <= bound]
         until = f"before step {beyond[0]:,}" if beyond else "at every step"
         click.echo(

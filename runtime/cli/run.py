@@ -31,7 +31,7 @@ RESIZE_NEEDS_MESH = (
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc run examples/digits.diamond",
         "diamondc run my.diamond --out runs/small --set train.steps=100",
         "diamondc run my.diamond --format json | jq .metrics",
@@ -95,7 +95,7 @@ def run(
         is_quiet = bool(process.process_id) or process.parent is not None
         site_policy = load_policy(policy)
         scheme, source_map = load_scheme(
-            file, overrides, quietly=is_quiet, policy=site_policy
+            file, overrides, quiet=is_quiet, policy=site_policy
         )
         folder = Path("runs") / scheme.name if out is None else out
         peers = process.join(f"{scheme.name} in {folder.resolve().name}", progress)

@@ -8,7 +8,7 @@ from diamond.runtime.cli import options
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         'diamondc sample runs/text --prompt "def "',
         "diamondc sample runs/text --tokens 500 --temperature 0.7 --seed 1",
     )

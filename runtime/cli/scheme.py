@@ -16,15 +16,15 @@ def load_scheme(
     file: str,
     overrides: Sequence[str],
     *,
-    quietly: bool = False,
+    quiet: bool = False,
     policy: Policy | None = None,
 ) -> "tuple[Scheme, SourceMap]":
-    """Loads a scheme and prints the checker's warnings, unless `quietly`.
+    """Loads a scheme and prints the checker's warnings, unless `quiet`.
 
     Args:
         file: The scheme's file.
         overrides: Texts such as `train.steps=100`.
-        quietly: Whether to print no warnings.
+        quiet: Whether to print no warnings.
         policy: The policy of this site, which the scheme must keep to.
 
     Returns:
@@ -39,11 +39,11 @@ def load_scheme(
 
     source = read_source(file)
     scheme, warnings, source_map = load_source(source, overrides)
-    if not quietly:
+    if not quiet:
         print_diagnostics(warnings, source)
-    refusals = find_refusals(scheme, source_map, policy)
-    if refusals:
-        raise SchemeError(refusals, source)
+    violations = find_policy_violations(scheme, source_map, policy)
+    if violations:
+        raise SchemeError(violations, source)
     return scheme, source_map
 
 
@@ -64,7 +64,7 @@ def load_policy(file: str | None) -> Policy | None:
     return policy
 
 
-def find_refusals(
+def find_policy_violations(
     scheme: Scheme, source_map: "SourceMap", policy: Policy | None
 ) -> "tuple[Diagnostic, ...]":
     """Returns why the policy of a site refuses a scheme; empty if it does not."""

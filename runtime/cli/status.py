@@ -12,11 +12,20 @@ from diamond.runtime.cli.output import print_json
 if TYPE_CHECKING:
     from diamond.runtime.training.status import RunStatus
 
-TITLES = ["run", "state", "step", "loss", "held out", "examples/s", "left", "saved"]
+COLUMN_HEADERS = [
+    "run",
+    "state",
+    "step",
+    "loss",
+    "held out",
+    "examples/s",
+    "left",
+    "saved",
+]
 
 
 @click.command(
-    epilog=options.examples(
+    epilog=options.format_examples(
         "diamondc status",
         "diamondc status runs/digits runs/two_sites",
         "watch diamondc status",
@@ -40,7 +49,9 @@ def status(runs: tuple[Path, ...], output_format: str) -> int:
     if output_format == "json":
         print_json([asdict(each) for each in statuses])
     else:
-        click.echo("\n".join(format_table([TITLES, *map(_format_row, statuses)])))
+        click.echo(
+            "\n".join(format_table([COLUMN_HEADERS, *map(_format_row, statuses)]))
+        )
     return 0
 
 

@@ -14,17 +14,17 @@ import traceback
 import warnings
 from typing import Any
 
-SHOW_ALL = "DIAMONDC_TRACEBACKS"
+TRACEBACKS_ENV_VAR = "DIAMONDC_TRACEBACKS"
 
 
-def keep_tracebacks() -> list[str]:
+def capture_tracebacks() -> list[str]:
     """Returns a list that collects the tracebacks of threads from now on.
 
     If the variable `DIAMONDC_TRACEBACKS` is set, they are written to stderr as usual.
 
     Example:
         >>> hook = threading.excepthook
-        >>> tracebacks = keep_tracebacks()
+        >>> tracebacks = capture_tracebacks()
         >>> thread = threading.Thread(target=lambda: {}["gone"])
         >>> thread.start()
         >>> thread.join()
@@ -33,7 +33,7 @@ def keep_tracebacks() -> list[str]:
         >>> threading.excepthook = hook
     """
     tracebacks: list[str] = []
-    if os.environ.get(SHOW_ALL):
+    if os.environ.get(TRACEBACKS_ENV_VAR):
         return tracebacks
 
     def keep_error(hook_args: Any) -> None:

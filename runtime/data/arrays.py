@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.dsl.legality.data import misnamed_files
+from diamond.dsl.legality.data import find_file_name_problems
 from diamond.dsl.vocabulary.data import Arrays
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.traits import has_numeric_targets
@@ -72,7 +72,7 @@ def open_arrays(
             shapes do not fit, or numbers are NaN or infinite. Files that are read in
             blocks are not searched for such numbers.
     """
-    for _, message, help in misnamed_files(term):
+    for _, message, help in find_file_name_problems(term):
         raise DataError(f"{message}: {help}")
     suffix = PurePath(term.file).suffix
     names = (term.file, term.targets) if suffix == ".npy" else (term.file,)

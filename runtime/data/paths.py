@@ -8,7 +8,7 @@ import stat
 from collections.abc import Sequence
 from pathlib import Path
 
-from diamond.dsl.legality.data import why_outside
+from diamond.dsl.legality.data import find_path_problem
 from diamond.runtime import files
 from diamond.runtime.data.dataset import CONTENTS
 from diamond.runtime.failures import DataError
@@ -74,7 +74,7 @@ def find_file(root: Path, name: str, *, may_link: bool = False) -> Path:
 
 
 def _check_pattern(root: Path, pattern: str) -> None:
-    reason = why_outside(pattern)
+    reason = find_path_problem(pattern)
     if reason:
         raise DataError(f"`{pattern}` {reason}; name files under {root.absolute()}")
 

@@ -22,7 +22,7 @@ from diamond.compiler.step.task import (
     Params,
     Task,
 )
-from diamond.dsl.legality.metrics import fits_loss
+from diamond.dsl.legality.metrics import supports_loss
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.metrics import (
     F1,
@@ -72,7 +72,7 @@ def add_metrics(task: Task, train: Train, *, is_user_loss: bool = False) -> Task
         score = functools.partial(compute_metrics, train.metrics, None)
         return task._replace(measure=measure, score=score)
     for metric in train.metrics:
-        if not fits_loss(type(metric), train.loss):
+        if not supports_loss(type(metric), train.loss):
             raise ValueError(
                 f"`{term_name(metric)}` cannot be combined with "
                 f"`{term_name(train.loss)}`"

@@ -12,9 +12,9 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
     order_stacked_blocks,
 )
-from diamond.compiler.passes.trace_task import name_dims
+from diamond.compiler.passes.trace_task import assign_dim_names
 from diamond.compiler.step.task import Task
-from diamond.dsl.legality.finding import Refusal
+from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.legality.parallelism.pipeline import check_module_parts
 from diamond.dsl.legality.timeline import active_strategies
 from diamond.dsl.vocabulary.parallelism import Pipeline
@@ -119,7 +119,7 @@ def _make_task(
             lambda axes: (whole, user_loss),
             is_user_loss=loss is not None,
         )
-        return name_dims(scheme, task)
+        return assign_dim_names(scheme, task)
     if shapes is None and data is not None:
         shapes = data.example_shapes()
     if shapes is None:
@@ -138,7 +138,7 @@ def _make_pipeline_task(
     """Makes the task of a caller's own model whose blocks are cut into stages."""
     findings = tuple(check_module_parts(scheme, describe_module(model)))
     if findings:
-        raise Refusal(findings)
+        raise LegalityError(findings)
     train, module, (axis, term) = scheme.train, split_module(model), pipeline
     unfit = find_unsupported_variable(model)
     if unfit is not None:

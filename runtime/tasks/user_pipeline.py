@@ -25,12 +25,12 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
 )
 from diamond.compiler.step.task import Batch, Mean, Params, Task
-from diamond.dsl.legality.finding import Finding, Refusal
+from diamond.dsl.legality.finding import Finding, LegalityError
 from diamond.dsl.legality.parallelism.pipeline import (
     ModuleParts,
-    refuse_other_call,
-    refuse_unequal_blocks,
-    refuse_whole_model_loss,
+    report_call_mismatch,
+    report_unequal_blocks,
+    report_unsupported_loss,
 )
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.models.functional import (
@@ -197,7 +197,7 @@ def describe_module(model: nnx.Module | ModuleFactory) -> ModuleParts:
     """Describes a module's parts, for the rules of what a pipeline can take.
 
     Example:
-        >>> describe_module(lambda rngs: nnx.Linear(2, 2, rngs=rngs)).lacking[0]
+        >>> describe_module(lambda rngs: nnx.Linear(2, 2, rngs=rngs)).missing_parts[0]
         '`Linear` has no `embed`'
     """
     return inspect_module(model, _describe)  # type: ignore[no-any-return]
@@ -217,9 +217,9 @@ def inspect_module(
 
 def _describe(module: Any) -> ModuleParts:
     name = type(module).__name__
-    lacking = tuple(_find_missing_parts(module, name))
-    if lacking:
-        return ModuleParts(name, lacking)
+    missing_parts = tuple(_find_missing_parts(module, name))
+    if missing_parts:
+        return ModuleParts(name, missing_parts)
     blocks = [_find_params(block) for block in module.blocks]
     path_of_param = {key: path for key, (path, _) in _find_params(Ends(module)).items()}
     shared = []
@@ -319,15 +319,15 @@ def _check_call(
     def apply_parts(params: Any, batch: Batch) -> Any:
         return module.apply_parts(params, find_model_call(loss, batch))
 
-    with _refuse_errors(lambda why: refuse_whole_model_loss(axis, why)):
+    with _refuse_errors(lambda why: report_unsupported_loss(axis, why)):
         jax.eval_shape(apply_whole, params, batch)
     with _refuse_errors(
-        lambda why: refuse_other_call(axis, module.name, f"that {why}")
+        lambda why: report_call_mismatch(axis, module.name, f"that {why}")
     ):
         jax.eval_shape(apply_parts, params, batch)
     if not _are_equivalent(apply_whole, apply_parts, params, batch):
         why = "the same numbers give other outputs"
-        raise Refusal((refuse_other_call(axis, module.name, why),))
+        raise LegalityError((report_call_mismatch(axis, module.name, why),))
 
 
 def _check_blocks(
@@ -343,8 +343,8 @@ def _check_blocks(
     before, after = _format_types(x), _format_types(y)
     if not isinstance(x, jax.ShapeDtypeStruct) or before != after:
         why = f"a block of `{name}` makes {after} of {before}"
-        raise Refusal((refuse_unequal_blocks(axis, why),))
-    with _refuse_errors(lambda why: refuse_whole_model_loss(axis, why)):
+        raise LegalityError((report_unequal_blocks(axis, why),))
+    with _refuse_errors(lambda why: report_unsupported_loss(axis, why)):
         jax.eval_shape(parts.head_loss, ends, None, x, batch)
 
 
@@ -354,11 +354,11 @@ def _refuse_errors(finding: Callable[[str], Finding]) -> Iterator[None]:
     try:
         yield
     except UnsupportedLoss as error:
-        raise Refusal((finding(str(error)),)) from error
+        raise LegalityError((finding(str(error)),)) from error
     except Exception as error:
         [first_line, *_] = str(error).splitlines() or [""]
         why = f"fails with {type(error).__name__}: {first_line}"
-        raise Refusal((finding(why),)) from error
+        raise LegalityError((finding(why),)) from error
 
 
 def _are_equivalent(f: Function, g: Function, params: Any, batch: Any) -> bool:

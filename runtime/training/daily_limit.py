@@ -20,7 +20,7 @@ from pathlib import Path
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.explain import format_quantity
 from diamond.compiler.program.program import MAX_STEPS_IN_FLIGHT
-from diamond.dsl.legality.policy import find_crossed_axis
+from diamond.dsl.legality.policy import find_inter_site_axis
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime import files
 from diamond.runtime.failures import SetupError, format_reason
@@ -149,7 +149,7 @@ def make_daily_limit(
         policy: The policy.
         file: Where is kept what was sent.
     """
-    axis = find_crossed_axis(scheme)
+    axis = find_inter_site_axis(scheme)
     if axis is None or policy.daily is None:
         return None
     devices, count = plan.num_devices // axis.size, make_byte_counter(plan)

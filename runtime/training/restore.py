@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from diamond.compiler.passes.trace_task import name_dims, plan_scheme
+from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.bound_exchanges import bind_exchanges
@@ -181,4 +181,4 @@ def _plan_saved(program: Program, saved: Mapping[str, Any]) -> Plan:
         hardware=(),
     )
     shapes = program.executables.batch_shapes
-    return plan_scheme(scheme, name_dims(scheme, program.task), shapes)
+    return plan_scheme(scheme, assign_dim_names(scheme, program.task), shapes)

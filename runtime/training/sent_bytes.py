@@ -3,10 +3,10 @@
 import functools
 from collections.abc import Callable, Mapping
 
-from diamond.compiler.plan import Plan, busiest_traffic
+from diamond.compiler.plan import Plan, select_busiest_traffic
 from diamond.compiler.plan.plan import DueExchanges, due_exchanges
 from diamond.compiler.program.explain import format_quantity
-from diamond.dsl.legality.policy import find_crossed_axis
+from diamond.dsl.legality.policy import find_inter_site_axis
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 
@@ -28,7 +28,7 @@ def make_byte_counter(plan: Plan) -> Callable[[int], Mapping[str, int]]:
     @functools.cache
     def count(due: DueExchanges) -> dict[str, int]:
         sent = {axis.name: 0.0 for axis in plan.axes}
-        for traffic in busiest_traffic(plan.traffic):
+        for traffic in select_busiest_traffic(plan.traffic):
             for name in traffic.axes:
                 for message in traffic.messages:
                     sent[name] += message.wire_bytes(plan.axis(name).size)
@@ -57,7 +57,7 @@ def check_sent_bytes(
             the axes inside it cross processes, too, and are not counted.
         InvalidSchemeError: If the run sends more.
     """
-    axis = find_crossed_axis(scheme)
+    axis = find_inter_site_axis(scheme)
     if axis is None:
         return
     if num_processes > axis.size:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.task import Params, Task
-from diamond.dsl.legality.data import why_outside
+from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
@@ -55,7 +55,7 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
     name = scheme.train.pretrained
     if name is None:
         return task
-    reason = why_outside(name)
+    reason = find_path_problem(name)
     if reason:
         raise DataError(f"`{name}` {reason}")
     tensors = read_tensors(root / name)

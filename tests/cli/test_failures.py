@@ -13,7 +13,7 @@ import pytest
 
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.cli.tracebacks import keep_tracebacks
+from diamond.runtime.cli.tracebacks import capture_tracebacks
 
 
 def test_a_wrong_option_is_a_wrong_call(call):
@@ -85,7 +85,7 @@ def test_what_threads_raise_is_kept_back_unless_asked_for(monkeypatch, capsys):
         raise KeyError("gone")
 
     def burst_in_threads():
-        kept = keep_tracebacks()
+        kept = capture_tracebacks()
         thread = threading.Thread(target=burst)
         thread.start()
         thread.join()
@@ -116,7 +116,7 @@ def test_only_coroutines_that_never_began_are_kept_back(monkeypatch):
     shown = []
     monkeypatch.setattr(warnings, "showwarning", lambda *warning: shown.append(warning))
     warnings.simplefilter("always")
-    kept = keep_tracebacks()
+    kept = capture_tracebacks()
     write()  # dropped unused, as Orbax does with what is left after a failed write
     warnings.warn("of another kind", RuntimeWarning, stacklevel=1)
     assert [str(message) for message, *_ in shown] == ["of another kind"]

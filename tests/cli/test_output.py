@@ -24,7 +24,7 @@ def _narrow(monkeypatch):
 
 
 def test_long_lines_are_broken_between_words() -> None:
-    assert output.wrap_for(Terminal(), MESSAGE).splitlines() == [
+    assert output.wrap_to_terminal(Terminal(), MESSAGE).splitlines() == [
         "the folder's checkpoint belongs to another",
         "  scheme:",
         "  train.seed: saved 0, now 1",
@@ -33,7 +33,9 @@ def test_long_lines_are_broken_between_words() -> None:
 
 def test_paths_and_options_stay_whole() -> None:
     path = f"/runs/{'long-name/' * 8}checkpoints"
-    text = output.wrap_for(Terminal(), f"{path} is full; give another one with --out")
+    text = output.wrap_to_terminal(
+        Terminal(), f"{path} is full; give another one with --out"
+    )
     assert path in text.split()
     assert "--out" in text.split()
 

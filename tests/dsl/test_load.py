@@ -4,7 +4,7 @@ import pytest
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
-from diamond.dsl.legality import Refusal, check_tensors
+from diamond.dsl.legality import LegalityError, check_tensors
 from diamond.dsl.load import load_source
 
 TEXT = """mesh { a = 2 }
@@ -20,7 +20,7 @@ def test_what_is_found_later_is_shown_where_it_was_written(
     scheme, _, source_map = load_source(source, [override] if override else [])
     findings = tuple(check_tensors(scheme, ["head/w"]))
     with pytest.raises(SchemeError) as refusal, source_map.locate_errors():
-        raise Refusal(findings)
+        raise LegalityError(findings)
     assert refusal.value.source == source
     [found] = refusal.value.diagnostics
     assert found.span is not None

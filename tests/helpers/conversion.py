@@ -128,7 +128,7 @@ def _lost(pair: Pair, reference: ReferenceState) -> dict[str, Any]:
 
 def _stacked(program: Program, trees: list[Any], axes: tuple[str, ...]) -> Any:
     """Stacks one tree a member into leading dims for the axes that differ."""
-    whole = [axis for axis in program.plan.axes if axis.holds_copies]
+    whole = [axis for axis in program.plan.axes if axis.holds_replicas]
     sizes = tuple(axis.size for axis in whole)
     where = tuple(slice(None) if axis.name in axes else 0 for axis in whole)
     chosen = np.arange(len(trees)).reshape(sizes)[where]

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from diamond.compiler.passes.trace_task import list_tensors
-from diamond.dsl.legality.models import count_layers, layer_of
+from diamond.dsl.legality.models import count_layers, get_layer_name
 from diamond.dsl.vocabulary import ConvNet, Digits, Mlp, Scheme, Text, Transformer
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
@@ -92,5 +92,5 @@ def test_layers_are_counted_as_the_model_has_them(
     scheme = Scheme("tiny", model, Text(batch=2) if text else Digits(batch=2))
     assert scheme.data is not None
     task = make_task(scheme, open_data(scheme.data, Path(), 0, model))
-    layers = {layer_of(tensor.path) for tensor in list_tensors(task)}
+    layers = {get_layer_name(tensor.path) for tensor in list_tensors(task)}
     assert count_layers(model)[1] == len(layers)

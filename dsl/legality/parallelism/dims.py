@@ -13,16 +13,16 @@ from diamond.dsl.legality.finding import (
     Finding,
     PartLabel,
     SchemePath,
-    list_some,
-    no_effect,
+    format_names,
     suggest_multiple,
+    warn_no_effect,
 )
-from diamond.dsl.legality.timeline import active_strategies, strategies_of
+from diamond.dsl.legality.timeline import active_strategies, iter_strategies
 from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS, UNSHARDED_DIMS, Tensor
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
 
-Names = tuple[str, ...]
+DimNames = tuple[str, ...]
 
 
 class NamedParameter(NamedTuple):
@@ -36,7 +36,7 @@ class NamedParameter(NamedTuple):
 
     path: str
     shape: tuple[int, ...]
-    names: Names = ()
+    names: DimNames = ()
 
 
 def find_shard_rule(scheme: Scheme, path: str) -> int | None:
@@ -55,7 +55,7 @@ def find_shard_rule(scheme: Scheme, path: str) -> int | None:
     return next((index for index, is_match in enumerate(matches) if is_match), None)
 
 
-def dim_names(scheme: Scheme, tensor: NamedParameter) -> Names:
+def resolve_dim_names(scheme: Scheme, tensor: NamedParameter) -> DimNames:
     """Returns the logical names of a parameter's dims."""
     index = find_shard_rule(scheme, tensor.path)
     return tensor.names if index is None else scheme.shards[index].dims
@@ -78,18 +78,20 @@ def check_unknown_dims(scheme: Scheme) -> Iterator[Finding]:
                     help=did_you_mean(name, known),
                     labels=labels,
                 )
-        yield from _check_single_cut(rule.dims, f'"{rule.pattern}"', path, labels)
+        yield from _check_single_sharded_dim(
+            rule.dims, f'"{rule.pattern}"', path, labels
+        )
 
 
 def _tensor_labels(scheme: Scheme) -> tuple[PartLabel, ...]:
     return tuple(
         (("parallelism", axis.name), "`tensor` here")
-        for axis, _ in strategies_of(scheme, Tensor)
+        for axis, _ in iter_strategies(scheme, Tensor)
     )
 
 
-def _check_single_cut(
-    names: Names, parameter: str, path: SchemePath, labels: tuple[PartLabel, ...]
+def _check_single_sharded_dim(
+    names: DimNames, parameter: str, path: SchemePath, labels: tuple[PartLabel, ...]
 ) -> Iterator[Finding]:
     """Checks that a tensor axis shards at most one dim of a parameter."""
     cut = [name for name in names if name in SHARDED_DIMS]
@@ -107,15 +109,15 @@ def _check_single_cut(
 
 def check_unused_shard_rules(scheme: Scheme) -> Iterator[Finding]:
     """Warns of shard rules that no tensor axis or model uses."""
-    if scheme.shards and not any(strategies_of(scheme, Tensor)):
-        yield no_effect(
+    if scheme.shards and not any(iter_strategies(scheme, Tensor)):
+        yield warn_no_effect(
             "`shard` has no effect: there is no `tensor` axis",
             ("shards", "0"),
             "`tensor` over an axis",
         )
     elif scheme.shards and scheme.model is not None:
         word = term_name(scheme.model)
-        yield no_effect(
+        yield warn_no_effect(
             f"`shard` has no effect on `{word}`, which names its dims itself",
             ("shards", "0"),
             "a scheme without `model`, for a model of your own",
@@ -156,14 +158,16 @@ def check_parameters(
                     f'`shard`: "{rule.pattern}" matches no parameter {which}',
                     ("shards", str(index)),
                     expected="a pattern of parameters' paths, such as `*/kernel`",
-                    help=f"paths are {list_some(paths, similar_to=rule.pattern)}",
+                    help=f"paths are {format_names(paths, similar_to=rule.pattern)}",
                     labels=_tensor_labels(scheme),
                 )
             )
         for tensor in tensors:
             findings += _check_parameter(scheme, tensor, axis)
         yield from findings
-        is_cut = any(set(dim_names(scheme, t)) & {*SHARDED_DIMS} for t in tensors)
+        is_cut = any(
+            set(resolve_dim_names(scheme, t)) & {*SHARDED_DIMS} for t in tensors
+        )
         if is_cut or findings:
             continue
         example = max(tensors, key=lambda tensor: len(tensor.shape)).path
@@ -184,12 +188,15 @@ def _check_parameter(
     scheme: Scheme, tensor: NamedParameter, axis: Axis
 ) -> Iterator[Finding]:
     """Checks that all dims of a parameter have names, and the sharded one's size."""
-    index, names = find_shard_rule(scheme, tensor.path), dim_names(scheme, tensor)
+    index, names = (
+        find_shard_rule(scheme, tensor.path),
+        resolve_dim_names(scheme, tensor),
+    )
     path: SchemePath = ("parallelism", axis.name)
     if index is not None:
         path = ("shards", str(index))
     else:
-        yield from _check_single_cut(
+        yield from _check_single_sharded_dim(
             tensor.names, f"`{tensor.path}`", path, _size_label(axis)
         )
     num_dims = len(tensor.shape)

@@ -16,7 +16,7 @@ from diamond.dsl.vocabulary.traits import has_numeric_targets
 def check_axes_outside_ensembles(scheme: Scheme) -> Iterator[Finding]:
     """Checks that an ensemble is the outermost axis."""
     order = [axis.name for axis in scheme.mesh]
-    for name, _ in _ensembles(scheme):
+    for name, _ in _list_ensembles(scheme):
         if name in order[1:]:
             outer = order[0]
             yield Finding(
@@ -49,7 +49,7 @@ def check_votes(scheme: Scheme) -> Iterator[Finding]:
     elif isinstance(scheme.model, Transformer):
         reason = "tokens are evaluated by their likelihood"
         obstacle = reason, ("model",), "it predicts tokens"
-    for name, term in _ensembles(scheme):
+    for name, term in _list_ensembles(scheme):
         if term.consolidation == "vote" and obstacle:
             reason, path, label = obstacle
             yield Finding(
@@ -63,7 +63,7 @@ def check_votes(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def _ensembles(scheme: Scheme) -> list[tuple[str, Ensemble]]:
+def _list_ensembles(scheme: Scheme) -> list[tuple[str, Ensemble]]:
     return [
         (parallel.axis, parallel.strategy)
         for parallel in scheme.parallelism
@@ -73,7 +73,7 @@ def _ensembles(scheme: Scheme) -> list[tuple[str, Ensemble]]:
 
 def check_teachers(scheme: Scheme) -> Iterator[Finding]:
     """Checks that there is an ensemble to distil from."""
-    if scheme.distill is not None and not _ensembles(scheme):
+    if scheme.distill is not None and not _list_ensembles(scheme):
         yield Finding(
             "D119",
             "`distill` trains one model on the predictions of an ensemble, but there "
@@ -109,7 +109,7 @@ def check_student(
         scheme: The scheme with `distill`.
         findings: Function that yields the findings of all rules in a scheme.
     """
-    if scheme.distill is None or not _ensembles(scheme):
+    if scheme.distill is None or not _list_ensembles(scheme):
         return
     # Findings that also apply to the members' training are only reported there.
     known = {(f.code, f.message) for f in findings(replace(scheme, distill=None))}
@@ -118,28 +118,27 @@ def check_student(
         if applies and (finding.code, finding.message) not in known:
             yield replace(
                 finding,
-                path=_path_in_distill(finding.path, scheme.distill),
+                path=_to_parent_path(finding.path, scheme.distill),
                 labels=tuple(
-                    (_path_in_distill(path, scheme.distill), text)
+                    (_to_parent_path(path, scheme.distill), text)
                     for path, text in finding.labels
                 ),
                 depends_on=tuple(
-                    _path_in_distill(path, scheme.distill)
-                    for path in finding.depends_on
+                    _to_parent_path(path, scheme.distill) for path in finding.depends_on
                 ),
-                help="; ".join(filter(None, [finding.help, ABOUT_STUDENT])),
+                help="; ".join(filter(None, [finding.help, STUDENT_NOTE])),
             )
 
 
 # The only warning that is needed is about schedules that outlast the run, since the
 # student has its own number of steps. The others were reported for the members.
 STUDENT_WARNINGS = ("D053",)
-ABOUT_STUDENT = (
+STUDENT_NOTE = (
     "this is about the student of `distill`, which all devices train as replicas"
 )
 
 
-def _path_in_distill(path: SchemePath, distill: Distill) -> SchemePath:
+def _to_parent_path(path: SchemePath, distill: Distill) -> SchemePath:
     """Returns the path in the whole scheme of a part of the student's scheme."""
     if path[:2] == ("train", "steps"):
         return ("distill", *path[1:])

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, suggest_multiple
-from diamond.dsl.legality.timeline import strategies_of
+from diamond.dsl.legality.timeline import iter_strategies
 from diamond.dsl.vocabulary.arguments import format_number
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -12,7 +12,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 
 def check_expert_count(scheme: Scheme) -> Iterator[Finding]:
     """Checks that every device has the same number of experts."""
-    for axis, term in strategies_of(scheme, Expert):
+    for axis, term in iter_strategies(scheme, Expert):
         if term.experts % axis.size:
             yield Finding(
                 "D110",
@@ -27,7 +27,7 @@ def check_expert_count(scheme: Scheme) -> Iterator[Finding]:
 
 def check_expert_choices(scheme: Scheme) -> Iterator[Finding]:
     """Checks that a token does not choose more experts than there are."""
-    for axis, term in strategies_of(scheme, Expert):
+    for axis, term in iter_strategies(scheme, Expert):
         if term.top_k > term.experts:
             yield Finding(
                 "D111",
@@ -44,7 +44,7 @@ def check_expert_choices(scheme: Scheme) -> Iterator[Finding]:
 
 def check_unused_capacity(scheme: Scheme) -> Iterator[Finding]:
     """Warns of experts with capacity for more tokens than there are."""
-    for axis, term in strategies_of(scheme, Expert):
+    for axis, term in iter_strategies(scheme, Expert):
         largest_used = math.ceil(100 * term.experts / term.top_k) / 100
         if term.capacity > largest_used >= 1:
             yield Finding(

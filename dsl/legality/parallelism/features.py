@@ -90,11 +90,11 @@ def check_parties(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_beside_features(scheme: Scheme) -> Iterator[Finding]:
+def check_strategy_conflicts(scheme: Scheme) -> Iterator[Finding]:
     """Checks that `features` is not combined with strategies for tokens.
 
     This matters for users' models. No built-in model supports both, so
-    `check_cut_models` refuses one of the two.
+    `check_supported_models` refuses one of the two.
     """
     if scheme.model is not None:
         return

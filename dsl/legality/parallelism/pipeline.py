@@ -30,10 +30,10 @@ def check_block_count(scheme: Scheme) -> Iterator[Finding]:
         if isinstance(model, Transformer) and model.layers % num_chunks:
             label: PartLabel = (("model", "layers"), f"{model.layers} blocks")
             advice = f"change `layers` of the model, or the size of `{axis.name}`"
-            yield refuse_uneven_blocks(axis, term, model.layers, advice, label)
+            yield _report_uneven_blocks(axis, term, model.layers, advice, label)
 
 
-def refuse_uneven_blocks(
+def _report_uneven_blocks(
     axis: Axis, term: Pipeline, num_blocks: int, advice: str, *labels: PartLabel
 ) -> Finding:
     """Returns the error about stages with different numbers of blocks."""
@@ -45,7 +45,7 @@ def refuse_uneven_blocks(
         ("parallelism", axis.name),
         expected=suggest_multiple(num_blocks, num_chunks),
         help=advice,
-        labels=(*labels, label_stages(axis)),
+        labels=(*labels, _label_stages(axis)),
     )
 
 
@@ -79,7 +79,7 @@ def check_microbatch_groups(scheme: Scheme) -> Iterator[Finding]:
                 ("parallelism", axis.name, "microbatches"),
                 expected=suggest_multiple(term.microbatches, axis.size),
                 help="change `microbatches`, or use `schedule = one_f_one_b`",
-                labels=(label_stages(axis),),
+                labels=(_label_stages(axis),),
             )
 
 
@@ -101,12 +101,12 @@ def check_microbatch_size(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_beside_pipeline(scheme: Scheme) -> Iterator[Finding]:
+def check_stage_conflicts(scheme: Scheme) -> Iterator[Finding]:
     """Checks that other settings work inside the stages of a pipeline."""
     for axis, term in active_strategies(scheme, Pipeline):
         for beside, tokens in active_strategies(scheme, Sequence):
             if tokens.method == "ring":
-                yield refuse_inside_stages(
+                yield _report_stage_conflict(
                     axis,
                     ("parallelism", beside.name),
                     "`sequence(method = ring)`",
@@ -115,7 +115,7 @@ def check_beside_pipeline(scheme: Scheme) -> Iterator[Finding]:
                     "`method = all_to_all`",
                 )
         if term.schedule == "zero_bubble" and scheme.train.remat != "none":
-            yield refuse_inside_stages(
+            yield _report_stage_conflict(
                 axis,
                 ("train", "remat"),
                 f"`remat = {scheme.train.remat}`",
@@ -124,7 +124,7 @@ def check_beside_pipeline(scheme: Scheme) -> Iterator[Finding]:
                 "`remat = none`, or `schedule = one_f_one_b`",
             )
         elif scheme.train.remat == "offload":
-            yield refuse_inside_stages(
+            yield _report_stage_conflict(
                 axis,
                 ("train", "remat"),
                 "`remat = offload`",
@@ -134,7 +134,7 @@ def check_beside_pipeline(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def refuse_inside_stages(
+def _report_stage_conflict(
     axis: Axis, path: SchemePath, setting: str, reason: str, alternative: str
 ) -> Finding:
     """Returns the error about a setting that does not work inside the stages."""
@@ -148,13 +148,13 @@ def refuse_inside_stages(
     )
 
 
-def label_stages(axis: Axis) -> PartLabel:
+def _label_stages(axis: Axis) -> PartLabel:
     """Returns the label that points at the number of stages."""
     return ("mesh", axis.name), f"{axis.size} stages"
 
 
-CALL = "head(blocks[-1](.. blocks[0](embed(x))))"
-ZERO = "use `zero`, which shards the parameters of any model"
+EXPECTED_CALL = "head(blocks[-1](.. blocks[0](embed(x))))"
+USE_ZERO = "use `zero`, which shards the parameters of any model"
 
 
 class ModuleParts(NamedTuple):
@@ -162,14 +162,14 @@ class ModuleParts(NamedTuple):
 
     Attributes:
         name: The name of its class.
-        lacking: Descriptions of missing or wrong parts.
+        missing_parts: Descriptions of missing or wrong parts.
         blocks: For each block, the names and types of its parameters.
         shared: Pairs of paths to the same parameter, shared with a block.
         outside: Paths of parameters that are in none of the three parts.
     """
 
     name: str
-    lacking: tuple[str, ...] = ()
+    missing_parts: tuple[str, ...] = ()
     blocks: tuple[tuple[tuple[str, str], ...], ...] = ()
     shared: tuple[tuple[str, str], ...] = ()
     outside: tuple[str, ...] = ()
@@ -194,15 +194,15 @@ def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
         yield from _check_parts(parts, axis)
         yield from _check_equal_blocks(parts, axis)
         num_blocks = len(parts.blocks)
-        if not parts.lacking and num_blocks % (axis.size * term.chunks):
+        if not parts.missing_parts and num_blocks % (axis.size * term.chunks):
             advice = f"change `blocks` of `{parts.name}`, or the size of `{axis.name}`"
-            yield refuse_uneven_blocks(axis, term, num_blocks, advice)
+            yield _report_uneven_blocks(axis, term, num_blocks, advice)
 
 
 def _check_other_strategies(scheme: Scheme, axis: Axis) -> Iterator[Finding]:
     for kind in (Tensor, Sequence, Features):
         for beside, term in active_strategies(scheme, kind):
-            yield refuse_inside_stages(
+            yield _report_stage_conflict(
                 axis,
                 ("parallelism", beside.name),
                 f"`{term_name(term)}`",
@@ -213,30 +213,30 @@ def _check_other_strategies(scheme: Scheme, axis: Axis) -> Iterator[Finding]:
 
 def _check_parts(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
     over, name = f"`pipeline over {axis.name}`", parts.name
-    if parts.lacking:
-        yield _refuse_module(
+    if parts.missing_parts:
+        yield _report_bad_module(
             axis,
             f"{over} splits your model into `embed`, `blocks` and `head`, but "
-            f"{'; '.join(parts.lacking)}",
+            f"{'; '.join(parts.missing_parts)}",
             f"a list `blocks` of equal modules between `embed` and `head`, and the "
-            f"call `{CALL}`",
-            f"give the parts of `{name}` these names, or {ZERO}",
+            f"call `{EXPECTED_CALL}`",
+            f"give the parts of `{name}` these names, or {USE_ZERO}",
         )
     for first, second in parts.shared[:1]:
-        yield _refuse_module(
+        yield _report_bad_module(
             axis,
             f"`{first}` and `{second}` of `{name}` are the same parameter, but {over} "
             "would put it on several stages",
             "blocks that share no parameters",
-            f"share parameters only between `embed` and `head`, or {ZERO}",
+            f"share parameters only between `embed` and `head`, or {USE_ZERO}",
         )
     if parts.outside:
-        yield _refuse_module(
+        yield _report_bad_module(
             axis,
             f"`{parts.outside[0]}` of `{name}` is in none of the parts that {over} "
             "splits",
             "all parameters in `embed`, `blocks` or `head`",
-            f"move it into one of them, or {ZERO}",
+            f"move it into one of them, or {USE_ZERO}",
         )
 
 
@@ -250,7 +250,7 @@ def _check_equal_blocks(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
         if differences:
             path, _ = differences[0]
             expected, actual = dict(parts.blocks[0]).get(path), dict(block).get(path)
-            yield refuse_unequal_blocks(
+            yield report_unequal_blocks(
                 axis,
                 f"`blocks/0/{path}` of `{parts.name}` is {expected or 'missing'}, but "
                 f"`blocks/{index}/{path}` is {actual or 'missing'}",
@@ -258,7 +258,7 @@ def _check_equal_blocks(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
             return
 
 
-def refuse_unequal_blocks(axis: Axis, message: str) -> Finding:
+def report_unequal_blocks(axis: Axis, message: str) -> Finding:
     """Returns the error about blocks that differ in more than parameter values."""
     return Finding(
         "D124",
@@ -266,22 +266,22 @@ def refuse_unequal_blocks(axis: Axis, message: str) -> Finding:
         ("parallelism", axis.name),
         expected="equal blocks, whose output has the shape of their input",
         help="move the differences to `embed` or `head`",
-        labels=(label_stages(axis),),
+        labels=(_label_stages(axis),),
     )
 
 
-def refuse_other_call(axis: Axis, name: str, reason: str) -> Finding:
+def report_call_mismatch(axis: Axis, name: str, reason: str) -> Finding:
     """Returns the error about a module that does more than call its parts in order."""
-    return _refuse_module(
+    return _report_bad_module(
         axis,
-        f"`{name}` does not compute `{CALL}`, as `pipeline over {axis.name}` does "
-        f"with its parts: {reason}",
-        f"a model that computes `{CALL}`",
+        f"`{name}` does not compute `{EXPECTED_CALL}`, as "
+        f"`pipeline over {axis.name}` does with its parts: {reason}",
+        f"a model that computes `{EXPECTED_CALL}`",
         "move everything else into a part; blocks may only differ in their parameters",
     )
 
 
-def refuse_whole_model_loss(axis: Axis, action: str) -> Finding:
+def report_unsupported_loss(axis: Axis, action: str) -> Finding:
     """Returns the error about a loss that does more than call the model.
 
     Args:
@@ -296,10 +296,10 @@ def refuse_whole_model_loss(axis: Axis, action: str) -> Finding:
         expected="a loss that calls the model once and only uses its output",
         help="replace penalties on parameters by the optimizer's `weight_decay`, or "
         "use `zero`",
-        labels=(label_stages(axis),),
+        labels=(_label_stages(axis),),
     )
 
 
-def _refuse_module(axis: Axis, message: str, expected: str, advice: str) -> Finding:
+def _report_bad_module(axis: Axis, message: str, expected: str, advice: str) -> Finding:
     path: SchemePath = ("parallelism", axis.name)
-    return Finding("D123", message, path, expected, advice, (label_stages(axis),))
+    return Finding("D123", message, path, expected, advice, (_label_stages(axis),))

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from diamond.dsl.legality.finding import (
     Finding,
     SchemePath,
-    near_multiples,
+    format_near_multiples,
     suggest_multiple,
 )
-from diamond.dsl.legality.timeline import active_strategies, strategies_of
+from diamond.dsl.legality.timeline import active_strategies, iter_strategies
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Sequence, Tensor
@@ -74,7 +74,7 @@ def check_head_count(scheme: Scheme) -> Iterator[Finding]:
         return
     # A tensor axis shards the heads first, and the all-to-all splits the rest.
     num_tensor, per_device = 1, ""
-    for tensor_axis, _ in strategies_of(scheme, Tensor):
+    for tensor_axis, _ in iter_strategies(scheme, Tensor):
         num_tensor = tensor_axis.size
         per_device = f" per device of `{tensor_axis.name}`" if num_tensor > 1 else ""
     kinds_of_heads = [("heads", "heads", model.heads)]
@@ -95,7 +95,7 @@ def check_head_count(scheme: Scheme) -> Iterator[Finding]:
                 f"{device_heads}{per_device}",
                 ("parallelism", axis),
                 expected=f"a multiple of {size * num_tensor} {kind}, such as "
-                f"{near_multiples(num_heads, size * num_tensor)}",
+                f"{format_near_multiples(num_heads, size * num_tensor)}",
                 help=f"change `{argument}` of the model, or use `method = ring`, "
                 "which does not split heads",
                 labels=(

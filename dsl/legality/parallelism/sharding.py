@@ -6,9 +6,9 @@ from typing import NamedTuple
 from diamond.dsl.legality.finding import Finding, suggest_multiple
 from diamond.dsl.legality.timeline import (
     all_strategies,
-    phases_with,
+    iter_phases,
+    iter_strategies,
     replicas_outermost_first,
-    strategies_of,
 )
 from diamond.dsl.vocabulary.models import Mlp, Transformer
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE
@@ -43,7 +43,7 @@ def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def _cutting_strategies(scheme: Scheme) -> Iterator[tuple[Axis, object]]:
+def _iter_sharding_strategies(scheme: Scheme) -> Iterator[tuple[Axis, object]]:
     """Yields the strategies that shard one copy, with their axes."""
     for axis, strategy in all_strategies(scheme):
         if not isinstance(strategy, Ensemble):
@@ -53,7 +53,7 @@ def _cutting_strategies(scheme: Scheme) -> Iterator[tuple[Axis, object]]:
 def check_shards_outside_replicas(scheme: Scheme) -> Iterator[Finding]:
     """Checks that axes that shard a copy are inside those of replicas."""
     order = [axis.name for axis in scheme.mesh]
-    for axis, strategy in _cutting_strategies(scheme):
+    for axis, strategy in _iter_sharding_strategies(scheme):
         inner_axes = [
             replicas.axis
             for replicas in replicas_outermost_first(scheme)
@@ -83,7 +83,7 @@ class SupportedModels(NamedTuple):
         reason: The message after the strategy; `{}` is the model's name.
         expected: What would be accepted.
         advice: What to do about it; `{}` is the axis.
-        over_one_device: Whether other models are also refused over a single device,
+        applies_at_size_one: Whether other models are also refused over a single device,
             since the strategy changes the model itself.
     """
 
@@ -93,10 +93,10 @@ class SupportedModels(NamedTuple):
     reason: str
     expected: str
     advice: str
-    over_one_device: bool = False
+    applies_at_size_one: bool = False
 
 
-ANY_MODEL = "use `zero`, which shards the parameters of any model"
+USE_ZERO = "use `zero`, which shards the parameters of any model"
 SUPPORTED_MODELS = (
     SupportedModels(
         Tensor,
@@ -104,8 +104,8 @@ SUPPORTED_MODELS = (
         "D092",
         "shards layers, which `{}` does not support",
         "model `transformer` or `mlp`",
-        ANY_MODEL,
-        over_one_device=True,
+        USE_ZERO,
+        applies_at_size_one=True,
     ),
     SupportedModels(
         Pipeline,
@@ -113,7 +113,7 @@ SUPPORTED_MODELS = (
         "D100",
         "splits a model into blocks, but `{}` has none",
         "model `transformer`",
-        ANY_MODEL,
+        USE_ZERO,
     ),
     SupportedModels(
         Expert,
@@ -122,7 +122,7 @@ SUPPORTED_MODELS = (
         "replaces the feed-forward layers of blocks, but `{}` has none",
         "model `transformer`",
         "use `zero` or replicas over `{}`, which support any model",
-        over_one_device=True,
+        applies_at_size_one=True,
     ),
     SupportedModels(
         Features,
@@ -135,13 +135,13 @@ SUPPORTED_MODELS = (
 )
 
 
-def check_cut_models(scheme: Scheme) -> Iterator[Finding]:
+def check_supported_models(scheme: Scheme) -> Iterator[Finding]:
     """Checks that the model supports the strategies."""
     if scheme.model is None:
         return
     for row in SUPPORTED_MODELS:
         for axis, strategy in all_strategies(scheme):
-            has_effect = axis.size > 1 or row.over_one_device
+            has_effect = axis.size > 1 or row.applies_at_size_one
             if not (isinstance(strategy, row.strategy) and has_effect):
                 continue
             if isinstance(scheme.model, row.models):
@@ -157,7 +157,7 @@ def check_cut_models(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_cut_layers(scheme: Scheme) -> Iterator[Finding]:
+def check_tensor_divisibility(scheme: Scheme) -> Iterator[Finding]:
     """Checks that the layers' sizes are divisible by that of a tensor axis."""
     model = scheme.model
     sizes: list[tuple[str, int, str]] = []
@@ -176,7 +176,7 @@ def check_cut_layers(scheme: Scheme) -> Iterator[Finding]:
             sizes.append(("kv_heads", model.kv_heads, shared))
     elif isinstance(model, Mlp):
         sizes = [("width", model.width, f"the {model.width} hidden units of a layer")]
-    for axis, _ in strategies_of(scheme, Tensor):
+    for axis, _ in iter_strategies(scheme, Tensor):
         for name, number, units in sizes:
             if number % axis.size:
                 yield Finding(
@@ -193,11 +193,11 @@ def check_cut_layers(scheme: Scheme) -> Iterator[Finding]:
                 )
 
 
-def check_cut_optimizer(scheme: Scheme) -> Iterator[Finding]:
+def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
     """Checks that the optimizer is elementwise if parameters are sharded."""
     call = scheme.train.optimizer
     reason = NOT_ELEMENTWISE.get(call.name)
-    for axis, strategy in _cutting_strategies(scheme):
+    for axis, strategy in _iter_sharding_strategies(scheme):
         if reason and axis.size > 1:
             word = term_name(strategy)
             yield Finding(
@@ -211,20 +211,20 @@ def check_cut_optimizer(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_cut_versions(scheme: Scheme) -> Iterator[Finding]:
+def check_zero_with_staleness(scheme: Scheme) -> Iterator[Finding]:
     """Refuses `zero` below stage 3 with rules that read older parameters."""
-    for axis, zero in strategies_of(scheme, Zero):
+    for axis, zero in iter_strategies(scheme, Zero):
         if axis.size == 1 or zero.stage == 3:
             continue
-        way_out = f"`zero(stage = 3) over {axis.name}`"
-        for phase, _ in phases_with(scheme, *VERSIONED_RULES):
+        alternative = f"`zero(stage = 3) over {axis.name}`"
+        for phase, _ in iter_phases(scheme, *VERSIONED_RULES):
             yield Finding(
                 "D093",
                 f"`{term_name(phase.term)}` over `{phase.axis}` cannot be combined "
                 f"with `zero` over `{axis.name}`: stage {zero.stage} would have to "
                 "gather older versions of the parameters in each step",
                 phase.path,
-                expected=way_out,
-                help=f"use {way_out}, or replicas over `{axis.name}`",
+                expected=alternative,
+                help=f"use {alternative}, or replicas over `{axis.name}`",
                 labels=((("parallelism", axis.name), "one copy is sharded here"),),
             )

@@ -7,12 +7,12 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.plan.text import print_plan, read_plan
+from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.estimates import add_flops
 from diamond.compiler.program.program import ShardedBatch
 from diamond.dsl.cite import citations
-from diamond.dsl.legality.finding import Refusal
+from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.load import load_text
 from diamond.runtime.data.open import open_data
 from diamond.runtime.reference import ReferenceEngine
@@ -113,7 +113,7 @@ def test_the_plan_has_the_work_of_a_whole_group() -> None:
         for each in (program, half)
     )
     assert (plan.flops, plan.batch_bytes) == (of_half.flops, of_half.batch_bytes)
-    assert read_plan(print_plan(plan)) == plan
+    assert parse_plan(format_plan(plan)) == plan
     text = program.explain()
     assert "2 times the compute" in text
     assert "over 24 of 48 examples" in text
@@ -124,7 +124,7 @@ def test_the_plan_has_the_work_of_a_whole_group() -> None:
     ("statistics", "needed"), [("batch", "statistics"), ("own", "variables")]
 )
 def test_what_needs_all_members_is_refused(statistics, needed) -> None:
-    with pytest.raises(Refusal, match=f"needs the {needed} of all"):
+    with pytest.raises(LegalityError, match=f"needs the {needed} of all"):
         _compile(FLAT, "model.norm=batchnorm", f"train.statistics={statistics}")
 
 

@@ -11,7 +11,7 @@ import pytest
 from flax import nnx
 
 from diamond.compiler.parallelism.ensemble import average_predictions, count_votes
-from diamond.compiler.plan.text import print_plan, read_plan
+from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import (
     Ensemble,
@@ -213,7 +213,7 @@ def test_of_equally_many_votes_the_smaller_class_wins() -> None:
 
 def test_a_plan_says_so_and_reads_back() -> None:
     program = columns_program(columns_scheme(*LAID["all"], precision="fp32"))
-    assert read_plan(print_plan(program.plan)) == program.plan
+    assert parse_plan(format_plan(program.plan)) == program.plan
     assert "evaluated: mean over seat" in program.explain()
     assert "members train alone" in program.explain()
     assert program.plan.num_members == 4

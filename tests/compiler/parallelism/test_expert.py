@@ -16,7 +16,7 @@ from diamond.compiler.parallelism.expert import (
 from diamond.compiler.parallelism.sharding import shard_tensors
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import MeshAxis, StrategyTraffic, TensorSpec
-from diamond.compiler.plan.text import print_plan, read_plan
+from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.estimates import add_flops
 from diamond.dsl.vocabulary import (
@@ -354,7 +354,7 @@ def test_experts_are_cut_before_shards() -> None:
 
 def test_a_plan_says_so_and_reads_back() -> None:
     plan = mixed_program(mixed(LANE, model=FEW, precision="fp32")).plan
-    assert read_plan(print_plan(plan)) == plan
+    assert parse_plan(format_plan(plan)) == plan
     assert "+ 0.1 imbalance of experts" in plan.equations[0]
     assert plan.equations[1:4] == (
         "T tokens of 8 examples are routed together, each to 2 of 4 experts",

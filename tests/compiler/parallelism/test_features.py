@@ -7,7 +7,7 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.plan.text import print_plan, read_plan
+from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import (
     Features,
@@ -98,7 +98,7 @@ def test_the_first_products_are_summed_and_nothing_goes_back(
     [flow] = [flow for flow in program.plan.traffic if flow.axis == "party"]
     assert {message.kind for message in flow.messages} == {"all-reduce"}
     assert {message.dtype for message in flow.messages} == {"f32"}
-    examples = EXAMPLES // program.plan.num_shares
+    examples = EXAMPLES // program.plan.num_batch_shards
     assert sum(m.elements for m in flow.messages) == examples * MODEL.width
     certified = [row for row in program.certify().rows if row.axis == "party"]
     assert [row.elements for row in certified] == [examples * MODEL.width]
@@ -164,7 +164,7 @@ def test_a_plan_says_so_and_reads_back() -> None:
     plan = columns_program(
         columns_scheme(*LAID["zero 2 outside"], precision="fp32")
     ).plan
-    assert read_plan(print_plan(plan)) == plan
+    assert parse_plan(format_plan(plan)) == plan
     assert "8 of 16 examples, 1/2 of the columns of each" in plan.equations[0]
 
 

@@ -9,8 +9,8 @@ import pytest
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.passes.trace_task import plan_scheme
-from diamond.compiler.plan import Plan, busiest_traffic
-from diamond.compiler.plan.text import print_plan, read_plan
+from diamond.compiler.plan import Plan, select_busiest_traffic
+from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.explain import explain
 from diamond.dsl.syntax.printer import format_term
@@ -98,7 +98,7 @@ def test_the_page_shows_the_ticks(schedule: str) -> None:
     assert "x collective-permute of f32 (" in page
     held = ", ".join(str(table.max_live_inputs(stage)) for stage in range(2))
     assert f"by stage: {held} of" in page
-    assert read_plan(print_plan(program.plan)) == program.plan
+    assert parse_plan(format_plan(program.plan)) == program.plan
 
 
 def test_the_model_comes_back_with_its_own_tree() -> None:
@@ -172,12 +172,12 @@ def test_stages_between_the_ends_send_alike() -> None:
     plan = _beside(("chip", 2, Tensor()), stages=4)
     stages = [flow.stages for flow in plan.traffic if flow.axis == "chip"]
     assert stages == [(0,), (1, 2), (3,)]
-    counted = busiest_traffic(plan.traffic)
+    counted = select_busiest_traffic(plan.traffic)
     assert [flow.stages for flow in counted if flow.axis == "chip"] == [(0,)]
     sent = sum(m.operand_bytes for m in plan.traffic[0].messages)
     assert plan.wire_bytes()["chip"] == sent  # an all-reduce over two devices
     assert "chip.tensor at stage 1, 2: cuts" in explain(plan)
-    assert read_plan(print_plan(plan)) == plan
+    assert parse_plan(format_plan(plan)) == plan
 
 
 def test_stage_3_gathers_once_a_step() -> None:

@@ -15,7 +15,7 @@ from jax.sharding import PartitionSpec
 from diamond.compiler.compat import make_abstract_mesh
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, move_as_bits
-from diamond.compiler.plan.text import print_plan, read_plan
+from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.estimates import add_flops
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import (
@@ -166,8 +166,8 @@ def test_the_plan_says_so_and_bills_the_same() -> None:
     narrow, wide = (
         add_flops(p.plan, p.task, p.executables.batch_shapes) for p in programs
     )
-    assert 'precision="bf16"' in print_plan(narrow)
-    assert read_plan(print_plan(narrow)) == narrow
+    assert 'precision="bf16"' in format_plan(narrow)
+    assert parse_plan(format_plan(narrow)) == narrow
     assert narrow.memory == wide.memory
     assert narrow.flops == pytest.approx(wide.flops, rel=0.1)
 

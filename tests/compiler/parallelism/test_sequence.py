@@ -12,7 +12,7 @@ from diamond.compiler.compat import make_abstract_mesh, make_mesh
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.ring_attention import ring_attention
 from diamond.compiler.parallelism.sequence import SequenceGroup, zigzag_order
-from diamond.compiler.plan.text import print_plan, read_plan
+from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Sequence, Zero
 from diamond.dsl.vocabulary.models import Transformer
@@ -147,5 +147,5 @@ def test_a_model_of_the_callers_own_is_refused() -> None:
 def test_a_plan_says_so_and_reads_back() -> None:
     axes = (("host", 2, Zero(3)), ("lane", 4, Sequence("ring")))
     plan = cut_program(cut_scheme(*axes)).plan
-    assert read_plan(print_plan(plan)) == plan
+    assert parse_plan(format_plan(plan)) == plan
     assert "8 of 16 examples, 1/4 of the tokens of each" in plan.equations[0]

@@ -10,12 +10,12 @@ import pytest
 
 from diamond.compiler.exchange.compression.int8 import int8
 from diamond.compiler.plan import Message, Plan
-from diamond.compiler.plan.text import print_plan, read_plan
+from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.overlapped import OverlappedExecutables
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
-from diamond.dsl.legality.finding import Refusal
+from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.vocabulary import (
     Cast,
     Ensemble,
@@ -296,7 +296,7 @@ def test_excluded_and_small_tensors_cross_as_they_are() -> None:
 
 
 def test_a_codec_that_codes_no_tensor_is_refused() -> None:
-    with pytest.raises(Refusal) as refusal:
+    with pytest.raises(LegalityError) as refusal:
         _plan(2, Int8(block=10**6))
     [finding] = refusal.value.findings
     assert (finding.code, finding.path) == (
@@ -312,7 +312,7 @@ def test_over_one_device_nothing_is_coded() -> None:
 
 def test_the_plan_reads_back_and_says_what_is_sent() -> None:
     plan = _plan(2, Int8(block=128))
-    assert read_plan(print_plan(plan)) == plan
+    assert parse_plan(format_plan(plan)) == plan
     lines = "\n".join(plan.equations)
     assert "g <- this device's shard of mean over host of C(g + e)" in lines
     assert int8(block=128).equation in lines

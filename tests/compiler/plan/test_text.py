@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from diamond.compiler.plan.text import (
+    format_plan,
+    parse_plan,
     plan_from_data,
     plan_to_data,
-    print_plan,
-    read_plan,
 )
 from diamond.dsl.vocabulary import Gossip, NoCompression, Synchronous
 from tests.compiler.programs import program_of, scheme_over
@@ -20,7 +20,7 @@ PLANS = [program_of(scheme).plan for scheme in catalogue()]
 
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.name)
 def test_text_reads_back(plan) -> None:
-    assert read_plan(print_plan(plan)) == plan
+    assert parse_plan(format_plan(plan)) == plan
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.name)
@@ -32,10 +32,10 @@ def test_the_seed_and_who_sends_to_whom_read_back() -> None:
     gossip = Gossip("exponential")
     scheme = scheme_over((4, Synchronous(), NoCompression(), gossip))
     plan = program_of(replace(scheme, train=replace(scheme.train, seed=7))).plan
-    text = print_plan(plan)
+    text = format_plan(plan)
     assert "seed=7" in text
     assert "pairs=[[0, 2], [1, 3], [2, 0], [3, 1]]" in text
-    assert read_plan(text) == plan
+    assert parse_plan(text) == plan
     assert plan_from_data(json.loads(json.dumps(plan_to_data(plan)))) == plan
 
 
@@ -51,4 +51,4 @@ def test_the_seed_and_who_sends_to_whom_read_back() -> None:
 )
 def test_what_is_no_plan_is_refused(text, message) -> None:
     with pytest.raises(ValueError, match=message):
-        read_plan(text)
+        parse_plan(text)

@@ -17,7 +17,7 @@ from jax.sharding import PartitionSpec
 import diamond
 from diamond.compiler.compat import make_mesh
 from diamond.compiler.plan.plan import distinct_due_exchanges
-from diamond.compiler.plan.text import print_plan, read_plan
+from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.certify import CertificateError, certify
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.xla_partition import XlaPartition
@@ -256,7 +256,7 @@ def test_the_plan_says_who_chooses() -> None:
     program = compiled(OWN["mlp by rules"], 2)
     [flow] = program.plan.traffic
     assert (flow.name, flow.messages, flow.by_partitioner) == ("chip.tensor", (), True)
-    assert read_plan(print_plan(program.plan)) == program.plan
+    assert parse_plan(format_plan(program.plan)) == program.plan
     text = program.explain()
     assert "chosen by XLA's partitioner" in text
     assert "chip  chosen by XLA's partitioner" in text

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from diamond.dsl.emit import emit
-from diamond.dsl.legality.compression import check_codec_reach
+from diamond.dsl.legality.compression import check_zero_codec_coverage
 from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import (
@@ -71,10 +71,10 @@ def test_a_codec_over_one_device_has_no_effect() -> None:
 
 
 def test_a_codec_that_reaches_no_tensor() -> None:
-    assert [one.code for one in check_codec_reach(laid(Int8()), 0)] == ["D122"]
-    assert not list(check_codec_reach(laid(Int8()), 1))
-    assert not list(check_codec_reach(laid(Int8(), size=1), 0))
-    assert not list(check_codec_reach(laid(NoCompression()), 0))
+    assert [one.code for one in check_zero_codec_coverage(laid(Int8()), 0)] == ["D122"]
+    assert not list(check_zero_codec_coverage(laid(Int8()), 1))
+    assert not list(check_zero_codec_coverage(laid(Int8(), size=1), 0))
+    assert not list(check_zero_codec_coverage(laid(NoCompression()), 0))
 
 
 def test_a_strategy_with_a_codec_is_written_and_read() -> None:

@@ -11,9 +11,9 @@ from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.parallelism.pipeline import (
     ModuleParts,
     check_module_parts,
-    refuse_other_call,
-    refuse_unequal_blocks,
-    refuse_whole_model_loss,
+    report_call_mismatch,
+    report_unequal_blocks,
+    report_unsupported_loss,
 )
 from diamond.dsl.legality.timeline import active_strategies
 from diamond.dsl.load import diagnose, load_source
@@ -45,7 +45,7 @@ def test_what_is_wrong_with_a_module_is_shown_in_its_place(
     source = Source("own.diamond", TEXT)
     scheme, _, places = load_source(source)
     [(axis, _)] = active_strategies(scheme, Pipeline)
-    lacking = ("`blocks` of `Net` is a `Sequential`, and no list of modules",)
+    missing_parts = ("`blocks` of `Net` is a `Sequential`, and no list of modules",)
     odd = ModuleParts(
         "Net",
         blocks=(BLOCK, BLOCK, ODD),
@@ -54,12 +54,12 @@ def test_what_is_wrong_with_a_module_is_shown_in_its_place(
     )
     found = [
         *check_module_parts(scheme, odd),
-        *check_module_parts(scheme_of(ALONE), ModuleParts("Net", lacking)),
-        refuse_unequal_blocks(
+        *check_module_parts(scheme_of(ALONE), ModuleParts("Net", missing_parts)),
+        report_unequal_blocks(
             axis, "a block of `Net` makes float32[2, 16] of float32[2, 8]"
         ),
-        refuse_other_call(axis, "Net", "the same numbers give other outputs"),
-        refuse_whole_model_loss(axis, "reads `head` of the model"),
+        report_call_mismatch(axis, "Net", "the same numbers give other outputs"),
+        report_unsupported_loss(axis, "reads `head` of the model"),
     ]
     shown = tuple(places.locate(each) for each in found)
     golden(BROKEN / "made_stages.txt", render_all(shown, source) + "\n")

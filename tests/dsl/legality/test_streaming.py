@@ -8,7 +8,7 @@ import pytest
 from diamond.compiler.passes.begin_plan import TaskShapes, begin_plan
 from diamond.compiler.passes.place_exchanges import place_exchanges
 from diamond.compiler.plan import APPLY_PENDING, Exchange, TensorSpec
-from diamond.dsl.legality import Finding, Refusal, check_legality, check_tensors
+from diamond.dsl.legality import Finding, LegalityError, check_legality, check_tensors
 from diamond.dsl.vocabulary import (
     AllReduce,
     ConvNet,
@@ -166,7 +166,7 @@ def test_a_pattern_that_matches_nothing_names_what_is_near() -> None:
 
 def test_a_refusal_says_what_to_do_and_survives_pickling() -> None:
     scheme = axes(when(Local(every=60, fragments=3)), size=2)
-    refusal = Refusal(tuple(check_tensors(scheme, ["embed", "head"])))
+    refusal = LegalityError(tuple(check_tensors(scheme, ["embed", "head"])))
     assert str(refusal).startswith("D087 `fragments = 3` over `a`, but the model has 2")
     assert "; write `fragments = 2`; its layers are `embed` and `head`" in str(refusal)
     again = pickle.loads(pickle.dumps(refusal))

@@ -40,9 +40,9 @@ def test_other_errors_stay_what_they_are(monkeypatch):
 ABORT = """
 import os, sys
 from diamond.runtime.cli.guard import exit_with_failure
-from diamond.runtime.cli.output import ignore_closed_stream
+from diamond.runtime.cli.output import ignore_write_errors
 from diamond.runtime.processes.peer_failure import report_aborts
-sys.stderr = ignore_closed_stream(sys.stderr)
+sys.stderr = ignore_write_errors(sys.stderr)
 report_aborts(lambda words: None, exit_with_failure)
 os.write(2, sys.argv[1].encode())
 os.abort()

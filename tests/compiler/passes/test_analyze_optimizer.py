@@ -9,23 +9,23 @@ import numpy as np
 import pytest
 from jax import lax
 
-from diamond.compiler.passes.follow_optimizer import (
-    DECIDES,
-    PLACES,
-    SEVERAL,
-    FollowedArray,
-    UpdateFollower,
+from diamond.compiler.passes.analyze_optimizer import (
+    BRANCHES_ON_ALL_VALUES,
+    DEPENDS_ON_POSITION,
+    MIXES_PARAMETERS,
+    AbstractValue,
+    ElementwiseAnalyzer,
 )
 
 X = jax.ShapeDtypeStruct((4, 4), np.float32)
 TABLE = np.arange(4.0, dtype=np.float32)
 
 
-def made(function: Callable[..., Any], *shapes: Any) -> FollowedArray:
+def made(function: Callable[..., Any], *shapes: Any) -> AbstractValue:
     """Returns what is known of the output of a function of some parameters."""
-    follower = UpdateFollower()
-    given = [FollowedArray(follower.number("x"), leaf) for leaf in range(len(shapes))]
-    [value] = follower.follow(jax.make_jaxpr(function)(*shapes), given)
+    analyzer = ElementwiseAnalyzer()
+    given = [AbstractValue(analyzer.intern("x"), leaf) for leaf in range(len(shapes))]
+    [value] = analyzer.interpret(jax.make_jaxpr(function)(*shapes), given)
     return value
 
 
@@ -54,10 +54,10 @@ NOT_SO = {
     "a loop over rows": (lambda x: lax.scan(lambda c, y: (c, -y), 0, x)[1], "`scan`"),
     "a way that all pick": (
         lambda x: lax.cond(jnp.isfinite(x).all(), lambda y: -y, lambda y: y, x),
-        DECIDES,
+        BRANCHES_ON_ALL_VALUES,
     ),
     "another place": (jnp.transpose, "`transpose`"),
-    "a table": (lambda x: x * TABLE, PLACES),
+    "a table": (lambda x: x * TABLE, DEPENDS_ON_POSITION),
 }
 
 
@@ -69,21 +69,21 @@ def test_what_is_computed_place_by_place(name: str) -> None:
 @pytest.mark.parametrize("name", NOT_SO)
 def test_what_depends_on_other_places(name: str) -> None:
     function, reason = NOT_SO[name]
-    assert reason in (made(function, X).fault or "")
+    assert reason in (made(function, X).violation or "")
 
 
 def test_two_parameters_are_told_apart() -> None:
-    assert made(lambda x, y: x + y, X, X).fault == SEVERAL
+    assert made(lambda x, y: x + y, X, X).violation == MIXES_PARAMETERS
 
 
 def test_formulas_are_equal_where_functions_are() -> None:
-    follower = UpdateFollower()
+    analyzer = ElementwiseAnalyzer()
 
     def formula(function: Callable[..., Any], *shape: int) -> int:
         traced = jax.make_jaxpr(function)(jax.ShapeDtypeStruct(shape, np.float32))
-        return follower.follow(traced, [FollowedArray(follower.number("x"), 0)])[
+        return analyzer.interpret(traced, [AbstractValue(analyzer.intern("x"), 0)])[
             0
-        ].formula
+        ].expr_id
 
     assert formula(lambda x: x * 2 + 1, 4) == formula(lambda x: x * 2 + 1, 2, 3)
     assert formula(lambda x: x * 2 + 1, 4) != formula(lambda x: x * 3 + 1, 4)

@@ -1,10 +1,10 @@
 """Follows an optimizer's traced update, to find out what it does with each value.
 
 This is abstract interpretation of a jaxpr: nothing is computed. Of each array it is
-known how it is computed, as a number that equal computations share (its *formula*), and
+known how it is computed, as a number that equal computations share (its *expr_id*), and
 from which parameter, element by element. An array that also depends on other elements
-(a norm), on another parameter, or on the index of an element, has a *fault*, and so has
-all that is computed from it.
+(a norm), on another parameter, or on the index of an element, has a *violation*,
+and so has all that is computed from it.
 """
 
 import math
@@ -40,51 +40,53 @@ _IDENTITIES = _names("device_put optimization_barrier sharding_constraint")
 _CONDITIONS = _names("reduce_and reduce_or")
 
 # Faults, as a message to the user says them.
-SEVERAL = "what becomes of one parameter depends on others"
-PLACES = "it has another number for each place, such as noise"
-DECIDES = "it decides by all values at once, such as whether they are finite"
+MIXES_PARAMETERS = "what becomes of one parameter depends on others"
+DEPENDS_ON_POSITION = "it has another number for each place, such as noise"
+BRANCHES_ON_ALL_VALUES = (
+    "it decides by all values at once, such as whether they are finite"
+)
 
 
-class FollowedArray(NamedTuple):
+class AbstractValue(NamedTuple):
     """What is known of an array.
 
     Attributes:
-        formula: How it is computed; equal numbers are equal computations.
+        expr_id: How it is computed; equal numbers are equal computations.
         leaf: Index of the parameter that it is computed from, element by element; None
             if it depends on none.
         is_uniform: Whether all its elements are one number.
-        fault: Why it is not computed element by element; None if it is.
+        violation: Why it is not computed element by element; None if it is.
     """
 
-    formula: int
+    expr_id: int
     leaf: int | None = None
     is_uniform: bool = False
-    fault: str | None = None
+    violation: str | None = None
 
 
-class UpdateFollower:
-    """Follows traced functions; only formulas of one follower may be compared."""
+class ElementwiseAnalyzer:
+    """Follows traced functions; only expr_ids of one analyzer may be compared."""
 
     def __init__(self) -> None:
         self._numbers: dict[Any, int] = defaultdict(count().__next__)
 
-    def number(self, *description: Any) -> int:
+    def intern(self, *description: Any) -> int:
         """Returns the number of a computation; equal descriptions have equal ones."""
         return self._numbers[description]
 
-    def follow(
-        self, function: Any, inputs: Sequence[FollowedArray]
-    ) -> list[FollowedArray]:
+    def interpret(
+        self, function: Any, inputs: Sequence[AbstractValue]
+    ) -> list[AbstractValue]:
         """Returns the outputs of a traced function, given its inputs.
 
         Example:
             >>> import jax
             >>> function = jax.make_jaxpr(lambda x: (x / 2, x / x.sum()))(np.ones(4))
-            >>> follower = UpdateFollower()
-            >>> outputs = follower.follow(
-            ...     function, [FollowedArray(follower.number("x"), leaf=0)]
+            >>> analyzer = ElementwiseAnalyzer()
+            >>> outputs = analyzer.interpret(
+            ...     function, [AbstractValue(analyzer.intern("x"), leaf=0)]
             ... )
-            >>> [value.fault for value in outputs]
+            >>> [value.violation for value in outputs]
             [None, 'it takes `reduce_sum` over whole parameters, as norms do']
         """
         jaxpr = getattr(function, "jaxpr", function)
@@ -92,57 +94,57 @@ class UpdateFollower:
         known = dict(zip(jaxpr.constvars, constants, strict=True))
         known.update(zip(jaxpr.invars, inputs, strict=True))
 
-        def look_up(atom: Any) -> FollowedArray:
+        def look_up(atom: Any) -> AbstractValue:
             is_literal = isinstance(atom, core.Literal)
             return self._constant(atom.val) if is_literal else known[atom]
 
         for equation in jaxpr.eqns:
-            outputs = self._follow_equation(
+            outputs = self._interpret_equation(
                 equation, [look_up(atom) for atom in equation.invars]
             )
             known.update(zip(equation.outvars, outputs, strict=True))
         return [look_up(atom) for atom in jaxpr.outvars]
 
-    def _constant(self, value: Any) -> FollowedArray:
+    def _constant(self, value: Any) -> AbstractValue:
         dtype = getattr(value, "dtype", type(value))
         is_plain = isinstance(dtype, np.dtype | type)  # and not a random key's
         text = np.asarray(value).tobytes() if is_plain else str(value)
-        return FollowedArray(
-            self.number(str(dtype), text), is_uniform=np.size(value) == 1
+        return AbstractValue(
+            self.intern(str(dtype), text), is_uniform=np.size(value) == 1
         )
 
     def _combine(
-        self, operation: Any, inputs: Sequence[FollowedArray]
-    ) -> FollowedArray:
+        self, operation: Any, inputs: Sequence[AbstractValue]
+    ) -> AbstractValue:
         """Returns the result of an operation on elements with the same index."""
-        formula = self.number(operation, *(value.formula for value in inputs))
-        fault = next((value.fault for value in inputs if value.fault), None)
+        expr_id = self.intern(operation, *(value.expr_id for value in inputs))
+        violation = next((value.violation for value in inputs if value.violation), None)
         leaves = {value.leaf for value in inputs if value.leaf is not None}
         if len(leaves) > 1:
-            fault = fault or SEVERAL
+            violation = violation or MIXES_PARAMETERS
         # An array that no parameter went into, but with different elements, such as
         # noise: a shard would be combined with others of them than the whole is.
         elif leaves and any(v.leaf is None and not v.is_uniform for v in inputs):
-            fault = fault or PLACES
+            violation = violation or DEPENDS_ON_POSITION
         is_uniform = all(value.is_uniform for value in inputs)
-        return FollowedArray(formula, min(leaves, default=None), is_uniform, fault)
+        return AbstractValue(expr_id, min(leaves, default=None), is_uniform, violation)
 
-    def _follow_equation(
-        self, equation: Any, inputs: list[FollowedArray]
-    ) -> list[FollowedArray]:
+    def _interpret_equation(
+        self, equation: Any, inputs: list[AbstractValue]
+    ) -> list[AbstractValue]:
         """Returns the outputs of an equation."""
         name, params = equation.primitive.name, equation.params
         if name == "cond":
-            branches = [self.follow(b, inputs[1:]) for b in params["branches"]]
+            branches = [self.interpret(b, inputs[1:]) for b in params["branches"]]
             return [
                 self._combine(name, [inputs[0], *outputs])
                 for outputs in zip(*branches, strict=True)
             ]
         if name in ("scan", "while"):
-            return self._follow_loop(equation, inputs)
+            return self._interpret_loop(equation, inputs)
         if name in _CALLS:
             inner = next(v for k, v in params.items() if k.endswith("jaxpr"))
-            return self.follow(inner, inputs)
+            return self.interpret(inner, inputs)
         if name in _IDENTITIES or _changes_nothing(equation, inputs):
             return inputs
         outputs, is_elementwise = [], name in _ELEMENTWISE
@@ -156,9 +158,9 @@ class UpdateFollower:
             outputs.append(value)
         return outputs
 
-    def _follow_loop(
-        self, equation: Any, inputs: list[FollowedArray]
-    ) -> list[FollowedArray]:
+    def _interpret_loop(
+        self, equation: Any, inputs: list[AbstractValue]
+    ) -> list[AbstractValue]:
         """Returns the outputs of a `scan` or a `while`.
 
         The inputs are, in this order: constants of the condition of a `while`,
@@ -193,14 +195,14 @@ class UpdateFollower:
         while (facts := [value[1:] for value in carried]) != last_facts:
             last_facts = facts
             state = [
-                value._replace(formula=self.number(name, index))
+                value._replace(expr_id=self.intern(name, index))
                 for index, value in enumerate(carried)
             ]
-            outputs = self.follow(body, [*constants, *state, *rows])
+            outputs = self.interpret(body, [*constants, *state, *rows])
             pairs = zip(state, outputs[:num_carried], strict=True)
             carried = [self._combine(name, pair) for pair in pairs]
         if name == "while":
-            condition = self.follow(
+            condition = self.interpret(
                 params["cond_jaxpr"], [*inputs[:num_tested], *state]
             )
             carried = [self._combine(name, [value, *condition]) for value in carried]
@@ -209,10 +211,10 @@ class UpdateFollower:
             for value in outputs[num_carried:]
         ]
 
-        # The formula of a result is the whole loop: all its inputs, and its body, which
-        # the formulas of the outputs stand for.
+        # The expr_id of a result is the whole loop: all its inputs, and its body, which
+        # the expr_ids of the outputs stand for.
         loop = params.get("length"), params.get("reverse")
-        formulas = [value.formula for value in (*inputs, *outputs)]
+        expr_ids = [value.expr_id for value in (*inputs, *outputs)]
         results = []
         for index, (value, var) in enumerate(
             zip([*carried, *stacked], equation.outvars, strict=True)
@@ -221,21 +223,21 @@ class UpdateFollower:
             is_uniform = index < num_carried or _has_one_element(var)
             results.append(
                 value._replace(
-                    formula=self.number(name, loop, index, value.formula, *formulas),
+                    expr_id=self.intern(name, loop, index, value.expr_id, *expr_ids),
                     is_uniform=value.is_uniform and is_uniform,
                 )
             )
         return results
 
 
-def _mark_reduction(value: FollowedArray, name: str) -> FollowedArray:
-    """Gives an array the fault that it mixes the elements of a parameter."""
+def _mark_reduction(value: AbstractValue, name: str) -> AbstractValue:
+    """Gives an array the violation that it mixes the elements of a parameter."""
     mixes = f"it takes `{name}` over whole parameters, as norms do"
-    reason = DECIDES if name in _CONDITIONS else mixes
-    return value._replace(fault=value.fault or reason)
+    reason = BRANCHES_ON_ALL_VALUES if name in _CONDITIONS else mixes
+    return value._replace(violation=value.violation or reason)
 
 
-def _changes_nothing(equation: Any, inputs: Sequence[FollowedArray]) -> bool:
+def _changes_nothing(equation: Any, inputs: Sequence[AbstractValue]) -> bool:
     """Whether an equation returns its first input, up to the shape of a uniform one."""
     name: str = equation.primitive.name
     if name in _RESHAPING:
