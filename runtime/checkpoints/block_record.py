@@ -113,7 +113,6 @@ def _parse(path: Path, data: bytes) -> dict[str, Checksums]:
     except Exception as error:  # NumPy and zipfile do not document what they raise
         raise SetupError(
             f"{path} cannot be read: {format_reason(error)}; delete it to go on "
-            f"without "
-            "knowing whether the data have changed"
+            "without knowing whether the data have changed"
         ) from error
     return checksums

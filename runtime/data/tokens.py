@@ -103,8 +103,7 @@ def encode_documents(
     except OSError as error:
         raise DataError(
             f"{root / CACHE} cannot be written: {format_reason(error)}; tokens are "
-            f"kept "
-            "there, to be encoded once"
+            "kept there, to be encoded once"
         ) from error
     separator_id = None if separator is None else int(end[0])
     tokens = np.concatenate([end[:0], *parts])

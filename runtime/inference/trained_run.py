@@ -72,8 +72,7 @@ class TrainedRun(NamedTuple):
         except (OSError, ValueError, TypeError) as error:
             raise SetupError(
                 f"{self.folder / name} cannot be read: {format_reason(error)}; start "
-                f"the "
-                "run again, which writes it"
+                "the run again, which writes it"
             ) from error
 
 

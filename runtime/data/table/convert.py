@@ -81,8 +81,7 @@ def open_text_blocks(
     except OSError as error:
         raise DataError(
             f"{path} cannot be converted in {folder}: {format_reason(error)}; large "
-            f"text "
-            "is converted once: make room there, or convert it to Parquet yourself"
+            "text is converted once: make room there, or convert it to Parquet yourself"
         ) from error
 
 

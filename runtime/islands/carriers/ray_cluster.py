@@ -77,6 +77,5 @@ def _check_reachable(address: str) -> None:
     except OSError as error:
         raise SetupError(
             f"no Ray answers at {address}: {format_reason(error)}; give the address "
-            f"that "
-            "`ray start --head` prints"
+            "that `ray start --head` prints"
         ) from error
