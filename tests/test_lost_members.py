@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from diamond.runtime.islands.record import read_events
+from diamond.runtime.islands.journal import read_events
 from diamond.runtime.training.run_folder import RunFolder
 from tests.helpers.launching import environment, is_there, scheme_in
 
@@ -107,8 +107,8 @@ def test_a_run_of_four_processes_is_replayed(tmp_path, clauses) -> None:
 def test_a_member_that_hangs_ends_itself() -> None:
     code = """if True:
         import threading, types
-        from diamond.runtime.islands.carriers.carrier import WatchedLink
-        WatchedLink(types.SimpleNamespace(receive=dict), 0.01).receive()
+        from diamond.runtime.islands.transports.interface import WatchdogLink
+        WatchdogLink(types.SimpleNamespace(receive=dict), 0.01).receive()
         threading.Event().wait()
     """
     result = subprocess.run(

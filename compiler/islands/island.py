@@ -23,9 +23,13 @@ import numpy as np
 
 from diamond.compiler.compat import make_mesh
 from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
-from diamond.compiler.islands.crossing import Array, Crossing, answer
-from diamond.compiler.islands.cut import Exchange
-from diamond.compiler.islands.pieces import StepPieces
+from diamond.compiler.islands.collectives import (
+    Array,
+    Contribution,
+    evaluate_collective,
+)
+from diamond.compiler.islands.split_jaxpr import CommunicateFn
+from diamond.compiler.islands.step_halves import StepHalves
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import (
@@ -47,7 +51,7 @@ Batch = Mapping[str, Any]
 Group = tuple[int, ...]  # places along the outermost axis, in order
 
 
-def is_meeting(plan: Plan, due: DueExchanges) -> bool:
+def needs_sync(plan: Plan, due: DueExchanges) -> bool:
     """Whether anything crosses the outermost axis in a step with some exchanges."""
     axis = plan.axes[0].name
     # Batch statistics and the weight of a loss cross a tight axis within the gradient.
@@ -63,13 +67,13 @@ class PendingStep(NamedTuple):
     Attributes:
         state: The state before it.
         batch: The member's examples, on its devices.
-        place: The member's place along the outermost axis.
+        rank: The member's place along the outermost axis.
         gradients: None if they depend on the group.
     """
 
     state: State
     batch: Batch
-    place: int
+    rank: int
     gradients: Gradients | None
 
 
@@ -98,7 +102,7 @@ class Island:
     ) -> None:
         self._axis, *inner = plan.axes
         self._plan, self._batch_shapes = plan, batch_shapes
-        self.everybody: Group = tuple(range(self._axis.size))
+        self.full_group: Group = tuple(range(self._axis.size))
         sizes = (1, *(axis.size for axis in inner))
         names = tuple(axis.name for axis in plan.axes)
         mesh = make_mesh(sizes, names, list(devices)[: math.prod(sizes)])
@@ -109,24 +113,24 @@ class Island:
             batch=plan.batch // self._axis.size,
         )
         self.program = Program(scheme, task, own, mesh, executables)
-        self._pieces = StepPieces(plan, task, mesh)
-        self._smaller: dict[Any, tuple[StepPieces, Any]] = {}
-        self._always_meets = is_meeting(plan, frozenset())
+        self._pieces = StepHalves(plan, task, mesh)
+        self._smaller: dict[Any, tuple[StepHalves, Any]] = {}
+        self._always_meets = needs_sync(plan, frozenset())
         # On a tight axis dropout goes by rank, as do the delays of inner axes.
         has_ranks = task.variables is not None and not self._axis.is_loose
         self._needs_group = self._always_meets or has_ranks or bool(self._pieces.views)
 
-    def begin_step(self, state: State, batch: Batch, place: int) -> PendingStep:
+    def begin_step(self, state: State, batch: Batch, rank: int) -> PendingStep:
         """Takes the part of a step that is the same in every group; donates the state.
 
         Args:
             state: The member's.
             batch: Its share of a batch.
-            place: Its place.
+            rank: Its place.
         """
         state = self._start_agreements(state, int(state.step))
         return self._begin(
-            state, batch, place, due_exchanges(self._plan, int(state.step))
+            state, batch, rank, due_exchanges(self._plan, int(state.step))
         )
 
     def postpone_step(self, pending: PendingStep, step: int) -> PendingStep:
@@ -143,7 +147,10 @@ class Island:
         return pending._replace(state=state)
 
     def finish_step(
-        self, pending: PendingStep, group: Group = (), exchange: Exchange | None = None
+        self,
+        pending: PendingStep,
+        group: Group = (),
+        exchange: CommunicateFn | None = None,
     ) -> tuple[State, Metrics]:
         """Returns the state after a step, and its losses, as `Program.step` does.
 
@@ -153,8 +160,8 @@ class Island:
             exchange: Sends the member's parts of collectives, and returns what it gets.
         """
         state, step = pending.state, int(pending.state.step)
-        if not is_meeting(self._plan, due_exchanges(self._plan, step)):
-            group = self.everybody
+        if not needs_sync(self._plan, due_exchanges(self._plan, step)):
+            group = self.full_group
         # By the group's own plan: fewer members have a shorter cycle of partners.
         due = due_exchanges(self._find_plan(group), step)
         arrays, metrics = self._finish(pending, due, group, exchange)
@@ -169,9 +176,9 @@ class Island:
         for group in groups:
 
             def echo(
-                _: bool, parts: Sequence[Crossing], g: Group = group
+                _: bool, parts: Sequence[Contribution], g: Group = group
             ) -> list[Array]:
-                return [answer([part] * len(g))[0] for part in parts]
+                return [evaluate_collective([part] * len(g))[0] for part in parts]
 
             for due in distinct_due_exchanges(self._find_plan(group)):
                 pending = self._begin(state, batch, group[0], due)
@@ -179,7 +186,7 @@ class Island:
                 state = State(state.step, *arrays, state.average)
 
     def _find_plan(self, group: Group) -> Plan:
-        if group == self.everybody:
+        if group == self.full_group:
             return self._plan
         return self._build_smaller(group)[0].context.plan
 
@@ -193,47 +200,47 @@ class Island:
         return State(state.step, *arrays, state.average)
 
     def _begin(
-        self, state: State, batch: Batch, place: int, due: DueExchanges
+        self, state: State, batch: Batch, rank: int, due: DueExchanges
     ) -> PendingStep:
         batch, gradients = dict(self.program.shard(batch)), None
         # Too many steps in flight deadlock XLA on CPUs; see `Program`.
         jax.block_until_ready(state.params)
         if not self._needs_group:
             differentiate = self._pieces.differentiate(due)
-            gradients = differentiate(place, None, StateArrays(*state[1:-1]), batch)
-        return PendingStep(state, batch, place, gradients)
+            gradients = differentiate(rank, None, StateArrays(*state[1:-1]), batch)
+        return PendingStep(state, batch, rank, gradients)
 
     def _finish(
         self,
         pending: PendingStep,
         due: DueExchanges,
         group: Group,
-        exchange: Exchange | None,
+        exchange: CommunicateFn | None,
     ) -> tuple[StateArrays, Metrics]:
-        meets = is_meeting(self._plan, due)
-        group = group if meets else self.everybody
+        meets = needs_sync(self._plan, due)
+        group = group if meets else self.full_group
         arrays, pieces = StateArrays(*pending.state[1:-1]), self._pieces
-        rank, size = group.index(pending.place), len(group)
-        if group != self.everybody:
+        group_rank, size = group.index(pending.rank), len(group)
+        if group != self.full_group:
             pieces, shapes = self._build_smaller(group)
-            arrays = self._fold_residuals(arrays, shapes, pending.place, size)
+            arrays = self._fold_residuals(arrays, shapes, pending.rank, size)
         # What crosses within the gradient is never the last of a step.
-        early: Exchange | None = None
+        early: CommunicateFn | None = None
         if exchange is not None and self._always_meets:
             early = lambda is_last, parts: exchange(False, parts)  # noqa: E731
         metrics, gradients, variables = pending.gradients or pieces.differentiate(due)(
-            rank, early, arrays, pending.batch
+            group_rank, early, arrays, pending.batch
         )
         arrays = arrays._replace(variables=variables)
         arrays = pieces.update(due)(
-            rank, exchange if meets else None, arrays, gradients
+            group_rank, exchange if meets else None, arrays, gradients
         )
-        if group != self.everybody:
+        if group != self.full_group:
             shapes = self.program.executables.arrays.mixers
-            arrays = self._fold_residuals(arrays, shapes, rank, size)
+            arrays = self._fold_residuals(arrays, shapes, group_rank, size)
         return arrays, metrics
 
-    def _build_smaller(self, group: Group) -> tuple[StepPieces, Any]:
+    def _build_smaller(self, group: Group) -> tuple[StepHalves, Any]:
         """Returns the steps of a smaller group, and the shapes of its mixers' state."""
         program, exchanges = self.program, self._pieces.context.exchanges
         # Only its size matters, unless places have weights.
@@ -243,7 +250,7 @@ class Island:
             if examples := task.site_examples:
                 task = task._replace(site_examples=tuple(examples[p] for p in group))
             plan = plan_scheme(scheme, task, self._share_batch(len(group)))
-            pieces = StepPieces(plan, task, program.mesh)
+            pieces = StepHalves(plan, task, program.mesh)
             shapes, specs = lower(pieces.context).shapes(), pieces.context.specs.state
             mixers = add_shardings(shapes.mixers, specs.mixers, program.mesh)
             self._smaller[key] = pieces, mixers

@@ -62,7 +62,7 @@ from diamond.dsl.vocabulary.members import (
     replace_outer_replicas,
 )
 
-NUM_HOGWILD_SHARDS = 4
+NUM_HOGWILD_CHUNKS = 4
 
 # An optimizer that changes nothing, and whose state is the last gradient.
 KEEP_GRADIENT = optax.GradientTransformation(
@@ -78,16 +78,16 @@ class Push(NamedTuple):
         arrays: What was sent; see `Traffic.encode`.
         read: The model's leaves as the member has read them.
         age: Steps since then: updates over the updates of a step.
-        place: The member's.
+        rank: The member's.
     """
 
     arrays: Sequence[Any]
     read: Sequence[Any]
     age: float
-    place: int
+    rank: int
 
 
-class Traffic:
+class WireFormat:
     """What crosses between a member and the server.
 
     A model is a list of leaves here: its parameters, then its other variables.
@@ -113,12 +113,12 @@ class Traffic:
         form, _ = jax.eval_shape(self._encode, self._shapes, None, 0)
         self._form: Any = jax.tree.structure(form)
 
-        num = NUM_HOGWILD_SHARDS if isinstance(block.consistency, Hogwild) else 1
-        self.shards = [
-            [i for i in range(shard, len(tensors), num) if tensors[i].is_updated]
-            for shard in range(num)
+        num = NUM_HOGWILD_CHUNKS if isinstance(block.consistency, Hogwild) else 1
+        self.pull_chunks = [
+            [i for i in range(chunk, len(tensors), num) if tensors[i].is_updated]
+            for chunk in range(num)
         ]
-        self.shards[0] += range(len(tensors), len(tensors) + len(plan.variables))
+        self.pull_chunks[0] += range(len(tensors), len(tensors) + len(plan.variables))
         self.push_bytes = _count_bytes([*jax.tree.leaves(form), *plan.variables])
         trained = [tensor for tensor in tensors if tensor.is_updated]
         self.pull_bytes = _count_bytes([*trained, *plan.variables])
@@ -130,7 +130,7 @@ class Traffic:
         return np.zeros(self._bucket.elements, self._shapes[0].dtype)
 
     def encode(
-        self, gradients: Tree, variables: Tree, residual: Any, lot: Any
+        self, gradients: Tree, variables: Tree, residual: Any, shard_id: Any
     ) -> tuple[Leaves, Any]:
         """Returns the arrays of a push, and the new residual.
 
@@ -138,9 +138,9 @@ class Traffic:
             gradients: Like the parameters.
             variables: The model's other variables, after it has computed the loss.
             residual: e.
-            lot: The number of the examples, by which random codecs draw.
+            shard_id: The number of the examples, by which random codecs draw.
         """
-        form, residual = self._encode(jax.tree.leaves(gradients), residual, lot)
+        form, residual = self._encode(jax.tree.leaves(gradients), residual, shard_id)
         return jax.tree.leaves((form, variables)), residual
 
     def decode(self, arrays: Sequence[Any]) -> tuple[Leaves, Leaves]:
@@ -158,14 +158,16 @@ class Traffic:
         gradients = [jnp.zeros_like(shape) if g is None else g for g, shape in pairs]
         return gradients, list(arrays[num:])
 
-    def _encode(self, gradients: Leaves, residual: Any, lot: Any) -> tuple[Any, Any]:
+    def _encode(
+        self, gradients: Leaves, residual: Any, shard_id: Any
+    ) -> tuple[Any, Any]:
         payload = None
         if self._coded:
             payload, residual = encode_with_residual(
                 pack(select_leaves(gradients, self._coded), self._bucket),
                 residual,
                 with_block_counts(self._codec, block_counts(self._codec, self._bucket)),
-                make_key(self._seed, lot, 0),
+                make_key(self._seed, shard_id, 0),
             )
         return (payload, select_leaves(gradients, self._plain)), residual
 
@@ -177,12 +179,12 @@ def describe_pushes(scheme: Scheme, plan: Plan) -> str:
     block = find_outer_replicas(scheme)
     if not needs_server(block) or type(block.compression) not in CODECS:
         return ""
-    traffic = Traffic(scheme, plan)
+    wire_format = WireFormat(scheme, plan)
     return (
         f"with --engine actors, a real server replaces all that crosses {block.axis}; "
         "for each gradient\n"
-        f"  pushed to the server  {traffic.push_bytes:,} B\n"
-        f"  pulled from it        {traffic.pull_bytes:,} B"
+        f"  pushed to the server  {wire_format.push_bytes:,} B\n"
+        f"  pulled from it        {wire_format.pull_bytes:,} B"
     )
 
 
@@ -208,7 +210,7 @@ def build_worker(
 
 
 def make_update(
-    scheme: Scheme, task: Task, plan: Plan, traffic: Traffic
+    scheme: Scheme, task: Task, plan: Plan, wire_format: WireFormat
 ) -> Callable[[StateArrays, Sequence[Push], Any], StateArrays]:
     """Returns (the server's state, pushes, steps so far) -> its next state."""
     block, size = find_outer_replicas(scheme), scheme.mesh[0].size
@@ -226,7 +228,7 @@ def make_update(
             g = g / jnp.maximum(push.age, 1).astype(g.dtype)
         if compensation == "dc":
             g = g + rule.strength * g * g * (x - read)
-        return g * jnp.asarray(factors, g.dtype)[push.place]
+        return g * jnp.asarray(factors, g.dtype)[push.rank]
 
     def move(value: jax.Array, read: jax.Array, *pushed: jax.Array) -> jax.Array:
         if not jnp.issubdtype(value.dtype, jnp.floating):
@@ -236,7 +238,7 @@ def make_update(
     def update(state: StateArrays, pushes: Sequence[Push], step: Any) -> StateArrays:
         x, tree = jax.tree.flatten(state.params)
         gradients, pushed = zip(
-            *(traffic.decode(p.arrays) for p in pushes), strict=True
+            *(wire_format.decode(p.arrays) for p in pushes), strict=True
         )
         pairs = list(zip(gradients, pushes, strict=True))
         mean = [

@@ -16,9 +16,9 @@ from diamond.runtime import lock
 from diamond.runtime.bar import open_progress
 from diamond.runtime.cli.output import print_json
 from diamond.runtime.failures import SetupError
-from diamond.runtime.islands.carriers.carrier import Carrier
-from diamond.runtime.islands.carriers.processes import ProcessCarrier
-from diamond.runtime.islands.launch import IslandLaunch, launch_islands
+from diamond.runtime.islands.launch import launch_islands
+from diamond.runtime.islands.transports.interface import Transport
+from diamond.runtime.islands.transports.processes import ProcessTransport
 from diamond.runtime.training.metrics import format_metrics
 
 
@@ -53,17 +53,17 @@ def launch_actors(
     # As text, since the file may be edited before a newcomer would read it.
     arguments = [*arguments, "--scheme", emit(scheme)]
     progress = open_progress(sys.stderr)
-    carrier: AbstractContextManager[Carrier]
+    transport: AbstractContextManager[Transport]
     if ray_address is None:
-        carrier = ProcessCarrier(arguments, devices_each, heartbeat)
+        transport = ProcessTransport(arguments, devices_each, heartbeat)
     elif importlib.util.find_spec("ray") is None:
         raise SetupError(
             "--ray needs Ray: install it with `pip install 'diamondc[ray]'`"
         )
     else:
-        from diamond.runtime.islands.carriers.ray_actors import RayCarrier
+        from diamond.runtime.islands.transports.ray_actors import RayTransport
 
-        carrier = RayCarrier(
+        transport = RayTransport(
             arguments,
             devices_each,
             heartbeat,
@@ -73,16 +73,16 @@ def launch_actors(
             shared=[*map(Path, sources), folder / lock.RUN_LOCK],
             note=progress.note,
         )
-    launch = IslandLaunch(
-        carrier=carrier,
-        scheme=scheme,
+    result = launch_islands(
+        scheme,
+        transport,
+        progress,
         root=Path(sources[0]).parent,
         folder=folder,
-        least=min_hosts,
+        min_members=min_hosts,
         spares=spares,
         restarts=restarts,
     )
-    result = launch_islands(launch, progress)
     if output_format == "json":
         print_json(result)
         return

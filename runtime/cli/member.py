@@ -29,13 +29,13 @@ def member(
 ) -> int:
     """Train as one member, and meet the others at the table of the parent."""
     die_with_parent(parent)
-    from diamond.runtime.islands.carriers.carrier import WatchedLink
-    from diamond.runtime.islands.carriers.processes import connect_to_table
-    from diamond.runtime.islands.frames import Message
+    from diamond.runtime.islands.messages import Message
+    from diamond.runtime.islands.transports.interface import WatchdogLink
+    from diamond.runtime.islands.transports.processes import connect_to_coordinator
 
-    with connect_to_table(os.environ) as link:
+    with connect_to_coordinator(os.environ) as link:
         link.send(
-            Message({"do": "running", "host": platform.node(), "pid": os.getpid()})
+            Message({"kind": "running", "host": platform.node(), "pid": os.getpid()})
         )
         try:
             from diamond.dsl.load import load_text
@@ -51,12 +51,12 @@ def member(
             session = open_session(scheme, Path(file).parent, engine=None)
             job = Job(session, RunFolder(out))
             compile_member(job, devices)(
-                job, WatchedLink(link, patience) if patience else link
+                job, WatchdogLink(link, patience) if patience else link
             )
         except ConnectionError:
             return PeerLostError.exit_code  # the parent has ended the run, or is gone
         except Failure as failure:
             reason = {"reason": str(failure), "code": failure.exit_code}
-            link.send(Message({"do": "fail", **reason}))
+            link.send(Message({"kind": "fail", **reason}))
             raise
     return 0

@@ -46,7 +46,7 @@ def replay(run: Path, engine: str) -> int:
     from diamond.runtime.devices import prepare_devices
     from diamond.runtime.islands import replay as replays
     from diamond.runtime.islands.job import Job
-    from diamond.runtime.islands.record import read_events
+    from diamond.runtime.islands.journal import read_events
     from diamond.runtime.islands.roles import compile_member
     from diamond.runtime.training.run_folder import RunFolder
     from diamond.runtime.training.session import open_session

@@ -18,16 +18,16 @@ from diamond.dsl.vocabulary.members import (
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS
 from diamond.runtime.failures import SetupError
-from diamond.runtime.islands.rounds.orders import make_rules
+from diamond.runtime.islands.rounds.protocol import make_round_config
 from diamond.runtime.processes.elastic import find_size_problem
 
 
-def check_scheme(scheme: Scheme, least: int) -> None:
+def check_scheme(scheme: Scheme, min_members: int) -> None:
     """Checks that a scheme can run with `--engine actors`.
 
     Args:
         scheme: The scheme.
-        least: The fewest members that go on.
+        min_members: The fewest members that go on.
 
     Raises:
         SetupError: If not, with the reasons.
@@ -53,13 +53,13 @@ def check_scheme(scheme: Scheme, least: int) -> None:
         problems += _find_server_problems(scheme)
     else:
         problems += _find_size_problems(
-            scheme, make_rules(scheme, least).smallest_group
+            scheme, make_round_config(scheme, min_members).min_group_size
         )
     if problems:
         raise SetupError("\n".join(problems))
 
 
-def find_meeting_problem(scheme: Scheme, size: int) -> str:
+def find_group_problem(scheme: Scheme, size: int) -> str:
     """Returns why fewer members than all cannot meet; "" if they can."""
     return find_size_problem(resize_members(scheme, size), size)
 
@@ -67,7 +67,7 @@ def find_meeting_problem(scheme: Scheme, size: int) -> str:
 def _find_size_problems(scheme: Scheme, fewest: int) -> Iterator[str]:
     most = scheme.mesh[0].size
     for size in reversed(range(fewest, most)):
-        if problem := find_meeting_problem(scheme, size):
+        if problem := find_group_problem(scheme, size):
             yield (
                 f"{size} of {most} members cannot meet: {problem}; change that, or let "
                 f"{size + 1} be needed, by --hosts {size + 1}:{most} and any `quorum`"

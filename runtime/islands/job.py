@@ -22,8 +22,8 @@ from diamond.runtime.checkpoints.identity import (
 )
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
-from diamond.runtime.islands.frames import Message
-from diamond.runtime.islands.ledger import Schedule, locate_lot
+from diamond.runtime.islands.ledger import Schedule, locate_shard
+from diamond.runtime.islands.messages import Message
 from diamond.runtime.training.run_folder import RunFolder
 from diamond.runtime.training.session import Session
 
@@ -52,17 +52,19 @@ class Job:
         self._meta = describe_run(scheme, engine, digests, session.user_parts)
         self._batch = next(iter(session.data.example_shapes().values())).shape[0]
 
-    def read_lot(self, lot: int) -> Batch:
+    def read_shard(self, shard_id: int) -> Batch:
         """Returns one member's share of a batch; see `ledger`."""
         num_shares = count_batch_shards(self.session.scheme)
-        return self.session.data.batch_at(*locate_lot(lot, num_shares, self._batch))
+        return self.session.data.batch_at(
+            *locate_shard(shard_id, num_shares, self._batch)
+        )
 
     def evaluate(self, program: Program, state: State, step: int) -> Message:
         """Returns the report of an evaluation; without held-out data it is empty."""
         data = self.session.data.held_out()
         is_empty = not len(next(iter(data.values())))
         metrics = {} if is_empty else program.evaluate(state, data)
-        return Message({"do": "measured", "step": step, "metrics": metrics})
+        return Message({"kind": "measured", "step": step, "metrics": metrics})
 
     def find_start(self) -> tuple[int, int]:
         """Returns the newest step that was saved and its clock, or zeros.

@@ -1,7 +1,6 @@
 """A run of members that survive each other, from its folder to its result."""
 
 import contextlib
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -9,71 +8,56 @@ from diamond.dsl.emit import emit
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import RunInterruptedError
-from diamond.runtime.islands.carriers.carrier import Carrier
 from diamond.runtime.islands.check import check_scheme
-from diamond.runtime.islands.drive import drive
+from diamond.runtime.islands.event_loop import run_event_loop
 from diamond.runtime.islands.job import Job
-from diamond.runtime.islands.record import open_record
+from diamond.runtime.islands.journal import open_journal
 from diamond.runtime.islands.roles import make_coordinator
+from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.progress import Progress
 from diamond.runtime.supervisor.watch import SignalCounter
 from diamond.runtime.training.run_folder import open_run
 from diamond.runtime.training.session import open_session
 
 
-@dataclass(frozen=True, slots=True)
-class IslandLaunch:
-    """The settings of a run of members.
-
-    Attributes:
-        carrier: What starts members; it is entered once the run folder is locked.
-        scheme: The scheme, checked; its outermost axis has the members.
-        root: The folder that paths in the scheme are relative to.
-        folder: The run folder.
-        least: The fewest members that go on.
-        spares: Members that wait for a place.
-        restarts: How often all members may be lost without progress.
-    """
-
-    carrier: contextlib.AbstractContextManager[Carrier]
-    scheme: Scheme
-    root: Path
-    folder: Path
-    least: int = 1
-    spares: int = 0
-    restarts: int = 3
-
-
-def launch_islands(launch: IslandLaunch, progress: Progress) -> dict[str, Any]:
+def launch_islands(
+    scheme: Scheme,
+    unopened_transport: contextlib.AbstractContextManager[Transport],
+    progress: Progress,
+    *,
+    root: Path,
+    folder: Path,
+    min_members: int,
+    spares: int,
+    restarts: int,
+) -> dict[str, Any]:
     """Runs members until all steps are taken, and returns the result.
 
     Raises:
         SetupError: If the scheme does not allow it.
         RunInterruptedError: If a signal has ended the run.
     """
-    check_scheme(launch.scheme, launch.least)
+    check_scheme(scheme, min_members)
     # On the CPU, since the GPUs are the members'. What is wrong with data, model or
     # checkpoint is so said once, and before anybody is started.
     session = open_session(
-        launch.scheme, launch.root, engine=None, are_virtual=True, note=progress.note
+        scheme, root, engine=None, are_virtual=True, note=progress.note
     )
-    scheme, num_members = session.scheme, session.plan.axes[0].size + launch.spares
+    scheme, num_members = session.scheme, session.plan.axes[0].size + spares
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context
-        run = enter(open_run(launch.folder, scheme.name, steps=scheme.train.steps))
+        run = enter(open_run(folder, scheme.name, steps=scheme.train.steps))
         CheckpointStore(run.checkpoints, warn=progress.note).recover()
         job = Job(session, run)
         if start := job.find_start()[0]:
             is_done = start >= scheme.train.steps
             rest = ": it is only evaluated, unless you raise `train.steps`" * is_done
             progress.note(f"going on from step {start:,}{rest}")
-        record = enter(open_record(run, scheme, progress))
-        started = {"event": "started", "members": num_members, "least": launch.least}
-        record.note(
-            started | {"scheme": emit(scheme), "root": str(launch.root.resolve())}
-        )
-        coordinator = make_coordinator(job, launch.least, job.find_start, record.note)
-        carrier, signals = enter(launch.carrier), enter(SignalCounter().listen())
+        record = enter(open_journal(run, scheme, progress))
+        started = {"event": "started", "members": num_members, "least": min_members}
+        record.note(started | {"scheme": emit(scheme), "root": str(root.resolve())})
+        coordinator = make_coordinator(job, min_members, job.find_start, record.note)
+        transport, signals = enter(unopened_transport), enter(SignalCounter().listen())
         progress.note(f"starting {num_members} members, which compile first")
 
         def should_stop() -> bool:
@@ -82,13 +66,13 @@ def launch_islands(launch: IslandLaunch, progress: Progress) -> dict[str, Any]:
                 raise RunInterruptedError(f"stopped {when}", signals.signal_number or 0)
             return bool(signals.count)
 
-        drive(
+        run_event_loop(
             coordinator,
-            carrier,
+            transport,
             num_members,
             record.note,
             should_stop=should_stop,
-            max_restarts=launch.restarts,
+            max_restarts=restarts,
         )
     if signals.signal_number is not None and record.step < record.num_steps:
         raise RunInterruptedError(

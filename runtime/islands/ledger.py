@@ -21,7 +21,7 @@ class Schedule:
     save_every: int | None = None
 
 
-def is_crossed(before: int, after: int, every: int | None) -> bool:
+def crosses_multiple(before: int, after: int, every: int | None) -> bool:
     """Whether something that is due every few steps is due between two of them.
 
     Example:
@@ -31,18 +31,18 @@ def is_crossed(before: int, after: int, every: int | None) -> bool:
     return every is not None and after // every > before // every
 
 
-def locate_lot(lot: int, num_places: int, batch: int) -> tuple[int, slice]:
+def locate_shard(shard_id: int, num_ranks: int, batch: int) -> tuple[int, slice]:
     """Returns the step of a lot's batch, and its rows there.
 
     Example:
         >>> locate_lot(9, num_places=4, batch=32)
         (2, slice(8, 16, None))
     """
-    (step, share), size = divmod(lot, num_places), batch // num_places
+    (step, share), size = divmod(shard_id, num_ranks), batch // num_ranks
     return step, slice(share * size, (share + 1) * size)
 
 
-class Ledger:
+class ShardLedger:
     """The lots of a run.
 
     Args:
@@ -63,55 +63,62 @@ class Ledger:
     """
 
     def __init__(
-        self, num_places: int, steps: int, start: int = 0, *, are_sites: bool = False
+        self,
+        num_ranks: int,
+        steps: int,
+        start: int = 0,
+        *,
+        is_partitioned: bool = False,
     ) -> None:
-        self._num_places = num_places
-        self._num_dealt, self._total = start * num_places, steps * num_places
+        self._num_ranks = num_ranks
+        self._num_dealt, self._total = start * num_ranks, steps * num_ranks
         # One pile for all, or one for each site.
-        num = num_places if are_sites else 1
+        num = num_ranks if is_partitioned else 1
         self._fresh = [itertools.count(self._num_dealt + i, num) for i in range(num)]
         self._returned = [deque[int]() for _ in range(num)]
         self._dealt: dict[int, tuple[int, ...]] = {}
 
     @property
-    def num_left(self) -> int:
+    def num_remaining(self) -> int:
         """How many lots are to be dealt."""
         return self._total - self._num_dealt
 
     @property
     def step(self) -> int:
         """The step at which as many examples are dealt where nobody is ever lost."""
-        return self._num_dealt // self._num_places
+        return self._num_dealt // self._num_ranks
 
-    def deal(self, places: Sequence[int], num: int) -> dict[int, tuple[int, ...]]:
+    def assign(self, ranks: Sequence[int], num: int) -> dict[int, tuple[int, ...]]:
         """Gives each of some places `num` lots, in the order of the places."""
-        rows = [[self._take(place) for place in places] for _ in range(num)]
-        lots = {place: tuple(row[i] for row in rows) for i, place in enumerate(places)}
-        self._dealt |= lots
-        return lots
+        rows = [[self._take(rank) for rank in ranks] for _ in range(num)]
+        shard_ids = {
+            rank: tuple(row[i] for row in rows) for i, rank in enumerate(ranks)
+        }
+        self._dealt |= shard_ids
+        return shard_ids
 
-    def finish(self, place: int) -> tuple[int, ...]:
+    def finish(self, rank: int) -> tuple[int, ...]:
         """Returns the lots of a place, which are in the model now."""
-        return self._dealt.pop(place, ())
+        return self._dealt.pop(rank, ())
 
-    def take_back(self, place: int) -> None:
+    def revoke(self, rank: int) -> None:
         """Takes back the lots of a place, to deal them again."""
-        self.attach(self.finish(place))
+        self.attach(self.finish(rank))
 
-    def attach(self, lots: Sequence[int]) -> None:
+    def attach(self, shard_ids: Sequence[int]) -> None:
         """Lets lots be dealt again, before all others."""
-        for lot in lots:
-            self._returned[lot % len(self._returned)].append(lot)
-        self._num_dealt -= len(lots)
+        for shard_id in shard_ids:
+            self._returned[shard_id % len(self._returned)].append(shard_id)
+        self._num_dealt -= len(shard_ids)
 
     def close(self) -> int:
         """Deals no more than the batches that are begun, and returns their number."""
         num_begun = self._num_dealt + sum(map(len, self._returned))
-        self._total = min(self._total, num_begun + -num_begun % self._num_places)
-        return self._total // self._num_places
+        self._total = min(self._total, num_begun + -num_begun % self._num_ranks)
+        return self._total // self._num_ranks
 
-    def _take(self, place: int) -> int:
-        pile = place % len(self._returned)
+    def _take(self, rank: int) -> int:
+        pile = rank % len(self._returned)
         self._num_dealt += 1
         returned = self._returned[pile]
         return returned.popleft() if returned else next(self._fresh[pile])

@@ -16,12 +16,18 @@ import numpy as np
 
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.islands.carriers.carrier import Link
-from diamond.runtime.islands.carriers.threads import ThreadCarrier
-from diamond.runtime.islands.drive import LOST, STOP, TICK, Input, deliver
-from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands.event_loop import (
+    LOST,
+    STOP,
+    TICK,
+    CoordinatorInput,
+    deliver,
+)
 from diamond.runtime.islands.job import Job
+from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.roles import make_coordinator
+from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.islands.transports.threads import ThreadTransport
 from diamond.runtime.reference.replay.rounds import RoundsReplay
 from diamond.runtime.reference.replay.server import ServerReplay
 from diamond.runtime.training.run_folder import RunFolder
@@ -88,11 +94,11 @@ def replay_compiled(
     unheard: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
 
     def hear(member: int, kind: str) -> Message:
-        deadline = carrier.now() + PATIENCE
+        deadline = transport.now() + PATIENCE
         while not unheard[member, kind]:
-            if heard := carrier.receive(PATIENCE):
-                unheard[heard[0], heard[1].head["do"]].append(heard[1])
-            elif carrier.now() > deadline:
+            if heard := transport.receive(PATIENCE):
+                unheard[heard[0], heard[1].header["kind"]].append(heard[1])
+            elif transport.now() > deadline:
                 raise RunError(f"member {member} does not say `{kind}`, as it did")
         return unheard[member, kind].popleft()
 
@@ -102,20 +108,27 @@ def replay_compiled(
             again, events[0]["least"], lambda: (0, 0), lambda event: None
         )
         # In simulated time one member runs at a time, so all can share their devices.
-        with ThreadCarrier(lambda member, link: train(again, link), seed=0) as carrier:
+        with ThreadTransport(
+            lambda member, link: train(again, link), seed=0
+        ) as transport:
             started: set[int] = set()
             for event in events:
                 if event["event"] != "heard":
                     continue
-                told, message = Input(*(event[name] for name in Input._fields)), None
+                told, message = (
+                    CoordinatorInput(
+                        *(event[name] for name in CoordinatorInput._fields)
+                    ),
+                    None,
+                )
                 if told.kind not in (TICK, STOP) and told.member not in started:
                     started.add(told.member)
-                    carrier.start(told.member)
+                    transport.start(told.member)
                 if told.kind == LOST:
-                    carrier.kill(told.member)
+                    transport.kill(told.member)
                 elif told.kind not in (TICK, STOP):
                     message = hear(told.member, told.kind)
-                deliver(coordinator, carrier, told, message)
+                deliver(coordinator, transport, told, message)
         saved, replayed = (_load_result(each, events) for each in (job, again))
     return [name for name in saved if saved[name].tobytes() != replayed[name].tobytes()]
 
@@ -124,7 +137,7 @@ def replay_reference(job: Job, events: Events) -> Deviation:
     """Lets the reference engine follow a run, and compares the two."""
     scheme, task = job.session.scheme, job.session.task
     kind = ServerReplay if job.has_server else RoundsReplay
-    replay = kind(scheme, task, job.read_lot)
+    replay = kind(scheme, task, job.read_shard)
     meetings = [event for event in events if event["event"] == "met"]
     scale = max((abs(x) for e in meetings for xs in e["losses"] for x in xs), default=0)
     try:

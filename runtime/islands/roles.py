@@ -4,46 +4,51 @@ from collections.abc import Callable, Sequence
 
 import jax
 
-from diamond.compiler.islands.island import Island, is_meeting
+from diamond.compiler.islands.island import Island, needs_sync
 from diamond.compiler.islands.server import build_worker
 from diamond.compiler.plan.plan import due_exchanges
-from diamond.runtime.islands.carriers.carrier import Link
-from diamond.runtime.islands.check import find_meeting_problem
-from diamond.runtime.islands.drive import Coordinator, Note
+from diamond.runtime.islands.check import find_group_problem
+from diamond.runtime.islands.event_loop import Coordinator, LogEventFn
 from diamond.runtime.islands.job import Job
+from diamond.runtime.islands.rounds.coordinator import RoundCoordinator
 from diamond.runtime.islands.rounds.member import Member
-from diamond.runtime.islands.rounds.orders import make_rules
-from diamond.runtime.islands.rounds.table import Table
-from diamond.runtime.islands.server.model import ServedModel
-from diamond.runtime.islands.server.pacing import make_pacing
-from diamond.runtime.islands.server.server import Server
+from diamond.runtime.islands.rounds.protocol import make_round_config
+from diamond.runtime.islands.server.coordinator import ServerCoordinator
+from diamond.runtime.islands.server.model import ServerModel
+from diamond.runtime.islands.server.schedulers import make_scheduler
 from diamond.runtime.islands.server.worker import Worker
+from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.training.session import wrap_value_errors
 
 
 def make_coordinator(
-    job: Job, least: int, find_start: Callable[[], tuple[int, int]], note: Note
+    job: Job,
+    min_members: int,
+    find_start: Callable[[], tuple[int, int]],
+    note: LogEventFn,
 ) -> Coordinator:
     """Returns the table or the server of a run.
 
     Args:
         job: What is trained.
-        least: The fewest members that go on.
+        min_members: The fewest members that go on.
         find_start: As that of `Job`.
         note: Is told what happens, as records for the run's events.
     """
     scheme, plan = job.session.scheme, job.session.plan
     if not job.has_server:
-        return Table(
-            make_rules(scheme, least),
+        return RoundCoordinator(
+            make_round_config(scheme, min_members),
             job.schedule,
-            lambda step: is_meeting(plan, due_exchanges(plan, step)),
+            lambda step: needs_sync(plan, due_exchanges(plan, step)),
             find_start,
             note,
         )
     start, _ = find_start()
-    model, pacing = ServedModel(job, start), make_pacing(scheme, start)
-    return Server(model, pacing, job.schedule, scheme.mesh[0].size, least, note)
+    model, scheduler = ServerModel(job, start), make_scheduler(scheme, start)
+    return ServerCoordinator(
+        model, scheduler, job.schedule, scheme.mesh[0].size, min_members, note
+    )
 
 
 def compile_member(
@@ -69,8 +74,8 @@ def compile_member(
             return Worker(job, build_worker(scheme, task, shapes, devices)).run
         island = Island(scheme, task, session.plan, shapes, devices)
         # The first loss leaves one fewer. Smaller groups are compiled when they meet.
-        groups, fewer = [island.everybody], island.everybody[1:]
-        if fewer and not find_meeting_problem(scheme, len(fewer)):
+        groups, fewer = [island.full_group], island.full_group[1:]
+        if fewer and not find_group_problem(scheme, len(fewer)):
             groups.append(fewer)
-        island.warm_up(job.read_lot(0), groups)
+        island.warm_up(job.read_shard(0), groups)
     return lambda job, link: Member(job, island, link).run()

@@ -5,8 +5,11 @@ import subprocess
 import sys
 import time
 
-from diamond.runtime.islands.carriers.processes import SOCKET, connect_to_table
-from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.transports.processes import (
+    SOCKET_ENV,
+    connect_to_coordinator,
+)
 from diamond.runtime.processes.peer_failure import die_with_parent
 
 
@@ -14,7 +17,7 @@ def echo(member, link):
     link.send(Message({"pid": os.getpid(), "parent": os.getppid()}))
     while True:
         message = link.receive()
-        match message.head.get("do"):
+        match message.header.get("kind"):
             case "end":
                 link.send(message)
                 link.send(message)
@@ -23,12 +26,12 @@ def echo(member, link):
                 for _ in range(20):
                     link.send(message)
             case "work":
-                time.sleep(message.head["seconds"])
+                time.sleep(message.header["seconds"])
                 link.send(message)
             case "look up":
-                link.send(Message({"value": os.environ.get(message.head["name"])}))
+                link.send(Message({"value": os.environ.get(message.header["name"])}))
             case "fork":  # as a loader of data does, whose workers inherit the socket
-                descriptor = int(os.environ[SOCKET])
+                descriptor = int(os.environ[SOCKET_ENV])
                 child = subprocess.Popen(["sleep", "600"], pass_fds=[descriptor])
                 link.send(Message({"pid": child.pid}))
             case _:
@@ -37,5 +40,5 @@ def echo(member, link):
 
 if __name__ == "__main__":
     die_with_parent(int(sys.argv[-1]))
-    with connect_to_table(os.environ) as link:
+    with connect_to_coordinator(os.environ) as link:
         echo(None, link)

@@ -10,12 +10,12 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints.leaves import name_leaves
-from diamond.runtime.islands.carriers.threads import ThreadCarrier
 from diamond.runtime.islands.check import check_scheme
-from diamond.runtime.islands.drive import drive
+from diamond.runtime.islands.event_loop import run_event_loop
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_compiled, replay_reference
 from diamond.runtime.islands.roles import compile_member, make_coordinator
+from diamond.runtime.islands.transports.threads import ThreadTransport
 from diamond.runtime.training.run_folder import RunFolder
 from diamond.runtime.training.session import open_session
 
@@ -87,21 +87,23 @@ class Run(NamedTuple):
         assert self.select("measured")[-1]["metrics"] == pytest.approx(metrics)
 
 
-def simulate(text, folder, *, seed=0, spares=0, least=1, stop_at=None, **fates):
-    """Trains a scheme; `paces` and `kills` are those of `ThreadCarrier`."""
+def simulate(text, folder, *, seed=0, spares=0, min_members=1, stop_at=None, **fates):
+    """Trains a scheme; `paces` and `kills` are those of `ThreadTransport`."""
     session, train = compile_scheme(text)
     job, events = (
         Job(session, RunFolder(folder)),
-        [{"event": "started", "least": least}],
+        [{"event": "started", "least": min_members}],
     )
-    coordinator = make_coordinator(job, least, job.find_start, events.append)
-    with ThreadCarrier(lambda _, link: train(job, link), seed=seed, **fates) as carrier:
-        drive(
+    coordinator = make_coordinator(job, min_members, job.find_start, events.append)
+    with ThreadTransport(
+        lambda _, link: train(job, link), seed=seed, **fates
+    ) as transport:
+        run_event_loop(
             coordinator,
-            carrier,
+            transport,
             session.scheme.mesh[0].size + spares,
             events.append,
-            should_stop=lambda: stop_at is not None and carrier.now() > stop_at,
+            should_stop=lambda: stop_at is not None and transport.now() > stop_at,
         )
     run = Run(job, train, events)
     # Each kill has happened, and nobody has ended in another way.

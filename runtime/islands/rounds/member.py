@@ -7,29 +7,32 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.islands.crossing import Crossing
+from diamond.compiler.islands.collectives import Contribution
 from diamond.compiler.islands.island import Island
 from diamond.compiler.islands.server import set_schedule_step
 from diamond.runtime.data import Batch, Prefetcher
-from diamond.runtime.islands.carriers.carrier import Link
-from diamond.runtime.islands.frames import Array, Message
 from diamond.runtime.islands.job import Job, read_loss
-from diamond.runtime.islands.rounds.orders import read_order, write_crossings
-from diamond.runtime.islands.rounds.states import (
-    adopt_state,
-    clear_own,
-    copy_to_all,
-    read_agreed,
-    read_copy,
-    replace_copy,
+from diamond.runtime.islands.messages import Array, Message
+from diamond.runtime.islands.rounds.protocol import (
+    decode_instruction,
+    encode_contributions,
 )
+from diamond.runtime.islands.rounds.state_transfer import (
+    broadcast_to_members,
+    export_replica,
+    export_shared_state,
+    import_replica,
+    import_shared_state,
+    reset_private_state,
+)
+from diamond.runtime.islands.transports.interface import Link
 
 
-class Regrouped(Exception):
+class GroupChangedError(Exception):
     """The group has changed, so the exchange begins again."""
 
 
-class Dismissed(Exception):
+class RollbackError(Exception):
     """All go back to the newest checkpoint."""
 
 
@@ -51,95 +54,107 @@ class Member:
         program = self._island.program
         while True:
             self._state = program.init(jax.random.key(program.scheme.train.seed))
-            self._link.send(Message({"do": "sit"}))
+            self._link.send(Message({"kind": "sit"}))
             try:
                 return self._train()
-            except Dismissed:
+            except RollbackError:
                 del self._state
 
     def _train(self) -> None:
         """Does what the table says until the run ends."""
         message, axis = self._hear(), self._axis.name
         while True:
-            order = self._order = read_order(message)
-            if order.restores and order.step:
+            instruction = self._instruction = decode_instruction(message)
+            if instruction.restores and instruction.step:
                 del self._state
                 shapes = self._island.program.abstract_state
-                self._state = self._job.store.restore_resized(order.step, shapes, axis)
-                self._state = self._state._replace(step=np.array(order.clock, np.int32))
-            if order.adopts:
+                self._state = self._job.store.restore_resized(
+                    instruction.step, shapes, axis
+                )
+                self._state = self._state._replace(
+                    step=np.array(instruction.clock, np.int32)
+                )
+            if instruction.receives_state:
                 message = self._hear()
-                if message.head["do"] != "take":
+                if message.header["kind"] != "state":
                     continue  # the giver was lost, and this is a new order
-                self._state = adopt_state(self._state, axis, message.arrays)
-            if order.gives:
-                self._link.send(Message({"do": "give"}, read_agreed(self._state, axis)))
-            if order.evaluates or order.saves:
+                self._state = import_shared_state(self._state, axis, message.arrays)
+            if instruction.sends_state:
+                self._link.send(
+                    Message({"kind": "give"}, export_shared_state(self._state, axis))
+                )
+            if instruction.evaluates or instruction.saves:
                 self._report(message.arrays)
-            if order.ends:
-                self._link.send(Message({"do": "end"}))
+            if instruction.ends_run:
+                self._link.send(Message({"kind": "end"}))
                 return
-            if order.newcomers:
-                is_new = order.place in order.newcomers
-                self._state = clear_own(self._state, axis, with_residuals=is_new)
-            optimizer = set_schedule_step(self._state.optimizer, order.step)
+            if instruction.newcomers:
+                is_new = instruction.rank in instruction.newcomers
+                self._state = reset_private_state(
+                    self._state, axis, with_residuals=is_new
+                )
+            optimizer = set_schedule_step(self._state.optimizer, instruction.step)
             self._state = self._state._replace(optimizer=optimizer)
-            message = self._finish_round(self._train_lots(order.lots))
+            message = self._finish_round(self._train_lots(instruction.shard_ids))
 
-    def _train_lots(self, lots: Sequence[int]) -> list[float]:
+    def _train_lots(self, shard_ids: Sequence[int]) -> list[float]:
         """Takes a step for each lot, and returns the losses."""
-        with Prefetcher(lambda i: self._job.read_lot(lots[i]), 0, len(lots)) as batches:
+        with Prefetcher(
+            lambda i: self._job.read_shard(shard_ids[i]), 0, len(shard_ids)
+        ) as batches:
             metrics = [self._take_step(batch) for batch in batches]
-        return [read_loss(each, self._order.step) for each in metrics]
+        return [read_loss(each, self._instruction.step) for each in metrics]
 
     def _take_step(self, batch: Batch) -> Any:
         """Takes a step, and returns its metrics."""
         island = self._island
-        pending = island.begin_step(self._state, batch, self._order.place)
+        pending = island.begin_step(self._state, batch, self._instruction.rank)
         while True:
             try:
-                group = self._order.group
+                group = self._instruction.group
                 self._state, metrics = island.finish_step(
                     pending, group, self._exchange
                 )
                 return metrics
-            except Regrouped:
-                pending = island.postpone_step(pending, self._order.clock)
+            except GroupChangedError:
+                pending = island.postpone_step(pending, self._instruction.clock)
 
     def _exchange(
-        self, is_last: bool, crossings: Sequence[Crossing]
+        self, is_last: bool, contributions: Sequence[Contribution]
     ) -> Sequence[Array]:
         """Brings a part of a step's collectives to the table."""
-        said = {"do": "meet", "last": is_last}
-        return self._ask(write_crossings(said, crossings)).arrays
+        said = {"kind": "meet", "last": is_last}
+        return self._ask(encode_contributions(said, contributions)).arrays
 
     def _finish_round(self, losses: Sequence[float]) -> Message:
         """Tells the table that a round is done, and returns the next order."""
-        has_copy = self._order.reports and self._axis.is_loose
-        copy = read_copy(self._state) if has_copy else []
-        return self._ask(Message({"do": "done", "losses": losses}, copy))
+        has_copy = self._instruction.sends_replica and self._axis.is_loose
+        copy = export_replica(self._state) if has_copy else []
+        return self._ask(Message({"kind": "done", "losses": losses}, copy))
 
     def _report(self, mean: Sequence[Array]) -> None:
         """Evaluates and saves for all, with the mean of the copies if they differ."""
-        program, step = self._island.program, self._order.step
-        state = replace_copy(self._state, mean) if mean else self._state
-        if self._order.saves:
-            state = clear_own(state, self._axis.name, with_residuals=True)
-            self._job.save(copy_to_all(state, program), step, self._order.clock)
-            self._link.send(Message({"do": "saved", "step": step}))
-        if self._order.evaluates:
+        program, step = self._island.program, self._instruction.step
+        state = import_replica(self._state, mean) if mean else self._state
+        if self._instruction.saves:
+            state = reset_private_state(state, self._axis.name, with_residuals=True)
+            self._job.save(
+                broadcast_to_members(state, program), step, self._instruction.clock
+            )
+            self._link.send(Message({"kind": "saved", "step": step}))
+        if self._instruction.evaluates:
             self._link.send(self._job.evaluate(program, state, step))
 
     def _ask(self, message: Message) -> Message:
-        head = {**message.head, "attempt": self._order.attempt}
-        self._link.send(replace(message, head=head))
+        header = {**message.header, "attempt": self._instruction.attempt}
+        self._link.send(replace(message, header=header))
         return self._hear()
 
     def _hear(self) -> Message:
         message = self._link.receive()
-        if message.head["do"] == "again":
-            raise Dismissed
-        if message.head["do"] == "regroup":
-            self._order = read_order(message)
-            raise Regrouped
+        if message.header["kind"] == "rollback":
+            raise RollbackError
+        if message.header["kind"] == "regroup":
+            self._instruction = decode_instruction(message)
+            raise GroupChangedError
         return message

@@ -6,16 +6,16 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.islands.server import Push, Traffic, make_update
+from diamond.compiler.islands.server import Push, WireFormat, make_update
 from diamond.compiler.step.model_variables import init_variables
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.state import State, StateArrays
 from diamond.runtime.checkpoints.leaves import abstract_state
-from diamond.runtime.islands.frames import Array
 from diamond.runtime.islands.job import Job
+from diamond.runtime.islands.messages import Array
 
 
-class ServedModel:
+class ServerModel:
     """The state of a step's checkpoint, or the initial one for 0, and its updates.
 
     Attributes:
@@ -26,8 +26,10 @@ class ServedModel:
     def __init__(self, job: Job, start: int) -> None:
         self._job, session = job, job.session
         scheme, task = session.scheme, session.task
-        self.traffic = Traffic(scheme, session.plan)
-        self._update = jax.jit(make_update(scheme, task, session.plan, self.traffic))
+        self.wire_format = WireFormat(scheme, session.plan)
+        self._update = jax.jit(
+            make_update(scheme, task, session.plan, self.wire_format)
+        )
 
         key = jax.random.key(scheme.train.seed)
         params, variables = jax.jit(task.init)(key), jax.jit(init_variables(task))(key)
@@ -63,7 +65,9 @@ class ServedModel:
         """Returns the shards of the model to evaluate, one after another."""
         leaves = self._read(self._state.average or self._state.params)
         # Copied, since the next update of an average overwrites it.
-        return [leaves[i].copy() for shard in self.traffic.shards for i in shard]
+        return [
+            leaves[i].copy() for chunk in self.wire_format.pull_chunks for i in chunk
+        ]
 
     def save(self, step: int) -> None:
         """Writes a checkpoint."""

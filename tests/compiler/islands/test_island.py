@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from diamond.compiler.exchange import tables
-from diamond.compiler.islands.crossing import answer
+from diamond.compiler.islands.collectives import evaluate_collective
 from diamond.compiler.islands.island import Island
-from diamond.compiler.islands.server import Traffic
+from diamond.compiler.islands.server import WireFormat
 from diamond.dsl.vocabulary import (
     Asynchronous,
     Gossip,
@@ -29,7 +29,7 @@ from tests.helpers.schemes import examples_of, task_of, tiny_batch
 STEPS = 7
 
 
-class Table:
+class Hub:
     """Connects members that run in threads, and counts what they send."""
 
     def __init__(self, size: int) -> None:
@@ -38,13 +38,18 @@ class Table:
         self.barrier = threading.Barrier(size, timeout=60)
 
     def connect(self, rank):
-        def exchange(is_last, crossings):
-            self.parts[rank] = crossings
+        def exchange(is_last, contributions):
+            self.parts[rank] = contributions
             self.barrier.wait()
             if rank == 0:
-                sent = [crossing for part in self.parts for crossing in part]
-                self.num_bytes += sum(crossing.operand.nbytes for crossing in sent)
-            answers = [answer(part)[rank] for part in zip(*self.parts, strict=True)]
+                sent = [contribution for part in self.parts for contribution in part]
+                self.num_bytes += sum(
+                    contribution.operand.nbytes for contribution in sent
+                )
+            answers = [
+                evaluate_collective(part)[rank]
+                for part in zip(*self.parts, strict=True)
+            ]
             self.barrier.wait()
             return answers
 
@@ -56,7 +61,7 @@ def train_islands(scheme, task, program):
     size = scheme.mesh[0].size
     per_island = len(program.mesh.devices.flat) // size
     shapes = program.executables.batch_shapes
-    table, results = Table(size), [None] * size
+    hub, results = Hub(size), [None] * size
 
     def train(rank):
         devices = jax.devices()[rank * per_island :][:per_island]
@@ -69,9 +74,7 @@ def train_islands(scheme, task, program):
             pending = island.begin_step(
                 state, {n: v[rows] for n, v in batch.items()}, rank
             )
-            state, _ = island.finish_step(
-                pending, island.everybody, table.connect(rank)
-            )
+            state, _ = island.finish_step(pending, island.full_group, hub.connect(rank))
         results[rank] = jax.tree.map(np.asarray, island.program.params(state))
 
     threads = [threading.Thread(target=train, args=(r,)) for r in range(size)]
@@ -79,7 +82,7 @@ def train_islands(scheme, task, program):
         thread.start()
     for thread in threads:
         thread.join()
-    return jax.tree.map(lambda *copies: np.mean(copies, 0), *results), table.num_bytes
+    return jax.tree.map(lambda *copies: np.mean(copies, 0), *results), hub.num_bytes
 
 
 CASES = {
@@ -139,7 +142,10 @@ def test_islands_do_and_send_what_the_plan_says(axes) -> None:
 )
 def test_a_push_is_what_the_plan_lets_one_member_send_to_another(codec) -> None:
     program = program_of(scheme_over((2, Asynchronous(), codec)))
-    traffic, [exchange] = Traffic(program.scheme, program.plan), program.plan.exchanges
+    traffic, [exchange] = (
+        WireFormat(program.scheme, program.plan),
+        program.plan.exchanges,
+    )
     gradients = [np.ones(tensor.shape, tensor.dtype) for tensor in program.plan.tensors]
     arrays, _ = jax.eval_shape(
         traffic.encode, gradients, None, traffic.init_residual(), 0

@@ -60,7 +60,7 @@ def test_a_late_member_adds_its_progress_and_not_its_old_parameters(tmp_path) ->
 def test_a_stopped_run_goes_on_and_too_few_go_back_to_its_checkpoint(tmp_path) -> None:
     [saved] = simulate(DILOCO, tmp_path, stop_at=1.0).select("saved")
     assert 0 < saved["step"] < STEPS
-    run = simulate(DILOCO, tmp_path, least=4, kills={1: 0.8})
+    run = simulate(DILOCO, tmp_path, min_members=4, kills={1: 0.8})
     assert [event["step"] for event in run.select("begun")] == [saved["step"]] * 2
     first, again = (e for e in run.select("met") if e["step"] == saved["step"] + 2)
     assert first["losses"] == again["losses"]

@@ -14,7 +14,7 @@ from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.islands.check import check_scheme
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_reference
-from diamond.runtime.islands.server.model import ServedModel
+from diamond.runtime.islands.server.model import ServerModel
 from diamond.runtime.training.run_folder import RunFolder, open_run
 from diamond.runtime.training.session import open_session
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
@@ -65,7 +65,7 @@ def test_nobody_is_further_ahead_than_the_bound(tmp_path) -> None:
     text = write_scheme("consistency = stale_synchronous(bound = 2)")
     run, clocks, leads = simulate(text, tmp_path, paces={1: 1.0}), Counter(), set()
     for event in run.select("pushed"):
-        leads.add(clocks[event["place"]] - min(clocks[place] for place in range(4)))
+        leads.add(clocks[event["place"]] - min(clocks[rank] for rank in range(4)))
         clocks[event["place"]] += 1
     assert leads == {0, 1, 2}
     assert {a.shape for a in read_run(tmp_path).tensors.values()} >= {(64, 8), (10,)}
@@ -91,11 +91,11 @@ def test_fresh_pushes_under_sgd_are_a_synchronous_step(tmp_path) -> None:
     text = write_scheme("consistency = asynchronous", train="optimizer = sgd(lr = 0.5)")
     session = open_session(load_text(text)[0], tmp_path, engine=None)
     job = Job(session, RunFolder(tmp_path))
-    model, x = ServedModel(job, 0), jax.jit(session.task.init)(jax.random.key(0))
+    model, x = ServerModel(job, 0), jax.jit(session.task.init)(jax.random.key(0))
     read, gradient = model.leaves, jax.jit(jax.grad(session.task.loss))
-    for place in range(4):
-        arrays = jax.tree.leaves(gradient(x, job.read_lot(place)))
-        model.update([Push(arrays, read, place / 4, place)], 0, False)
+    for rank in range(4):
+        arrays = jax.tree.leaves(gradient(x, job.read_shard(rank)))
+        model.update([Push(arrays, read, rank / 4, rank)], 0, False)
     whole = jax.tree.leaves(gradient(x, session.data.batch_at(0)))
     for new, old, g in zip(model.leaves, read, whole, strict=True):
         np.testing.assert_allclose(new, old - 0.5 * np.asarray(g), atol=1e-14)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.helpers.carriers import start_ray
+from tests.helpers.transports import start_ray
 
 
 @pytest.fixture(scope="module")

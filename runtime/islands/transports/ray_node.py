@@ -1,6 +1,6 @@
 """The Ray actor that runs one member on a node.
 
-The member is a child of the actor, under a `ProcessCarrier`. So it is the same program
+The member is a child of the actor, under a `ProcessTransport`. It is the same program
 as on one machine, and somebody is left to say how it has ended.
 """
 
@@ -13,8 +13,8 @@ from pathlib import Path
 import ray
 
 from diamond.runtime.failures import format_reason
-from diamond.runtime.islands.carriers.processes import ProcessCarrier
-from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.transports.processes import ProcessTransport
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class MemberSpec:
     shared: Mapping[Path, bytes]
 
 
-class Island:
+class MemberActor:
     """Runs a member, which ends with this process. Calls come in several threads."""
 
     def __init__(self, member: int, spec: MemberSpec) -> None:
@@ -56,8 +56,10 @@ class Island:
         except OSError as error:
             return f"{error.filename}: {format_reason(error)}"
         os.environ.update(spec.environment)
-        self._carrier = ProcessCarrier(spec.arguments, spec.num_devices, spec.heartbeat)
-        self._running.enter_context(self._carrier).start(self._member)
+        self._transport = ProcessTransport(
+            spec.arguments, spec.num_devices, spec.heartbeat
+        )
+        self._running.enter_context(self._transport).start(self._member)
         return None
 
     def stop(self) -> None:
@@ -71,9 +73,9 @@ class Island:
 
     def send(self, message: Message) -> None:
         """Says something to the member."""
-        self._carrier.send(self._member, message)
+        self._transport.send(self._member, message)
 
     def receive(self) -> Message | str | None:
         """Returns what the member says, why it is lost, or None as a heartbeat."""
-        heard = self._carrier.receive(self._spec.heartbeat / 4)
-        return heard[1] if heard else self._carrier.lost().get(self._member)
+        heard = self._transport.receive(self._spec.heartbeat / 4)
+        return heard[1] if heard else self._transport.lost().get(self._member)

@@ -15,7 +15,7 @@ import jax
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.compat import compiler_options, dce_jaxpr
-from diamond.compiler.islands.cut import CutStep, Exchange
+from diamond.compiler.islands.split_jaxpr import CommunicateFn, SplitJaxpr
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.step.context import make_context
@@ -28,7 +28,7 @@ from diamond.compiler.step.task import Batch, Params, Task
 Half = Callable[..., Any]
 
 
-class StepPieces:
+class StepHalves:
     """The halves of the steps of a plan, compiled on first use.
 
     Args:
@@ -123,16 +123,18 @@ class StepPieces:
             donates: Whether the state is donated, if nothing crosses.
         """
         sizes = [(axis.name, axis.size) for axis in self.context.plan.axes]
-        cut: CutStep | None = None
+        cut: SplitJaxpr | None = None
         out_shapes: Any = None
 
-        def run(rank: int, exchange: Exchange, arrays: StateArrays, other: Any) -> Any:
+        def run(
+            rank: int, exchange: CommunicateFn, arrays: StateArrays, other: Any
+        ) -> Any:
             nonlocal cut, out_shapes
             leaves, tree = jax.tree.flatten((arrays, other))
             if cut is None:
                 specs = self.context.specs.state, find_specs(other)
                 in_specs = _list_specs(specs, (arrays, other))
-                shards = [
+                local_shapes = [
                     jax.ShapeDtypeStruct(
                         jax.NamedSharding(self._mesh, spec).shard_shape(leaf.shape),
                         leaf.dtype,
@@ -141,9 +143,9 @@ class StepPieces:
                 ]
                 # With the size that the outermost axis has in the plan, not the mesh.
                 trace = jax.make_jaxpr(body, axis_env=sizes, return_shape=True)
-                traced, out_shapes = trace(*jax.tree.unflatten(tree, shards))
+                traced, out_shapes = trace(*jax.tree.unflatten(tree, local_shapes))
                 are_used = [True] * len(traced.jaxpr.outvars)
-                cut = CutStep(
+                cut = SplitJaxpr(
                     dce_jaxpr(traced.jaxpr, are_used, instantiate=True)[0],
                     traced.consts,
                     in_specs,

@@ -18,18 +18,21 @@ from collections.abc import Mapping, Sequence
 from typing import Self
 
 from diamond.runtime.devices import LOCAL_DEVICES
-from diamond.runtime.islands import frames
-from diamond.runtime.islands.carriers.carrier import Inbox
-from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands import messages
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.transports.interface import Inbox
 from diamond.runtime.supervisor.blame import describe_exit
 from diamond.runtime.supervisor.workers import kill_process, start_process
 
-SOCKET, HEARTBEAT = "DIAMOND_TABLE_SOCKET", "DIAMOND_TABLE_HEARTBEAT"
-ALIVE = Message({"do": "live"})
+SOCKET_ENV, HEARTBEAT_ENV = (
+    "DIAMOND_COORDINATOR_SOCKET",
+    "DIAMOND_COORDINATOR_HEARTBEAT",
+)
+ALIVE = Message({"kind": "heartbeat"})
 # Seconds.
 START_TIMEOUT = 120.0  # for Python to start, before which there is no heartbeat
 EXIT_TIMEOUT = 5.0
-POLL = 0.25
+POLL_INTERVAL = 0.25
 
 
 class SocketLink:
@@ -49,11 +52,11 @@ class SocketLink:
     def send(self, message: Message) -> None:
         """See `Link`."""
         # Encoded here, so that a head which is no JSON fails where it was made.
-        self._outbox.put(frames.encode(message))
+        self._outbox.put(messages.encode(message))
 
     def receive(self) -> Message:
         """See `Link`."""
-        return frames.receive(self._connection)
+        return messages.receive(self._connection)
 
     def close(self) -> None:
         """Waits until all is sent or the other end is gone, and closes this one."""
@@ -67,18 +70,20 @@ class SocketLink:
                 try:
                     parts = self._outbox.get(timeout=self._pause)
                 except queue.Empty:
-                    parts = frames.encode(ALIVE)
+                    parts = messages.encode(ALIVE)
                 if parts is None:
                     return
                 while parts:  # frees each array once it is sent
                     self._connection.sendall(parts.pop(0))
 
 
-def connect_to_table(environment: Mapping[str, str]) -> contextlib.closing[SocketLink]:
+def connect_to_coordinator(
+    environment: Mapping[str, str],
+) -> contextlib.closing[SocketLink]:
     """Returns a member's link for a `with` block, by whose end all has been sent."""
-    connection = socket.socket(fileno=int(environment[SOCKET]))
+    connection = socket.socket(fileno=int(environment[SOCKET_ENV]))
     connection.set_inheritable(False)
-    link = SocketLink(connection, float(environment[HEARTBEAT]) / 4)
+    link = SocketLink(connection, float(environment[HEARTBEAT_ENV]) / 4)
     link.send(ALIVE)
     return contextlib.closing(link)
 
@@ -99,7 +104,7 @@ class _Member(threading.Thread):
         self._patience = max(heartbeat, START_TIMEOUT)
         self._connection, theirs = socket.socketpair()
         with theirs:
-            table = {SOCKET: str(theirs.fileno()), HEARTBEAT: str(heartbeat)}
+            table = {SOCKET_ENV: str(theirs.fileno()), HEARTBEAT_ENV: str(heartbeat)}
             self.process = start_process(
                 command, {**environment, **table}, str(number), [theirs.fileno()]
             )
@@ -111,8 +116,8 @@ class _Member(threading.Thread):
         reason = "has lost its connection"
         try:
             while True:
-                message = frames.receive(self._connection, self._wait_for_bytes)
-                if message.head != ALIVE.head:
+                message = messages.receive(self._connection, self._wait_for_bytes)
+                if message.header != ALIVE.header:
                     self._inbox.put(self._number, message)
         except TimeoutError:
             reason = f"was silent for {self._patience:g} s"
@@ -132,9 +137,9 @@ class _Member(threading.Thread):
     def _wait_for_bytes(self) -> None:
         # Polls are counted, and no clock is read: the time for which this process was
         # suspended is no silence of the member.
-        for _ in range(round(self._patience / POLL)):
+        for _ in range(round(self._patience / POLL_INTERVAL)):
             has_ended = self.process.poll() is not None
-            if self._readable.poll(1000 * POLL):
+            if self._readable.poll(1000 * POLL_INTERVAL):
                 self._patience = self._heartbeat
                 return
             if has_ended:
@@ -142,10 +147,10 @@ class _Member(threading.Thread):
         raise TimeoutError
 
 
-class ProcessCarrier:
+class ProcessTransport:
     """Starts members as processes, and ends them with the `with` block.
 
-    They have the environment that this process has when the carrier is made.
+    They have the environment that this process has when the transport is made.
 
     Args:
         arguments: Those of Python, which make it run a member.
@@ -155,11 +160,11 @@ class ProcessCarrier:
     """
 
     def __init__(
-        self, arguments: Sequence[str], devices_each: int, heartbeat: float
+        self, arguments: Sequence[str], devices_per_member: int, heartbeat: float
     ) -> None:
         self._command = [sys.executable, *arguments]
         self._environment = dict(os.environ)
-        self._devices_each, self._heartbeat = devices_each, heartbeat
+        self._devices_per_member, self._heartbeat = devices_per_member, heartbeat
         self._members: dict[int, _Member] = {}
         self._slots: dict[int, int] = {}  # which devices a member has
         self._inbox = Inbox()
@@ -174,11 +179,11 @@ class ProcessCarrier:
             member.join()
 
     def start(self, member: int) -> None:
-        """See `Carrier`."""
+        """See `Transport`."""
         slot = next(n for n in itertools.count() if n not in self._slots.values())
         self._slots[member] = slot
-        first = slot * self._devices_each
-        devices = ",".join(map(str, range(first, first + self._devices_each)))
+        first = slot * self._devices_per_member
+        devices = ",".join(map(str, range(first, first + self._devices_per_member)))
         environment = {**self._environment, LOCAL_DEVICES: devices}
         self._members[member] = _Member(
             member, self._command, environment, self._heartbeat, self._inbox
@@ -186,21 +191,21 @@ class ProcessCarrier:
         self._members[member].start()
 
     def send(self, member: int, message: Message) -> None:
-        """See `Carrier`."""
+        """See `Transport`."""
         if recipient := self._members.get(member):
             recipient.link.send(message)
 
     def receive(self, seconds: float) -> tuple[int, Message] | None:
-        """See `Carrier`."""
+        """See `Transport`."""
         return self._inbox.receive(seconds)
 
     def lost(self) -> dict[int, str]:
-        """See `Carrier`."""
+        """See `Transport`."""
         gone = self._inbox.lost()
         for member in gone:
             del self._members[member], self._slots[member]
         return gone
 
     def now(self) -> float:
-        """See `Carrier`."""
+        """See `Transport`."""
         return time.monotonic()

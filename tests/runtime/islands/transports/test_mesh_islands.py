@@ -12,8 +12,8 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.training.session import open_session
-from tests.helpers.carriers import TIMEOUT, list_processes, wait_until
 from tests.helpers.launching import is_there, launch, scheme_in
+from tests.helpers.transports import TIMEOUT, list_processes, wait_until
 
 pytestmark = pytest.mark.slow
 STEPS = 12

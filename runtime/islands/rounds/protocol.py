@@ -4,57 +4,57 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields
 from typing import Any
 
-from diamond.compiler.islands.crossing import Crossing
+from diamond.compiler.islands.collectives import Contribution
 from diamond.dsl.vocabulary import Quorum, Scheme
 from diamond.dsl.vocabulary.members import find_outer_replicas
-from diamond.runtime.islands.frames import Array, Message
+from diamond.runtime.islands.messages import Array, Message
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class RoundConfig:
     """What a table is set for.
 
     Attributes:
         num_places: Members of a full table.
-        least: The fewest members that may go on.
+        min_members: The fewest members that may go on.
         quorum: The members that suffice for a meeting, or None for all.
         grace: The most seconds that a quorum waits for the others.
         are_sites: Whether each place has examples of its own.
     """
 
-    num_places: int
-    least: int = 1
+    num_ranks: int
+    min_members: int = 1
     quorum: int | None = None
     grace: float = 0.0
-    are_sites: bool = False
+    is_partitioned: bool = False
 
     @property
-    def smallest_group(self) -> int:
+    def min_group_size(self) -> int:
         """The fewest members of a meeting."""
-        return min(self.least, self.quorum or self.least)
+        return min(self.min_members, self.quorum or self.min_members)
 
 
-def make_rules(scheme: Scheme, least: int) -> Rules:
+def make_round_config(scheme: Scheme, min_members: int) -> RoundConfig:
     """Returns the rules of a scheme, with the fewest members that go on."""
     redundancy = find_outer_replicas(scheme).redundancy
     quorum = redundancy if isinstance(redundancy, Quorum) else None
-    return Rules(
+    return RoundConfig(
         scheme.mesh[0].size,
-        least,
+        min_members,
         quorum=quorum.members if quorum else None,
         grace=quorum.grace if quorum else 0.0,
-        are_sites=getattr(scheme.data, "partition", None) is not None,
+        is_partitioned=getattr(scheme.data, "partition", None) is not None,
     )
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class Instruction:
     """What a member does next.
 
     Attributes:
         attempt: Names the group's attempt to meet.
         group: The places that are expected, with the own one, in order.
-        place: The member's own.
+        rank: The member's own.
         clock: Steps that the group has taken, by which exchanges are due.
         lots: The examples to train on, one a step.
         restores: Whether to go to the checkpoint of `step` first, or to the start.
@@ -70,32 +70,34 @@ class Order:
 
     attempt: int
     group: tuple[int, ...]
-    place: int
+    rank: int
     clock: int
-    lots: tuple[int, ...] = ()
+    shard_ids: tuple[int, ...] = ()
     restores: bool = False
     step: int = 0
-    reports: bool = False
+    sends_replica: bool = False
     newcomers: tuple[int, ...] = ()
-    adopts: bool = False
-    gives: bool = False
+    receives_state: bool = False
+    sends_state: bool = False
     evaluates: bool = False
     saves: bool = False
-    ends: bool = False
+    ends_run: bool = False
 
 
-def write_order(order: Order, arrays: Sequence[Array] = (), do: str = "go") -> Message:
+def encode_instruction(
+    instruction: Instruction, arrays: Sequence[Array] = (), kind: str = "train"
+) -> Message:
     """Returns an order as a message.
 
     Args:
-        order: The order.
+        instruction: The order.
         arrays: The mean of the copies, for who evaluates or saves.
-        do: `go`, or `regroup` for an exchange that begins again.
+        kind: `go`, or `regroup` for an exchange that begins again.
     """
-    return Message({"do": do, **asdict(order)}, arrays)
+    return Message({"kind": kind, **asdict(instruction)}, arrays)
 
 
-def read_order(message: Message) -> Order:
+def decode_instruction(message: Message) -> Instruction:
     """Returns the order that a message has.
 
     Example:
@@ -103,23 +105,28 @@ def read_order(message: Message) -> Order:
         >>> read_order(write_order(order)) == order
         True
     """
-    said = {each.name: message.head[each.name] for each in fields(Order)}
-    return Order(
-        **said | {name: tuple(said[name]) for name in ("group", "lots", "newcomers")}
+    said = {each.name: message.header[each.name] for each in fields(Instruction)}
+    return Instruction(
+        **said
+        | {name: tuple(said[name]) for name in ("group", "shard_ids", "newcomers")}
     )
 
 
-def write_crossings(head: dict[str, Any], crossings: Sequence[Crossing]) -> Message:
+def encode_contributions(
+    header: dict[str, Any], contributions: Sequence[Contribution]
+) -> Message:
     """Returns a message with one member's parts of collectives."""
-    kinds = [(each.kind, each.takes_max, each.pairs) for each in crossings]
-    return Message({**head, "crossings": kinds}, [each.operand for each in crossings])
+    kinds = [(each.kind, each.is_max, each.pairs) for each in contributions]
+    return Message(
+        {**header, "crossings": kinds}, [each.operand for each in contributions]
+    )
 
 
-def read_crossings(message: Message) -> list[Crossing]:
+def decode_contributions(message: Message) -> list[Contribution]:
     """Returns the parts of collectives that a message carries."""
     return [
-        Crossing(kind, array, takes_max, tuple(map(tuple, pairs)))
-        for (kind, takes_max, pairs), array in zip(
-            message.head["crossings"], message.arrays, strict=True
+        Contribution(kind, array, is_max, tuple(map(tuple, pairs)))
+        for (kind, is_max, pairs), array in zip(
+            message.header["crossings"], message.arrays, strict=True
         )
     ]

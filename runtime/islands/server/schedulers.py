@@ -8,10 +8,10 @@ from diamond.dsl.vocabulary.members import (
     count_batch_shards,
     find_outer_replicas,
 )
-from diamond.runtime.islands.ledger import Ledger
+from diamond.runtime.islands.ledger import ShardLedger
 
 
-class Pacing(Protocol):
+class Scheduler(Protocol):
     """A consistency rule in real time.
 
     Attributes:
@@ -24,26 +24,26 @@ class Pacing(Protocol):
     updates_per_step: int
     steps: int
 
-    def join(self, place: int) -> None:
+    def join(self, rank: int) -> None:
         """Notes that a place is taken."""
 
-    def deal(self, place: int) -> int | None:
+    def assign(self, rank: int) -> int | None:
         """Returns the lot that a place trains next, or None if it has to wait."""
 
-    def accept(self, place: int, version: int) -> bool:
+    def accept(self, rank: int, version: int) -> bool:
         """Returns whether the push of a place counts, given the version it has read."""
 
     def complete(self) -> bool:
         """Returns whether the pushes that count make an update, and counts that."""
 
-    def lose(self, place: int) -> None:
+    def remove_member(self, rank: int) -> None:
         """Takes back what a place was dealt."""
 
     def stop(self) -> None:
         """Lets the run end with the steps that are begun."""
 
 
-class EachAlone:
+class AsyncScheduler:
     """Each push is an update: `asynchronous`, `hogwild` and `stale_synchronous`.
 
     Args:
@@ -56,36 +56,36 @@ class EachAlone:
 
     def __init__(
         self,
-        ledger: Ledger,
-        num_places: int,
+        ledger: ShardLedger,
+        num_ranks: int,
         max_staleness: int | None = None,
         bound: int | None = None,
     ) -> None:
         self._ledger, self._max_staleness, self._bound = ledger, max_staleness, bound
-        self.version, self.updates_per_step = ledger.step * num_places, num_places
-        self.steps = ledger.step + ledger.num_left // num_places
+        self.version, self.updates_per_step = ledger.step * num_ranks, num_ranks
+        self.steps = ledger.step + ledger.num_remaining // num_ranks
         self._clocks: dict[int, int] = {}
 
-    def join(self, place: int) -> None:
+    def join(self, rank: int) -> None:
         """See `Pacing`."""
         # Level with the slowest, so that nobody waits while it catches up.
-        self._clocks[place] = min(self._clocks.values(), default=0)
+        self._clocks[rank] = min(self._clocks.values(), default=0)
 
-    def deal(self, place: int) -> int | None:
+    def assign(self, rank: int) -> int | None:
         """See `Pacing`."""
-        if not self._ledger.num_left or self._is_ahead(place):
+        if not self._ledger.num_remaining or self._is_ahead(rank):
             return None
-        return self._ledger.deal([place], 1)[place][0]
+        return self._ledger.assign([rank], 1)[rank][0]
 
-    def accept(self, place: int, version: int) -> bool:
+    def accept(self, rank: int, version: int) -> bool:
         """See `Pacing`."""
         age = (self.version - version) // self.updates_per_step
         if self._max_staleness is not None and age > self._max_staleness:
-            self._ledger.take_back(place)
+            self._ledger.revoke(rank)
             return False
-        assert not self._is_ahead(place), "an update beyond the bound on staleness"
-        self._ledger.finish(place)
-        self._clocks[place] += 1
+        assert not self._is_ahead(rank), "an update beyond the bound on staleness"
+        self._ledger.finish(rank)
+        self._clocks[rank] += 1
         return True
 
     def complete(self) -> bool:
@@ -93,21 +93,21 @@ class EachAlone:
         self.version += 1
         return True
 
-    def lose(self, place: int) -> None:
+    def remove_member(self, rank: int) -> None:
         """See `Pacing`."""
-        self._ledger.take_back(place)
-        self._clocks.pop(place, None)
+        self._ledger.revoke(rank)
+        self._clocks.pop(rank, None)
 
     def stop(self) -> None:
         """See `Pacing`."""
         self.steps = self._ledger.close()
 
-    def _is_ahead(self, place: int) -> bool:
-        lead = self._clocks[place] - min(self._clocks.values())
+    def _is_ahead(self, rank: int) -> bool:
+        lead = self._clocks[rank] - min(self._clocks.values())
         return self._bound is not None and lead > self._bound
 
 
-class AllTogether:
+class SyncScheduler:
     """An update has the shares of one batch: `synchronous`, also `coded`.
 
     Args:
@@ -127,23 +127,23 @@ class AllTogether:
         repeats: int = 1,
         backup: int = 0,
         *,
-        are_sites: bool = False,
+        is_partitioned: bool = False,
     ) -> None:
         self.version, self.steps = steps.start, steps.stop
         self._num_shares, self._repeats = num_shares, repeats
-        self._backup, self._are_sites = backup, are_sites
+        self._backup, self._is_partitioned = backup, is_partitioned
         self._dealt: dict[int, int] = {}  # place -> share, in this step
         self._pushed: set[int] = set()
         self._present: set[int] = set()
 
-    def join(self, place: int) -> None:
+    def join(self, rank: int) -> None:
         """See `Pacing`."""
-        self._present.add(place)
+        self._present.add(rank)
 
-    def deal(self, place: int) -> int | None:
+    def assign(self, rank: int) -> int | None:
         """See `Pacing`."""
-        shares = [place // self._repeats]
-        if not self._are_sites:  # after its own, those that have nobody left
+        shares = [rank // self._repeats]
+        if not self._is_partitioned:  # after its own, those that have nobody left
             taken = {p // self._repeats for p in self._present} | {
                 *self._dealt.values()
             }
@@ -151,12 +151,12 @@ class AllTogether:
         share = next((s for s in shares if s not in self._pushed), None)
         if share is None or self.version >= self.steps:
             return None
-        self._dealt[place] = share
+        self._dealt[rank] = share
         return self.version * self._num_shares + share
 
-    def accept(self, place: int, version: int) -> bool:
+    def accept(self, rank: int, version: int) -> bool:
         """See `Pacing`."""
-        share = self._dealt.pop(place, None)
+        share = self._dealt.pop(rank, None)
         if share is None or share in self._pushed:
             return False
         assert version == self.version, "an update with a gradient of another step"
@@ -165,31 +165,31 @@ class AllTogether:
 
     def complete(self) -> bool:
         """See `Pacing`."""
-        has_all_sites = self._are_sites and self._pushed >= self._present
+        has_all_sites = self._is_partitioned and self._pushed >= self._present
         if len(self._pushed) < self._num_shares - self._backup and not has_all_sites:
             return False
         self.version, self._dealt, self._pushed = self.version + 1, {}, set()
         return True
 
-    def lose(self, place: int) -> None:
+    def remove_member(self, rank: int) -> None:
         """See `Pacing`."""
-        self._present.remove(place)
-        self._dealt.pop(place, None)
+        self._present.remove(rank)
+        self._dealt.pop(rank, None)
 
     def stop(self) -> None:
         """See `Pacing`."""
         self.steps, self._dealt = self.version, {}
 
 
-def make_pacing(scheme: Scheme, start: int) -> Pacing:
+def make_scheduler(scheme: Scheme, start: int) -> Scheduler:
     """Returns the pacing of a scheme that goes on from a step."""
     block, size = find_outer_replicas(scheme), scheme.mesh[0].size
     steps = max(scheme.train.steps, start)
-    are_sites = getattr(scheme.data, "partition", None) is not None
+    is_partitioned = getattr(scheme.data, "partition", None) is not None
     rule: Any = block.consistency
     if isinstance(rule, STALE_RULES):
-        return EachAlone(
-            Ledger(size, steps, start, are_sites=are_sites),
+        return AsyncScheduler(
+            ShardLedger(size, steps, start, is_partitioned=is_partitioned),
             size,
             getattr(rule, "max_staleness", None),
             getattr(rule, "bound", None),
@@ -198,6 +198,10 @@ def make_pacing(scheme: Scheme, start: int) -> Pacing:
         count_batch_shards(scheme),
         getattr(block.centralization, "backup", 0),
     )
-    return AllTogether(
-        range(start, steps), num_shares, size // num_shares, backup, are_sites=are_sites
+    return SyncScheduler(
+        range(start, steps),
+        num_shares,
+        size // num_shares,
+        backup,
+        is_partitioned=is_partitioned,
     )

@@ -1,4 +1,4 @@
-"""In simulated time, what the table hears and when is a function of the seed."""
+"""In simulated time, the seed determines the order and times of all messages."""
 
 import random
 import time
@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
-from diamond.runtime.islands.carriers.threads import ThreadCarrier
-from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.transports.threads import ThreadTransport
 
 
 def converse(until=3.0, **options):
@@ -21,14 +21,14 @@ def converse(until=3.0, **options):
             link.send(Message({}))
             link.receive()
 
-    with ThreadCarrier(ask, **options) as carrier:
+    with ThreadTransport(ask, **options) as transport:
         for member in range(3):
-            carrier.start(member)
-        while carrier.now() < until:
-            if said := carrier.receive(0.05):
-                heard.append((carrier.now(), said[0], "asks"))
-                carrier.send(*said)
-            heard += [(carrier.now(), *loss) for loss in carrier.lost().items()]
+            transport.start(member)
+        while transport.now() < until:
+            if said := transport.receive(0.05):
+                heard.append((transport.now(), said[0], "asks"))
+                transport.send(*said)
+            heard += [(transport.now(), *loss) for loss in transport.lost().items()]
     return heard, turns
 
 
@@ -52,8 +52,8 @@ def test_a_member_is_killed_at_its_time_and_the_others_keep_theirs():
 
 
 def test_a_deadlock_fails_and_does_not_hang():
-    with ThreadCarrier(lambda member, link: link.receive(), seed=0) as carrier:
-        carrier.start(0)
+    with ThreadTransport(lambda member, link: link.receive(), seed=0) as transport:
+        transport.start(0)
         with pytest.raises(AssertionError, match="wait for each other"):
             for _ in range(100):
-                carrier.receive(60.0)
+                transport.receive(60.0)

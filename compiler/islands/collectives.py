@@ -17,7 +17,7 @@ Array = np.ndarray[Any, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Crossing:
+class Contribution:
     """One member's part in a collective.
 
     Attributes:
@@ -30,11 +30,11 @@ class Crossing:
 
     kind: CollectiveKind
     operand: Array
-    takes_max: bool = False
+    is_max: bool = False
     pairs: Pairs = ()
 
 
-def answer(crossings: Sequence[Crossing]) -> list[Array]:
+def evaluate_collective(contributions: Sequence[Contribution]) -> list[Array]:
     """Returns what each member gets, given the parts of all in the order of ranks.
 
     An all-reduce adds in this order, so that all get equal bits, and the same ones when
@@ -51,11 +51,11 @@ def answer(crossings: Sequence[Crossing]) -> list[Array]:
         >>> answer(parts)[0]
         array([2., 2.], dtype=float32)
     """
-    first, operands = crossings[0], [crossing.operand for crossing in crossings]
+    first, operands = contributions[0], [crossing.operand for crossing in contributions]
     if first.kind == "all-reduce":
         total = operands[0]
         for operand in operands[1:]:
-            total = np.maximum(total, operand) if first.takes_max else total + operand
+            total = np.maximum(total, operand) if first.is_max else total + operand
         return [total] * len(operands)
     if first.kind == "all-gather":
         return [np.stack(operands)] * len(operands)

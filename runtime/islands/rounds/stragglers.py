@@ -7,7 +7,7 @@ from statistics import median
 NUM_GAPS, NUM_PACES = 9, 3  # that are remembered
 
 
-class Patience:
+class StragglerPolicy:
     """Times rounds and members.
 
     Args:

@@ -6,18 +6,18 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 from diamond.runtime.failures import ChildExitError, RunError
-from diamond.runtime.islands.carriers.carrier import Carrier
-from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.transports.interface import Transport
 
-POLL = 0.05  # seconds between two looks for lost members
+POLL_INTERVAL = 0.05  # seconds between two looks for lost members
 # Seconds after which a run begins without members that do not come, if it may.
-BEGIN_PATIENCE = 60.0
+STARTUP_GRACE = 60.0
 MAX_PAUSE = 60.0  # seconds before a member is started, if others have failed to start
 REPORTS = ("running", "measured", "saved")
 LOST, TICK, STOP = "lost", "tick", "stop"
 
 Replies = list[tuple[int, Message]]
-Note = Callable[[dict[str, Any]], None]
+LogEventFn = Callable[[dict[str, Any]], None]
 
 
 class Coordinator(Protocol):
@@ -34,7 +34,7 @@ class Coordinator(Protocol):
     def receive(self, member: int, message: Message, now: float) -> Replies:
         """Takes what a member says, and returns the replies that are due."""
 
-    def lose(self, member: int, now: float) -> Replies:
+    def remove_member(self, member: int, now: float) -> Replies:
         """Goes on without a member that is gone."""
 
     def tick(self, now: float) -> Replies:
@@ -44,11 +44,11 @@ class Coordinator(Protocol):
         """Lets the run end, and be saved, as soon as that loses nothing."""
 
 
-class Input(NamedTuple):
+class CoordinatorInput(NamedTuple):
     """What a coordinator is told.
 
     Attributes:
-        now: When, on the carrier's clock.
+        now: When, on the transport's clock.
         kind: The kind of message, or `LOST`, `TICK` or `STOP`.
         member: Who speaks, or is lost.
         num_bytes: Those of the message's arrays.
@@ -61,7 +61,10 @@ class Input(NamedTuple):
 
 
 def deliver(
-    coordinator: Coordinator, carrier: Carrier, told: Input, message: Message | None
+    coordinator: Coordinator,
+    transport: Transport,
+    told: CoordinatorInput,
+    message: Message | None,
 ) -> None:
     """Tells a coordinator something, and sends its replies."""
     if told.kind == STOP:
@@ -69,18 +72,18 @@ def deliver(
     if message is not None:
         replies = coordinator.receive(told.member, message, told.now)
     elif told.kind == LOST:
-        replies = coordinator.lose(told.member, told.now)
+        replies = coordinator.remove_member(told.member, told.now)
     else:
         replies = coordinator.tick(told.now)
     for member, reply in replies:
-        carrier.send(member, reply)
+        transport.send(member, reply)
 
 
-def drive(
+def run_event_loop(
     coordinator: Coordinator,
-    carrier: Carrier,
+    transport: Transport,
     num_members: int,
-    note: Note,
+    note: LogEventFn,
     *,
     should_stop: Callable[[], bool] = lambda: False,
     max_restarts: int = 3,
@@ -89,7 +92,7 @@ def drive(
 
     Args:
         coordinator: The table or the server.
-        carrier: What starts members, and brings their messages.
+        transport: What starts members, and brings their messages.
         num_members: Members to keep alive, with those that wait for a place.
         note: Is told what members report, why they are lost, and each `Input`, by which
             a run is replayed.
@@ -103,25 +106,27 @@ def drive(
 
     def tell(kind: str, member: int = -1, message: Message | None = None) -> None:
         num_bytes = sum(array.nbytes for array in message.arrays) if message else 0
-        told = Input(carrier.now(), kind, member, num_bytes)
+        told = CoordinatorInput(transport.now(), kind, member, num_bytes)
         note({"event": "heard", **told._asdict()})
-        deliver(coordinator, carrier, told, message)
+        deliver(coordinator, transport, told, message)
 
-    numbers, starts = itertools.count(), [carrier.now()] * num_members
+    numbers, starts = itertools.count(), [transport.now()] * num_members
     ready: set[int] = set()  # have compiled, and live
     farthest, num_failed, pause, is_stopping = coordinator.step, 0, 0.0, False
     has_trained = False
     while True:
-        while starts and starts[0] <= carrier.now():
+        while starts and starts[0] <= transport.now():
             heapq.heappop(starts)
-            carrier.start(next(numbers))
+            transport.start(next(numbers))
         if should_stop() and not is_stopping:
             is_stopping = True
             tell(STOP)
-        if heard := carrier.receive(min(coordinator.deadline - carrier.now(), POLL)):
+        if heard := transport.receive(
+            min(coordinator.deadline - transport.now(), POLL_INTERVAL)
+        ):
             member, message = heard
-            details = dict(message.head)
-            said = details.pop("do")
+            details = dict(message.header)
+            said = details.pop("kind")
             if said == "end":
                 note({"event": "ended", "member": member})
                 return
@@ -134,13 +139,15 @@ def drive(
             elif member in ready or not has_trained:
                 # Else its host is at fault, since others have started: it is only lost.
                 raise ChildExitError(details["reason"], details["code"])
-        if carrier.now() >= coordinator.deadline:
+        if transport.now() >= coordinator.deadline:
             tell(TICK)
         # Steps that are taken again from a checkpoint are no progress.
         if coordinator.step > farthest:
             farthest, num_failed, has_trained = coordinator.step, 0, True
-        for member, reason in carrier.lost().items():
-            heapq.heappush(starts, carrier.now() + (0.0 if member in ready else pause))
+        for member, reason in transport.lost().items():
+            heapq.heappush(
+                starts, transport.now() + (0.0 if member in ready else pause)
+            )
             if member not in ready:
                 pause = min(max(2 * pause, 1.0), MAX_PAUSE if has_trained else 1.0)
             # A host that cannot start a member does not end those that train.

@@ -16,8 +16,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple, Self
 
-from diamond.runtime.islands.carriers.carrier import Link
-from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.transports.interface import Link
 
 PACE = 0.1  # simulated seconds for a message
 DEADLOCK = 3600.0  # simulated seconds in which nothing was on its way
@@ -32,14 +32,14 @@ class _Arrival(NamedTuple):
 
 
 class _Link(NamedTuple):
-    carrier: "ThreadCarrier"
+    transport: "ThreadTransport"
     member: int
 
     def send(self, message: Message) -> None:
-        self.carrier._say(self.member, message)
+        self.transport._say(self.member, message)
 
     def receive(self) -> Message:
-        return self.carrier._hear(self.member)
+        return self.transport._hear(self.member)
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ class _Member:
     is_lost: bool = False
 
 
-class ThreadCarrier:
+class ThreadTransport:
     """Runs members as threads; a `with` block ends them.
 
     Args:
@@ -67,11 +67,11 @@ class ThreadCarrier:
 
     Example:
         >>> def greet(member, link):
-        ...     link.send(Message({"do": "greet"}))
-        >>> with ThreadCarrier(greet, seed=0, paces={0: 600.0}) as carrier:
-        ...     carrier.start(0)
-        ...     carrier.receive(60.0), carrier.now(), carrier.receive(900.0)
-        (None, 60.0, (0, Message(head={'do': 'greet'}, arrays=())))
+        ...     link.send(Message({"kind": "greet"}))
+        >>> with ThreadTransport(greet, seed=0, paces={0: 600.0}) as transport:
+        ...     transport.start(0)
+        ...     transport.receive(60.0), transport.now(), transport.receive(900.0)
+        (None, 60.0, (0, Message(header={'kind': 'greet'}, arrays=())))
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class ThreadCarrier:
             state.thread.join()
 
     def start(self, member: int) -> None:
-        """See `Carrier`."""
+        """See `Transport`."""
         thread = threading.Thread(
             target=self._run_member,
             args=(member,),
@@ -118,14 +118,14 @@ class ThreadCarrier:
             self._wake(member)
 
     def send(self, member: int, message: Message) -> None:
-        """See `Carrier`."""
+        """See `Transport`."""
         with self._changed:
             if not self._members[member].is_lost:
                 self._members[member].inbox.append(message)
                 self._wake(member)
 
     def receive(self, seconds: float) -> tuple[int, Message] | None:
-        """See `Carrier`."""
+        """See `Transport`."""
         with self._changed:
             if not self._wait_for_arrival(max(seconds, 0.0)):
                 return None
@@ -136,13 +136,13 @@ class ThreadCarrier:
             return None
 
     def lost(self) -> dict[int, str]:
-        """See `Carrier`."""
+        """See `Transport`."""
         with self._changed:
             gone, self._gone = self._gone, {}
         return gone
 
     def now(self) -> float:
-        """See `Carrier`."""
+        """See `Transport`."""
         return time.monotonic() if self._seed is None else self._time
 
     def kill(self, member: int) -> None:
@@ -159,7 +159,7 @@ class ThreadCarrier:
             self._time = self._last_arrival = self._arrivals[0].time
             return True
         is_stuck = not self._arrivals and self._time > self._last_arrival + DEADLOCK
-        assert not is_stuck, "the table and all members wait for each other"
+        assert not is_stuck, "the coordinator and all members wait for each other"
         self._time += seconds
         return False
 
@@ -196,7 +196,7 @@ class ThreadCarrier:
         with self._changed:
             state = self._members[member]
             if state.is_lost:
-                raise ConnectionError("the table is gone")
+                raise ConnectionError("the coordinator is gone")
             state.clock = max(state.clock, self.now())
             if self._seed is not None:
                 pace = self._paces.get(member, PACE)
@@ -211,5 +211,5 @@ class ThreadCarrier:
                 self._changed.notify_all()
                 self._changed.wait_for(lambda: not state.is_waiting)
             if state.is_lost:
-                raise ConnectionError("the table is gone")
+                raise ConnectionError("the coordinator is gone")
             return state.inbox.popleft()

@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-from tests.helpers.carriers import (
+from tests.helpers.launching import is_there, scheme_in
+from tests.helpers.transports import (
     TIMEOUT,
     ask,
     hear,
@@ -17,7 +18,6 @@ from tests.helpers.carriers import (
     wait_for_loss,
     wait_until,
 )
-from tests.helpers.launching import is_there, scheme_in
 
 pytestmark = pytest.mark.slow
 SCHEME = """\
@@ -29,17 +29,17 @@ replicas over site { }
 
 
 def test_members_are_spread_over_the_nodes(cluster):
-    with cluster.carry() as carrier:
-        assert len({os.getsid(member["pid"]) for member in start(carrier, 0, 1)}) == 2
+    with cluster.make_transport() as transport:
+        assert len({os.getsid(member["pid"]) for member in start(transport, 0, 1)}) == 2
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_lost_actor_takes_its_member_with_it_and_frees_its_node(cluster, number):
-    with cluster.carry(heartbeat=8, resources={"CPU": 4}) as carrier:
-        member, _ = start(carrier, 0, 1)
+    with cluster.make_transport(heartbeat=8, resources={"CPU": 4}) as transport:
+        member, _ = start(transport, 0, 1)
         os.kill(member["parent"], number)
-        assert "its Ray actor" in wait_for_loss(carrier)[0][0]
-        start(carrier, 2)
+        assert "its Ray actor" in wait_for_loss(transport)[0][0]
+        start(transport, 2)
         wait_until(lambda: not is_there(member["pid"]))
 
 
@@ -47,36 +47,38 @@ def test_a_lost_actor_takes_its_member_with_it_and_frees_its_node(cluster, numbe
 def test_the_successor_of_a_lost_node_waits_aloud_for_another(cluster, number):
     notes, options = [], ["--num-cpus=1", f'--resources={{"{number.name}": 1}}']
     node = cluster.add_node(*options)
-    with cluster.carry(8, resources={number.name: 1}, note=notes.append) as carrier:
-        start(carrier, 0)
+    with cluster.make_transport(
+        8, resources={number.name: 1}, note=notes.append
+    ) as transport:
+        start(transport, 0)
         assert signal_node(node, number)
-        assert "its Ray actor" in wait_for_loss(carrier)[0][0]
-        carrier.start(1)
+        assert "its Ray actor" in wait_for_loss(transport)[0][0]
+        transport.start(1)
         told = f"member 1 waits for a node: it needs CPU=1,{number.name}=1"
         wait_until(lambda: told in notes[-1])
         other = cluster.add_node(*options)
-        assert os.getsid(hear(carrier)[1].head["pid"]) == other
+        assert os.getsid(hear(transport)[1].header["pid"]) == other
 
 
 def test_each_member_has_gpus_of_its_own(cluster, monkeypatch):
     cluster.add_node("--num-cpus=4", "--num-gpus=4")  # Ray takes our word for it
     monkeypatch.delenv("JAX_PLATFORMS")
-    with cluster.carry(devices_each=2) as carrier:
-        start(carrier, 0, 1)
+    with cluster.make_transport(devices_per_member=2) as transport:
+        start(transport, 0, 1)
         name = "CUDA_VISIBLE_DEVICES"
-        seen = {ask(carrier, m, do="look up", name=name)["value"] for m in (0, 1)}
+        seen = {ask(transport, m, kind="look up", name=name)["value"] for m in (0, 1)}
     assert seen == {"0,1", "2,3"}
 
 
 def test_a_node_must_see_the_same_files(cluster, tmp_path):
     file = scheme_in(tmp_path, SCHEME)
-    with cluster.carry(shared=[file]) as carrier:
+    with cluster.make_transport(shared=[file]) as transport:
         file.write_text("another")
-        carrier.start(0)
-        assert f"{file} is not the file" in wait_for_loss(carrier)[0][0]
+        transport.start(0)
+        assert f"{file} is not the file" in wait_for_loss(transport)[0][0]
         file.unlink()
-        carrier.start(1)
-        assert f"{file}: no such file" in wait_for_loss(carrier)[0][1]
+        transport.start(1)
+        assert f"{file}: no such file" in wait_for_loss(transport)[0][1]
 
 
 def read_refusal(folder, address, **variables):

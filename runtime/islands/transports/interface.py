@@ -8,7 +8,7 @@ import faulthandler
 import queue
 from typing import NamedTuple, Protocol
 
-from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands.messages import Message
 
 
 class Link(Protocol):
@@ -21,11 +21,11 @@ class Link(Protocol):
         """Waits for what the table says.
 
         Raises:
-            ConnectionError: If the table is gone.
+            ConnectionError: If the coordinator is gone.
         """
 
 
-class WatchedLink(NamedTuple):
+class WatchdogLink(NamedTuple):
     """Ends the process of a member that works for too long on what it was told.
 
     Its heartbeat comes from another thread, and goes on while a device or a disk hangs.
@@ -47,7 +47,7 @@ class WatchedLink(NamedTuple):
         return message
 
 
-class Carrier(Protocol):
+class Transport(Protocol):
     """Starts members, each with a number of its own, and talks to them."""
 
     def start(self, member: int) -> None:
@@ -78,7 +78,7 @@ class Inbox:
         >>> inbox.put(3, Message({}))
         >>> inbox.put(3, "has ended")
         >>> inbox.lost(), inbox.receive(0), inbox.receive(0), inbox.lost()
-        ({}, (3, Message(head={}, arrays=())), None, {3: 'has ended'})
+        ({}, (3, Message(header={}, arrays=())), None, {3: 'has ended'})
     """
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class Inbox:
         self._heard.put((member, content))
 
     def receive(self, seconds: float) -> tuple[int, Message] | None:
-        """See `Carrier`."""
+        """See `Transport`."""
         try:
             member, content = self._heard.get(timeout=max(seconds, 0.0))
         except queue.Empty:
@@ -101,6 +101,6 @@ class Inbox:
         return None
 
     def lost(self) -> dict[int, str]:
-        """See `Carrier`."""
+        """See `Transport`."""
         gone, self._gone = self._gone, {}
         return gone

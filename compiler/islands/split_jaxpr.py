@@ -23,12 +23,12 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.compat import compiler_options, inner_jaxprs, run_jaxpr
-from diamond.compiler.islands.crossing import Array, Crossing
+from diamond.compiler.islands.collectives import Array, Contribution
 from diamond.compiler.plan import CollectiveKind
 from diamond.compiler.step.state import add_dims, drop_dims
 
 # (whether these are a step's last collectives, a member's parts) -> what it gets.
-Exchange = Callable[[bool, Sequence[Crossing]], Sequence[Array]]
+CommunicateFn = Callable[[bool, Sequence[Contribution]], Sequence[Array]]
 
 _KINDS: dict[str, CollectiveKind] = {
     "psum": "all-reduce",
@@ -42,7 +42,7 @@ _KINDS: dict[str, CollectiveKind] = {
 _POOLING = {"psum", "pmax", "all_gather"}
 
 
-class Piece(NamedTuple):
+class Segment(NamedTuple):
     """What a member computes between two meetings.
 
     Attributes:
@@ -60,7 +60,7 @@ class Piece(NamedTuple):
     collectives: Sequence[JaxprEqn] = ()
 
 
-class CutStep:
+class SplitJaxpr:
     """A step in pieces, each of which is compiled on first use.
 
     Args:
@@ -103,10 +103,10 @@ class CutStep:
             inputs = [*body.invars, *(v for v in inputs if v not in self._arguments)]
             donated = tuple(range(num_donated))
         run = self._compile(equations, inputs, body.outvars, out_specs, donated)
-        self._pieces.append(Piece(run, inputs))
+        self._pieces.append(Segment(run, inputs))
 
     def __call__(
-        self, arguments: Sequence[Any], rank: int, exchange: Exchange | None
+        self, arguments: Sequence[Any], rank: int, exchange: CommunicateFn | None
     ) -> Sequence[Any]:
         """Takes the step.
 
@@ -138,7 +138,7 @@ class CutStep:
         self,
         collectives: Sequence[JaxprEqn],
         sent: dict[Var, Any],
-        exchange: Callable[[Sequence[Crossing]], Sequence[Array]],
+        exchange: Callable[[Sequence[Contribution]], Sequence[Array]],
     ) -> dict[Var, Array]:
         parts = [
             (equation, operand, result)
@@ -189,7 +189,7 @@ class CutStep:
         computed: dict[int, list[JaxprEqn]],
         crossing: dict[int, list[JaxprEqn]],
         level: int,
-    ) -> Piece:
+    ) -> Segment:
         """Returns the piece that computes what has a level, before a meeting."""
         equations, collectives = computed[level], crossing[level]
         later = [e for n in computed if n > level for e in computed[n]]
@@ -199,7 +199,7 @@ class CutStep:
         sent = list(dict.fromkeys(v for e in collectives for v in _variables(e.invars)))
         inputs = _find_inputs(equations, sent)
         run = self._compile(equations, inputs, [*kept, *sent])
-        return Piece(run, inputs, kept, sent, collectives)
+        return Segment(run, inputs, kept, sent, collectives)
 
     def _compile(
         self,
@@ -262,7 +262,7 @@ class CutStep:
         }
 
 
-def make_crossing(equation: JaxprEqn, operand: Array, num_dims: int) -> Crossing:
+def make_crossing(equation: JaxprEqn, operand: Array, num_dims: int) -> Contribution:
     """Returns one member's part in a traced collective.
 
     Args:
@@ -279,10 +279,10 @@ def make_crossing(equation: JaxprEqn, operand: Array, num_dims: int) -> Crossing
             shape = operand.shape
             operand = operand.reshape(*shape[:dim], size, -1, *shape[dim + 1 :])
         operand = np.moveaxis(operand, dim, 0)
-    return Crossing(
+    return Contribution(
         _KINDS[name],
         operand,
-        takes_max=name == "pmax",
+        is_max=name == "pmax",
         pairs=tuple(params.get("perm", ())),
     )
 

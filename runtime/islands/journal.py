@@ -25,7 +25,7 @@ from diamond.runtime.training.run_folder import RunFolder
 LOG_EVERY = 10  # steps
 
 
-class Record:
+class Journal:
     """The events and metrics of a run.
 
     Attributes:
@@ -119,7 +119,9 @@ class Record:
 
 
 @contextlib.contextmanager
-def open_record(run: RunFolder, scheme: Scheme, progress: Progress) -> Iterator[Record]:
+def open_journal(
+    run: RunFolder, scheme: Scheme, progress: Progress
+) -> Iterator[Journal]:
     """Opens the logs of a run, to go on after its newest checkpoint.
 
     Raises:
@@ -129,7 +131,7 @@ def open_record(run: RunFolder, scheme: Scheme, progress: Progress) -> Iterator[
     with MetricsLog(run.metrics, start) as log:
         events = _open_events(run, os.O_WRONLY | os.O_APPEND | os.O_CREAT, "a")
         try:
-            yield Record(
+            yield Journal(
                 scheme, events, log, progress, log.sent_bytes[scheme.mesh[0].name]
             )
         finally:

@@ -15,7 +15,7 @@ import numpy as np
 
 Array = np.ndarray[Any, Any]
 
-MAX_HEAD = 16 * 2**20  # bytes
+MAX_HEADER_BYTES = 16 * 2**20  # bytes
 _LENGTH = struct.Struct("!I")
 
 
@@ -28,7 +28,7 @@ class Message:
         arrays: What is carried.
     """
 
-    head: dict[str, Any]
+    header: dict[str, Any]
     arrays: Sequence[Array] = field(default=())
 
 
@@ -37,14 +37,14 @@ def encode(message: Message) -> list[memoryview]:
 
     Example:
         >>> a, b = socket.socketpair()
-        >>> a.sendall(b"".join(encode(Message({"do": "meet"}, [np.arange(3)]))))
+        >>> a.sendall(b"".join(encode(Message({"kind": "meet"}, [np.arange(3)]))))
         >>> receive(b)
-        Message(head={'do': 'meet'}, arrays=[array([0, 1, 2])])
+        Message(header={'kind': 'meet'}, arrays=[array([0, 1, 2])])
     """
     arrays = [np.asarray(array, order="C") for array in message.arrays]
     shapes = [[array.dtype.name, array.shape] for array in arrays]
-    head = json.dumps([message.head, shapes]).encode()
-    return [memoryview(_LENGTH.pack(len(head)) + head), *map(_view_bytes, arrays)]
+    header = json.dumps([message.header, shapes]).encode()
+    return [memoryview(_LENGTH.pack(len(header)) + header), *map(_view_bytes, arrays)]
 
 
 def receive(
@@ -71,10 +71,10 @@ def receive(
         return buffer
 
     [size] = _LENGTH.unpack(fill(memoryview(bytearray(_LENGTH.size))))
-    if size > MAX_HEAD:
+    if size > MAX_HEADER_BYTES:
         raise ConnectionError("this is no message")
     try:
-        head, shapes = json.loads(bytes(fill(memoryview(bytearray(size)))))
+        header, shapes = json.loads(bytes(fill(memoryview(bytearray(size)))))
         arrays = [
             np.empty(shape, getattr(ml_dtypes, name, name)) for name, shape in shapes
         ]
@@ -82,7 +82,7 @@ def receive(
             fill(_view_bytes(array))  # which NumPy refuses for arrays of objects
     except (ValueError, TypeError) as error:
         raise ConnectionError("this is no message") from error
-    return Message(head, arrays)
+    return Message(header, arrays)
 
 
 def _view_bytes(array: Array) -> memoryview:

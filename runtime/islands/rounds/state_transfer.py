@@ -10,13 +10,13 @@ from diamond.compiler.exchange.compression.dgc import DgcState
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.runtime.checkpoints import leaves, resize
-from diamond.runtime.islands.frames import Array
+from diamond.runtime.islands.messages import Array
 
 # The fields of rules and codecs that are about one member's own values.
 _DRIFTS, _RESIDUALS = {"correction"}, {"lost", "worker", "server"}
 
 
-def read_agreed(state: State, axis: str) -> list[Array]:
+def export_shared_state(state: State, axis: str) -> list[Array]:
     """Returns the arrays that a member takes over from another one, on the host."""
     own = _find_own(state, axis, with_residuals=True)
     # Copied, since the next step overwrites them while they are sent.
@@ -25,14 +25,14 @@ def read_agreed(state: State, axis: str) -> list[Array]:
     ]
 
 
-def adopt_state(state: State, axis: str, agreed: Sequence[Array]) -> State:
+def import_shared_state(state: State, axis: str, agreed: Sequence[Array]) -> State:
     """Returns a member's state with the arrays of another one's `read_agreed`."""
     own = _find_own(state, axis, with_residuals=True)
     names = [name for name in leaves.to_arrays(state) if name not in own]
     return _replace_arrays(state, dict(zip(names, agreed, strict=True)))
 
 
-def clear_own(state: State, axis: str, *, with_residuals: bool) -> State:
+def reset_private_state(state: State, axis: str, *, with_residuals: bool) -> State:
     """Returns a state without the member's drift, and perhaps its residuals.
 
     The drifts of all members must add up to 0. So when one of them is gone for good,
@@ -71,7 +71,7 @@ def _replace_arrays(state: State, others: Mapping[str, Array]) -> State:
     return replaced
 
 
-def copy_to_all(state: State, program: Program) -> State:
+def broadcast_to_members(state: State, program: Program) -> State:
     """Returns the state of all members on the host, where each has this one's."""
     axis = program.scheme.mesh[0]
     per_copy = resize.find_per_replica_names(program.abstract_state, axis.name)
@@ -85,12 +85,12 @@ def copy_to_all(state: State, program: Program) -> State:
     return copied
 
 
-def read_copy(state: State) -> list[Array]:
+def export_replica(state: State) -> list[Array]:
     """Returns the arrays of a member's copy of the model, on the host."""
     return [np.array(leaf) for leaf in _floats_of(state)]
 
 
-def replace_copy(state: State, arrays: Sequence[Array]) -> State:
+def import_replica(state: State, arrays: Sequence[Array]) -> State:
     """Returns a state with other arrays for those of `read_copy`."""
     given = iter(arrays)
     copy = jax.tree.map(

@@ -20,11 +20,15 @@ import numpy as np
 import ray
 
 from diamond.runtime.failures import format_reason
-from diamond.runtime.islands.carriers.carrier import Inbox
-from diamond.runtime.islands.carriers.processes import EXIT_TIMEOUT, POLL, START_TIMEOUT
-from diamond.runtime.islands.carriers.ray_cluster import connect_to_ray
-from diamond.runtime.islands.carriers.ray_node import Island, MemberSpec
-from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.transports.interface import Inbox
+from diamond.runtime.islands.transports.processes import (
+    EXIT_TIMEOUT,
+    POLL_INTERVAL,
+    START_TIMEOUT,
+)
+from diamond.runtime.islands.transports.ray_cluster import connect_to_ray
+from diamond.runtime.islands.transports.ray_node import MemberActor, MemberSpec
 
 # Seconds until a member without a node is first reported, and then again.
 FIRST_NOTE, NEXT_NOTE = 15.0, 60.0
@@ -53,7 +57,7 @@ class _Member(threading.Thread):
             resources=others,
             scheduling_strategy="SPREAD",  # so that a node takes few members with it
             max_concurrency=3,  # to send, to receive and to stop
-        )(Island)
+        )(MemberActor)
         self._make_actor = partial(actor_class.remote, number, spec)
         self._actor = self._make_actor()
         self.outbox: queue.Queue[Message | None] = queue.Queue()
@@ -94,7 +98,7 @@ class _Member(threading.Thread):
                 return heard
             if heard is not None:
                 # Ray's arrays are read-only, and would hold on to its object store.
-                heard = Message(heard.head, [np.array(x) for x in heard.arrays])
+                heard = Message(heard.header, [np.array(x) for x in heard.arrays])
                 self._inbox.put(self._number, heard)
 
     def _place(self) -> str:
@@ -122,9 +126,9 @@ class _Member(threading.Thread):
     def _wait(self, call: Any, seconds: float) -> bool:
         """Returns whether a call is answered in time, wherever its result then lies."""
         for num_polls in itertools.count():
-            if self.is_dismissed or num_polls * POLL >= seconds:
+            if self.is_dismissed or num_polls * POLL_INTERVAL >= seconds:
                 break
-            if ray.wait([call], timeout=POLL, fetch_local=False)[0]:
+            if ray.wait([call], timeout=POLL_INTERVAL, fetch_local=False)[0]:
                 return True
         return False
 
@@ -133,7 +137,7 @@ class _Member(threading.Thread):
         if self._wait(call, seconds):
             while not self.is_dismissed:
                 with contextlib.suppress(ray.exceptions.GetTimeoutError):
-                    return ray.get(call, timeout=POLL)
+                    return ray.get(call, timeout=POLL_INTERVAL)
         raise TimeoutError
 
     def _send_all(self) -> None:
@@ -149,7 +153,7 @@ class _Member(threading.Thread):
             ray.kill(self._actor)  # or it would wait for that message for ever
 
 
-class RayCarrier:
+class RayTransport:
     """Lets Ray place members, and ends them with the `with` block.
 
     They have the working directory of this process, and its variables for JAX and XLA.
@@ -168,7 +172,7 @@ class RayCarrier:
     def __init__(
         self,
         arguments: Sequence[str],
-        devices_each: int,
+        devices_per_member: int,
         heartbeat: float,
         *,
         address: str,
@@ -176,7 +180,7 @@ class RayCarrier:
         shared: Sequence[Path],
         note: Callable[[str], None],
     ) -> None:
-        self._arguments, self._devices_each = arguments, devices_each
+        self._arguments, self._devices_per_member = arguments, devices_per_member
         self._heartbeat, self._address = heartbeat, address
         self._resources, self._shared, self._note = resources, shared, note
         self._environment = {
@@ -191,17 +195,17 @@ class RayCarrier:
     def __enter__(self) -> Self:
         shared = {path: path.read_bytes() for path in self._shared}
         self._note(self._connection.enter_context(connect_to_ray(self._address)))
-        defaults = {"CPU": self._devices_each}
+        defaults = {"CPU": self._devices_per_member}
         wants_cpu = self._environment.get("JAX_PLATFORMS") == "cpu"
         if ray.cluster_resources().get("GPU") and not wants_cpu:
-            defaults["GPU"] = self._devices_each
+            defaults["GPU"] = self._devices_per_member
         self._resources = {**defaults, **self._resources}
         if not self._resources.get("GPU"):
             # Ray does not hide the GPUs of others from an actor that has none.
             self._environment.setdefault("JAX_PLATFORMS", "cpu")
         self._spec = MemberSpec(
             arguments=self._arguments,
-            num_devices=self._devices_each,
+            num_devices=self._devices_per_member,
             heartbeat=self._heartbeat,
             directory=Path.cwd(),
             environment=self._environment,
@@ -217,32 +221,32 @@ class RayCarrier:
                 member.join()
 
     def start(self, member: int) -> None:
-        """See `Carrier`."""
+        """See `Transport`."""
         self._members[member] = _Member(
             member, self._spec, self._resources, self._inbox, self._note
         )
         self._members[member].start()
 
     def send(self, member: int, message: Message) -> None:
-        """See `Carrier`."""
+        """See `Transport`."""
         if recipient := self._members.get(member):
             # An array of JAX would make the actor take the member's devices.
             arrays = [np.asarray(array) for array in message.arrays]
-            recipient.outbox.put(Message(message.head, arrays))
+            recipient.outbox.put(Message(message.header, arrays))
 
     def receive(self, seconds: float) -> tuple[int, Message] | None:
-        """See `Carrier`."""
+        """See `Transport`."""
         return self._inbox.receive(seconds)
 
     def lost(self) -> dict[int, str]:
-        """See `Carrier`."""
+        """See `Transport`."""
         gone = self._inbox.lost()
         for member in gone:
             del self._members[member]
         return gone
 
     def now(self) -> float:
-        """See `Carrier`."""
+        """See `Transport`."""
         return time.monotonic()
 
 

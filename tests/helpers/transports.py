@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from diamond.runtime.islands.frames import Message
+from diamond.runtime.islands.messages import Message
 
 ECHO = ["-P", str(Path(__file__).with_name("echo_member.py"))]
 TIMEOUT = 300  # seconds after which a test counts as hung
@@ -35,34 +35,34 @@ def wait_until(find):
     return value
 
 
-def hear(carrier):
-    heard = carrier.receive(TIMEOUT)
-    assert heard, carrier.lost()
+def hear(transport):
+    heard = transport.receive(TIMEOUT)
+    assert heard, transport.lost()
     return heard
 
 
-def ask(carrier, member, **head):
-    carrier.send(member, Message(head))
-    speaker, message = hear(carrier)
+def ask(transport, member, **head):
+    transport.send(member, Message(head))
+    speaker, message = hear(transport)
     assert speaker == member
-    return message.head
+    return message.header
 
 
-def start(carrier, *members):
+def start(transport, *members):
     """Starts members, and returns the greeting of each, with `pid` and `parent`."""
     for member in members:
-        carrier.start(member)
-    greetings = dict(hear(carrier) for _ in members)
-    return [greetings[member].head for member in members]
+        transport.start(member)
+    greetings = dict(hear(transport) for _ in members)
+    return [greetings[member].header for member in members]
 
 
-def wait_for_loss(carrier):
+def wait_for_loss(transport):
     """Returns who is lost next, and what was heard until then."""
     heard = []
 
     def find_loss():
-        heard.extend(filter(None, [carrier.receive(0.1)]))
-        return carrier.lost()
+        heard.extend(filter(None, [transport.receive(0.1)]))
+        return transport.lost()
 
     return wait_until(find_loss), heard
 
@@ -117,12 +117,12 @@ class RayCluster:
         assert node.wait(TIMEOUT) == 0
         return node.pid
 
-    def carry(self, heartbeat=TIMEOUT, devices_each=1, **options):
-        """Returns a carrier of echoing members."""
-        from diamond.runtime.islands.carriers.ray_actors import RayCarrier
+    def make_transport(self, heartbeat=TIMEOUT, devices_per_member=1, **options):
+        """Returns a transport of echoing members."""
+        from diamond.runtime.islands.transports.ray_actors import RayTransport
 
         usual = {"address": self.address, "resources": {}, "shared": [], "note": print}
-        return RayCarrier(ECHO, devices_each, heartbeat, **usual | options)
+        return RayTransport(ECHO, devices_per_member, heartbeat, **usual | options)
 
 
 @contextlib.contextmanager

@@ -21,20 +21,20 @@ from dataclasses import replace
 
 import numpy as np
 
-from diamond.compiler.islands.crossing import answer
-from diamond.runtime.islands.drive import BEGIN_PATIENCE, Note, Replies
-from diamond.runtime.islands.frames import Array, Message
-from diamond.runtime.islands.ledger import Ledger, Schedule, is_crossed
-from diamond.runtime.islands.rounds.orders import (
-    Order,
-    Rules,
-    read_crossings,
-    write_order,
+from diamond.compiler.islands.collectives import evaluate_collective
+from diamond.runtime.islands.event_loop import STARTUP_GRACE, LogEventFn, Replies
+from diamond.runtime.islands.ledger import Schedule, ShardLedger, crosses_multiple
+from diamond.runtime.islands.messages import Array, Message
+from diamond.runtime.islands.rounds.protocol import (
+    Instruction,
+    RoundConfig,
+    decode_contributions,
+    encode_instruction,
 )
-from diamond.runtime.islands.rounds.patience import Patience
+from diamond.runtime.islands.rounds.stragglers import StragglerPolicy
 
 
-class Table:
+class RoundCoordinator:
     """Where the members of a run meet; a `Coordinator`.
 
     Args:
@@ -47,26 +47,26 @@ class Table:
 
     def __init__(
         self,
-        rules: Rules,
+        config: RoundConfig,
         schedule: Schedule,
         meets_at: Callable[[int], bool],
         find_start: Callable[[], tuple[int, int]],
-        note: Note,
+        note: LogEventFn,
     ) -> None:
-        self._rules, self._schedule, self._note = rules, schedule, note
+        self._config, self._schedule, self._note = config, schedule, note
         self._meets_at, self._find_start = meets_at, find_start
         self._is_stopping = False
-        self._ledger = Ledger(rules.num_places, 0)
-        self._patience = Patience(rules.quorum, rules.grace)
+        self._ledger = ShardLedger(config.num_ranks, 0)
+        self._patience = StragglerPolicy(config.quorum, config.grace)
         self._listening: set[int] = set()  # are owed a reply
-        self._round = Order(0, (), 0, 0)  # what its orders have in common
+        self._round = Instruction(0, (), 0, 0)  # what its orders have in common
         self._num_steps = 0  # of this round
         self._clear()
 
     def _clear(self) -> Replies:
         """Sends everybody back to the newest checkpoint."""
         self._waiting: set[int] = set()  # for a place
-        self._places: dict[int, int] = {}
+        self._ranks: dict[int, int] = {}
         self._group: list[int] = []  # who is expected, in the order of places
         self._parts: dict[int, Message] = {}
         self._is_meeting = False  # whether the exchange of this round is still to come
@@ -79,7 +79,7 @@ class Table:
         self._heirs: dict[int, Message] = {}  # can end the run; the first one does
         self._since = math.inf  # when there was a quorum, or the first one sat down
         return self._reply(
-            (m, Message({"do": "again"})) for m in sorted(self._listening)
+            (m, Message({"kind": "rollback"})) for m in sorted(self._listening)
         )
 
     @property
@@ -90,15 +90,15 @@ class Table:
     @property
     def deadline(self) -> float:
         """See `Coordinator`."""
-        return self._since + (self._patience.seconds if self._group else BEGIN_PATIENCE)
+        return self._since + (self._patience.seconds if self._group else STARTUP_GRACE)
 
     def receive(self, member: int, message: Message, now: float) -> Replies:
         """See `Coordinator`."""
-        said = message.head["do"]
+        said = message.header["kind"]
         if said == "give":
             takers = [m for m, giver in self._takers.items() if giver == member]
             self._takers = {m: g for m, g in self._takers.items() if g != member}
-            state = Message({"do": "take"}, message.arrays)
+            state = Message({"kind": "state"}, message.arrays)
             return self._reply((taker, state) for taker in takers)
         self._listening.add(member)
         if said == "sit":
@@ -107,23 +107,23 @@ class Table:
                 return []
             self._since = min(self._since, now)
             return self._begin(now)
-        if member not in self._places:
-            return self._reply([(member, Message({"do": "again"}))])
+        if member not in self._ranks:
+            return self._reply([(member, Message({"kind": "rollback"}))])
         self._patience.note_arrival(member, now)
         if member not in self._group:
             self._unawaited.append(member)
             return []
-        if said == "meet" and message.head["attempt"] != self._round.attempt:
+        if said == "meet" and message.header["attempt"] != self._round.attempt:
             return self._reply([self._regroup(member)])
         self._parts[member] = message
         if (
             said == "meet"
-            and len(self._parts.keys() - self._late) == self._rules.quorum
+            and len(self._parts.keys() - self._late) == self._config.quorum
         ):
             self._since = min(self._since, now)
         return self._answer(now)
 
-    def lose(self, member: int, now: float) -> Replies:
+    def remove_member(self, member: int, now: float) -> Replies:
         """See `Coordinator`."""
         self._listening.discard(member)
         self._waiting.discard(member)
@@ -131,19 +131,19 @@ class Table:
             was_first = member == next(iter(self._heirs))
             self._heirs.pop(member, None)
             return self._name_heir() if was_first else []
-        if member not in self._places:
+        if member not in self._ranks:
             return []
         self._note_place("lost", member)
         # Who waits for its state gets that of another one, after the next meeting.
         stranded = [m for m, giver in self._takers.items() if giver == member]
         self._waiting |= set(stranded)
         for gone in (member, *stranded):
-            self._ledger.take_back(self._places.pop(gone))
+            self._ledger.revoke(self._ranks.pop(gone))
             self._takers.pop(gone, None)
-        self._unawaited = [m for m in self._unawaited if m in self._places]
-        if len(self._places) < self._rules.least:
+        self._unawaited = [m for m in self._unawaited if m in self._ranks]
+        if len(self._ranks) < self._config.min_members:
             return self._clear()
-        remaining = [m for m in self._group if m in self._places]
+        remaining = [m for m in self._group if m in self._ranks]
         return [] if remaining == self._group else self._shrink(remaining, now)
 
     def tick(self, now: float) -> Replies:
@@ -163,18 +163,20 @@ class Table:
 
     def _begin(self, now: float) -> Replies:
         """Lets all start from the newest checkpoint, if enough have sat down."""
-        rules, is_due = self._rules, now >= self.deadline
-        if len(self._waiting) < (rules.least if is_due else rules.num_places):
+        config, is_due = self._config, now >= self.deadline
+        if len(self._waiting) < (config.min_members if is_due else config.num_ranks):
             self._since = now if is_due else self._since
             return []
         start, clock = self._find_start()
         steps, self._since = max(self._schedule.steps, start), math.inf
-        self._ledger = Ledger(rules.num_places, steps, start, are_sites=rules.are_sites)
+        self._ledger = ShardLedger(
+            config.num_ranks, steps, start, is_partitioned=config.is_partitioned
+        )
         members = self._seat()
-        places = self._list_places(members)
-        self._note({"event": "begun", "step": start, "steps": steps, "places": places})
+        ranks = self._list_places(members)
+        self._note({"event": "begun", "step": start, "steps": steps, "places": ranks})
         # All have the state of the checkpoint, which is as good as a mean.
-        self._round = replace(self._round, clock=clock, step=start, reports=True)
+        self._round = replace(self._round, clock=clock, step=start, sends_replica=True)
         self._num_steps = 0
         return self._deal(members, (), now)
 
@@ -184,29 +186,36 @@ class Table:
             return []
         parts = {member: self._parts[member] for member in self._group}
         self._parts, self._since = {}, math.inf
-        places, first = self._list_places(self._group), parts[self._group[0]].head
+        ranks, first = self._list_places(self._group), parts[self._group[0]].header
         if not self._is_meeting or first["last"]:
-            lots = [lot for place in places for lot in self._ledger.finish(place)]
-            for member in self._places.keys() - parts:
-                self._missed[member] += lots
+            shard_ids = [
+                shard_id for rank in ranks for shard_id in self._ledger.finish(rank)
+            ]
+            for member in self._ranks.keys() - parts:
+                self._missed[member] += shard_ids
         if self._is_meeting:
             if first["last"]:
                 self._is_meeting, clock = False, self._round.clock + self._num_steps - 1
-                self._note({"event": "exchanged", "clock": clock, "places": places})
-            collectives = zip(*map(read_crossings, parts.values()), strict=True)
-            answers = [answer(crossings) for crossings in collectives]
+                self._note({"event": "exchanged", "clock": clock, "places": ranks})
+            collectives = zip(*map(decode_contributions, parts.values()), strict=True)
+            answers = [
+                evaluate_collective(contributions) for contributions in collectives
+            ]
             return self._reply(
-                (member, Message({"do": "answer"}, [each[rank] for each in answers]))
-                for rank, member in enumerate(self._group)
+                (
+                    member,
+                    Message({"kind": "results"}, [each[index] for each in answers]),
+                )
+                for index, member in enumerate(self._group)
             )
         late = self._list_places(m for m in self._group if m in self._late)
         met = {
             "event": "met",
             "step": self._ledger.step,
-            "places": places,
+            "places": ranks,
             "late": late,
         }
-        self._note(met | {"losses": [part.head["losses"] for part in parts.values()]})
+        self._note(met | {"losses": [part.header["losses"] for part in parts.values()]})
         # The late have added their work, but their own copies are out of date.
         current = [m for m in self._group if m not in self._late]
         mean = [
@@ -225,40 +234,43 @@ class Table:
         has_met = self._num_steps > 0 and self._meets_at(clock - 1)
         newcomers = self._seat() if has_met else []
         takers = [*(m for m in self._group if m in self._late), *newcomers]
-        members = sorted([*current, *takers], key=self._places.__getitem__)
+        members = sorted([*current, *takers], key=self._ranks.__getitem__)
         step = max(ledger.step, before.step)
-        num_left = 0 if self._is_stopping else ledger.num_left // len(members)
+        num_remaining = 0 if self._is_stopping else ledger.num_remaining // len(members)
         # A run ends with the mean of all copies, for which a last round may be needed.
-        if before.reports and not num_left:
+        if before.sends_replica and not num_remaining:
             step = step if self._is_stopping else max(step, schedule.steps)
-            end = Order(0, (), 0, clock, step=step, restores=restores)
-            end = replace(end, evaluates=True, saves=True, ends=True)
-            self._heirs = dict.fromkeys(current, write_order(end, mean))
+            end = Instruction(0, (), 0, clock, step=step, restores=restores)
+            end = replace(end, evaluates=True, saves=True, ends_run=True)
+            self._heirs = dict.fromkeys(current, encode_instruction(end, mean))
             self._group = list(current)
             return self._name_heir()
 
-        leg = next((n + 1 for n in range(num_left) if self._meets_at(clock + n)), None)
-        self._is_meeting, self._num_steps = leg is not None, leg or num_left
-        lots = ledger.deal(self._list_places(members), self._num_steps)
+        leg = next(
+            (n + 1 for n in range(num_remaining) if self._meets_at(clock + n)), None
+        )
+        self._is_meeting, self._num_steps = leg is not None, leg or num_remaining
+        shard_ids = ledger.assign(self._list_places(members), self._num_steps)
         self._patience.start_round(members, now)
         self._missed |= {member: [] for member in members}
         self._late, self._group = set(), members
         if self._is_meeting:
             self._late, self._unawaited = set(self._unawaited), []
             awaited = {*self._patience.select_awaited(members), *self._late}
-            if len(awaited) < self._rules.smallest_group:
-                awaited, self._late = {*self._places}, self._places.keys() - members
-            self._group = sorted(awaited, key=self._places.__getitem__)
+            if len(awaited) < self._config.min_group_size:
+                awaited, self._late = {*self._ranks}, self._ranks.keys() - members
+            self._group = sorted(awaited, key=self._ranks.__getitem__)
         periods = schedule.evaluate_every, schedule.save_every
-        is_last = not num_left or ledger.num_left < len(members)
-        self._round = Order(
+        is_last = not num_remaining or ledger.num_remaining < len(members)
+        self._round = Instruction(
             attempt=before.attempt + 1,
             group=tuple(self._list_places(self._group)),
-            place=0,
+            rank=0,
             clock=clock,
             restores=restores,
             step=step,
-            reports=is_last or any(is_crossed(step, ledger.step, p) for p in periods),
+            sends_replica=is_last
+            or any(crosses_multiple(step, ledger.step, p) for p in periods),
             newcomers=tuple(self._list_places(newcomers)),
         )
         leader = next((m for m in current if m in self._group), current[0])
@@ -269,31 +281,37 @@ class Table:
             {
                 "event": "dealt",
                 "step": step,
-                "places": [*lots],
-                "lots": [*lots.values()],
+                "places": [*shard_ids],
+                "lots": [*shard_ids.values()],
                 "meets": self._is_meeting,
-                "giver": self._places[leader],
+                "giver": self._ranks[leader],
                 "takers": self._list_places(takers),
                 "newcomers": self._round.newcomers,
             }
         )
-        evaluates, saves = (is_crossed(before.step, step, p) for p in periods)
+        evaluates, saves = (crosses_multiple(before.step, step, p) for p in periods)
         replies = []
-        for member, (place, own) in zip(members, lots.items(), strict=True):
-            order = replace(
+        for member, (rank, own) in zip(members, shard_ids.items(), strict=True):
+            instruction = replace(
                 self._round,
                 # Who is not waited for still takes its steps as one of a group.
-                group=tuple(sorted({*self._round.group, place})),
-                place=place,
-                lots=own,
-                adopts=member in takers,
+                group=tuple(sorted({*self._round.group, rank})),
+                rank=rank,
+                shard_ids=own,
+                receives_state=member in takers,
             )
             if member == leader:
-                order = replace(
-                    order, gives=bool(takers), evaluates=evaluates, saves=saves
+                instruction = replace(
+                    instruction,
+                    sends_state=bool(takers),
+                    evaluates=evaluates,
+                    saves=saves,
                 )
             replies.append(
-                (member, write_order(order, mean if member == leader else ()))
+                (
+                    member,
+                    encode_instruction(instruction, mean if member == leader else ()),
+                )
             )
         arrived = sorted(self._late & self._listening - self._takers.keys())
         return self._reply(replies + [self._regroup(m) for m in arrived])
@@ -307,11 +325,11 @@ class Table:
         blocked, are_all_late = [*self._parts], set(members) <= self._late
         if are_all_late and not self._is_meeting:
             return self._clear()
-        is_short = are_all_late or len(members) < self._rules.smallest_group
+        is_short = are_all_late or len(members) < self._config.min_group_size
         if self._is_meeting and is_short:
             # Too few to meet, so the slow are waited for after all.
-            self._late |= self._places.keys() - members
-            members = sorted(self._places, key=self._places.__getitem__)
+            self._late |= self._ranks.keys() - members
+            members = sorted(self._ranks, key=self._ranks.__getitem__)
             blocked, self._unawaited = blocked + self._unawaited, []
         if are_all_late:
             # The newest state that is left is the agreed one now, and what it has not
@@ -330,25 +348,25 @@ class Table:
 
     def _seat(self) -> list[int]:
         """Gives free places to those that wait, and returns them."""
-        free = sorted({*range(self._rules.num_places)} - {*self._places.values()})
+        free = sorted({*range(self._config.num_ranks)} - {*self._ranks.values()})
         seated = sorted(self._waiting)[: len(free)]
-        for member, place in zip(seated, free, strict=False):
+        for member, rank in zip(seated, free, strict=False):
             self._waiting.remove(member)
-            self._places[member] = place
+            self._ranks[member] = rank
         return seated
 
     def _regroup(self, member: int) -> tuple[int, Message]:
         """Tells a member with whom it meets, and in which step."""
         clock = self._round.clock + self._num_steps - 1
-        order = replace(self._round, place=self._places[member], clock=clock)
-        return member, write_order(order, do="regroup")
+        instruction = replace(self._round, rank=self._ranks[member], clock=clock)
+        return member, encode_instruction(instruction, kind="regroup")
 
     def _list_places(self, members: Iterable[int]) -> list[int]:
-        return [self._places[member] for member in members]
+        return [self._ranks[member] for member in members]
 
     def _note_place(self, event: str, member: int) -> None:
         step = self._round.step
-        self._note({"event": event, "place": self._places[member], "step": step})
+        self._note({"event": event, "place": self._ranks[member], "step": step})
 
     def _reply(self, replies: Iterable[tuple[int, Message]]) -> Replies:
         listed = list(replies)
