@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from diamond.runtime.reference.batches import Batch, split_batch
-from diamond.runtime.reference.centralization.parameter_server import late_members
+from diamond.runtime.reference.centralization.parameter_server import sample_stragglers
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import ExchangeContext, Vector, average
 
@@ -39,7 +39,7 @@ def decode_gradients(
     for members in axis.groups:
         outer_rank = axis.outer_rank_of(members[0])
         context = ExchangeContext(axis.name, (), age, axis.b1, axis.seed, outer_rank)
-        late = late_members(axis.stragglers, axis.size, context)
+        late = sample_stragglers(axis.stragglers, axis.size, context)
         received: dict[int, Vector] = {}
         for rank, member in enumerate(members):
             if rank not in late:

@@ -29,7 +29,7 @@ check_implementations(
 )
 
 
-def start(term: Term | None, x: Vector) -> Vector | None:
+def init(term: Term | None, x: Vector) -> Vector | None:
     """Returns the first h_i of a member at x, or None without `scaffold`."""
     return 0 * x if isinstance(term, Scaffold) else None
 
@@ -41,7 +41,7 @@ def correct_gradients(
     term = axis.agreement_at(state.step).consistency.correction
     if not isinstance(term, Proximal):
         return list(grads)
-    points, memories = state.flat_params, state.rule_memory(axis)
+    points, memories = state.flat_params, state.rule_states(axis)
     return [
         g + term.mu * (x - memory.anchor)
         for g, x, memory in zip(grads, points, memories, strict=True)
@@ -53,7 +53,7 @@ def correct_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSta
     term = axis.agreement_at(state.step).consistency.correction
     if not isinstance(term, Scaffold):
         return state
-    pairs = zip(state.flat_params, state.rule_memory(axis), strict=True)
+    pairs = zip(state.flat_params, state.rule_states(axis), strict=True)
     return state.with_flat_params([x - memory.drift for x, memory in pairs])
 
 

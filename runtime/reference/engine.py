@@ -29,23 +29,23 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.reference import (
     compute,
     ensemble,
+    gathered_loss,
     model_variables,
-    onebit_adam,
     parameter_average,
-    start_phases,
+    phases,
+    warmup,
     weighted_loss,
-    whole_batch,
     zero_compressed,
 )
 from diamond.runtime.reference.adapters import keep_adapters
 from diamond.runtime.reference.batches import Batch, split_batch
 from diamond.runtime.reference.coded import deal_batch
-from diamond.runtime.reference.consistency import moves_members, rule_of
+from diamond.runtime.reference.consistency import get_rule, moves_members
 from diamond.runtime.reference.shards import (
     count_batch_parts,
     find_routing_groups,
     flatten_dims,
-    make_copy_sharding,
+    make_replica_sharding,
     order_microbatches,
 )
 from diamond.runtime.reference.state import ReferenceState
@@ -81,9 +81,9 @@ class ReferenceEngine:
         if scheme.train.precision == "fp64" and not compute.has_fp64():
             raise ValueError("precision fp64 needs `jax_enable_x64`")
         self.scheme = scheme
-        self.task = whole_batch.gather_over_members(task)
+        self.task = gathered_loss.gather_over_members(task)
         self._has_variables = task.variables is not None
-        sharding = make_copy_sharding(scheme, flatten_dims(task.dims))
+        sharding = make_replica_sharding(scheme, flatten_dims(task.dims))
         self.axes = make_replica_axes(scheme, sharding, task.site_examples)
         if task.gathered and any(axis.stragglers for axis in self.axes):
             raise ValueError("a loss that compares examples cannot be `coded`")
@@ -143,10 +143,10 @@ class ReferenceEngine:
         trees = tuple(compute.as_numpy(tree) for tree in params)
         if optimizer is None:
             optimizer = map(compute.cached_jit(self.task.optimizer.init), trees)
-        fresh = start_phases.init_memories(self.axes, trees)
+        fresh = phases.init_memories(self.axes, trees)
         if self.reduce_scatter is not None:
             fresh["scattered"] = tuple(
-                zero_compressed.start(self.reduce_scatter, tree) for tree in trees
+                zero_compressed.init(self.reduce_scatter, tree) for tree in trees
             )
         if self.task.variables is not None:
             init = compute.cached_jit(self.task.variables.init)
@@ -165,10 +165,10 @@ class ReferenceEngine:
             The next state, and `loss`: each member's mean loss at the point of its
             gradient, as an array with one dim per replica axis.
         """
-        rules = [(axis, rule_of(axis.agreement_at(state.step))) for axis in self.axes]
+        rules = [(axis, get_rule(axis.agreement_at(state.step))) for axis in self.axes]
         inside_out = rules[::-1]
         # 1. Initialize the state of rules that begin
-        state = start_phases.start_phases(self.axes, state)
+        state = phases.start_phases(self.axes, state)
         # 2. Gradients; each axis selects older versions of the outer axes' points
         points = state.flat_params
         for axis, rule in rules:
@@ -368,10 +368,12 @@ class ReferenceEngine:
         update = compute.optimizer_step(self.task.optimizer)
         agreements = [axis.agreement_at(state.step) for axis in self.axes]
         is_frozen = any(
-            onebit_adam.has_frozen(each.compression, each.count_exchanges(state.step))
+            warmup.is_variance_frozen(
+                each.compression, each.count_exchanges(state.step)
+            )
             for each in agreements
         )
-        b2 = onebit_adam.betas_of(self.scheme.train.optimizer)[1]
+        b2 = warmup.get_adam_betas(self.scheme.train.optimizer)[1]
         params, opt_states = [], []
         for x, opt_state, grad in zip(
             state.params, state.optimizer, grads, strict=True
@@ -382,7 +384,7 @@ class ReferenceEngine:
                 grad = _clip_by_norm(grad, self.scheme.train.clip)
             new_x, new_opt_state = update(unflatten(grad, x), opt_state, x)
             if is_frozen:
-                new_opt_state = onebit_adam.restore_second_moment(
+                new_opt_state = warmup.restore_second_moment(
                     b2, opt_state, new_opt_state
                 )
             params.append(compute.as_numpy(new_x))

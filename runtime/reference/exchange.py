@@ -11,8 +11,8 @@ import numpy as np
 
 from diamond.dsl.vocabulary import AllReduce
 from diamond.runtime.reference import centralization
-from diamond.runtime.reference.shards import CopySharding, put_slices, take_slices
-from diamond.runtime.reference.state import OfMembers, ReferenceState
+from diamond.runtime.reference.shards import ReplicaSharding, put_slices, take_slices
+from diamond.runtime.reference.state import PerMember, ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import (
     ExchangeContext,
@@ -20,8 +20,8 @@ from diamond.runtime.reference.vectors import (
     LeafIndices,
     Leaves,
     Vector,
+    get_layout,
     join_leaves,
-    layout_of,
     split_leaves,
 )
 
@@ -30,16 +30,16 @@ GroupExchange = Callable[
     [Agreement, list[Leaves], list[Any], ExchangeContext],
     tuple[list[Leaves], list[Any]],
 ]
-Results = tuple[list[Vector], ReferenceState]
+ExchangeResult = tuple[list[Vector], ReferenceState]
 
 
-def mean_over(
+def average_over(
     axis: ReplicaAxis,
     state: ReferenceState,
     values: Sequence[Vector],
     fragment: int = 0,
     leaves: LeafIndices | None = None,
-) -> Results:
+) -> ExchangeResult:
     """Replaces each member's values by its group's mean, or an alternative to it.
 
     Args:
@@ -71,13 +71,13 @@ def map_groups(
     exchange: GroupExchange,
     fragment: int = 0,
     leaves: LeafIndices | None = None,
-) -> Results:
+) -> ExchangeResult:
     """Exchanges values within each group of members along an axis."""
-    agreement, layout = axis.agreement_at(state.step), layout_of(state.params[0])
+    agreement, layout = axis.agreement_at(state.step), get_layout(state.params[0])
     layout = layout if leaves is None else layout.select(leaves)
     sharding = _find_sharding(axis, agreement, layout)
     count = agreement.count_exchanges(state.step, fragment)
-    results, memory = list(values), list(state.codec_memory(axis, fragment))
+    results, memory = list(values), list(state.codec_states(axis, fragment))
     for group in axis.groups:
         context = _make_context(axis, group, layout, count)
         old = [split_leaves(values[i], layout) for i in group]
@@ -95,12 +95,12 @@ def map_groups(
                 memories[k][device] = new_memories[k]
         for k, i in enumerate(group):
             results[i], memory[i] = join_leaves(new[k]), _join_memory(memories[k])
-    return results, state.with_codec_memory(axis, fragment, memory)
+    return results, state.with_codec_states(axis, fragment, memory)
 
 
-def start(
+def init(
     axis: ReplicaAxis, agreement: Agreement, layout: Layout, vectors: Sequence[Vector]
-) -> OfMembers:
+) -> PerMember:
     """Returns the members' initial states of a codec, for a part of the model.
 
     Args:
@@ -117,15 +117,15 @@ def start(
         whole = split_leaves(vectors[group[0]], layout)
         for slices in sharding.slices_by_device(layout):
             leaves = take_slices(whole, slices)
-            memories = centralization.start(term, codec, leaves, axis.size, context)
-            for i, codec_memory in zip(group, memories, strict=True):
-                memory[i].append(codec_memory)
+            memories = centralization.init(term, codec, leaves, axis.size, context)
+            for i, codec_states in zip(group, memories, strict=True):
+                memory[i].append(codec_states)
     return tuple(map(_join_memory, memory))
 
 
 def _find_sharding(
     axis: ReplicaAxis, agreement: Agreement, layout: Layout
-) -> CopySharding:
+) -> ReplicaSharding:
     """Returns the sharding for an exchange: Adasum needs whole layers."""
     term = agreement.centralization
     is_adasum = isinstance(term, AllReduce) and term.reduce == "adasum"
@@ -148,5 +148,5 @@ def _join_memory(memories: list[Any]) -> Any:
     return memories[0] if len(memories) == 1 else tuple(memories)
 
 
-def _split_memory(sharding: CopySharding, memory: Any) -> list[Any]:
+def _split_memory(sharding: ReplicaSharding, memory: Any) -> list[Any]:
     return [memory] if sharding.num_devices == 1 else list(memory)

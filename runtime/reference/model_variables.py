@@ -28,9 +28,9 @@ from diamond.compiler.step.task import EXAMPLE_INDICES, Mean, Task, split_aux
 from diamond.dsl.vocabulary import Ensemble
 from diamond.dsl.vocabulary.traits import is_loose
 from diamond.runtime.reference import compute, vectors
+from diamond.runtime.reference.gathered_loss import MEMBERS, MICROBATCHES, PARTS
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Tree, Vector, flatten
-from diamond.runtime.reference.whole_batch import MEMBERS, MICROBATCHES, PARTS
 
 Batch = Mapping[str, Any]
 LossAndGradient = tuple[Any, Vector]

@@ -15,7 +15,7 @@ numbers in order,
 
     s <- mix(s + number)
 
-    the use, see `Use`
+    the use, see `Stream`
     the checksum of the axis's name
     the seed of the run, or that of the distribution of delays
     the group's index along the outer axes, row-major; 0 for FACTORS and BASES
@@ -34,7 +34,7 @@ WORD = 2**32 - 1
 GOLDEN = np.uint32(0x9E3779B9)
 
 
-class Use(Enum):
+class Stream(Enum):
     """A use of random numbers."""
 
     ROUNDING = 1  # of vector codecs
@@ -57,15 +57,15 @@ def checksum(axis: str) -> int:
     return zlib.crc32(axis.encode())
 
 
-def seed_of(use: Use, axis: str, seed: int = 0, outside: int = 0) -> int:
+def derive_seed(use: Stream, axis: str, seed: int = 0, outer_rank: int = 0) -> int:
     """Returns the seed of a use over an axis; see the module's docstring.
 
     Example:
-        >>> seed_of(Use.AGES, "site") == seed_of(Use.DELAYS, "site")
+        >>> derive_seed(Stream.AGES, "site") == derive_seed(Stream.DELAYS, "site")
         False
     """
     folded = 0
-    for number in (use.value, checksum(axis), seed, outside):
+    for number in (use.value, checksum(axis), seed, outer_rank):
         folded = fold_in(folded, number)
     return folded
 

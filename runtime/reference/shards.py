@@ -34,7 +34,7 @@ TENSOR_DIMS = ("heads", "kv_heads", "mlp", "vocab")
 
 
 @dataclass(frozen=True)
-class CopySharding:
+class ReplicaSharding:
     """How one copy is sharded.
 
     Attributes:
@@ -67,11 +67,11 @@ class CopySharding:
         ]
         return list(zip(*leaves, strict=True))
 
-    def by_layer(self, layout: Layout) -> "CopySharding":
+    def by_layer(self, layout: Layout) -> "ReplicaSharding":
         """Returns only the sharding of a pipeline's stacked blocks."""
         pairs = zip(layout.paths, layout.shapes, strict=True)
         stacked = [s[0] for p, s in pairs if self.dims.get(p, ())[:1] == ("layers",)]
-        return CopySharding(dims=self.dims, stages=stacked[0] if stacked else 1)
+        return ReplicaSharding(dims=self.dims, stages=stacked[0] if stacked else 1)
 
     def slices_by_owner(self, layout: Layout) -> list[tuple[tuple[Slices, ...], ...]]:
         """Returns the owners' shards within each shard by other strategies."""
@@ -129,15 +129,15 @@ def _slice_dims(
     return tuple(slices)
 
 
-UNSHARDED = CopySharding()
+UNSHARDED = ReplicaSharding()
 
 
-def make_copy_sharding(
+def make_replica_sharding(
     scheme: Scheme, dims: Mapping[str, tuple[str, ...]]
-) -> CopySharding:
+) -> ReplicaSharding:
     """Returns how a scheme shards one copy."""
     size_of = _sizes_by_strategy(scheme)
-    return CopySharding(
+    return ReplicaSharding(
         size_of.get(Tensor, 1),
         size_of.get(Zero, 1),
         dims,

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Tree, Vector, flatten, unflatten
 
-OfMembers = tuple[Any, ...]
+PerMember = tuple[Any, ...]
 T = TypeVar("T")
 
 
@@ -29,11 +29,11 @@ class ReferenceState(NamedTuple):
     # Checkpoints name arrays by these fields.
     step: int  # steps taken so far
     params: tuple[Tree, ...]  # [members]: x_i, nested dicts of arrays
-    optimizer: OfMembers  # [members]: the optax state
-    rules: tuple[tuple[OfMembers, ...], ...]  # [axes][phases][members]
-    codecs: tuple[tuple[tuple[OfMembers, ...], ...], ...]  # [axes][phases][parts][mem.]
-    push_sums: tuple[tuple[OfMembers, ...], ...]  # [axes][phases][members]
-    scattered: OfMembers = ()  # [members]: residuals of the compressed reduce-scatter
+    optimizer: PerMember  # [members]: the optax state
+    rules: tuple[tuple[PerMember, ...], ...]  # [axes][phases][members]
+    codecs: tuple[tuple[tuple[PerMember, ...], ...], ...]  # [axes][phases][parts][mem.]
+    push_sums: tuple[tuple[PerMember, ...], ...]  # [axes][phases][members]
+    scattered: PerMember = ()  # [members]: residuals of the compressed reduce-scatter
     variables: tuple[Tree, ...] = ()  # [members]: those that are not parameters
     averages: tuple[Tree, ...] = ()  # [members]: of the parameters, over the steps
 
@@ -47,11 +47,11 @@ class ReferenceState(NamedTuple):
         pairs = zip(vectors, self.params, strict=True)
         return self._replace(params=tuple(unflatten(x, like) for x, like in pairs))
 
-    def rule_memory(self, axis: ReplicaAxis) -> OfMembers:
+    def rule_states(self, axis: ReplicaAxis) -> PerMember:
         """Returns the state of an axis's current rule."""
         return self.rules[axis.index][axis.agreement_at(self.step).rule_index]
 
-    def with_rule_memory(
+    def with_rule_states(
         self, axis: ReplicaAxis, memory: Sequence[Any]
     ) -> "ReferenceState":
         """Replaces the state of an axis's current rule."""
@@ -59,28 +59,28 @@ class ReferenceState(NamedTuple):
         phases = _replace_item(self.rules[axis.index], phase, tuple(memory))
         return self._replace(rules=_replace_item(self.rules, axis.index, phases))
 
-    def codec_memory(self, axis: ReplicaAxis, fragment: int) -> OfMembers:
+    def codec_states(self, axis: ReplicaAxis, fragment: int) -> PerMember:
         """Returns the state of an axis's current codec for a fragment."""
-        phase = axis.agreement_at(self.step).memory_index
+        phase = axis.agreement_at(self.step).codec_state_index
         return self.codecs[axis.index][phase][fragment]
 
-    def with_codec_memory(
+    def with_codec_states(
         self, axis: ReplicaAxis, fragment: int, memory: Sequence[Any]
     ) -> "ReferenceState":
         """Replaces the state of an axis's current codec for a fragment."""
         phases, phase = (
             self.codecs[axis.index],
-            axis.agreement_at(self.step).memory_index,
+            axis.agreement_at(self.step).codec_state_index,
         )
         fragments = _replace_item(phases[phase], fragment, tuple(memory))
         phases = _replace_item(phases, phase, fragments)
         return self._replace(codecs=_replace_item(self.codecs, axis.index, phases))
 
-    def push_sum_memory(self, axis: ReplicaAxis) -> OfMembers:
+    def push_sum_states(self, axis: ReplicaAxis) -> PerMember:
         """Returns the push-sum state of an axis."""
         return self.push_sums[axis.index][axis.agreement_at(self.step).index]
 
-    def with_push_sum_memory(
+    def with_push_sum_states(
         self, axis: ReplicaAxis, memory: Sequence[Any]
     ) -> "ReferenceState":
         """Replaces the push-sum state of an axis."""

@@ -11,7 +11,7 @@ change of any of them gives the *agreements* of the axis:
 The state of a rule lasts for its phase of consistency. That of a codec lasts for its
 phase of compression, as long as the codec encodes the same kind of values: gradients,
 under any rules, or displacements from the anchors of one rule. A codec with a warm-up
-(see `onebit_adam`) has one state for all of its stages.
+(see `warmup`) has one state for all of its stages.
 """
 
 import math
@@ -36,8 +36,8 @@ from diamond.dsl.vocabulary import (
     phases_of,
 )
 from diamond.dsl.vocabulary.traits import exchanges_gradients
-from diamond.runtime.reference import compute, onebit_adam
-from diamond.runtime.reference.shards import UNSHARDED, CopySharding
+from diamond.runtime.reference import compute, warmup
+from diamond.runtime.reference.shards import UNSHARDED, ReplicaSharding
 
 T = TypeVar("T")
 
@@ -55,8 +55,8 @@ class Agreement:
         rule_index: Index of the rule among the axis's phases of consistency.
         rule_start: The first step of that phase.
         codec_start: The first step of the codec's phase of compression.
-        memory_index: Index of the agreement at which the codec's state began.
-        memory_start: The first step of that agreement.
+        codec_state_index: Index of the agreement at which the codec's state began.
+        codec_state_start: The first step of that agreement.
     """
 
     index: int
@@ -67,8 +67,8 @@ class Agreement:
     rule_index: int
     rule_start: int
     codec_start: int
-    memory_index: int
-    memory_start: int
+    codec_state_index: int
+    codec_state_start: int
 
     @property
     def every(self) -> int:
@@ -104,12 +104,12 @@ class Agreement:
             [0, 0, 1, 1, 1, 1, 2, 2]
         """
         shift = self.every - self._offset(fragment)
-        age, age_at_start = self.age(step), self.age(self.memory_start)
+        age, age_at_start = self.age(step), self.age(self.codec_state_start)
         return (age + shift) // self.every - (age_at_start + shift) // self.every
 
     def codec_at(self, step: int) -> Any:
         """Returns the codec that is active at a step."""
-        return onebit_adam.active_codec(self.compression, step - self.codec_start)
+        return warmup.get_active_codec(self.compression, step - self.codec_start)
 
     def _offset(self, fragment: int | None) -> int:
         """Returns the offset in each period at which a fragment is exchanged."""
@@ -146,7 +146,7 @@ class ReplicaAxis:
     b1: float | None = None
     inside: int = 1
     seed: int = 0
-    sharding: CopySharding = UNSHARDED
+    sharding: ReplicaSharding = UNSHARDED
     examples: tuple[int, ...] = ()
     stragglers: int = 0
     has_quorum: bool = False
@@ -198,7 +198,7 @@ class ReplicaAxis:
 
 def make_replica_axes(
     scheme: Scheme,
-    sharding: CopySharding = UNSHARDED,
+    sharding: ReplicaSharding = UNSHARDED,
     examples: tuple[int, ...] = (),
 ) -> tuple[ReplicaAxis, ...]:
     """Returns the replica axes of a scheme, from the outermost.
@@ -250,7 +250,7 @@ def make_replica_axes(
                 groups=list_groups(sizes, index),
                 rules=rules,
                 agreements=agreements,
-                b1=onebit_adam.betas_of(scheme.train.optimizer)[0],
+                b1=warmup.get_adam_betas(scheme.train.optimizer)[0],
                 inside=math.prod(sizes[index + 1 :]),
                 seed=scheme.train.seed,
                 sharding=sharding,
@@ -297,14 +297,14 @@ def _make_agreements(block: Replicas) -> tuple[Agreement, ...]:
             rule_index=rule_index,
             rule_start=rules[rule_index].start,
             codec_start=codec.start,
-            memory_index=index,
-            memory_start=start,
+            codec_state_index=index,
+            codec_state_start=start,
         )
         if agreements and _encoded_kind(agreements[-1]) == _encoded_kind(agreement):
             agreement = replace(
                 agreement,
-                memory_index=agreements[-1].memory_index,
-                memory_start=agreements[-1].memory_start,
+                codec_state_index=agreements[-1].codec_state_index,
+                codec_state_start=agreements[-1].codec_state_start,
             )
         agreements.append(agreement)
     return tuple(agreements)

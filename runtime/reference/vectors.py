@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.runtime.reference import noise
-from diamond.runtime.reference.noise import Use
+from diamond.runtime.reference.noise import Stream
 
 Tree = dict[str, Any]  # nested dicts of arrays
 Vector = NDArray[Any]
@@ -38,11 +38,11 @@ class Layout(NamedTuple):
         )
 
 
-def layout_of(tree: Tree) -> Layout:
+def get_layout(tree: Tree) -> Layout:
     """Lists the paths and shapes of a tree's leaves.
 
     Example:
-        >>> layout_of({"b": np.ones(2), "a": {"c": np.ones((1, 3))}})
+        >>> get_layout({"b": np.ones(2), "a": {"c": np.ones((1, 3))}})
         Layout(paths=('a/c', 'b'), shapes=((1, 3), (2,)))
     """
     leaves = list(_walk(tree, ()))
@@ -101,7 +101,7 @@ def unflatten(vector: Vector, like: Tree) -> Tree:
         >>> unflatten(np.arange(3.0), {"b": np.ones(2), "a": np.ones(1)})
         {'a': array([0.]), 'b': array([1., 2.])}
     """
-    return _take(iter(split_leaves(vector, layout_of(like))), like)
+    return _take(iter(split_leaves(vector, get_layout(like))), like)
 
 
 def _take(leaves: Iterator[Vector], like: Tree) -> Tree:
@@ -147,9 +147,9 @@ class ExchangeContext:
     seed: int = 0
     outer_rank: int = 0
 
-    def seed_of(self, use: Use) -> int:
+    def derive_seed(self, use: Stream) -> int:
         """Returns the seed for a use of random numbers."""
-        return noise.seed_of(use, self.axis, self.seed, self.outer_rank)
+        return noise.derive_seed(use, self.axis, self.seed, self.outer_rank)
 
 
 def average(values: Sequence[Array]) -> Array:

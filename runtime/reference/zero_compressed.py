@@ -29,10 +29,10 @@ import numpy as np
 from diamond.dsl.vocabulary import NoCompression, Scheme, Zero
 from diamond.runtime.reference import compute, shards, vectors
 from diamond.runtime.reference.compression import uncompressed
-from diamond.runtime.reference.compression.blockwise import Residual, push, start_push
+from diamond.runtime.reference.compression.blockwise import Residual, init_push, push
 from diamond.runtime.reference.compression.tables import BLOCK_CODECS
-from diamond.runtime.reference.consistency.fragments import group_of
-from diamond.runtime.reference.shards import CopySharding, Slices
+from diamond.runtime.reference.consistency.fragments import get_layer_key
+from diamond.runtime.reference.shards import ReplicaSharding, Slices
 from diamond.runtime.reference.vectors import (
     ExchangeContext,
     Layout,
@@ -64,12 +64,12 @@ class CompressedReduceScatter:
     axis: str
     size: int
     codec: Any
-    sharding: CopySharding
+    sharding: ReplicaSharding
     seed: int
 
 
 def make_compressed_reduce_scatter(
-    scheme: Scheme, sharding: CopySharding
+    scheme: Scheme, sharding: ReplicaSharding
 ) -> CompressedReduceScatter | None:
     """Returns the compressed reduce-scatter of a scheme, if it has one.
 
@@ -91,14 +91,14 @@ def make_compressed_reduce_scatter(
     return None
 
 
-def start(scatter: CompressedReduceScatter, params: Tree) -> Residuals:
+def init(scatter: CompressedReduceScatter, params: Tree) -> Residuals:
     """Returns the initial residuals of the devices of one copy."""
-    layout = vectors.layout_of(params)
+    layout = vectors.get_layout(params)
     whole = vectors.split_leaves(vectors.flatten(params), layout)
     return tuple(
         tuple(
             tuple(
-                start_push(
+                init_push(
                     BLOCK_CODECS[type(scatter.codec)],
                     scatter.codec,
                     _take_pieces(whole, owned, leaves),
@@ -131,7 +131,7 @@ def mean(
         count: Number of earlier steps.
         member: Index of the copy.
     """
-    layout = vectors.layout_of(like)
+    layout = vectors.get_layout(like)
     whole = [vectors.split_leaves(grad, layout) for grad in grads]
     # The uncompressed mean; the shards of compressed leaves replace it below.
     result = [average(column) for column in zip(*whole, strict=True)]
@@ -186,12 +186,12 @@ def _group_leaves(
     shapes = [np.zeros(shape) for shape in layout.shapes]
     shard = shards.take_slices(shapes, owned[0])
     is_coded = uncompressed.are_compressed(scatter.codec, shard, layout.paths)
-    block = BLOCK_CODECS[type(scatter.codec)].block_of(scatter.codec)
+    block = BLOCK_CODECS[type(scatter.codec)].block_size(scatter.codec)
     groups: dict[tuple[str, ...], list[int]] = {}
     for leaf, path in enumerate(layout.paths):
         is_cut = owned[0][leaf] != owned[1][leaf]
         if is_cut and is_coded[leaf] and shard[leaf].size >= block:
-            groups.setdefault(group_of(path), []).append(leaf)
+            groups.setdefault(get_layer_key(path), []).append(leaf)
     return [tuple(leaves) for leaves in groups.values()]
 
 

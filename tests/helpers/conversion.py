@@ -157,7 +157,9 @@ def _place(
         step=reference.step,
         clause=clause,
         memory_ends=[
-            c.start for c in axis.agreements if c.memory_index > clause.memory_index
+            c.start
+            for c in axis.agreements
+            if c.codec_state_index > clause.codec_state_index
         ][:1],
         rule_ends=[
             c.start for c in axis.agreements if c.rule_index > clause.rule_index
@@ -194,7 +196,9 @@ def _mixer(
     place = _place(pair, part, reference, member)
     fresh = _init_shapes(pair.program, part.mixer_key, part.mixer.init, place.values)
     axis, clause = _axis(pair, part), place.clause
-    kept = reference.codecs[axis][clause.memory_index][part.exchange.fragment][member]
+    kept = reference.codecs[axis][clause.codec_state_index][part.exchange.fragment][
+        member
+    ]
     pushed = reference.push_sums[axis][clause.index][member]
     return CODECS[type(fresh)](kept, place._replace(fresh=fresh, pushed=pushed))
 

@@ -68,7 +68,7 @@ class Place(NamedTuple):
     def uses(self) -> int:
         """Exchanges so far since the memory began."""
         until = min([self.step, *self.memory_ends])
-        if until <= self.clause.memory_start:
+        if until <= self.clause.codec_state_start:
             return 0
         return int(self.clause.count_exchanges(until, self.fragment))
 

@@ -35,7 +35,10 @@ import numpy as np
 
 from diamond.dsl.vocabulary import Gossip, NoCompression
 from diamond.runtime.reference import compression, exchange
-from diamond.runtime.reference.centralization.topologies import MixingRow, rows
+from diamond.runtime.reference.centralization.topologies import (
+    MixingRow,
+    make_mixing_rows,
+)
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import (
@@ -54,7 +57,7 @@ class PushSum(NamedTuple):
     weight: Array  # []: omega_i
 
 
-def start(term: Any, x: Vector) -> PushSum | None:
+def init(term: Any, x: Vector) -> PushSum | None:
     """Returns the initial push-sum state at x; None without push-sum."""
     if not isinstance(term, Gossip) or not term.push_sum:
         return None
@@ -69,7 +72,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     if not agreement.centralization.push_sum:
         mixed, state = _mix(axis, state, points)
         return state.with_flat_params(mixed)
-    before = state.push_sum_memory(axis)
+    before = state.push_sum_states(axis)
     y = [
         p.numerator + (x - p.numerator * (1 / p.weight))
         for p, x in zip(before, points, strict=True)
@@ -77,7 +80,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     y, state = _mix(axis, state, y)
     weights = _mix_weights(axis, agreement, state.step, before)
     pushed = [PushSum(v, np.asarray(w)) for v, w in zip(y, weights, strict=True)]
-    state = state.with_push_sum_memory(axis, pushed)
+    state = state.with_push_sum_states(axis, pushed)
     return state.with_flat_params([p.numerator * (1 / p.weight) for p in pushed])
 
 
@@ -85,12 +88,12 @@ def on_outer_move(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
     """Resets the numerators of push-sum to the members' parameters."""
     if not axis.agreement_at(state.step).centralization.push_sum:
         return state
-    pairs = zip(state.push_sum_memory(axis), state.flat_params, strict=True)
+    pairs = zip(state.push_sum_states(axis), state.flat_params, strict=True)
     pushed = [
         pushed_memory._replace(numerator=x * pushed_memory.weight)
         for pushed_memory, x in pairs
     ]
-    return state.with_push_sum_memory(axis, pushed)
+    return state.with_push_sum_states(axis, pushed)
 
 
 def _mix(
@@ -114,7 +117,7 @@ def _mix(
 def _mix_weights(
     axis: ReplicaAxis, clause: Agreement, step: int, before: tuple[PushSum, ...]
 ) -> list[Array]:
-    table = rows(
+    table = make_mixing_rows(
         clause.centralization.topology, axis.size, clause.count_exchanges(step)
     )
     weights = [p.weight for p in before]
@@ -150,7 +153,7 @@ def mix_members(
         return [
             _move_by_mean(x, means, c) for x, c in zip(values, decoded, strict=True)
         ]
-    table = rows(term.topology, len(values), number)
+    table = make_mixing_rows(term.topology, len(values), number)
     if is_plain:
         pairs = zip(table, values, strict=True)
         return [_mix_plain(row, values, own) for row, own in pairs]
@@ -159,7 +162,7 @@ def mix_members(
 
 
 def _mix_plain(row: MixingRow, values: list[Leaves], own: Leaves) -> Leaves:
-    mixed = [row.own * leaf for leaf in own]
+    mixed = [row.self_weight * leaf for leaf in own]
     for peer, weight in row.peers:
         mixed = _add_scaled(mixed, weight, values[peer])
     return mixed
@@ -171,7 +174,7 @@ def _mix_with_codec(
     mixed = own
     for peer, weight in row.peers:
         mixed = _add_scaled(mixed, weight, decoded[peer])
-    return _add_scaled(mixed, -(1 - row.own), decoded_own)
+    return _add_scaled(mixed, -(1 - row.self_weight), decoded_own)
 
 
 def _add_scaled(leaves: Leaves, weight: float, others: Leaves) -> Leaves:

@@ -24,7 +24,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import NoCompression, ParameterServer, Term
 from diamond.runtime.reference import compression, noise
-from diamond.runtime.reference.noise import Use
+from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import (
     ExchangeContext,
     Leaves,
@@ -41,7 +41,7 @@ def mean(
     context: ExchangeContext,
 ) -> tuple[Leaves, list[Any]]:
     """Returns the mean on the server, and the codec's new state."""
-    late = late_members(term.backup, len(values), context)
+    late = sample_stragglers(term.backup, len(values), context)
     weight = len(values) * (1 / (len(values) - term.backup))
     if late:
         values = [
@@ -53,14 +53,14 @@ def mean(
     return [mean_of(column) for column in zip(*decoded, strict=True)], states
 
 
-def late_members(backup: int, num: int, context: ExchangeContext) -> set[int]:
+def sample_stragglers(backup: int, num: int, context: ExchangeContext) -> set[int]:
     """Returns the members that are ignored.
 
     Example:
-        >>> len(late_members(2, 5, ExchangeContext("host", (), 0)))
+        >>> len(sample_stragglers(2, 5, ExchangeContext("host", (), 0)))
         2
     """
-    seed = context.seed_of(Use.LATENESS)
+    seed = context.derive_seed(Stream.LATENESS)
     lots = [int(noise.bits(seed, context.count, i, 1)[0]) for i in range(num)]
     slowest = sorted(range(num), key=lambda i: (lots[i], i), reverse=True)
     return set(slowest[:backup])

@@ -20,13 +20,13 @@ from diamond.runtime.reference.vectors import ExchangeContext, Leaves
 Mean = tuple[Leaves, list[Any]]
 
 
-def start(
+def init(
     term: Term, codec: Term, leaves: Leaves, size: int, context: ExchangeContext
 ) -> list[Any]:
     """Returns the codec's initial state for each member."""
     if isinstance(term, ParameterServer | Gossip):
-        return compression.start_push(codec, leaves, size, context)
-    return compression.start(codec, leaves, size, context)
+        return compression.init_push(codec, leaves, size, context)
+    return compression.init(codec, leaves, size, context)
 
 
 def mean(

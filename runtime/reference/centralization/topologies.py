@@ -25,16 +25,16 @@ class MixingRow(NamedTuple):
         peers: Pairs of a peer and its weight, in the order of the sum.
     """
 
-    own: float
+    self_weight: float
     peers: tuple[tuple[int, float], ...]
 
 
-def rows(topology: str, size: int, number: int) -> list[MixingRow]:
+def make_mixing_rows(topology: str, size: int, number: int) -> list[MixingRow]:
     """Returns the rows of the mixing matrix in mixing number `number`.
 
     Example:
-        >>> rows("hypercube", 4, 1)[1]
-        MixingRow(own=0.5, peers=((3, 0.5),))
+        >>> make_mixing_rows("hypercube", 4, 1)[1]
+        MixingRow(self_weight=0.5, peers=((3, 0.5),))
     """
     if size == 1:
         return [MixingRow(1.0, ())]

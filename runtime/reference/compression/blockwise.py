@@ -33,7 +33,7 @@ from numpy.typing import NDArray
 
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression import uncompressed
-from diamond.runtime.reference.noise import Use
+from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import (
     Array,
     ExchangeContext,
@@ -41,21 +41,21 @@ from diamond.runtime.reference.vectors import (
     average_decoded,
 )
 
-Draw = Callable[[int], NDArray[np.float32]]
+Sampler = Callable[[int], NDArray[np.float32]]
 
 
 class BlockCodec(NamedTuple):
     """How one codec encodes a vector.
 
     Attributes:
-        block_of: Term -> number of neighbouring values that are encoded together.
+        block_size: Term -> number of neighbouring values that are encoded together.
         round_trip: Returns C(p), in the type of p, of a term, of p of whole blocks, and
             of a function that draws n numbers in [0, 1).
         needs_mask: Whether padding would change the encoding of the values in a block;
             `round_trip` then also gets a mask of the values.
     """
 
-    block_of: Callable[[Any], int]
+    block_size: Callable[[Any], int]
     round_trip: Callable[..., Array]
     needs_mask: bool = False
 
@@ -74,7 +74,7 @@ Coded = tuple[Leaves, list[Residual]]
 Residuals = Sequence[Array | None]
 
 
-def start(
+def init(
     codec: BlockCodec,
     term: Any,
     leaves: Leaves,
@@ -83,10 +83,10 @@ def start(
 ) -> list[Residual]:
     """Returns the residuals before the first mean."""
     is_coded = uncompressed.are_compressed(term, leaves, context.paths)
-    return start_compressed(codec, term, uncompressed.select(leaves, is_coded), size)
+    return init_compressed(codec, term, uncompressed.select(leaves, is_coded), size)
 
 
-def start_compressed(
+def init_compressed(
     codec: BlockCodec, term: Any, leaves: Leaves, size: int
 ) -> list[Residual]:
     """Returns the residuals before the first mean, if all leaves are compressed."""
@@ -140,7 +140,7 @@ def mean_compressed(
     return _unpack(codec, term, np.concatenate(passed), leaves), new_residuals
 
 
-def start_push(
+def init_push(
     codec: BlockCodec,
     term: Any,
     leaves: Leaves,
@@ -148,7 +148,7 @@ def start_push(
     context: ExchangeContext,
 ) -> list[Residual]:
     """Returns the residuals before the first push: no member is a server."""
-    return start(codec, term, leaves, 1, context) * size
+    return init(codec, term, leaves, 1, context) * size
 
 
 def push(
@@ -172,7 +172,7 @@ def push(
     vectors = [_pack(codec, term, part, 1) for part in parts]
     draws = partial(_draw, context)
     if by_leaf:
-        block = codec.block_of(term)
+        block = codec.block_size(term)
         sizes = [
             (number, leaf.size + -leaf.size % block)
             for number, leaf in enumerate(values[0])
@@ -217,14 +217,14 @@ def _send(
 
 def _draw(context: ExchangeContext, member: int, n: int) -> NDArray[np.float32]:
     """Draws a random number for each value of a vector."""
-    return noise.uniform(context.seed_of(Use.ROUNDING), context.count, member, n)
+    return noise.uniform(context.derive_seed(Stream.ROUNDING), context.count, member, n)
 
 
 def _draw_by_leaf(
     context: ExchangeContext, sizes: Sequence[tuple[int, int]], member: int, n: int
 ) -> NDArray[np.float32]:
     """Draws random numbers for each leaf separately, given its index and size."""
-    seed = context.seed_of(Use.ROUNDING)
+    seed = context.derive_seed(Stream.ROUNDING)
     numbers = [
         noise.uniform(noise.fold_in(seed, leaf), context.count, member, size)
         for leaf, size in sizes
@@ -234,7 +234,7 @@ def _draw_by_leaf(
 
 
 def _pack(codec: BlockCodec, term: Any, leaves: Leaves, size: int) -> Array:
-    block = codec.block_of(term)
+    block = codec.block_size(term)
     vector = np.concatenate([_pad(leaf.ravel(), block) for leaf in leaves])
     return _pad(vector, size * block) if size > 2 else vector
 
@@ -250,7 +250,7 @@ def _pad(vector: Array, multiple: int) -> Array:
 
 def _unpack(codec: BlockCodec, term: Any, vector: Array, leaves: Leaves) -> Leaves:
     """Undoes `_pack`."""
-    block, start, result = codec.block_of(term), 0, []
+    block, start, result = codec.block_size(term), 0, []
     for leaf in leaves:
         result.append(vector[start : start + leaf.size].reshape(leaf.shape))
         start += leaf.size + -leaf.size % block

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from diamond.dsl.vocabulary import Cast
-from diamond.runtime.reference.compression.blockwise import Draw
+from diamond.runtime.reference.compression.blockwise import Sampler
 from diamond.runtime.reference.vectors import Array
 
 
@@ -40,12 +40,12 @@ NARROW = {
 }
 
 
-def block_of(_: Cast) -> int:
+def block_size(_: Cast) -> int:
     """Returns 1: each value is rounded separately."""
     return 1
 
 
-def round_trip(term: Cast, p: Array, _: Draw) -> Array:
+def round_trip(term: Cast, p: Array, _: Sampler) -> Array:
     """Returns C(p), in the type of p."""
     return round_to(NARROW[term.to], p)
 

@@ -25,7 +25,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary import Dgc
 from diamond.runtime.reference.compression.leafwise import LeafContext
-from diamond.runtime.reference.compression.topk import keep_where, largest
+from diamond.runtime.reference.compression.topk import keep_where, select_top_k
 from diamond.runtime.reference.vectors import Array, average_decoded
 
 
@@ -36,7 +36,7 @@ class DgcState(NamedTuple):
     total: Array  # [the leaf's shape]: w
 
 
-def start(_: Dgc, leaf: Array, __: LeafContext) -> DgcState:
+def init(_: Dgc, leaf: Array, __: LeafContext) -> DgcState:
     """Returns zeros."""
     return DgcState(np.zeros_like(leaf), np.zeros_like(leaf))
 
@@ -47,7 +47,7 @@ class DenseMomentum(NamedTuple):
     momentum: Array  # [the leaf's shape]: u
 
 
-def start_dense(_: Dgc, leaf: Array) -> DenseMomentum:
+def init_dense(_: Dgc, leaf: Array) -> DenseMomentum:
     """Returns zeros."""
     return DenseMomentum(np.zeros_like(leaf))
 
@@ -70,7 +70,7 @@ def exchange(
     for v, memory in zip(values, memories, strict=True):
         u = term.momentum * memory.momentum + v
         w = memory.total + u
-        is_sent = largest(w, term.density)
+        is_sent = select_top_k(w, term.density)
         decoded.append(keep_where(is_sent, w))
         new_memories.append(DgcState(keep_where(~is_sent, u), keep_where(~is_sent, w)))
     return average_decoded(decoded), new_memories

@@ -33,8 +33,8 @@ import numpy as np
 from diamond.dsl.vocabulary import Gradiveq
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression.leafwise import LeafContext
-from diamond.runtime.reference.noise import Use
-from diamond.runtime.reference.orthonormal import gram_schmidt
+from diamond.runtime.reference.compression.orthonormal import gram_schmidt
+from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import Array, average
 
 
@@ -46,7 +46,7 @@ class GradiveqState(NamedTuple):
     error: Array | None  # [the leaf's shape]: e_i; None without feedback
 
 
-def start(term: Gradiveq, leaf: Array, context: LeafContext) -> GradiveqState:
+def init(term: Gradiveq, leaf: Array, context: LeafContext) -> GradiveqState:
     """Returns a random basis, with a centre and an error of 0."""
     basis = first_basis(term, context, leaf.dtype)
     error = np.zeros_like(leaf) if term.feedback else None
@@ -55,7 +55,7 @@ def start(term: Gradiveq, leaf: Array, context: LeafContext) -> GradiveqState:
 
 def first_basis(term: Gradiveq, context: LeafContext, dtype: Any) -> Array:
     """Returns random orthonormal columns."""
-    seed = context.seed_of_start(Use.BASES)
+    seed = context.derive_init_seed(Stream.BASES)
     u = noise.uniform(seed, 0, 0, term.slice * term.keep).astype(dtype)
     return gram_schmidt(2 * u.reshape(term.slice, term.keep) - 1)
 

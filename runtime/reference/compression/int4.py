@@ -15,18 +15,18 @@ communication for giant model training", arXiv 2306.10209, 2023.
 import numpy as np
 
 from diamond.dsl.vocabulary import Int4
-from diamond.runtime.reference.compression.blockwise import Draw
+from diamond.runtime.reference.compression.blockwise import Sampler
 from diamond.runtime.reference.vectors import Array
 
 SMALLEST = np.finfo(np.float32).tiny
 
 
-def block_of(term: Int4) -> int:
+def block_size(term: Int4) -> int:
     """Returns how many values share a scale."""
     return term.block
 
 
-def round_trip(term: Int4, p: Array, _: Draw) -> Array:
+def round_trip(term: Int4, p: Array, _: Sampler) -> Array:
     """Returns C(p), in the type of p."""
     q, scale = quantise(p, term.block)
     return np.ravel(q.astype(p.dtype) * scale.astype(p.dtype)[:, None])

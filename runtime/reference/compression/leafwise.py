@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression import uncompressed
-from diamond.runtime.reference.noise import Use
+from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves, average
 
 Memory = Any
@@ -34,13 +34,13 @@ class LeafContext:
         """Number of earlier exchanges of this phase."""
         return self.context.count
 
-    def seed_of(self, use: Use) -> int:
+    def derive_seed(self, use: Stream) -> int:
         """Returns the leaf's seed for a use of random numbers."""
-        return noise.fold_in(self.context.seed_of(use), self.leaf)
+        return noise.fold_in(self.context.derive_seed(use), self.leaf)
 
-    def seed_of_start(self, use: Use) -> int:
+    def derive_init_seed(self, use: Stream) -> int:
         """Returns the same, for initial values that are equal in all groups."""
-        seed = noise.seed_of(use, self.context.axis, self.context.seed)
+        seed = noise.derive_seed(use, self.context.axis, self.context.seed)
         return noise.fold_in(seed, self.leaf)
 
 
@@ -51,22 +51,22 @@ class LeafCodec(NamedTuple):
         start: (term, a leaf of the same shape, context) -> the initial state.
         exchange: (term, each member's leaf, each member's state, context) -> the mean
             and the new states.
-        start_dense: (term, leaf) -> the initial state of a dense leaf.
+        init_dense: (term, leaf) -> the initial state of a dense leaf.
         update_dense: (term, mean, each member's state) -> the new value of a dense
             leaf's mean, and the new states.
     """
 
-    start: Callable[[Any, Array, LeafContext], Memory]
+    init: Callable[[Any, Array, LeafContext], Memory]
     exchange: Callable[
         [Any, list[Array], list[Memory], LeafContext], tuple[Array, list[Memory]]
     ]
-    start_dense: Callable[[Any, Array], Memory] = lambda term, leaf: None
+    init_dense: Callable[[Any, Array], Memory] = lambda term, leaf: None
     update_dense: Callable[[Any, Array, list[Memory]], tuple[Array, list[Memory]]] = (
         lambda term, mean, held: (mean, held)
     )
 
 
-def start(
+def init(
     codec: LeafCodec,
     term: Any,
     leaves: Leaves,
@@ -76,9 +76,9 @@ def start(
     """Returns each member's initial state."""
     is_coded = uncompressed.are_compressed(term, leaves, context.paths)
     memories = tuple(
-        codec.start(term, leaf, LeafContext(context, number))
+        codec.init(term, leaf, LeafContext(context, number))
         if is_coded[number]
-        else codec.start_dense(term, leaf)
+        else codec.init_dense(term, leaf)
         for number, leaf in enumerate(leaves)
     )
     return [memories] * size

@@ -8,7 +8,7 @@ from diamond.runtime.reference.compression import uncompressed
 from diamond.runtime.reference.vectors import ExchangeContext, Leaves
 
 
-def start(_: NoCompression, __: Leaves, num: int, ___: ExchangeContext) -> list[None]:
+def init(_: NoCompression, __: Leaves, num: int, ___: ExchangeContext) -> list[None]:
     """Returns None for each member."""
     return [None] * num
 

@@ -31,7 +31,7 @@ from diamond.runtime.reference.compression.blockwise import BlockCodec, Residual
 from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves
 
 SIGNS = Sign(block=uncompressed.ONE_BIT_BLOCK, feedback=True)
-CODEC = BlockCodec(sign.block_of, sign.round_trip, needs_mask=True)
+CODEC = BlockCodec(sign.block_size, sign.round_trip, needs_mask=True)
 
 
 class OneBitState(NamedTuple):
@@ -41,14 +41,14 @@ class OneBitState(NamedTuple):
     residual: Residual  # of the signs
 
 
-def start(
+def init(
     term: OneBit, leaves: Leaves, size: int, context: ExchangeContext
 ) -> list[OneBitState]:
     """Returns a momentum and residuals of 0."""
     is_coded = uncompressed.are_compressed(term, leaves, context.paths)
     part = uncompressed.select(leaves, is_coded)
     momentum = tuple(np.zeros_like(leaf) for leaf in part)
-    residuals = blockwise.start_compressed(CODEC, SIGNS, part, size)
+    residuals = blockwise.init_compressed(CODEC, SIGNS, part, size)
     return [OneBitState(momentum, residual) for residual in residuals]
 
 

@@ -28,9 +28,9 @@ import numpy as np
 from diamond.dsl.vocabulary import PowerSgd
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression.leafwise import LeafContext
+from diamond.runtime.reference.compression.orthonormal import gram_schmidt
 from diamond.runtime.reference.compression.uncompressed import matrix_shape
-from diamond.runtime.reference.noise import Use
-from diamond.runtime.reference.orthonormal import gram_schmidt
+from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import Array, average
 
 
@@ -41,11 +41,11 @@ class PowerSgdState(NamedTuple):
     error: Array | None  # [the leaf's shape]: e_i; None without feedback
 
 
-def start(term: PowerSgd, leaf: Array, context: LeafContext) -> PowerSgdState:
+def init(term: PowerSgd, leaf: Array, context: LeafContext) -> PowerSgdState:
     """Returns a random Q and an error of 0."""
     n, m = matrix_shape(leaf.shape)
     r = min(term.rank, n, m)
-    seed = context.seed_of_start(Use.FACTORS)
+    seed = context.derive_init_seed(Stream.FACTORS)
     u = noise.uniform(seed, 0, 0, m * r).astype(leaf.dtype).reshape(m, r)
     return PowerSgdState(2 * u - 1, np.zeros_like(leaf) if term.feedback else None)
 
@@ -59,7 +59,7 @@ def exchange(
     for v, memory in zip(values, memories, strict=True):
         corrected = v if memory.error is None else v + memory.error
         matrices.append(corrected.reshape(matrix_shape(shape)))
-    p, sides = factorise(matrices, q)
+    p, sides = factorize(matrices, q)
     q = np.where(p.any(axis=0), average(sides), q)
     new_memories = [PowerSgdState(q, None)] * len(values)
     if memories[0].error is not None:
@@ -70,11 +70,11 @@ def exchange(
     return (p @ q.T).reshape(shape), new_memories
 
 
-def factorise(matrices: list[Array], q: Array) -> tuple[Array, list[Array]]:
+def factorize(matrices: list[Array], q: Array) -> tuple[Array, list[Array]]:
     """Returns P^, and for each matrix M_i its own M_i^T P^.
 
     Example:
-        >>> p, sides = factorise([np.array([[0.0, 0.0], [3.0, 4.0]])], np.ones((2, 1)))
+        >>> p, sides = factorize([np.array([[0.0, 0.0], [3.0, 4.0]])], np.ones((2, 1)))
         >>> p @ sides[0].T
         array([[0., 0.],
                [3., 4.]])

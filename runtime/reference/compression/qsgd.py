@@ -18,18 +18,18 @@ fixed number of bits, not in the paper's Elias code.
 import numpy as np
 
 from diamond.dsl.vocabulary import Qsgd
-from diamond.runtime.reference.compression.blockwise import Draw
+from diamond.runtime.reference.compression.blockwise import Sampler
 from diamond.runtime.reference.vectors import Array
 
 SMALLEST = np.finfo(np.float32).tiny
 
 
-def block_of(term: Qsgd) -> int:
+def block_size(term: Qsgd) -> int:
     """Returns how many values share a norm."""
     return term.bucket
 
 
-def round_trip(term: Qsgd, p: Array, draw: Draw) -> Array:
+def round_trip(term: Qsgd, p: Array, draw: Sampler) -> Array:
     """Returns C(p), in the type of p.
 
     Example:

@@ -28,14 +28,14 @@ from diamond.runtime.reference.compression.leafwise import LeafContext
 from diamond.runtime.reference.compression.topk import (
     LeafResidual,
     add_residual,
+    count_selected,
     keep_where,
-    num_kept,
 )
-from diamond.runtime.reference.noise import Use
+from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import Array, average
 
 
-def start(term: RandomK, leaf: Array, _: LeafContext) -> LeafResidual:
+def init(term: RandomK, leaf: Array, _: LeafContext) -> LeafResidual:
     """Returns a residual of 0."""
     return LeafResidual(np.zeros_like(leaf) if term.feedback else None)
 
@@ -48,8 +48,8 @@ def exchange(
 ) -> tuple[Array, list[LeafResidual]]:
     """Returns the mean of one leaf, and each member's new residual."""
     shape, size = values[0].shape, values[0].size
-    num = num_kept(term.density, size)
-    positions = random_positions(context, num, size)
+    num = count_selected(term.density, size)
+    positions = sample_indices(context, num, size)
     is_kept = np.isin(np.arange(size), positions).reshape(shape)
     inputs = [
         add_residual(v, memory) for v, memory in zip(values, memories, strict=True)
@@ -61,9 +61,9 @@ def exchange(
     return average([keep_where(is_kept, p) for p in inputs]), memories
 
 
-def random_positions(context: LeafContext, num: int, size: int) -> Array:
+def sample_indices(context: LeafContext, num: int, size: int) -> Array:
     """Returns the indices that are sent, in the order in which they are drawn."""
-    seed = context.seed_of(Use.INDICES)
+    seed = context.derive_seed(Stream.INDICES)
     words = noise.bits(seed, context.count, 0, num + 1).astype(np.int64)
     stride = size // num
     starts = np.arange(num) * stride

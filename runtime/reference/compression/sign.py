@@ -19,19 +19,21 @@ schemes", arXiv 1901.09847, 2019, where a block is a layer.
 import numpy as np
 
 from diamond.dsl.vocabulary import Sign
-from diamond.runtime.reference.compression.blockwise import Draw
+from diamond.runtime.reference.compression.blockwise import Sampler
 from diamond.runtime.reference.vectors import Array
 
 SMALLEST = np.finfo(np.float32).tiny
 FOLDS = 4
 
 
-def block_of(term: Sign) -> int:
+def block_size(term: Sign) -> int:
     """Returns how many values share a scale."""
     return term.block
 
 
-def round_trip(term: Sign, p: Array, _: Draw, is_value: Array | None = None) -> Array:
+def round_trip(
+    term: Sign, p: Array, _: Sampler, is_value: Array | None = None
+) -> Array:
     """Returns C(p), in the type of p.
 
     Args:

@@ -56,40 +56,38 @@ State = Any
 Mean = tuple[Leaves, list[State]]
 
 
-class WholeCodec(NamedTuple):
+class TreeCodec(NamedTuple):
     """A codec that treats all leaves together."""
 
-    start: Callable[[Any, Leaves, int, ExchangeContext], list[State]]
+    init: Callable[[Any, Leaves, int, ExchangeContext], list[State]]
     mean: Callable[[Any, list[Leaves], list[State], ExchangeContext], Mean]
 
 
 BLOCK_CODECS: dict[type[Term], BlockCodec] = {
-    Cast: BlockCodec(cast.block_of, cast.round_trip),
-    Int8: BlockCodec(int8.block_of, int8.round_trip),
-    Int4: BlockCodec(int4.block_of, int4.round_trip),
-    Qsgd: BlockCodec(qsgd.block_of, qsgd.round_trip),
-    Sign: BlockCodec(sign.block_of, sign.round_trip, needs_mask=True),
+    Cast: BlockCodec(cast.block_size, cast.round_trip),
+    Int8: BlockCodec(int8.block_size, int8.round_trip),
+    Int4: BlockCodec(int4.block_size, int4.round_trip),
+    Qsgd: BlockCodec(qsgd.block_size, qsgd.round_trip),
+    Sign: BlockCodec(sign.block_size, sign.round_trip, needs_mask=True),
 }
 LEAF_CODECS: dict[type[Term], LeafCodec] = {
-    Ternary: LeafCodec(ternary.start, ternary.exchange),
-    TopK: LeafCodec(topk.start, topk.exchange),
-    RandomK: LeafCodec(randomk.start, randomk.exchange),
-    Dgc: LeafCodec(dgc.start, dgc.exchange, dgc.start_dense, dgc.update_dense),
-    PowerSgd: LeafCodec(powersgd.start, powersgd.exchange),
-    Gradiveq: LeafCodec(gradiveq.start, gradiveq.exchange),
+    Ternary: LeafCodec(ternary.init, ternary.exchange),
+    TopK: LeafCodec(topk.init, topk.exchange),
+    RandomK: LeafCodec(randomk.init, randomk.exchange),
+    Dgc: LeafCodec(dgc.init, dgc.exchange, dgc.init_dense, dgc.update_dense),
+    PowerSgd: LeafCodec(powersgd.init, powersgd.exchange),
+    Gradiveq: LeafCodec(gradiveq.init, gradiveq.exchange),
 }
-WHOLE_CODECS: dict[type[Term], WholeCodec] = {
-    NoCompression: WholeCodec(none.start, none.mean),
-    OneBit: WholeCodec(onebit.start, onebit.mean),
+TREE_CODECS: dict[type[Term], TreeCodec] = {
+    NoCompression: TreeCodec(none.init, none.mean),
+    OneBit: TreeCodec(onebit.init, onebit.mean),
 }
 
 _HERE = "a table of runtime/reference/compression/tables.py"
-check_implementations(
-    "compression", (*BLOCK_CODECS, *LEAF_CODECS, *WHOLE_CODECS), _HERE
-)
+check_implementations("compression", (*BLOCK_CODECS, *LEAF_CODECS, *TREE_CODECS), _HERE)
 
 
-def start(
+def init(
     term: Term, leaves: Leaves, size: int, context: ExchangeContext
 ) -> list[State]:
     """Returns the initial state of each member.
@@ -102,10 +100,10 @@ def start(
     """
     kind = type(term)
     if kind in BLOCK_CODECS:
-        return list(blockwise.start(BLOCK_CODECS[kind], term, leaves, size, context))
+        return list(blockwise.init(BLOCK_CODECS[kind], term, leaves, size, context))
     if kind in LEAF_CODECS:
-        return list(leafwise.start(LEAF_CODECS[kind], term, leaves, size, context))
-    return WHOLE_CODECS[kind].start(term, leaves, size, context)
+        return list(leafwise.init(LEAF_CODECS[kind], term, leaves, size, context))
+    return TREE_CODECS[kind].init(term, leaves, size, context)
 
 
 def mean(
@@ -129,17 +127,17 @@ def mean(
         return blockwise.mean(BLOCK_CODECS[kind], term, values, states, context)
     if kind in LEAF_CODECS:
         return leafwise.mean(LEAF_CODECS[kind], term, values, states, context)
-    return WHOLE_CODECS[kind].mean(term, values, states, context)
+    return TREE_CODECS[kind].mean(term, values, states, context)
 
 
-def start_push(
+def init_push(
     term: Term, leaves: Leaves, size: int, context: ExchangeContext
 ) -> list[State]:
     """Returns each member's initial state for pushes."""
     if isinstance(term, NoCompression):
-        return none.start(term, leaves, size, context)
+        return none.init(term, leaves, size, context)
     return list(
-        blockwise.start_push(BLOCK_CODECS[type(term)], term, leaves, size, context)
+        blockwise.init_push(BLOCK_CODECS[type(term)], term, leaves, size, context)
     )
 
 

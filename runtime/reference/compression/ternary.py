@@ -22,11 +22,11 @@ import numpy as np
 from diamond.dsl.vocabulary import Ternary
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression.leafwise import LeafContext
-from diamond.runtime.reference.noise import Use
+from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import Array, sum_in_order
 
 
-def start(_: Ternary, __: Array, ___: LeafContext) -> None:
+def init(_: Ternary, __: Array, ___: LeafContext) -> None:
     """Returns None: there is no state."""
 
 
@@ -35,22 +35,22 @@ def exchange(
 ) -> tuple[Array, list[None]]:
     """Returns the mean of one leaf."""
     kind = values[0].dtype
-    tops = [find_scale(v, term.clip) for v in values]
+    tops = [compute_scale(v, term.clip) for v in values]
     scale = np.max(np.stack(tops)).astype(np.float32).astype(kind)
     if scale == 0:
         return np.zeros_like(values[0]), memories
-    codes, seed = [], context.seed_of(Use.TERNARIES)
+    codes, seed = [], context.derive_seed(Stream.TERNARIES)
     for member, v in enumerate(values):
         u = noise.uniform(seed, context.count, member, v.size).astype(kind)
         codes.append(encode(v, scale, u.reshape(v.shape)))
     return sum_in_order(codes).astype(kind) * (scale * (1 / len(values))), memories
 
 
-def find_scale(v: Array, clip: float) -> Array:
+def compute_scale(v: Array, clip: float) -> Array:
     """Returns s_i, the scale of one member.
 
     Example:
-        >>> find_scale(np.array([1.0, -1.0, 1.0, -1.0]), clip=0.5)
+        >>> compute_scale(np.array([1.0, -1.0, 1.0, -1.0]), clip=0.5)
         array(0.5)
     """
     top = np.max(np.abs(v))

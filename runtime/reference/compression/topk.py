@@ -29,7 +29,7 @@ class LeafResidual(NamedTuple):
     error: Array | None  # [the leaf's shape]
 
 
-def start(term: TopK, leaf: Array, _: LeafContext) -> LeafResidual:
+def init(term: TopK, leaf: Array, _: LeafContext) -> LeafResidual:
     """Returns a residual of 0."""
     return LeafResidual(np.zeros_like(leaf) if term.feedback else None)
 
@@ -41,7 +41,7 @@ def exchange(
     inputs = [
         add_residual(v, memory) for v, memory in zip(values, memories, strict=True)
     ]
-    decoded = [keep_where(largest(p, term.density), p) for p in inputs]
+    decoded = [keep_where(select_top_k(p, term.density), p) for p in inputs]
     if term.feedback:
         memories = [LeafResidual(p - c) for p, c in zip(inputs, decoded, strict=True)]
     return average_decoded(decoded), memories
@@ -52,26 +52,26 @@ def add_residual(v: Array, memory: LeafResidual) -> Array:
     return v if memory.error is None else v + memory.error
 
 
-def num_kept(density: float, size: int) -> int:
+def count_selected(density: float, size: int) -> int:
     """Returns how many values of a leaf are sent.
 
     Example:
-        >>> num_kept(0.01, 1000), num_kept(0.01, 7)
+        >>> count_selected(0.01, 1000), count_selected(0.01, 7)
         (10, 1)
     """
     return max(1, round(density * size))
 
 
-def largest(p: Array, density: float) -> Array:
+def select_top_k(p: Array, density: float) -> Array:
     """Returns a mask of the largest values; ties go to the lower index.
 
     Example:
-        >>> largest(np.array([[1.0, -3.0], [2.0, -2.0]]), density=0.5).tolist()
+        >>> select_top_k(np.array([[1.0, -3.0], [2.0, -2.0]]), density=0.5).tolist()
         [[False, True], [True, False]]
     """
     order = np.argsort(-np.abs(p), axis=None, kind="stable")
     is_kept = np.zeros(p.size, bool)
-    is_kept[order[: num_kept(density, p.size)]] = True
+    is_kept[order[: count_selected(density, p.size)]] = True
     return is_kept.reshape(p.shape)
 
 

@@ -24,7 +24,7 @@ import numpy as np
 from diamond.dsl.vocabulary import Asynchronous
 from diamond.runtime.reference import exchange
 from diamond.runtime.reference.consistency import delays, versions
-from diamond.runtime.reference.exchange import Results
+from diamond.runtime.reference.exchange import ExchangeResult
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Vector
@@ -41,7 +41,7 @@ def view(
 
 def exchange_gradients(
     axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
-) -> Results:
+) -> ExchangeResult:
     """Returns the mean of the gradients, compensated for their age."""
     rule, points = axis.agreement_at(state.step).consistency, state.flat_params
     compensated = [
@@ -54,13 +54,13 @@ def exchange_gradients(
             strict=True,
         )
     ]
-    return exchange.mean_over(axis, versions.push_version(axis, state), compensated)
+    return exchange.average_over(axis, versions.push_version(axis, state), compensated)
 
 
 def _draw_delays(axis: ReplicaAxis, state: ReferenceState) -> list[int]:
     agreement = axis.agreement_at(state.step)
     rule, age = agreement.consistency, agreement.age(state.step)
-    return delays.draw_delays(rule.delays, rule.max_staleness, axis, age)
+    return delays.sample_delays(rule.delays, rule.max_staleness, axis, age)
 
 
 def _compensate(

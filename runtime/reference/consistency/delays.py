@@ -16,15 +16,15 @@ from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary import Delays
 from diamond.runtime.reference import noise
-from diamond.runtime.reference.noise import Use
+from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.timeline import ReplicaAxis
 
 
-def thresholds(delays: Delays, bound: int) -> NDArray[np.float32]:
+def compute_cdf(delays: Delays, bound: int) -> NDArray[np.float32]:
     """Returns the first `bound` thresholds, or all if there are fewer.
 
     Example:
-        >>> thresholds(Delays("uniform", mean=1.5), bound=2)
+        >>> compute_cdf(Delays("uniform", mean=1.5), bound=2)
         array([0.25, 0.5 ], dtype=float32)
     """
     if delays.distribution == "geometric":
@@ -38,12 +38,12 @@ def thresholds(delays: Delays, bound: int) -> NDArray[np.float32]:
     return np.array(values, np.float32)
 
 
-def draw_delays(delays: Delays, bound: int, axis: ReplicaAxis, age: int) -> list[int]:
+def sample_delays(delays: Delays, bound: int, axis: ReplicaAxis, age: int) -> list[int]:
     """Returns each member's delay at a step, `age` steps after the rule began."""
     drawn = []
     for member in range(axis.num_members):
         outer_rank = axis.outer_rank_of(member)
-        seed = noise.seed_of(Use.DELAYS, axis.name, delays.seed, outer_rank)
+        seed = noise.derive_seed(Stream.DELAYS, axis.name, delays.seed, outer_rank)
         u = noise.uniform(seed, age, axis.rank_of(member), 1)[0]
-        drawn.append(int((thresholds(delays, bound) <= u).sum()))
+        drawn.append(int((compute_cdf(delays, bound) <= u).sum()))
     return drawn

@@ -31,7 +31,7 @@ class ElasticState(NamedTuple):
     is_old: bool  # whether an outer axis moved the members after the last pull
 
 
-def start(rule: Elastic, x: Vector) -> ElasticState:
+def init(rule: Elastic, x: Vector) -> ElasticState:
     """Returns the initial state, with the centre at x."""
     return ElasticState(x, False)
 
@@ -42,24 +42,24 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     if not agreement.is_due(state.step):
         return state
     rho = agreement.consistency.rho
-    memories = state.rule_memory(axis)
+    memories = state.rule_states(axis)
     displacements = [
         x - memory.centre for x, memory in zip(points, memories, strict=True)
     ]
-    means, state = exchange.mean_over(axis, state, displacements)
+    means, state = exchange.average_over(axis, state, displacements)
     results = [
         _pull(rho, axis.size, x, memory, m)
         for x, memory, m in zip(points, memories, means, strict=True)
     ]
-    state = state.with_rule_memory(axis, [memory for _, memory in results])
+    state = state.with_rule_states(axis, [memory for _, memory in results])
     return state.with_flat_params([x for x, _ in results])
 
 
 def on_outer_move(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
     """Marks the centre as out of date."""
-    memories = state.rule_memory(axis)
+    memories = state.rule_states(axis)
     moved = [memory._replace(is_old=True) for memory in memories]
-    return state.with_rule_memory(axis, moved)
+    return state.with_rule_states(axis, moved)
 
 
 def _pull(

@@ -5,18 +5,18 @@ first key if there is no digit, so layers stay whole. Groups are numbered in the
 of the leaves, and the fragment is the group's number modulo P.
 """
 
-from diamond.runtime.reference.vectors import LeafIndices, Tree, layout_of
+from diamond.runtime.reference.vectors import LeafIndices, Tree, get_layout
 
 
-def fragments(tree: Tree, num: int) -> tuple[LeafIndices, ...]:
+def assign_fragments(tree: Tree, num: int) -> tuple[LeafIndices, ...]:
     """Returns the indices of the leaves of each fragment, which may be empty.
 
     Example:
         >>> layer = {"b": 0.0, "w": 0.0}
-        >>> fragments({"head": layer, "layer1": layer, "layer2": layer}, 2)
+        >>> assign_fragments({"head": layer, "layer1": layer, "layer2": layer}, 2)
         ((0, 1, 4, 5), (2, 3))
     """
-    groups = [group_of(path) for path in layout_of(tree).paths]
+    groups = [get_layer_key(path) for path in get_layout(tree).paths]
     numbers = {group: number for number, group in enumerate(dict.fromkeys(groups))}
     return tuple(
         tuple(k for k, group in enumerate(groups) if numbers[group] % num == part)
@@ -24,11 +24,11 @@ def fragments(tree: Tree, num: int) -> tuple[LeafIndices, ...]:
     )
 
 
-def group_of(path: str) -> tuple[str, ...]:
+def get_layer_key(path: str) -> tuple[str, ...]:
     """Returns the keys that leaves of the same layer share.
 
     Example:
-        >>> group_of("blocks/0/mlp/w"), group_of("head/w")
+        >>> get_layer_key("blocks/0/mlp/w"), get_layer_key("head/w")
         (('blocks', '0'), ('head',))
     """
     keys = path.split("/")

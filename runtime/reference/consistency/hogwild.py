@@ -18,8 +18,8 @@ import numpy as np
 
 from diamond.runtime.reference import exchange, noise, vectors
 from diamond.runtime.reference.consistency import versions
-from diamond.runtime.reference.exchange import Results
-from diamond.runtime.reference.noise import Use
+from diamond.runtime.reference.exchange import ExchangeResult
+from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Vector
@@ -37,9 +37,9 @@ def view(
 
 def exchange_gradients(
     axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
-) -> Results:
+) -> ExchangeResult:
     """Returns the mean of the gradients."""
-    return exchange.mean_over(axis, versions.push_version(axis, state), grads)
+    return exchange.average_over(axis, versions.push_version(axis, state), grads)
 
 
 def _mix_versions(
@@ -54,9 +54,9 @@ def _mix_versions(
 def _draw_uniform(axis: ReplicaAxis, state: ReferenceState, member: int) -> Vector:
     """Returns u_k for each coordinate, leaf by leaf."""
     rank, outer_rank = axis.rank_of(member), axis.outer_rank_of(member)
-    seed = noise.seed_of(Use.AGES, axis.name, axis.seed, outer_rank)
+    seed = noise.derive_seed(Stream.AGES, axis.name, axis.seed, outer_rank)
     age = axis.agreement_at(state.step).age(state.step)
-    sizes = [int(np.prod(s)) for s in vectors.layout_of(state.params[0]).shapes]
+    sizes = [int(np.prod(s)) for s in vectors.get_layout(state.params[0]).shapes]
     return vectors.join_leaves(
         [
             noise.uniform(noise.fold_in(seed, leaf), age, rank, n)

@@ -41,10 +41,10 @@ class LocalState(NamedTuple):
     drift: Vector | None = None  # [parameters]: h_i of the correction `scaffold`
 
 
-def start(rule: Local, x: Vector) -> LocalState:
+def init(rule: Local, x: Vector) -> LocalState:
     """Returns the initial state, with the anchor at x."""
     left = x if rule.progress == "keep" else None
-    drift = correction.start(rule.correction, x)
+    drift = correction.init(rule.correction, x)
     return LocalState(x, 0 * x, 0 * x if rule.delay else None, left, drift)
 
 
@@ -54,13 +54,13 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     if not agreement.is_due(state.step):
         return state
     if _exchanges_parameters(agreement, state.step) and not axis.has_quorum:
-        means, state = exchange.mean_over(axis, state, points)
+        means, state = exchange.average_over(axis, state, points)
         return state.with_flat_params(means)
-    memories = state.rule_memory(axis)
+    memories = state.rule_states(axis)
     displacements = [
         memory.anchor - x for memory, x in zip(memories, points, strict=True)
     ]
-    displacements, state = exchange.mean_over(axis, state, displacements)
+    displacements, state = exchange.average_over(axis, state, displacements)
     outer = [
         outer_step(
             agreement.consistency.outer, axis.size, memory.anchor, memory.momentum, d
@@ -77,7 +77,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
             memories, outer, points, displacements, strict=True
         )
     ]
-    state = state.with_rule_memory(axis, memory_after)
+    state = state.with_rule_states(axis, memory_after)
     return state.with_flat_params([x for x, _ in outer])
 
 
@@ -88,10 +88,10 @@ def finish(
     agreement, points = axis.agreement_at(state.step), state.flat_params
     if not agreement.is_due(state.step):
         return state
-    memories = state.rule_memory(axis)
+    memories = state.rule_states(axis)
     pairs = zip(memories, points, strict=True)
     anchored = [memory._replace(anchor=x) for memory, x in pairs]
-    state = state.with_rule_memory(axis, anchored)
+    state = state.with_rule_states(axis, anchored)
     if agreement.consistency.state == "average":
         averaged = _average_states(axis, state.step, state.optimizer)
         return state._replace(optimizer=averaged)

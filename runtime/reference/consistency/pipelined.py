@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from diamond.dsl.vocabulary import Pipelined
 from diamond.runtime.reference import exchange
-from diamond.runtime.reference.exchange import Results
+from diamond.runtime.reference.exchange import ExchangeResult
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Vector
@@ -27,18 +27,18 @@ class Queue(NamedTuple):
     means: tuple[Vector, ...]  # [delay][parameters]: the oldest first
 
 
-def start(rule: Pipelined, x: Vector) -> Queue:
+def init(rule: Pipelined, x: Vector) -> Queue:
     """Returns a queue of zeros."""
     return Queue((0 * x,) * rule.delay)
 
 
 def exchange_gradients(
     axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
-) -> Results:
+) -> ExchangeResult:
     """Returns the oldest mean of each member's queue."""
-    queues = state.rule_memory(axis)
-    means, state = exchange.mean_over(axis, state, grads)
+    queues = state.rule_states(axis)
+    means, state = exchange.average_over(axis, state, grads)
     pairs = zip(queues, means, strict=True)
     pushed = [Queue((*queue.means[1:], mean)) for queue, mean in pairs]
-    state = state.with_rule_memory(axis, pushed)
+    state = state.with_rule_states(axis, pushed)
     return [queue.means[0] for queue in queues], state

@@ -22,7 +22,7 @@ import numpy as np
 from diamond.dsl.vocabulary import StaleSynchronous
 from diamond.runtime.reference import exchange
 from diamond.runtime.reference.consistency import delays
-from diamond.runtime.reference.exchange import Results
+from diamond.runtime.reference.exchange import ExchangeResult
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Array, Vector
@@ -35,25 +35,27 @@ class Unsent(NamedTuple):
     wait: Array  # []: w_i, an int32
 
 
-def start(rule: StaleSynchronous, x: Vector) -> Unsent:
+def init(rule: StaleSynchronous, x: Vector) -> Unsent:
     """Returns the initial state, without unsent gradients."""
     return Unsent(0 * x, np.zeros((), np.int32))
 
 
 def exchange_gradients(
     axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
-) -> Results:
+) -> ExchangeResult:
     """Returns the gradients that have arrived, plus each member's own unsent ones."""
     agreement = axis.agreement_at(state.step)
     rule = agreement.consistency
-    drawn = delays.draw_delays(rule.delays, rule.bound, axis, agreement.age(state.step))
+    drawn = delays.sample_delays(
+        rule.delays, rule.bound, axis, agreement.age(state.step)
+    )
     results = [
         _send_or_wait(memory, g, delay)
-        for memory, g, delay in zip(state.rule_memory(axis), grads, drawn, strict=True)
+        for memory, g, delay in zip(state.rule_states(axis), grads, drawn, strict=True)
     ]
-    state = state.with_rule_memory(axis, [memory for _, memory in results])
+    state = state.with_rule_states(axis, [memory for _, memory in results])
     sent = [r for r, _ in results]
-    means, state = exchange.mean_over(axis, state, sent)
+    means, state = exchange.average_over(axis, state, sent)
     own = [(g - r) * (1 / axis.size) for g, r in zip(grads, sent, strict=True)]
     return [mean + rest for mean, rest in zip(means, own, strict=True)], state
 

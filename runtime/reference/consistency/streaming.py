@@ -22,7 +22,7 @@ net training: computation and communication decoupled SGD", arXiv 1906.12043, 20
 
 from diamond.dsl.vocabulary import Local
 from diamond.runtime.reference import exchange, vectors
-from diamond.runtime.reference.consistency.fragments import fragments
+from diamond.runtime.reference.consistency.fragments import assign_fragments
 from diamond.runtime.reference.consistency.local import LocalState
 from diamond.runtime.reference.outer import outer_step
 from diamond.runtime.reference.state import ReferenceState
@@ -34,7 +34,9 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     """Sends the fragment that is due, and merges the one that has arrived."""
     agreement = axis.agreement_at(state.step)
     rule: Local = agreement.consistency
-    for fragment, leaves in enumerate(fragments(state.params[0], rule.fragments)):
+    for fragment, leaves in enumerate(
+        assign_fragments(state.params[0], rule.fragments)
+    ):
         if not leaves:
             continue
         if agreement.is_due(state.step, fragment):
@@ -54,11 +56,11 @@ def _send(
 ) -> ReferenceState:
     """Stores d_p at each member until it is merged."""
     indices = _find_indices(state, leaves)
-    memories, points = state.rule_memory(axis), state.flat_params
+    memories, points = state.rule_states(axis), state.flat_params
     displacements = [
         (memory.anchor - x)[indices] for memory, x in zip(memories, points, strict=True)
     ]
-    displacements, state = exchange.mean_over(
+    displacements, state = exchange.average_over(
         axis, state, displacements, fragment, leaves
     )
     new_memories = [
@@ -70,7 +72,7 @@ def _send(
         )
         for memory, d, x in zip(memories, displacements, points, strict=True)
     ]
-    return state.with_rule_memory(axis, new_memories)
+    return state.with_rule_states(axis, new_memories)
 
 
 def _merge(
@@ -78,7 +80,7 @@ def _merge(
 ) -> ReferenceState:
     rule = axis.agreement_at(state.step).consistency
     indices = _find_indices(state, leaves)
-    memories, points = list(state.rule_memory(axis)), state.flat_params
+    memories, points = list(state.rule_states(axis)), state.flat_params
     for i, (memory, x) in enumerate(zip(memories, points, strict=True)):
         a, b, d = (v[indices] for v in (memory.anchor, memory.momentum, _sent(memory)))
         y, b = outer_step(rule.outer, axis.size, a, b, d)
@@ -92,7 +94,7 @@ def _merge(
             sent=memory.sent if rule.delay else None,
             left=memory.left,
         )
-    return state.with_rule_memory(axis, memories).with_flat_params(points)
+    return state.with_rule_states(axis, memories).with_flat_params(points)
 
 
 def _sent(memory: LocalState) -> Vector:
@@ -100,7 +102,7 @@ def _sent(memory: LocalState) -> Vector:
 
 
 def _find_indices(state: ReferenceState, leaves: LeafIndices) -> Vector:
-    return vectors.coordinates(vectors.layout_of(state.params[0]), leaves)
+    return vectors.coordinates(vectors.get_layout(state.params[0]), leaves)
 
 
 def _replace_at(vector: Vector, indices: Vector, values: Vector) -> Vector:

@@ -8,7 +8,7 @@ With equal members this equals training on the whole batch.
 from collections.abc import Sequence
 
 from diamond.runtime.reference import coded, exchange
-from diamond.runtime.reference.exchange import Results
+from diamond.runtime.reference.exchange import ExchangeResult
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Vector
@@ -16,8 +16,8 @@ from diamond.runtime.reference.vectors import Vector
 
 def exchange_gradients(
     axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
-) -> Results:
+) -> ExchangeResult:
     """Returns the mean of each member's group."""
     if axis.stragglers:
         return coded.decode_gradients(axis, state.step, grads), state
-    return exchange.mean_over(axis, state, grads)
+    return exchange.average_over(axis, state, grads)

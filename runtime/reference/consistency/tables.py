@@ -47,7 +47,7 @@ from diamond.runtime.reference.consistency import (
     synchronous,
     versions,
 )
-from diamond.runtime.reference.exchange import Results
+from diamond.runtime.reference.exchange import ExchangeResult
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import Vector
@@ -65,7 +65,7 @@ def _keep_vectors(
 
 def _keep_gradients(
     axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
-) -> Results:
+) -> ExchangeResult:
     return list(grads), state
 
 
@@ -82,12 +82,12 @@ def _finish_nothing(
 class Rule(NamedTuple):
     """The hooks of a rule; see the module's docstring."""
 
-    start: Callable[[Any, Vector], Any] = _remember_nothing
+    init: Callable[[Any, Vector], Any] = _remember_nothing
     view: Callable[[ReplicaAxis, ReferenceState, Sequence[Vector]], list[Vector]] = (
         _keep_vectors
     )
     exchange_gradients: Callable[
-        [ReplicaAxis, ReferenceState, Sequence[Vector]], Results
+        [ReplicaAxis, ReferenceState, Sequence[Vector]], ExchangeResult
     ] = _keep_gradients
     exchange_parameters: Callable[[ReplicaAxis, ReferenceState], ReferenceState] = (
         _keep_state
@@ -106,23 +106,23 @@ class Rule(NamedTuple):
 
 RULES: dict[type, Rule] = {
     Synchronous: Rule(exchange_gradients=synchronous.exchange_gradients),
-    Pipelined: Rule(pipelined.start, exchange_gradients=pipelined.exchange_gradients),
+    Pipelined: Rule(pipelined.init, exchange_gradients=pipelined.exchange_gradients),
     StaleSynchronous: Rule(
-        stale_synchronous.start, exchange_gradients=stale_synchronous.exchange_gradients
+        stale_synchronous.init, exchange_gradients=stale_synchronous.exchange_gradients
     ),
     Asynchronous: Rule(
-        versions.start, asynchronous.view, asynchronous.exchange_gradients
+        versions.init, asynchronous.view, asynchronous.exchange_gradients
     ),
-    Hogwild: Rule(versions.start, hogwild.view, hogwild.exchange_gradients),
+    Hogwild: Rule(versions.init, hogwild.view, hogwild.exchange_gradients),
     Local: Rule(
-        local.start,
+        local.init,
         exchange_parameters=local.exchange_parameters,
         finish=local.finish,
         correct_gradients=correction.correct_gradients,
         correct_parameters=correction.correct_parameters,
     ),
     Elastic: Rule(
-        elastic.start,
+        elastic.init,
         exchange_parameters=elastic.exchange_parameters,
         on_outer_move=elastic.on_outer_move,
     ),
@@ -131,13 +131,13 @@ RULES: dict[type, Rule] = {
 check_implementations(
     "consistency", RULES, "RULES of runtime/reference/consistency/tables.py"
 )
-STREAMING = Rule(local.start, exchange_parameters=streaming.exchange_parameters)
+STREAMING = Rule(local.init, exchange_parameters=streaming.exchange_parameters)
 GOSSIP = Rule(
     exchange_parameters=gossip.exchange_parameters, on_outer_move=gossip.on_outer_move
 )
 
 
-def rule_of(agreement: Agreement) -> Rule:
+def get_rule(agreement: Agreement) -> Rule:
     """Returns the rule of an agreement."""
     if isinstance(agreement.centralization, Gossip):
         return GOSSIP
@@ -149,10 +149,10 @@ def rule_of(agreement: Agreement) -> Rule:
 def moves_members(axis: ReplicaAxis, step: int) -> bool:
     """Whether an exchange over an axis changes the parameters at a step."""
     agreement = axis.agreement_at(step)
-    moves = rule_of(agreement).exchange_parameters is not _keep_state
+    moves = get_rule(agreement).exchange_parameters is not _keep_state
     return moves and agreement.is_due(step)
 
 
-def start(rule: Any, x: Vector) -> Any:
+def init(rule: Any, x: Vector) -> Any:
     """Returns the initial state of a member at x."""
-    return RULES[type(rule)].start(rule, x)
+    return RULES[type(rule)].init(rule, x)

@@ -18,7 +18,7 @@ class Versions(NamedTuple):
     past: tuple[Vector, ...]  # [max_staleness][parameters]: the newest first
 
 
-def start(rule: Asynchronous | Hogwild, x: Vector) -> Versions:
+def init(rule: Asynchronous | Hogwild, x: Vector) -> Versions:
     """Returns T copies of x."""
     return Versions((x,) * rule.max_staleness)
 
@@ -27,7 +27,7 @@ def past_versions(
     axis: ReplicaAxis, state: ReferenceState, points: Sequence[Vector]
 ) -> list[tuple[Vector, ...]]:
     """Returns x(t), x(t-1), ..., x(t-T) for each member, where x(t) is given."""
-    memories = state.rule_memory(axis)
+    memories = state.rule_states(axis)
     return [(x, *memory.past) for x, memory in zip(points, memories, strict=True)]
 
 
@@ -35,4 +35,4 @@ def push_version(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
     """Adds x(t) to the versions and drops the oldest; called before x(t) is updated."""
     histories = past_versions(axis, state, state.flat_params)
     memories = [Versions(history[:-1]) for history in histories]
-    return state.with_rule_memory(axis, memories)
+    return state.with_rule_states(axis, memories)

@@ -26,7 +26,7 @@ from diamond.runtime.reference.compression.blockwise import Residual
 from diamond.runtime.reference.compression.dgc import DgcState
 from diamond.runtime.reference.compute import set_schedule_step
 from diamond.runtime.reference.engine import ReferenceEngine
-from diamond.runtime.reference.start_phases import start_phases
+from diamond.runtime.reference.phases import start_phases
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.vectors import Tree, average
 

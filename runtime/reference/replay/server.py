@@ -41,8 +41,8 @@ from diamond.runtime.reference.vectors import (
     Tree,
     Vector,
     average,
+    get_layout,
     join_leaves,
-    layout_of,
     split_leaves,
 )
 
@@ -126,7 +126,7 @@ class ServerReplay:
             )
 
     def _push(self, event: dict[str, Any]) -> _Push:
-        layout, lot = layout_of(self.params), event["lot"]
+        layout, lot = get_layout(self.params), event["lot"]
         read = [self._history[version] for version in event["versions"]]
         shards = [split_leaves(state.flat_params[0], layout) for state in read]
         r = join_leaves([shards[j % len(read)][j] for j in range(len(layout.paths))])
@@ -141,7 +141,7 @@ class ServerReplay:
         g = split_leaves(average(gradients), layout)
         context = ExchangeContext(self._block.axis, layout.paths, lot, seed=self._seed)
         e = self._residuals.get(event["member"])
-        e = e or compression.start_push(codec, g, 1, context)
+        e = e or compression.init_push(codec, g, 1, context)
         [sent], self._residuals[event["member"]] = compression.push(
             codec, [g], e, context
         )

@@ -16,7 +16,7 @@ from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.load import load_text
 from diamond.runtime.data.open import open_data
 from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.reference.centralization.parameter_server import late_members
+from diamond.runtime.reference.centralization.parameter_server import sample_stragglers
 from diamond.runtime.reference.coded import decode_gradients
 from diamond.runtime.reference.vectors import ExchangeContext, flatten
 from diamond.runtime.tasks.task import make_task
@@ -90,7 +90,9 @@ def test_values_of_late_members_do_not_enter() -> None:
 
     seen = set()
     for step in range(80):
-        late = sorted(late_members(2, 6, ExchangeContext("host", (), step, seed=3)))
+        late = sorted(
+            sample_stragglers(2, 6, ExchangeContext("host", (), step, seed=3))
+        )
         seen.add(tuple(late))
         batch = program.shard(data.batch_at(step))
         clean, _ = program.step(clean, batch)

@@ -24,7 +24,7 @@ FED = [
     Cast(to="fp8_e4m3", feedback=True),
 ]
 BARE = [Int8(block=4, feedback=False), Qsgd(bits=8, bucket=4), Cast()]
-SEED = noise.seed_of(noise.Use.ROUNDING, "site")
+SEED = noise.derive_seed(noise.Stream.ROUNDING, "site")
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
@@ -51,7 +51,7 @@ def test_what_was_sent_and_what_is_owed_are_all_there_was(term, num):
     owed = np.mean([state.worker for state in exchange.states], axis=0)
     if num > 2:
         owed = owed + np.concatenate([state.server for state in exchange.states])
-    block = BLOCK_CODECS[type(term)].block_of(term)
+    block = BLOCK_CODECS[type(term)].block_size(term)
     first = 0 if isinstance(term, Sign) else 3 + -3 % block  # signs have no 1-d leaf
     assert given + owed[first : first + 15].reshape(5, 3) == pytest.approx(wanted)
 
@@ -123,7 +123,7 @@ def test_without_feedback_nothing_is_remembered():
 def test_a_push_is_decoded_as_it_was_sent_and_owes_the_rest(num):
     term, values = Sign(block=8), members(num, (3,), (4, 4))
     meeting = ExchangeContext("site", ("b", "w"), 0)
-    states = compression.start_push(term, values[0], num, meeting)
+    states = compression.init_push(term, values[0], num, meeting)
     pushed, states = compression.push(term, values, states, meeting)
     for (b, w), (b0, w0), state in zip(pushed, values, states, strict=True):
         assert (b == b0).all()  # one dim: dense
@@ -138,12 +138,12 @@ def test_a_push_of_qsgd_draws_by_member_and_count():
     results = []
     for count in range(2):
         meeting = ExchangeContext("site", ("w",), count)
-        states = compression.start_push(term, values[0], 2, meeting)
+        states = compression.init_push(term, values[0], 2, meeting)
         results += compression.push(term, values, states, meeting)[0]
     assert len({leaf.tobytes() for (leaf,) in results}) == 4
 
 
 def test_a_push_without_a_codec_is_the_values():
     values, meeting = members(2, (3,)), ExchangeContext("site", ("w",), 0)
-    states = compression.start_push(NoCompression(), values[0], 2, meeting)
+    states = compression.init_push(NoCompression(), values[0], 2, meeting)
     assert compression.push(NoCompression(), values, states, meeting)[0] is values

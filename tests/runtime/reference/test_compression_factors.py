@@ -29,7 +29,7 @@ def off(got, want):
 @pytest.mark.parametrize("shape", [(4, 7), (7, 4), (5, 5)])
 def test_factors_of_full_rank_are_exact(shape, dtype):
     matrices = [normal(shape, dtype, seed=i) for i in range(3)]
-    p, sides = powersgd.factorise(matrices, normal((shape[1], min(shape)), dtype))
+    p, sides = powersgd.factorize(matrices, normal((shape[1], min(shape)), dtype))
     for matrix, side in zip(matrices, sides, strict=True):
         if shape[0] <= shape[1]:  # then P^ spans everything
             assert off(p @ side.T, matrix) < near(dtype)
@@ -76,7 +76,7 @@ def test_a_member_keeps_what_its_own_projection_misses():
 
 def test_the_first_factor_is_drawn_for_the_leaf():
     exchange = Exchange(PowerSgd(rank=2), members(1, (3,), (12, 15))[0], 2, axis="pod")
-    seed = noise.fold_in(noise.seed_of(noise.Use.FACTORS, "pod"), 1)
+    seed = noise.fold_in(noise.derive_seed(noise.Stream.FACTORS, "pod"), 1)
     u = noise.uniform(seed, 0, 0, 30).astype(np.float64)
     assert [memories[0] for memories in exchange.states] == [None, None]
     for memories in exchange.states:
@@ -162,7 +162,7 @@ def test_a_basis_by_hand():
 def test_the_first_basis_is_drawn_and_orthonormal():
     term = Gradiveq(slice=6, keep=3)
     (memories,) = Exchange(term, [np.zeros((9, 9))], 1).states
-    seed = noise.fold_in(noise.seed_of(noise.Use.BASES, "site"), 0)
+    seed = noise.fold_in(noise.derive_seed(noise.Stream.BASES, "site"), 0)
     u = noise.uniform(seed, 0, 0, 18).reshape(6, 3) * 2.0 - 1
     basis = memories[0].basis
     assert basis.T @ basis == pytest.approx(np.eye(3))

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from diamond.runtime.reference.orthonormal import gram_schmidt
+from diamond.runtime.reference.compression.orthonormal import gram_schmidt
 from tests.runtime.reference.exchanges import normal
 
 DTYPES = [np.float32, np.float64]

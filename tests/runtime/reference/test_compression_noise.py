@@ -57,14 +57,16 @@ def test_a_use_s_seed_is_the_equations_in_whole_numbers():
     seed = 0
     for number in (3, noise.checksum("host"), 2**32 + 5, 2, 7):
         seed = mix((seed + number) % 2**32)
-    of_use = noise.seed_of(noise.Use.INDICES, "host", seed=2**32 + 5, outside=2)
+    of_use = noise.derive_seed(
+        noise.Stream.INDICES, "host", seed=2**32 + 5, outer_rank=2
+    )
     assert noise.fold_in(of_use, 7) == seed
 
 
 def test_each_use_axis_seed_and_place_outside_has_a_seed_of_its_own():
     seeds = {
-        noise.seed_of(use, axis, seed, outside)
-        for use in noise.Use
+        noise.derive_seed(use, axis, seed, outside)
+        for use in noise.Stream
         for axis in ("site", "host")
         for seed in range(4)
         for outside in range(4)

@@ -6,9 +6,9 @@ import pytest
 from diamond.dsl.vocabulary import Dgc, RandomK, TopK
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression.leafwise import LeafContext
-from diamond.runtime.reference.compression.randomk import random_positions
-from diamond.runtime.reference.compression.topk import largest, num_kept
-from diamond.runtime.reference.noise import Use
+from diamond.runtime.reference.compression.randomk import sample_indices
+from diamond.runtime.reference.compression.topk import count_selected, select_top_k
+from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import ExchangeContext
 from tests.runtime.reference.exchanges import (
     Exchange,
@@ -22,13 +22,13 @@ DTYPES = [np.float32, np.float64]
 
 def test_how_many_cross():
     sizes = [(0.0, 9), (0.25, 10), (0.35, 10), (1.0, 7)]
-    assert [num_kept(*pair) for pair in sizes] == [1, 2, 4, 7]
+    assert [count_selected(*pair) for pair in sizes] == [1, 2, 4, 7]
 
 
 def test_the_first_of_equals_is_kept():
     p = np.array([[1.0, -2.0, 2.0], [0.0, 2.0, -1.0]])
-    assert largest(p, 2 / 6).tolist() == [[False, True, True], [False] * 3]
-    kept = np.flatnonzero(largest(np.tile([1.0, 3.0, -3.0, 2.0], 200), 0.1))
+    assert select_top_k(p, 2 / 6).tolist() == [[False, True, True], [False] * 3]
+    kept = np.flatnonzero(select_top_k(np.tile([1.0, 3.0, -3.0, 2.0], 200), 0.1))
     assert kept.tolist() == [4 * (i // 2) + 1 + i % 2 for i in range(80)]
 
 
@@ -70,7 +70,7 @@ def test_randomk_without_feedback_is_unbiased(dtype):
 def test_places_differ_and_each_is_as_likely(num, size):
     counts, times = np.zeros(size), 3000
     for count in range(times):
-        drawn = random_positions(
+        drawn = sample_indices(
             LeafContext(ExchangeContext("pod", (), count), 1), num, size
         )
         assert len(set(drawn.tolist())) == num
@@ -82,17 +82,22 @@ def test_places_differ_and_each_is_as_likely(num, size):
 
 def test_places_by_hand():
     place = LeafContext(ExchangeContext("pod", (), 4), 1)
-    words = [int(word) for word in noise.bits(place.seed_of(Use.INDICES), 4, 0, 4)]
+    words = [
+        int(word) for word in noise.bits(place.derive_seed(Stream.INDICES), 4, 0, 4)
+    ]
     want = [(j * 3 + words[j] % 3 + words[3] % 10) % 10 for j in range(3)]
-    assert random_positions(place, 3, 10).tolist() == want
+    assert sample_indices(place, 3, 10).tolist() == want
 
 
 def test_the_seed_of_a_leaf_is_that_of_the_use_and_its_place():
     term = RandomK(density=0.1, feedback=False)
     got = mean_once(term, [[np.ones(30), np.ones((5, 6))]], axis="pod")[1].ravel()
-    want = random_positions(LeafContext(ExchangeContext("pod", (), 0), 1), 3, 30)
-    seed = noise.fold_in(noise.seed_of(Use.INDICES, "pod"), 1)
-    assert LeafContext(ExchangeContext("pod", (), 0), 1).seed_of(Use.INDICES) == seed
+    want = sample_indices(LeafContext(ExchangeContext("pod", (), 0), 1), 3, 30)
+    seed = noise.fold_in(noise.derive_seed(Stream.INDICES, "pod"), 1)
+    assert (
+        LeafContext(ExchangeContext("pod", (), 0), 1).derive_seed(Stream.INDICES)
+        == seed
+    )
     assert sorted(np.flatnonzero(got)) == sorted(want)
     assert got[want].tolist() == [10, 10, 10]
 

@@ -33,14 +33,14 @@ def test_the_mean_is_a_whole_number_of_scales(dtype):
 def test_the_scale_is_shared_and_clipped_by_hand():
     """The spreads are 1 and 2; at clip = 1.5 the tops are lower, and count."""
     values = [[np.array([[1.0, -1.0]])], [np.array([[2.0, -2.0]])]]
-    assert [float(ternary.find_scale(v[0], 1.5)) for v in values] == [1, 2]
-    assert [float(ternary.find_scale(v[0], 0.5)) for v in values] == [0.5, 1]
+    assert [float(ternary.compute_scale(v[0], 1.5)) for v in values] == [1, 2]
+    assert [float(ternary.compute_scale(v[0], 0.5)) for v in values] == [0.5, 1]
     # at 0.5 the shared scale is 1: both are clipped to the scale, and cross for sure
     assert mean_once(Ternary(clip=0.5), values)[0].tolist() == [[1, -1]]
 
 
 def test_clipping_is_about_the_spread_not_the_size():
-    assert float(ternary.find_scale(np.array([10.0, 12.0]), 1.0)) == 1.0
+    assert float(ternary.compute_scale(np.array([10.0, 12.0]), 1.0)) == 1.0
 
 
 def test_values_cross_where_the_lot_is_below_their_share():

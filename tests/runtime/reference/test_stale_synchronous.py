@@ -39,7 +39,7 @@ pytestmark = pytest.mark.usefixtures("x64")
     ],
 )
 def test_thresholds_by_hand(law, bound, expected):
-    assert delays.thresholds(law, bound).tolist() == expected
+    assert delays.compute_cdf(law, bound).tolist() == expected
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_thresholds_by_hand(law, bound, expected):
 )
 def test_delays_are_as_frequent_as_the_law_says(law, shares):
     (axis,) = engine_of(On(4)).axes
-    drawn = [d for age in range(1500) for d in delays.draw_delays(law, 3, axis, age)]
+    drawn = [d for age in range(1500) for d in delays.sample_delays(law, 3, axis, age)]
     assert {d: n / 6000 for d, n in Counter(drawn).items()} == pytest.approx(
         shares, abs=0.025
     )
@@ -62,11 +62,11 @@ def test_delays_are_as_frequent_as_the_law_says(law, shares):
 def test_members_of_one_place_share_a_clock_and_seeds_change_it():
     outer, _ = engine_of(On(4), On(2)).axes
     law = Delays("uniform", mean=3.0)
-    seen = [delays.draw_delays(law, 6, outer, age) for age in range(20)]
+    seen = [delays.sample_delays(law, 6, outer, age) for age in range(20)]
     assert all(d[::2] == d[1::2] for d in seen)
     assert any(len(set(d)) > 1 for d in seen)
     other = Delays("uniform", mean=3.0, seed=1)
-    assert seen != [delays.draw_delays(other, 6, outer, age) for age in range(20)]
+    assert seen != [delays.sample_delays(other, 6, outer, age) for age in range(20)]
 
 
 @pytest.mark.parametrize("codec", [Int8(8)])
@@ -112,6 +112,6 @@ def test_drawn_delays_are_a_loop():
 
 def _delay(age, place):
     """Delays 0 to 4 are equally likely, and at most 2."""
-    seed = noise.seed_of(noise.Use.DELAYS, "axis0", seed=3)
+    seed = noise.derive_seed(noise.Stream.DELAYS, "axis0", seed=3)
     u = noise.uniform(seed, age, place, 1)[0]
     return min(2, int(u * 5))

@@ -5,8 +5,8 @@ import pytest
 
 from diamond.dsl.vocabulary import Bmuf, Int8, Local, Nesterov, NoCompression, SlowMo
 from diamond.runtime.reference.consistency import tables
-from diamond.runtime.reference.consistency.fragments import fragments
-from diamond.runtime.reference.vectors import layout_of
+from diamond.runtime.reference.consistency.fragments import assign_fragments
+from diamond.runtime.reference.vectors import get_layout
 from tests.runtime.reference.runs import (
     ADAM,
     ByHand,
@@ -29,8 +29,8 @@ def test_a_layer_stays_whole_and_layers_take_turns():
     layer = {"mlp": {"w": 0.0}, "norm": 0.0}
     names = ("block0", "block1", "block2", "head")
     tree = {"blocks": dict.fromkeys(names, layer), "embed": {"w": 0.0}}
-    paths = layout_of(tree).paths
-    found = [[paths[k] for k in places] for places in fragments(tree, 2)]
+    paths = get_layout(tree).paths
+    found = [[paths[k] for k in places] for places in assign_fragments(tree, 2)]
     # Groups: blocks/block0, blocks/block1, blocks/block2, blocks, embed.
     assert {path.rpartition("/")[0].split("/mlp")[0] for path in found[0]} == {
         "blocks/block0",
@@ -38,7 +38,7 @@ def test_a_layer_stays_whole_and_layers_take_turns():
         "embed",
     }
     assert len(found[0]) + len(found[1]) == len(paths)
-    assert fragments({"w": 0.0}, 3) == ((0,), (), ())
+    assert assign_fragments({"w": 0.0}, 3) == ((0,), (), ())
 
 
 @pytest.mark.parametrize("codec", [NoCompression(), Int8(8)])

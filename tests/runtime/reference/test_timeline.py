@@ -22,7 +22,7 @@ from diamond.dsl.vocabulary import (
     Sign,
     Synchronous,
 )
-from diamond.runtime.reference import onebit_adam as stages
+from diamond.runtime.reference import warmup
 from diamond.runtime.reference.compression.dgc import DgcState
 from diamond.runtime.reference.timeline import make_replica_axes
 from tests.runtime.reference.runs import (
@@ -100,9 +100,9 @@ def test_exchanges_are_counted_from_the_beginning_of_a_memory(rule, parts):
             part_here = min(part, agreement.num_fragments - 1)
             assert (
                 agreement.count_exchanges(step, part_here)
-                == done[agreement.memory_index]
+                == done[agreement.codec_state_index]
             )
-            done[agreement.memory_index] += agreement.is_due(step, part_here)
+            done[agreement.codec_state_index] += agreement.is_due(step, part_here)
 
 
 def test_what_a_codec_remembers_lasts_while_it_is_of_the_same_thing():
@@ -114,13 +114,13 @@ def test_what_a_codec_remembers_lasts_while_it_is_of_the_same_thing():
         compression=then(Int8(), 10, Int8()),
     )
     assert [c.start for c in axis.agreements] == [0, 2, 5, 8, 10]
-    assert [c.memory_index for c in axis.agreements] == [0, 0, 0, 3, 4]
+    assert [c.codec_state_index for c in axis.agreements] == [0, 0, 0, 3, 4]
     assert [axis.agreement_at(t).count_exchanges(t) for t in (1, 3, 7)] == [1, 3, 7]
     votes = axis_of(
         centralization=then(AllReduce(), 2, AllReduce(reduce="majority")),
         compression=Sign(feedback=False),
     )
-    assert [c.memory_index for c in votes.agreements] == [0, 1]
+    assert [c.codec_state_index for c in votes.agreements] == [0, 1]
 
 
 def test_mixings_are_counted_too():
@@ -138,22 +138,22 @@ def test_mixings_are_counted_too():
 
 def test_the_stages_of_a_warm_up():
     warm = Dgc(density=0.001, warmup=9)
-    seen = [stages.active_codec(warm, step).density for step in range(11)]
+    seen = [warmup.get_active_codec(warm, step).density for step in range(11)]
     quarter = [0.25] * 2 + [0.0625] * 2 + [0.015625] * 2 + [0.00390625] * 3
     assert seen == [*quarter, 0.001, 0.001]
 
 
 def test_no_stage_is_sparser_than_the_end():
     warm = Dgc(density=0.05, warmup=8)
-    seen = [stages.active_codec(warm, step).density for step in range(9)]
+    seen = [warmup.get_active_codec(warm, step).density for step in range(9)]
     assert seen == [0.25, 0.25, 0.0625, 0.0625, *[0.05] * 5]
-    assert stages.active_codec(Dgc(density=0.5, warmup=8), 0).density == 0.5
+    assert warmup.get_active_codec(Dgc(density=0.5, warmup=8), 0).density == 0.5
 
 
 @pytest.mark.usefixtures("x64")
 def test_powersgd_is_dense_before_it_starts():
     codec = PowerSgd(rank=1, start=3)
-    active_codec = [stages.active_codec(codec, step) for step in range(5)]
+    active_codec = [warmup.get_active_codec(codec, step) for step in range(5)]
     assert active_codec == [*[NONE] * 3, *[PowerSgd(rank=1)] * 2]
     dense = run(On(2), steps=3)
     np.testing.assert_array_equal(run(On(2, codec=codec), steps=3), dense)

@@ -5,7 +5,7 @@ import itertools
 import numpy as np
 import pytest
 
-from diamond.runtime.reference.centralization.topologies import rows
+from diamond.runtime.reference.centralization.topologies import make_mixing_rows
 
 CASES = [
     ("complete", 5),
@@ -25,8 +25,8 @@ CASES = [
 
 def matrix(topology, size, number):
     w = np.zeros((size, size))
-    for i, row in enumerate(rows(topology, size, number)):
-        w[i, i] += row.own
+    for i, row in enumerate(make_mixing_rows(topology, size, number)):
+        w[i, i] += row.self_weight
         for peer, weight in row.peers:
             w[i, peer] += weight
     return w
@@ -52,12 +52,15 @@ def test_after_enough_mixings_all_have_heard_all(topology):
 
 def test_one_member_hears_nobody():
     for topology in ("complete", "ring", "exponential", "hypercube", "pairs", "chain"):
-        assert [row.peers for row in rows(topology, 1, 3)] == [()]
+        assert [row.peers for row in make_mixing_rows(topology, 1, 3)] == [()]
 
 
 def test_peers_by_hand():
     def peers(topology, size, number):
-        return [[p for p, _ in row.peers] for row in rows(topology, size, number)]
+        return [
+            [p for p, _ in row.peers]
+            for row in make_mixing_rows(topology, size, number)
+        ]
 
     assert peers("ring", 4, 9) == [[3, 1], [0, 2], [1, 3], [2, 0]]
     assert peers("ring", 2, 0) == [[1], [0]]
@@ -75,8 +78,10 @@ def test_peers_by_hand():
 def test_in_a_tournament_all_meet_all_once(size):
     met = []
     for number in range(size - 1):
-        opponent = [row.peers[0][0] for row in rows("pairs", size, number)]
+        opponent = [row.peers[0][0] for row in make_mixing_rows("pairs", size, number)]
         assert [opponent[j] for j in opponent] == list(range(size))
         met += [(i, j) for i, j in enumerate(opponent) if i < j]
     assert sorted(met) == list(itertools.combinations(range(size), 2))
-    assert rows("pairs", size, size - 1) == rows("pairs", size, 0)
+    assert make_mixing_rows("pairs", size, size - 1) == make_mixing_rows(
+        "pairs", size, 0
+    )

@@ -5,8 +5,8 @@ from typing import Any
 
 from diamond.runtime.reference import consistency, exchange, vectors
 from diamond.runtime.reference.centralization import gossip
-from diamond.runtime.reference.consistency.fragments import fragments
-from diamond.runtime.reference.state import OfMembers, ReferenceState
+from diamond.runtime.reference.consistency.fragments import assign_fragments
+from diamond.runtime.reference.state import PerMember, ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import Tree, Vector
 
@@ -43,32 +43,32 @@ def start_phases(
         agreement = axis.agreement_at(state.step)
         if agreement.rule_start == state.step:
             memory = _init_rule(agreement.consistency, points)
-            state = state.with_rule_memory(axis, memory)
+            state = state.with_rule_states(axis, memory)
         if agreement.start == state.step:
             memory = _init_push_sum(agreement, points)
-            state = state.with_push_sum_memory(axis, memory)
+            state = state.with_push_sum_states(axis, memory)
     return state
 
 
-def _init_rule(rule: Any, points: Sequence[Vector]) -> OfMembers:
-    return tuple(consistency.start(rule, x) for x in points)
+def _init_rule(rule: Any, points: Sequence[Vector]) -> PerMember:
+    return tuple(consistency.init(rule, x) for x in points)
 
 
-def _init_push_sum(agreement: Agreement, points: Sequence[Vector]) -> OfMembers:
-    return tuple(gossip.start(agreement.centralization, x) for x in points)
+def _init_push_sum(agreement: Agreement, points: Sequence[Vector]) -> PerMember:
+    return tuple(gossip.init(agreement.centralization, x) for x in points)
 
 
 def _init_codec(
     axis: ReplicaAxis, agreement: Agreement, tree: Tree, points: Sequence[Vector]
-) -> tuple[OfMembers, ...]:
+) -> tuple[PerMember, ...]:
     """Returns a codec's initial state for each fragment of the model."""
-    layout = vectors.layout_of(tree)
+    layout = vectors.get_layout(tree)
     memory = []
-    for leaves in fragments(tree, agreement.num_fragments):
+    for leaves in assign_fragments(tree, agreement.num_fragments):
         if not leaves:  # a model with few layers may leave fragments empty
             memory.append((None,) * len(points))
             continue
         where = vectors.coordinates(layout, leaves)
         values = [x[where] for x in points]
-        memory.append(exchange.start(axis, agreement, layout.select(leaves), values))
+        memory.append(exchange.init(axis, agreement, layout.select(leaves), values))
     return tuple(memory)

@@ -34,13 +34,16 @@ STAGES = 4
 OPTAX_BETAS = {"b1": 0.9, "b2": 0.999}
 
 
-def active_codec(term: Any, steps: int) -> Any:
+def get_active_codec(term: Any, steps: int) -> Any:
     """Returns the codec that is active after some steps of its phase.
 
     Example:
-        >>> [active_codec(Dgc(density=0.1, warmup=8), t).density for t in (0, 2, 4, 8)]
+        >>> [
+        ...     get_active_codec(Dgc(density=0.1, warmup=8), t).density
+        ...     for t in (0, 2, 4, 8)
+        ... ]
         [0.25, 0.1, 0.1, 0.1]
-        >>> active_codec(PowerSgd(start=3), 2)
+        >>> get_active_codec(PowerSgd(start=3), 2)
         NoCompression()
     """
     if isinstance(term, PowerSgd):
@@ -53,16 +56,16 @@ def active_codec(term: Any, steps: int) -> Any:
     return replace(term, density=max(density, term.density), warmup=0)
 
 
-def has_frozen(term: Any, count: int) -> bool:
+def is_variance_frozen(term: Any, count: int) -> bool:
     """Whether 1-bit Adam has frozen the second moment after some exchanges."""
     return isinstance(term, OneBit) and count >= term.start
 
 
-def betas_of(optimizer: Call) -> tuple[float | None, float | None]:
+def get_adam_betas(optimizer: Call) -> tuple[float | None, float | None]:
     """Returns b1 and b2 of an `adam` or `adamw`; None for another optimizer.
 
     Example:
-        >>> betas_of(Call("adam", (("b1", 0.5),))), betas_of(Call("sgd"))
+        >>> get_adam_betas(Call("adam", (("b1", 0.5),))), get_adam_betas(Call("sgd"))
         ((0.5, 0.999), (None, None))
     """
     if optimizer.name not in ("adam", "adamw"):
