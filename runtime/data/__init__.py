@@ -1,4 +1,4 @@
-"""The built-in sources of training data."""
+"""Training datasets, whose batches are pure functions of the seed and the step."""
 
 from diamond.runtime.data.array_dataset import LocalDataset as LocalDataset
 from diamond.runtime.data.dataset import Batch as Batch

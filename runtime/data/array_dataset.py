@@ -1,6 +1,12 @@
-"""Datasets whose examples are rows of arrays, and the share that one process reads."""
+"""A dataset backed by arrays, and a per-process view of any dataset.
+
+Most readers (digits, NumPy files, images, small tables) produce an `ArrayDataset`. In a
+multi-process run, the dataset is wrapped in a `LocalDataset` so that each process reads
+only the rows that feed its devices. Both implement the `Dataset` protocol.
+"""
 
 import dataclasses
+import functools
 from collections.abc import Mapping
 
 import jax
@@ -11,8 +17,8 @@ from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import ALL_ROWS, Batch, Dataset, Fingerprint
 from diamond.runtime.data.sampling import (
     Integers,
-    Shuffle,
-    remember_orders,
+    PermutationFn,
+    make_permutation,
     sample_indices,
 )
 from diamond.runtime.failures import DataError
@@ -22,20 +28,21 @@ Array = NDArray[np.generic]
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class ArrayDataset:
-    """Arrays by name, with a row for each example, in shuffled epochs.
+    """Serves rows of named arrays, reshuffled every epoch.
+
+    Batches are cast to int32 or float32 as they are read.
 
     Attributes:
-        arrays: Each `[rows, ...]`; rows of a large file are read when they are needed.
-        train_rows: Indices of the rows to train on.
-        held_out_rows: Indices of the rows held out.
-        batch: Examples a step.
-        seed: Seed of the order.
-        classes: The number of classes; None where targets are real numbers.
-        fingerprint: What identifies the data.
-        order: `shuffle`, which remembers the orders of the last epochs.
+        arrays: Arrays of shape `[rows, ...]`, in memory or lazily read from disk.
+        train_rows: Row indices of the training set.
+        held_out_rows: Row indices of the evaluation set.
+        batch: Number of examples per step.
+        seed: Shuffling seed.
+        classes: Number of classes, or None if the targets are not classes.
+        fingerprint: Digests that identify the data in checkpoints.
 
     Raises:
-        DataError: If a batch takes more examples than there are to train on.
+        DataError: If `batch` exceeds the size of the training set.
     """
 
     arrays: Mapping[str, Array | BlockRows]
@@ -45,7 +52,11 @@ class ArrayDataset:
     seed: int
     classes: int | None
     fingerprint: Fingerprint
-    order: Shuffle = dataclasses.field(default_factory=lambda: remember_orders(2))
+    # One cache per dataset, so that datasets do not evict each other's permutations.
+    # Two entries suffice, because a batch spans at most two epochs.
+    _permute: PermutationFn = dataclasses.field(
+        init=False, default_factory=lambda: functools.lru_cache(2)(make_permutation)
+    )
 
     def __post_init__(self) -> None:
         if self.batch > len(self.train_rows):
@@ -61,9 +72,10 @@ class ArrayDataset:
         return len(self.train_rows)
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Returns the batch of a step, counted from 0, or some rows of it."""
+        """Returns the slice `rows` of the batch for a zero-based step."""
         size, start = len(self.train_rows), step * self.batch
-        indices = sample_indices(self.seed, size, start, self.batch, self.order)
+        indices = sample_indices(self.seed, size, start, self.batch, self._permute)
+        # Slice the indices rather than the batch, so that other rows are never read.
         return self._read(self.train_rows[indices[rows]])
 
     def held_out(self) -> Batch:
@@ -71,29 +83,31 @@ class ArrayDataset:
         return self._read(self.held_out_rows)
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes and types of a batch."""
-        first = self._read(self.train_rows[:1])
+        """Returns the shapes and dtypes of a batch."""
+        example = self._read(self.train_rows[:1])
         return {
             name: jax.ShapeDtypeStruct((self.batch, *array.shape[1:]), array.dtype)
-            for name, array in first.items()
+            for name, array in example.items()
         }
 
     def _read(self, rows: Integers) -> Batch:
-        return {name: _to_32_bits(array[rows]) for name, array in self.arrays.items()}
+        return {
+            name: cast_to_32_bits(array[rows]) for name, array in self.arrays.items()
+        }
 
 
-def _to_32_bits(array: Array) -> Array:
-    """Casts to int32 or float32, as `jax.jit` would do to 64-bit numbers anyway."""
+def cast_to_32_bits(array: Array) -> Array:
+    """Casts integers and booleans to int32, and anything else to float32."""
     return array.astype(np.int32 if array.dtype.kind in "iub" else np.float32)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LocalDataset:
-    """A dataset of which one of several processes reads some rows of each batch.
+    """A view of a dataset whose batches hold only this process's rows.
 
     Attributes:
-        whole: The dataset.
-        rows: The rows of a batch that this process reads.
+        dataset: The underlying global dataset.
+        rows: Slice of each global batch that this process reads.
 
     Example:
         >>> from pathlib import Path
@@ -104,32 +118,32 @@ class LocalDataset:
         (4, (8,))
     """
 
-    whole: Dataset
+    dataset: Dataset
     rows: slice
 
     @property
     def classes(self) -> int | None:
-        """See `Dataset`."""
-        return self.whole.classes
+        """Number of classes in the underlying dataset."""
+        return self.dataset.classes
 
     @property
     def num_examples(self) -> int | None:
-        """See `Dataset`."""
-        return self.whole.num_examples
+        """Number of examples per epoch, over all processes."""
+        return self.dataset.num_examples
 
     @property
     def fingerprint(self) -> Fingerprint:
-        """See `Dataset`."""
-        return self.whole.fingerprint
+        """Fingerprint of the underlying dataset."""
+        return self.dataset.fingerprint
 
     def batch_at(self, step: int, rows: slice | None = None) -> Batch:
-        """Returns this process's rows of the batch of a step, or other ones."""
-        return self.whole.batch_at(step, self.rows if rows is None else rows)
+        """Returns `rows` of the global batch, by default this process's rows."""
+        return self.dataset.batch_at(step, self.rows if rows is None else rows)
 
     def held_out(self) -> Batch:
-        """Returns all held-out examples: each process has them."""
-        return self.whole.held_out()
+        """Returns all held-out examples, which are not sliced by process."""
+        return self.dataset.held_out()
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes and types of a whole batch."""
-        return self.whole.example_shapes()
+        """Returns the shapes and dtypes of the global batch, not the local slice."""
+        return self.dataset.example_shapes()

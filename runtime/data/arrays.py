@@ -1,7 +1,12 @@
-"""Opens inputs and targets from files of NumPy."""
+"""Reads inputs and targets from NumPy `.npz` and `.npy` files.
+
+This implements `data arrays(...)` in a scheme (the user's training configuration).
+Arrays are validated when they are opened, so that bad data gives an error naming the
+file instead of a NaN loss later. The number of classes is inferred from the targets.
+Large `.npy` files stay on disk and are read through `BlockRows`.
+"""
 
 import contextlib
-import functools
 import hashlib
 import math
 import zipfile
@@ -23,19 +28,19 @@ from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import Fingerprint, LogFn, no_log
 from diamond.runtime.data.paths import (
     MAX_EAGER_BYTES,
+    digest_key,
     find_file,
     legacy_digest,
-    name_contents,
 )
 from diamond.runtime.data.sampling import split_held_out
 from diamond.runtime.failures import DataError
 
 Array = NDArray[Any]
 Rows = Array | BlockRows
-# Rows that are searched for NaN at once, so that the copy in fp32 stays small.
-ROWS_AT_ONCE = 4096
-# Inputs up to here may have been scaled on purpose.
-USUAL_SCALE = 10
+# Rows per chunk when scanning for NaN, which bounds the size of the float32 copy.
+SCAN_ROWS = 4096
+# Inputs of a larger magnitude look unnormalized, so their range is logged.
+MAX_NORMALIZED_VALUE = 10
 DEFAULT_LOSS = CrossEntropy()
 READ_ERRORS = (
     OSError,
@@ -54,23 +59,22 @@ def open_arrays(
     loss: Loss = DEFAULT_LOSS,
     log: LogFn = no_log,
 ) -> ArrayDataset:
-    """Opens two arrays of a .npz file, or two .npy files.
+    """Opens two arrays of an `.npz` archive, or a pair of `.npy` files.
 
-    Integers become int32 and other numbers float32, batch by batch. For a cross
-    entropy, targets are classes if they are whole numbers, starting at 0, or one-hot. A
-    .npy file above `MAX_EAGER_BYTES` is read in blocks when they are needed.
+    Batches are cast to int32 or float32. Under a cross-entropy loss, targets count as
+    classes if they are non-negative and integer-valued, or one-hot.
 
     Args:
-        term: The files.
-        root: The scheme's folder.
-        seed: Seed of the order of examples.
-        loss: The scheme's loss, which decides whether targets are classes.
-        log: Reports in which scale inputs are, where they are large.
+        term: File names, batch size and held-out split.
+        root: Directory that the file names are relative to.
+        seed: Shuffling seed.
+        loss: Training loss, which determines whether targets are classes.
+        log: Receives the range of the inputs if they look unnormalized.
 
     Raises:
-        DataError: If a file or a key is missing, a file holds Python objects, the
-            shapes do not fit, or numbers are NaN or infinite. Files that are read in
-            blocks are not searched for such numbers.
+        DataError: If a file or key is missing, an array is not numeric, the shapes
+            disagree, or a value is NaN or infinite. Lazily read files (above
+            `MAX_EAGER_BYTES`) are not scanned for non-finite values.
     """
     for _, message, help in find_file_name_problems(term):
         raise DataError(f"{message}: {help}")
@@ -78,16 +82,20 @@ def open_arrays(
     names = (term.file, term.targets) if suffix == ".npy" else (term.file,)
     paths = [find_file(root, name) for name in names]
     inputs, targets = READERS[suffix](term, paths)
-    _check_columns(term.file, inputs, targets)
-    num_rows, digested = len(inputs.rows), [inputs, targets]
+    _check_arrays(term.file, inputs, targets)
+    num_rows = len(inputs.rows)
+    # Not strict: an .npz archive is one file, whose digest both arrays carry.
+    array_by_path = dict(zip(paths, (inputs, targets), strict=False))
+
     if isinstance(term.held_out, str):
-        paths.append(find_file(root, term.held_out))
-        others = _read_npz(replace(term, file=term.held_out), paths[1:])
-        _check_columns(term.held_out, *others)
-        digested = [inputs, others[0]]  # each archive has one digest
-        inputs, targets = (
-            _join_rows(*pair) for pair in zip((inputs, targets), others, strict=True)
-        )
+        # The held-out rows come from a second archive and follow the training rows.
+        path = find_file(root, term.held_out)
+        eval_inputs, eval_targets = _read_npz(replace(term, file=term.held_out), [path])
+        _check_arrays(term.held_out, eval_inputs, eval_targets)
+        paths.append(path)
+        array_by_path[path] = eval_inputs
+        inputs = _concat_rows(inputs, eval_inputs)
+        targets = _concat_rows(targets, eval_targets)
         train_rows, held_out_rows = np.split(np.arange(len(inputs.rows)), [num_rows])
     else:
         train_rows, held_out_rows = split_held_out(num_rows, term.held_out)
@@ -100,14 +108,26 @@ def open_arrays(
             f"`{term.file}` has {num_rows} example: none is left to hold out; add "
             "more, or set `held_out = 0`"
         )
+
     are_tokens = (
         inputs.rows.dtype.kind in "iu" and inputs.rows.shape == targets.rows.shape
     )
     if not are_tokens and not isinstance(inputs.rows, BlockRows):
         low, high = _find_range(inputs.rows)
-        if max(-low, high) > USUAL_SCALE:
-            # Whoever divides new pixels by 255 gets predictions that mean nothing.
+        if max(-low, high) > MAX_NORMALIZED_VALUE:
+            # Inputs are not rescaled. A user who assumes otherwise, and divides new
+            # pixels by 255, would get meaningless predictions.
             log(f"{inputs.name} runs from {low:g} to {high:g}: so must new inputs")
+
+    digests, checksums, files = {}, {}, {}
+    for path, array in array_by_path.items():
+        key = digest_key(path, root)
+        digests[key] = array.digest
+        if isinstance(array.rows, BlockRows):
+            # Too large to hash up front, so processes compare a few blocks instead.
+            files[key] = array.rows.file
+            for start, checksum in array.rows.file.probe().items():
+                checksums[f"{key} from byte {start:,} on"] = f"{checksum:08x}"
     return ArrayDataset(
         {"x": inputs.rows, "y": targets.rows},
         train_rows,
@@ -115,17 +135,17 @@ def open_arrays(
         term.batch,
         seed,
         _count_classes(term, loss, inputs.rows, targets),
-        _make_fingerprint(root, paths, digested),
+        Fingerprint(digests, checksums, files, lambda: legacy_digest(paths, root)),
     )
 
 
-class Column(NamedTuple):
-    """The inputs or the targets of a file.
+class NamedArray(NamedTuple):
+    """An array of inputs or targets, with its provenance.
 
     Attributes:
-        name: Its name in messages.
-        rows: The array, with a row for each example.
-        digest: What identifies its contents in checkpoints.
+        name: Label for error messages.
+        rows: Values of shape `[examples, ...]`.
+        digest: SHA-256 of the file, or the dtype and shape if it is read lazily.
     """
 
     name: str
@@ -133,9 +153,9 @@ class Column(NamedTuple):
     digest: str
 
 
-def _check_columns(file: str, inputs: Column, targets: Column) -> None:
-    for column in (inputs, targets):
-        _check_numbers(column.name, column.rows)
+def _check_arrays(file: str, inputs: NamedArray, targets: NamedArray) -> None:
+    for array in (inputs, targets):
+        _check_numbers(array.name, array.rows)
     if len(inputs.rows) != len(targets.rows):
         raise DataError(
             f"inputs and targets of `{file}` must have as many rows: inputs have "
@@ -143,21 +163,21 @@ def _check_columns(file: str, inputs: Column, targets: Column) -> None:
         )
 
 
-def _join_rows(one: Column, other: Column) -> Column:
-    """Returns the rows of a file and those held out of another."""
-    if one.rows.shape[1:] != other.rows.shape[1:]:
+def _concat_rows(train: NamedArray, held_out: NamedArray) -> NamedArray:
+    """Appends the held-out rows to the training rows."""
+    if train.rows.shape[1:] != held_out.rows.shape[1:]:
         raise DataError(
-            f"{other.name} has rows of shape {list(other.rows.shape[1:])}, and "
-            f"{one.name} of {list(one.rows.shape[1:])}"
+            f"{held_out.name} has rows of shape {list(held_out.rows.shape[1:])}, and "
+            f"{train.name} of {list(train.rows.shape[1:])}"
         )
-    rows = np.concatenate([np.asarray(one.rows), np.asarray(other.rows)])
-    return one._replace(rows=rows)
+    rows = np.concatenate([np.asarray(train.rows), np.asarray(held_out.rows)])
+    return train._replace(rows=rows)
 
 
-def _read_npz(term: Arrays, paths: Sequence[Path]) -> tuple[Column, Column]:
-    """Reads two arrays of an archive."""
+def _read_npz(term: Arrays, paths: Sequence[Path]) -> tuple[NamedArray, NamedArray]:
+    """Reads inputs and targets from a single archive into memory."""
     [path] = paths
-    with _explain_read_errors(path), path.open("rb") as file:
+    with _wrap_read_errors(path), path.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256").hexdigest()
         file.seek(0)
         archive = np.load(file, allow_pickle=False)
@@ -170,36 +190,40 @@ def _read_npz(term: Arrays, paths: Sequence[Path]) -> tuple[Column, Column]:
                     f"{', '.join(f'`{name}`' for name in archive.files)}"
                 )
         return (
-            Column(f"`{term.inputs}` of {term.file}", archive[term.inputs], digest),
-            Column(f"`{term.targets}` of {term.file}", archive[term.targets], digest),
+            NamedArray(f"`{term.inputs}` of {term.file}", archive[term.inputs], digest),
+            NamedArray(
+                f"`{term.targets}` of {term.file}", archive[term.targets], digest
+            ),
         )
 
 
-def _read_npy(term: Arrays, paths: Sequence[Path]) -> tuple[Column, Column]:
-    """Reads the arrays of two files, small ones into memory."""
+def _read_npy(term: Arrays, paths: Sequence[Path]) -> tuple[NamedArray, NamedArray]:
+    """Opens one file of inputs and one of targets, lazily if they are large."""
 
-    def read(name: str, path: Path) -> Column:
-        with _explain_read_errors(path), path.open("rb") as file:
-            # Mapped to parse the header; nothing is read through the map.
+    def read(name: str, path: Path) -> NamedArray:
+        with _wrap_read_errors(path), path.open("rb") as file:
+            # The memory map only serves to parse the header.
             header = np.lib.format.open_memmap(path, mode="r")
+            # Block-wise reading requires each row to be contiguous on disk.
             if header.nbytes > MAX_EAGER_BYTES and header.flags.c_contiguous:
                 digest = f"{header.dtype}{list(header.shape)}"
-                return Column(name, BlockRows(path, header), digest)
+                return NamedArray(name, BlockRows(path, header), digest)
             digest = hashlib.file_digest(file, "sha256").hexdigest()
             file.seek(0)
             array = np.lib.format.read_array(file, allow_pickle=False)
-            return Column(name, array, digest)
+            return NamedArray(name, array, digest)
 
     inputs, targets = paths
     return read(term.file, inputs), read(term.targets, targets)
 
 
-# A further kind of file needs a reader here, and its suffix in `dsl/legality/data.py`.
+# To support another file type, also allow its suffix in `dsl/legality/data.py`.
 READERS = {".npz": _read_npz, ".npy": _read_npy}
 
 
 @contextlib.contextmanager
-def _explain_read_errors(path: Path) -> Iterator[None]:
+def _wrap_read_errors(path: Path) -> Iterator[None]:
+    """Re-raises I/O and parsing errors as a `DataError` that names the file."""
     try:
         yield
     except DataError:
@@ -210,24 +234,8 @@ def _explain_read_errors(path: Path) -> Iterator[None]:
         ) from error
 
 
-def _make_fingerprint(
-    root: Path, paths: Sequence[Path], columns: Sequence[Column]
-) -> Fingerprint:
-    digests, files, checksums = {}, {}, {}
-    # Not strict: an archive is one file, whose digest both columns have.
-    for path, column in zip(paths, columns, strict=False):
-        name = name_contents(path, root)
-        digests[name] = column.digest
-        if isinstance(column.rows, BlockRows):
-            files[name] = column.rows.file
-            for start, checksum in column.rows.file.probe().items():
-                checksums[f"{name} from byte {start:,} on"] = f"{checksum:08x}"
-    legacy = functools.partial(legacy_digest, paths, root)
-    return Fingerprint(digests, checksums, files, legacy)
-
-
 def _check_numbers(name: str, array: Rows) -> None:
-    """Refuses an array that has no rows of numbers, or whose numbers need 64 bits."""
+    """Checks that an array has numeric rows that survive the cast to 32 bits."""
     if array.dtype.kind not in "iubf":
         raise DataError(f"{name} holds {array.dtype}, and not real numbers")
     if not array.shape:
@@ -247,13 +255,14 @@ def _check_numbers(name: str, array: Rows) -> None:
 
 
 def _check_finite(name: str, array: Array) -> None:
-    """Refuses numbers that are not finite, or would not be in fp32."""
-    for start in range(0, len(array), ROWS_AT_ONCE):
+    """Rejects values that are NaN or infinite, or that overflow float32."""
+    for start in range(0, len(array), SCAN_ROWS):
         with np.errstate(over="ignore"):
-            rows = np.asarray(array[start : start + ROWS_AT_ONCE], np.float32)
+            rows = np.asarray(array[start : start + SCAN_ROWS], np.float32)
         is_finite = np.isfinite(rows).reshape(len(rows), -1).all(axis=1)
         if not is_finite.all():
             index = int(np.argmin(is_finite))
+            # Report the stored value, which may be finite in float64.
             row = array[start + index].ravel()
             number = row[~np.isfinite(rows[index].ravel())][0]
             raise DataError(
@@ -263,12 +272,7 @@ def _check_finite(name: str, array: Array) -> None:
 
 
 def _find_range(array: Rows, ignore: int | None = None) -> tuple[float, float]:
-    """Returns the lowest and the highest number; 0 and 0 if there are none.
-
-    Args:
-        array: The numbers.
-        ignore: A number to leave out.
-    """
+    """Returns the min and max of all values but `ignore`, or (0, 0) if none remain."""
     parts = array.blocks() if isinstance(array, BlockRows) else [array]
     if ignore is not None:
         parts = (part[part != ignore] for part in parts)
@@ -278,23 +282,31 @@ def _find_range(array: Rows, ignore: int | None = None) -> tuple[float, float]:
 
 
 def _count_classes(
-    term: Arrays, loss: Loss, inputs: Rows, targets: Column
+    term: Arrays, loss: Loss, inputs: Rows, targets: NamedArray
 ) -> int | None:
-    """Returns the number of classes, or the size of the vocabulary if rows are tokens.
+    """Validates the targets and infers the number of classes.
 
-    Returns None if the targets are not classes, or not one per example.
+    Returns:
+        The number of classes, the vocabulary size if the rows are token sequences, or
+        None if the targets are not one class per example.
     """
     rows = targets.rows
     if isinstance(loss, BinaryCrossEntropy):
-        _check_probabilities(targets)
+        lowest, highest = _find_range(rows)
+        if lowest < 0 or highest > 1:
+            raise DataError(
+                f"{targets.name} has numbers from {lowest} to {highest}, but "
+                "`binary_cross_entropy` needs targets of 0 and 1"
+            )
     if has_numeric_targets(loss) or not len(rows):
         return None
     are_integers = rows.dtype.kind in "iub"
+    # Integer matrices of equal shape are token sequences, with one target per token.
     are_tokens = inputs.shape == rows.shape and len(rows.shape) == 2
     are_tokens &= are_integers and inputs.dtype.kind in "iub"
     if not are_tokens and math.prod(rows.shape[1:]) > 1:
         return rows.shape[1] if is_one_hot(rows) else None
-    if not are_integers and not _are_whole(rows):
+    if not are_integers and not _is_integer_valued(rows):
         return None
     ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
     lowest, highest = map(int, _find_range(rows, ignore))
@@ -302,26 +314,27 @@ def _count_classes(
         # These are whole numbers but not classes: targets of the caller's own loss.
         return None
     if are_tokens:
+        # The vocabulary must also cover tokens that occur only in the inputs.
         input_range = tuple(map(int, _find_range(inputs)))
         lowest, highest = min(lowest, input_range[0]), max(highest, input_range[1])
-    numbers = "use `mean_squared_error` if these are not classes"
+    hint = "use `mean_squared_error` if these are not classes"
     if lowest < 0:
         raise DataError(
             f"classes of `{term.file}` must start at 0, but they run from {lowest} to "
             f"{highest}; use `loss = cross_entropy(ignore = {lowest})` to ignore "
-            f"targets of {lowest}; {numbers}"
+            f"targets of {lowest}; {hint}"
         )
     if not are_tokens and highest >= len(rows):
         raise DataError(
             f"classes of `{term.file}` run up to {highest:,}, so there are "
             f"{highest + 1:,} for {len(rows):,} examples: number them from 0 without "
-            f"gaps; {numbers}"
+            f"gaps; {hint}"
         )
     return highest + 1
 
 
 def is_one_hot(array: Rows) -> bool:
-    """Whether each row of an array in memory has a single 1, and else zeros.
+    """Returns whether `array` is an in-memory matrix of one-hot rows.
 
     Example:
         >>> is_one_hot(np.eye(3)), is_one_hot(np.ones((3, 2)))
@@ -333,16 +346,6 @@ def is_one_hot(array: Rows) -> bool:
     return bool(is_binary and np.all(np.count_nonzero(array, axis=1) == 1))
 
 
-def _are_whole(array: Rows) -> bool:
+def _is_integer_valued(array: Rows) -> bool:
     parts = array.blocks() if isinstance(array, BlockRows) else [array]
     return all(np.all(part == np.floor(part)) for part in parts)
-
-
-def _check_probabilities(targets: Column) -> None:
-    """Refuses targets of a binary cross entropy outside of 0 to 1."""
-    lowest, highest = _find_range(targets.rows)
-    if lowest < 0 or highest > 1:
-        raise DataError(
-            f"{targets.name} has numbers from {lowest} to {highest}, but "
-            "`binary_cross_entropy` needs targets of 0 and 1"
-        )

@@ -1,8 +1,9 @@
-"""Reads large files in blocks, and notices when a block has changed.
+"""Block-wise reading of large files, with detection of changes during a run.
 
-Such files are not mapped into memory: if a mapped file is cut short, the system kills
-the process without a message, and if it changes, the run goes on with other data. So
-blocks are read, and each is compared with its checksum of the first time.
+Large data files are deliberately not memory-mapped. Truncating a mapped file kills the
+process with SIGBUS, and modifying it silently changes the training data. Instead,
+blocks are read with `pread`, and each is compared with the CRC-32 recorded on its first
+read. The checksums are saved with the run, so the check also holds across restarts.
 """
 
 import functools
@@ -19,13 +20,12 @@ from numpy.typing import NDArray
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.failures import DataError, format_reason
 
-# Examples are shuffled, so a block is read for almost each of them, and should cost
-# little more than the example itself. Changing it would break runs, whose records have
-# a checksum for each block.
+# Shuffling costs about one block read per example, so blocks should be small. Changing
+# the size would invalidate the checksums of saved runs.
 BLOCK_SIZE = 64 * 2**10
-# Bytes of the host's memory that the blocks of a file may take.
+# Bytes of host memory for cached blocks, per file.
 CACHE_SIZE = 512 * 2**20
-# Blocks that are read at the start, evenly spaced, to compare files of processes.
+# Number of blocks read at startup to check that all processes have the same file.
 NUM_PROBES = 8
 
 Array = NDArray[np.generic]
@@ -33,11 +33,11 @@ Checksums = NDArray[np.uint32]
 
 
 class BlockChecksums:
-    """The checksums of a file's blocks, none of which may change after it was read.
+    """Tracks one checksum per block of a file and rejects blocks that change.
 
     Attributes:
-        path: The file.
-        checksums: The CRC-32 of each block; 0 where it was never read.
+        path: File name for error messages.
+        checksums: `uint32[num_blocks]`, the CRC-32 of each block, or 0 if unread.
 
     Example:
         >>> file = BlockChecksums(Path("a.parquet"), num_blocks=2)
@@ -52,55 +52,61 @@ class BlockChecksums:
         self.checksums: Checksums = np.zeros(num_blocks, np.uint32)
 
     def check(self, block: int, *parts: bytes | memoryview) -> None:
-        """Compares a block that was read with the first time, or records it.
+        """Records a block's checksum on the first read and verifies it afterwards.
+
+        Args:
+            block: Block index.
+            *parts: Buffers that together hold the contents of the block.
 
         Raises:
-            DataError: If it has changed.
+            DataError: If the contents differ from the first read.
         """
         checksum = 0
         for part in parts:
             checksum = zlib.crc32(part, checksum)
-        checksum = checksum or 1  # 0 stands for a block that was never read
+        checksum = checksum or 1  # 0 is reserved for unread blocks
         if self.checksums[block] not in (0, checksum):
-            raise self._changed(block)
+            raise self._make_change_error(block)
         self.checksums[block] = checksum
 
     def expect(self, checksums: Checksums) -> None:
-        """Takes over the checksums of an earlier start, to compare blocks with.
+        """Merges in the checksums that were saved before a restart.
 
         Raises:
-            DataError: If a block that was read already differs.
+            DataError: If the block count differs, or a block read so far has changed.
         """
         if checksums.shape != self.checksums.shape:
             raise DataError(f"{self.path} has another size than when it was first read")
         differs = (checksums != self.checksums) & (checksums > 0) & (self.checksums > 0)
         if differs.any():
-            raise self._changed(int(np.argmax(differs)))
+            raise self._make_change_error(int(np.argmax(differs)))
+        # Each pair is now equal or contains a 0, so the maximum is the known checksum.
         np.maximum(checksums, self.checksums, out=self.checksums)
 
-    def place(self, block: int) -> str:
-        """Returns where a block is, for messages."""
+    def describe_block(self, block: int) -> str:
+        """Describes a block's location for error messages."""
         return f"block {block:,}"
 
-    def _changed(self, block: int) -> DataError:
+    def _make_change_error(self, block: int) -> DataError:
         return DataError(
             f"{self.describe_change(block)}: bring it back as it was, or begin anew in "
             "another folder with --out"
         )
 
     def describe_change(self, block: int) -> str:
-        """Says that a block has changed."""
-        place = self.place(block)
-        return f"{self.path} has changed since this run first read it, in {place}"
+        """Returns the error text for a changed block."""
+        location = self.describe_block(block)
+        return f"{self.path} has changed since this run first read it, in {location}"
 
 
 class BlockFile(BlockChecksums):
-    """A file in blocks of bytes, each of which must not change after it was first read.
+    """A file that is read in fixed-size, checksummed blocks.
 
     Attributes:
-        start: The byte at which the first block begins.
-        size: Bytes in a block; the last one may be shorter.
-        sources: Where the file was made of others, the first of them for each block.
+        start: Byte offset of the first block.
+        size: Bytes per block. The last block may be shorter.
+        sources: For a derived file, such as a cache of decoded images, the first source
+            file of each block. Error messages then name the source.
 
     Example:
         >>> import tempfile
@@ -121,58 +127,60 @@ class BlockFile(BlockChecksums):
         self.start = start
         self.size = size
         self.sources = sources
-        # Kept open, so that the data stay readable when another file takes the name.
+        # Holding the file open keeps the data readable if the path is replaced.
         self._file = path.open("rb", buffering=0)
         status = os.fstat(self._file.fileno())
-        self._end, self._changed_at = status.st_size, status.st_mtime_ns
-        super().__init__(path, math.ceil((self._end - start) / size))
+        self._file_size, self._mtime_ns = status.st_size, status.st_mtime_ns
+        super().__init__(path, math.ceil((self._file_size - start) / size))
 
     def read(self, block: int) -> bytes:
-        """Returns a block.
+        """Returns the contents of the block with index `block`.
 
         Raises:
-            DataError: If it cannot be read or has changed.
+            DataError: If the block is unreadable or has changed.
         """
         start = self.start + block * self.size
-        size = min(self.size, self._end - start)
+        size = min(self.size, self._file_size - start)
         data, descriptor = b"", self._file.fileno()
         try:
+            # `pread` may return fewer bytes than requested.
             while len(data) < size:
                 part = os.pread(descriptor, size - len(data), start + len(data))
                 if not part:
                     end = os.fstat(descriptor).st_size
                     raise DataError(
                         f"{self.path} was cut short while it was read: it ends at byte "
-                        f"{end:,}, and had {self._end:,}"
+                        f"{end:,}, and had {self._file_size:,}"
                     )
                 data += part
         except OSError as error:
             raise DataError(
                 f"{self.path} cannot be read at byte {start:,}: {format_reason(error)}"
             ) from error
-        # A block that is read for the first time has no checksum yet that would tell.
-        # One before the place where a file was cut short is as it was.
-        status, is_new = os.fstat(descriptor), not self.checksums[block]
+        is_first_read = not self.checksums[block]
         self.check(block, data)
-        has_changed = status.st_mtime_ns != self._changed_at
-        if is_new and has_changed and status.st_size >= self._end:
-            raise self._changed(block)
+        # A first read has no checksum to compare with, so fall back on the mtime. If
+        # the file was truncated, blocks before the new end are assumed to be intact.
+        status = os.fstat(descriptor)
+        is_modified = status.st_mtime_ns != self._mtime_ns
+        if is_first_read and is_modified and status.st_size >= self._file_size:
+            raise self._make_change_error(block)
         return data
 
     def probe(self) -> dict[int, int]:
-        """Returns the checksums of a few blocks, by the byte at which they begin."""
+        """Reads a few evenly spaced blocks and returns their checksums by offset."""
         last_block, checksums = len(self.checksums) - 1, {}
         for block in np.linspace(0, last_block, NUM_PROBES).astype(int).tolist():
             self.read(block)
             checksums[self.start + block * self.size] = int(self.checksums[block])
         return checksums
 
-    def place(self, block: int) -> str:
-        """Returns where a block is, for messages."""
+    def describe_block(self, block: int) -> str:
+        """Describes a block by its byte range."""
         return f"the {self.size:,} bytes from {self.start + block * self.size:,} on"
 
     def describe_change(self, block: int) -> str:
-        """Says that a block has changed, or what it was made of."""
+        """Returns the error text for a changed block, naming its source if known."""
         if not self.sources:
             return super().describe_change(block)
         return (
@@ -182,12 +190,14 @@ class BlockFile(BlockChecksums):
 
 
 class BlockRows:
-    """The array of a large `.npy` file, whose rows are read when they are indexed.
+    """A lazy view of a large `.npy` file that supports indexing by row.
+
+    Recently used blocks are cached, up to `CACHE_SIZE` bytes.
 
     Attributes:
-        file: The file, in blocks of whole rows.
-        shape: The shape of the whole array.
-        dtype: Its element type.
+        file: The underlying file. No row is split between two blocks.
+        shape: Shape of the full array.
+        dtype: Element type on disk.
 
     Example:
         >>> import tempfile
@@ -201,30 +211,27 @@ class BlockRows:
     def __init__(
         self, path: Path, header: np.memmap[Any, Any], sources: Sequence[Path] = ()
     ) -> None:
-        """Opens the file.
+        """Opens the file without reading any rows.
 
         Args:
-            path: The file.
-            header: The same file, mapped; only its type, shape and offset are used.
-            sources: The file that each row was made of, if they were made of files.
+            path: A C-contiguous `.npy` file.
+            header: Memory map of that file, used only for its dtype, shape and offset.
+            sources: Optional source file of each row, for error messages.
         """
         self.shape, self.dtype = header.shape, header.dtype
         row_size = self.dtype.itemsize * math.prod(self.shape[1:])
         self._rows_per_block = max(1, BLOCK_SIZE // row_size)
-        self.file = BlockFile(
-            path,
-            header.offset,
-            self._rows_per_block * row_size,
-            sources[:: self._rows_per_block],
-        )
-        num_cached = max(1, CACHE_SIZE // self.file.size)
+        block_size = self._rows_per_block * row_size
+        block_sources = sources[:: self._rows_per_block]
+        self.file = BlockFile(path, header.offset, block_size, block_sources)
+        num_cached = max(1, CACHE_SIZE // block_size)
         self._read_block = functools.lru_cache(num_cached)(self._read_uncached)
 
     def __len__(self) -> int:
         return int(self.shape[0])
 
     def __getitem__(self, rows: Integers) -> Array:
-        """Returns rows by their indices."""
+        """Gathers the rows at a 1-D array of indices."""
         values = np.empty((len(rows), *self.shape[1:]), self.dtype)
         for i, row in enumerate(rows.tolist()):
             block, index = divmod(row, self._rows_per_block)
@@ -239,7 +246,7 @@ class BlockRows:
     def _read_uncached(self, block: int) -> Array:
         start = block * self._rows_per_block
         num_rows = min(self._rows_per_block, len(self) - start)
-        # Counted, since more bytes may follow those of the array.
+        # An explicit count ignores any trailing bytes after the array.
         count = num_rows * math.prod(self.shape[1:])
         values = np.frombuffer(self.file.read(block), self.dtype, count)
         return values.reshape(num_rows, *self.shape[1:])

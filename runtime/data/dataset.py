@@ -1,4 +1,10 @@
-"""The interface of a source of training data, and what identifies its contents."""
+"""The `Dataset` protocol, which every source of training data implements.
+
+A dataset is not an iterator: `batch_at(step)` is a pure function of the step. A run can
+therefore resume from a checkpoint without any saved reader state, and each process can
+read only the rows that its devices need. Every dataset also has a `Fingerprint`, which
+checkpoints record so that a run is never resumed on different data.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -9,50 +15,66 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.runtime.data.blocks import BlockChecksums
+from diamond.runtime.data.sampling import Integers
 
+# Arrays by name, each with the examples along dim 0.
 Batch = dict[str, NDArray[np.generic]]
-# Reports in a line what takes long, such as converting files.
+# Shows one line to the user, e.g. to announce a slow file conversion.
 LogFn = Callable[[str], None]
-# Calls a function in each process, and returns the results of all, which are JSON.
-# If one raises, all do.
+# Runs a function in every process and returns all results, which must be
+# JSON-serializable. If the function raises in one process, every process raises.
 GatherResults = Callable[[Callable[[], Any]], list[Any]]
 ALL_ROWS = slice(None)
-MAX_NAMES = 20  # of classes that are listed
-# The name of the examples' weights in a batch, where they have some; their mean is 1.
+MAX_LISTED_CLASSES = 20
+# Batch key of the optional per-example weights, whose mean over the training set is 1.
 WEIGHT = "w"
-# The name of a digest of all data in checkpoints, and the prefix of that of a file.
+# Checkpoint key of a digest of all the data, and prefix of the keys of per-file
+# digests.
 CONTENTS = "data contents"
 
 
 def no_log(text: str) -> None:
-    """Reports nothing."""
+    """Discards a message. This is the default `LogFn`."""
 
 
-def list_classes(names: Sequence[object]) -> str:
-    """Returns which class is which, where they have names.
+def format_classes(names: Sequence[object]) -> str:
+    """Formats the mapping from class index to class name for the log.
 
     Example:
-        >>> list_classes(["cat", "dog"])
+        >>> format_classes(["cat", "dog"])
         'class 0 is `cat`, 1 is `dog`'
     """
-    listed = [f"{number} is `{name}`" for number, name in enumerate(names[:MAX_NAMES])]
-    more = ["and so on"] if len(names) > MAX_NAMES else []
-    return "class " + ", ".join([*listed, *more])
+    entries = [f"{i} is `{name}`" for i, name in enumerate(names[:MAX_LISTED_CLASSES])]
+    suffix = ", and so on" if len(names) > MAX_LISTED_CLASSES else ""
+    return "class " + ", ".join(entries) + suffix
+
+
+def concat_batches(batches: Sequence[Batch]) -> Batch:
+    """Concatenates one or more batches along the example dim."""
+    return {name: np.concatenate([b[name] for b in batches]) for name in batches[0]}
+
+
+def select_rows(batch: Batch, rows: slice | Integers) -> Batch:
+    """Indexes every array of a batch along the example dim."""
+    if isinstance(rows, slice):
+        return {name: array[rows] for name, array in batch.items()}
+    return {name: np.take(array, rows, axis=0) for name, array in batch.items()}
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """What a run records of its data, so that it is not resumed on other data.
+    """Identifies the contents of a dataset across restarts and across processes.
 
     Attributes:
-        digests: Digests that stand in checkpoints, by name: the SHA-256 of files that
-            are read whole, type and shape of those that are read in blocks.
-        checksums: Checksums of parts of the data, by name, which processes that train
-            together compare as well.
-        files: Files that are read in blocks, whose checksums a run records.
-        legacy_digest: Computes the single digest that older checkpoints have.
-        preprocessing: What predictions need to treat new files as the data were, as
-            JSON: a tokenizer, the names of classes, the means of columns.
+        digests: Values that are stored in checkpoints and compared on resume, e.g. the
+            SHA-256 of a small file, or the dtype and shape of a large array.
+        checksums: Checksums of parts of the data. The processes of a run compare them
+            in addition to `digests`.
+        files: Files that are read lazily. The run saves their per-block checksums.
+        legacy_digest: Computes the single digest that older checkpoints store. None if
+            this kind of data never had a different format.
+        preprocessing: JSON-serializable state that inference needs to preprocess new
+            inputs, such as the tokenizer, class names or column means.
     """
 
     digests: Mapping[str, str]
@@ -63,31 +85,33 @@ class Fingerprint:
 
 
 class Dataset(Protocol):
-    """A source of batches `{"x": inputs, "y": targets}`, functions of the step."""
+    """A random-access source of batches, usually `{"x": inputs, "y": targets}`."""
 
     @property
     def classes(self) -> int | None:
-        """The number of classes or tokens; None where targets are real numbers."""
+        """Number of classes or vocabulary size. None if targets are not classes."""
 
     @property
     def num_examples(self) -> int | None:
-        """The number of examples in an epoch; None if there are no epochs."""
+        """Number of training examples per epoch. None if the data has no epochs."""
 
     @property
     def fingerprint(self) -> Fingerprint:
-        """What identifies the data."""
+        """Digests that identify the data."""
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Returns the batch of a step, counted from 0, or some of its rows.
+        """Returns the training batch for a step.
 
-        Of several processes each reads only the rows that its devices need.
+        Args:
+            step: Zero-based step index. The same step always gives the same batch.
+            rows: Contiguous slice of the global batch to read.
 
         Raises:
-            DataError: If a file cannot be read any more, or has changed.
+            DataError: If a file has changed or is no longer readable.
         """
 
     def held_out(self) -> Batch:
-        """Returns all held-out examples; arrays of length 0 where there are none."""
+        """Returns the evaluation examples as one batch, which may have zero rows."""
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes and types of a batch."""
+        """Returns the shapes and dtypes of a global batch."""

@@ -1,4 +1,8 @@
-"""The handwritten digits of scikit-learn, which need no download."""
+"""The handwritten digits dataset that ships with scikit-learn.
+
+It has 1,797 grayscale images of 8 x 8 pixels and needs no download, which makes it
+convenient for examples and tests.
+"""
 
 import functools
 import hashlib
@@ -11,14 +15,20 @@ from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import CONTENTS, Fingerprint
 from diamond.runtime.data.sampling import split_held_out
 
-CLASSES = 10
-FILE = "sklearn/datasets/data/digits.csv.gz"
+NUM_CLASSES = 10
+CSV_PATH = "sklearn/datasets/data/digits.csv.gz"
 
 
 def open_digits(term: Digits, seed: int) -> ArrayDataset:
-    """Opens the digits: `x` is `[batch, 8, 8, 1]` in [0, 1], `y` the digit as int32.
+    """Loads the digits into memory.
 
-    The held-out digits are the same share of each class, whatever the seed.
+    Args:
+        term: Batch size and held-out fraction.
+        seed: Shuffling seed. It does not affect which images are held out.
+
+    Returns:
+        A dataset with images `x`, `float32[batch, 8, 8, 1]` in [0, 1], and labels `y`,
+        `int32[batch]`.
 
     Example:
         >>> data = open_digits(Digits(batch=4), seed=0)
@@ -26,10 +36,12 @@ def open_digits(term: Digits, seed: int) -> ArrayDataset:
         ((4, 8, 8, 1), 359)
     """
     table = _read_table()
+    # Stored intensities range from 0 to 16.
     images = table[:, :-1].reshape(-1, 8, 8, 1) / 16
     labels = table[:, -1].astype(np.int32)
+    # Stratified split: the same fraction of every class is held out.
     train_rows, held_out_rows = [], []
-    for label in range(CLASSES):
+    for label in range(NUM_CLASSES):
         rows = np.flatnonzero(labels == label)
         train, held_out = split_held_out(len(rows), term.held_out)
         train_rows.append(rows[train])
@@ -41,13 +53,14 @@ def open_digits(term: Digits, seed: int) -> ArrayDataset:
         np.sort(np.concatenate(held_out_rows)),
         term.batch,
         seed,
-        CLASSES,
+        NUM_CLASSES,
         Fingerprint({CONTENTS: digest}),
     )
 
 
 @functools.cache
 def _read_table() -> np.ndarray:
-    # Importing scikit-learn for this one file would take a second.
-    path = distribution("scikit-learn").locate_file(FILE)
+    """Returns one row per image: 64 pixels followed by the label."""
+    # Locate the file directly, because importing scikit-learn takes about a second.
+    path = distribution("scikit-learn").locate_file(CSV_PATH)
     return np.loadtxt(str(path), delimiter=",", dtype=np.float32)

@@ -1,7 +1,9 @@
-"""Images in a folder for each class, decoded once.
+"""Image classification data, stored as one subdirectory per class.
 
-Files of any size become one array of bytes, which is kept in `.diamond` under the
-scheme's folder. A conversion that was cut short goes on after its last image.
+On first use, all images are decoded, resized and written to one uint8 `.npy` file in
+the `.diamond` cache directory. An interrupted conversion resumes after the last
+complete image. Augmentation runs on the host and depends only on the seed, the step and
+the row, so a resumed run sees identical batches.
 """
 
 import dataclasses
@@ -31,22 +33,29 @@ from diamond.runtime.data.dataset import (
     Batch,
     Fingerprint,
     LogFn,
-    list_classes,
+    format_classes,
     no_log,
 )
-from diamond.runtime.data.paths import CACHE, MAX_EAGER_BYTES, find_files, make_cache
+from diamond.runtime.data.paths import (
+    CACHE_DIR,
+    MAX_EAGER_BYTES,
+    find_files,
+    make_cache_dir,
+    make_cache_key,
+    stat_file,
+)
 from diamond.runtime.data.sampling import random_bits, split_held_out
 from diamond.runtime.failures import DataError, format_reason
 
 CHANNELS = 3
-# Images that are decoded between two writes.
-IMAGES_AT_ONCE = 256
-# Images whose sizes are looked at, evenly spread, at each start.
-MAX_MEASURED = 100
-# Streams of random numbers below this are for the order of examples.
-AUGMENT = 1 << 61
-# Formats that Pillow only writes or identifies.
-UNREADABLE = ("BUFR", "GRIB", "HDF5", "MPEG", "PALM", "PDF")
+# Images submitted to the decoding threads at a time, which bounds memory use.
+DECODE_BATCH_SIZE = 256
+# Images whose size is inspected at startup, to warn about upscaling.
+MAX_SIZE_PROBES = 100
+# First random stream for augmentation. Lower streams are used for shuffling.
+AUGMENT_STREAM = 1 << 61
+# Formats that Pillow can write or identify, but not decode.
+UNREADABLE_FORMATS = ("BUFR", "GRIB", "HDF5", "MPEG", "PALM", "PDF")
 READ_ERRORS = (OSError, ValueError, SyntaxError, Image.DecompressionBombError)
 
 Pixels = NDArray[np.uint8]
@@ -54,31 +63,35 @@ Pixels = NDArray[np.uint8]
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class ImageDataset(ArrayDataset):
-    """Images from 0 to 1, those to train on changed at random by seed, step and row.
+    """An `ArrayDataset` of uint8 images, served as float32 in [0, 1].
 
     Attributes:
-        augment: How they are changed, one after another.
+        augment: Random augmentations, applied in order to training batches only.
     """
 
     augment: tuple[Augmentation, ...] = ()
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Returns the batch of a step, counted from 0, or some rows of it."""
+        """Returns the augmented slice `rows` of the batch for a zero-based step."""
         batch = ArrayDataset.batch_at(self, step, rows)  # slots break `super()`
-        images = to_floats(batch["x"])
+        images = normalize_pixels(batch["x"])
+        # Sample bits for the global batch and then slice them, so that the result does
+        # not depend on how rows are split among processes.
         shape = (self.batch, len(self.augment), 2)
-        bits = random_bits(self.seed, AUGMENT + step, math.prod(shape)).reshape(shape)
+        bits = random_bits(self.seed, AUGMENT_STREAM + step, math.prod(shape)).reshape(
+            shape
+        )
         for i, term in enumerate(self.augment):
             images = augment_images(images, term, bits[rows, i])
         return {**batch, "x": images}
 
     def held_out(self) -> Batch:
-        """Returns all held-out examples, unchanged."""
+        """Returns all held-out examples, without augmentation."""
         batch = ArrayDataset.held_out(self)
-        return {**batch, "x": to_floats(batch["x"])}
+        return {**batch, "x": normalize_pixels(batch["x"])}
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes and types of a batch."""
+        """Returns the shapes and dtypes of a batch."""
         shapes = ArrayDataset.example_shapes(self)
         return {**shapes, "x": jax.ShapeDtypeStruct(shapes["x"].shape, np.float32)}
 
@@ -86,32 +99,38 @@ class ImageDataset(ArrayDataset):
 def open_images(
     term: Images, root: Path, seed: int, log: LogFn = no_log
 ) -> ImageDataset:
-    """Opens images: `x` is `[batch, height, width, 3]`, `y` the number of the folder.
+    """Opens a directory of images, decoding them if they are not cached yet.
 
     Args:
-        term: The folder, the size, and how images are changed.
-        root: The scheme's folder.
-        seed: Seed of the order of examples and of the changes.
-        log: Reports classes, that images are decoded, and that they are enlarged.
+        term: Directory, image size, augmentations, batch size and held-out fraction.
+        root: Base directory for `term.files` and for the cache.
+        seed: Seed for shuffling and augmentation.
+        log: Receives the class names and notices about decoding and upscaling.
+
+    Returns:
+        A dataset with `x` of shape `[batch, height, width, 3]` and labels `y` that
+        index the sorted subdirectory names.
 
     Raises:
-        DataError: If there are no images, or one cannot be read.
+        DataError: If there are no images or one is unreadable.
     """
     folder = root / term.files
     paths = select_images(find_files(root, f"{term.files}/*/**/*"), folder, log)
-    names = [path.relative_to(folder).parts[0] for path in paths]
-    classes, labels = np.unique(names, return_inverse=True)
+    class_names = [path.relative_to(folder).parts[0] for path in paths]
+    classes, labels = np.unique(class_names, return_inverse=True)
     if not paths:
         raise DataError(f"{folder} has no folders of images, one for each class")
-    log(list_classes(classes.tolist()))
+    log(format_classes(classes.tolist()))
     height, width = term.size
-    _note_enlarged(paths, (height, width), log)
-    pixels = _decode_once(paths, (height, width), root, log)
+    _log_if_upscaled(paths, (height, width), log)
+    pixels = _decode_cached(paths, (height, width), root, log)
     train_rows, held_out_rows = split_held_out(len(paths), term.held_out)
-    is_large = isinstance(pixels, BlockRows)
-    digest = hashlib.sha256("\0".join([*names, *(p.name for p in paths)]).encode())
-    if not is_large:
-        digest.update(np.asarray(pixels).data)
+    digest = hashlib.sha256(
+        "\0".join([*class_names, *(p.name for p in paths)]).encode()
+    )
+    # Pixels that stay on disk are checksummed block by block, as they are read.
+    if not isinstance(pixels, BlockRows):
+        digest.update(pixels.data)
     return ImageDataset(
         {"x": pixels, "y": labels.astype(np.int32)},
         train_rows,
@@ -128,14 +147,14 @@ def open_images(
     )
 
 
-def _note_enlarged(paths: Sequence[Path], size: tuple[int, int], log: LogFn) -> None:
-    """Notes once that images are smaller than what a model gets, by some of them."""
-    for path in paths[:: len(paths) // MAX_MEASURED + 1]:
+def _log_if_upscaled(paths: Sequence[Path], size: tuple[int, int], log: LogFn) -> None:
+    """Logs one notice if any of a sample of the images is smaller than `size`."""
+    for path in paths[:: len(paths) // MAX_SIZE_PROBES + 1]:
         try:
-            with Image.open(path) as image:  # which reads no pixels
+            with Image.open(path) as image:  # reads only the header
                 width, height = image.size
         except READ_ERRORS:
-            continue  # an error where it is decoded
+            continue  # reported when the image is decoded
         if height < size[0] or width < size[1]:
             log(
                 f"images are enlarged to `size`, {size[0]} x {size[1]}: {path.name} "
@@ -147,86 +166,97 @@ def _note_enlarged(paths: Sequence[Path], size: tuple[int, int], log: LogFn) -> 
 def select_images(
     paths: Sequence[Path], folder: Path, log: LogFn = no_log
 ) -> list[Path]:
-    """Returns the files of a folder that have an image's extension and are not hidden.
+    """Keeps the non-hidden paths under `folder` that have an image extension.
 
     Example:
         >>> names = "a/.b/c.png", "a/d.PNG", "a/Thumbs.db"
         >>> select_images([Path(name) for name in names], Path("a"))
         [PosixPath('a/d.PNG')]
     """
-    # Not by their contents, or a damaged image would be left out, too.
+    # Filter by extension rather than content, so that a corrupt image raises an error
+    # later instead of being silently skipped.
     formats = Image.registered_extensions()
-    suffixes = {suffix for suffix, name in formats.items() if name not in UNREADABLE}
+    suffixes = {
+        suffix for suffix, name in formats.items() if name not in UNREADABLE_FORMATS
+    }
     visible = [
         path
         for path in paths
         if not any(part[0] == "." for part in path.relative_to(folder).parts)
     ]
-    if others := [path for path in visible if path.suffix.lower() not in suffixes]:
+    if skipped := [path for path in visible if path.suffix.lower() not in suffixes]:
         log(
-            f"leaving out {format_count(len(others), 'file')} without the extension of "
-            f"an image, such as {others[0]}"
+            f"leaving out {format_count(len(skipped), 'file')} without the extension "
+            f"of an image, such as {skipped[0]}"
         )
     return [path for path in visible if path.suffix.lower() in suffixes]
 
 
-def _decode_once(
+def _decode_cached(
     paths: Sequence[Path], size: tuple[int, int], root: Path, log: LogFn
 ) -> Pixels | BlockRows:
-    """Returns all images as `[images, height, width, 3]`, decoding what is missing."""
-    stats = [
-        (str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in paths
-    ]
-    name = hashlib.sha256(repr((size, stats)).encode()).hexdigest()[:16]
-    path = root / CACHE / f"{name}.npy"
+    """Decodes uncached images and returns all as `[images, height, width, 3]`."""
+    # Touching any image changes the key, so a stale cache file is never reused.
+    key = make_cache_key(
+        repr((size, [(str(p), *stat_file(p)) for p in paths])).encode()
+    )
+    path = root / CACHE_DIR / f"{key}.npy"
     try:
-        make_cache(root)
+        make_cache_dir(root)
         descriptor = files.open_regular(path.parent, path.name, os.O_RDWR | os.O_CREAT)
         with os.fdopen(descriptor, "r+b") as file:
             fcntl.flock(file, fcntl.LOCK_EX)  # other processes wait
-            _write_missing(file, paths, size, log)
+            _append_missing_images(file, paths, size, log)
     except OSError as error:
         raise DataError(f"{path} cannot be written: {format_reason(error)}") from error
     array = np.lib.format.open_memmap(path, mode="r")
-    # Large arrays are not mapped, for the reasons in `blocks.py`.
+    # The memory map is not kept: truncating a mapped file would kill the process.
     is_large = array.nbytes > MAX_EAGER_BYTES
     return BlockRows(path, array, paths) if is_large else np.array(array)
 
 
-def _write_missing(
+def _append_missing_images(
     file: BinaryIO, paths: Sequence[Path], size: tuple[int, int], log: LogFn
 ) -> None:
-    """Writes the images that a .npy file lacks, after those that it has."""
+    """Completes an empty or partially written `.npy` file of decoded images."""
     shape = (len(paths), *size, CHANNELS)
     header = io.BytesIO()
     np.lib.format.write_array_header_1_0(
         header, {"descr": "|u1", "fortran_order": False, "shape": shape}
     )
-    start, image_size = header.tell(), math.prod(shape[1:])
-    # Rounded down: an image that was cut short is decoded again.
-    num_written = max(0, file.seek(0, os.SEEK_END) - start) // image_size
+    header_size, image_size = header.tell(), math.prod(shape[1:])
+    # Round down, so that a partially written image is decoded again.
+    num_written = max(0, file.seek(0, os.SEEK_END) - header_size) // image_size
     if not num_written:
         file.seek(0)
         file.write(header.getvalue())
-    file.seek(start + num_written * image_size)
+    file.seek(header_size + num_written * image_size)
     if num_written < len(paths):
         log(f"decoding {len(paths) - num_written:,} images, once")
     with ThreadPoolExecutor() as pool:
-        for first in range(num_written, len(paths), IMAGES_AT_ONCE):
-            part = paths[first : first + IMAGES_AT_ONCE]
-            for image in pool.map(lambda path: decode_image(path, size), part):
+        for start in range(num_written, len(paths), DECODE_BATCH_SIZE):
+            batch = paths[start : start + DECODE_BATCH_SIZE]
+            for image in pool.map(lambda path: decode_image(path, size), batch):
                 file.write(image)
 
 
 def decode_image(path: Path, size: tuple[int, int]) -> bytes:
-    """Returns the pixels of an image, upright and scaled: `[height, width, 3]`.
+    """Decodes an image, applies its EXIF orientation and resizes it.
+
+    Args:
+        path: Image file in any format that Pillow reads.
+        size: Output `(height, width)`. The aspect ratio is not preserved.
+
+    Returns:
+        The raw bytes of a `uint8[height, width, 3]` RGB array.
 
     Raises:
-        DataError: If it cannot be read.
+        DataError: If the file cannot be decoded.
     """
     try:
         with Image.open(path) as image:
             upright = ImageOps.exif_transpose(image).convert("RGB")
+            # Pillow expects (width, height).
             scaled = upright.resize(size[::-1], Image.Resampling.BILINEAR)
             return bytes(scaled.tobytes())
     except READ_ERRORS as error:
@@ -235,15 +265,20 @@ def decode_image(path: Path, size: tuple[int, int]) -> bytes:
         ) from error
 
 
-def to_floats(pixels: NDArray[np.generic]) -> NDArray[np.float32]:
-    """Returns pixels as a model gets them, from 0 to 1."""
+def normalize_pixels(pixels: NDArray[np.generic]) -> NDArray[np.float32]:
+    """Scales pixel values from [0, 255] to float32 in [0, 1]."""
     return pixels.astype(np.float32) / np.float32(255)
 
 
 def augment_images(
     images: NDArray[np.float32], term: Augmentation, bits: NDArray[np.uint64]
 ) -> NDArray[np.float32]:
-    """Changes each image by its own random bits, `[images, 2]`.
+    """Applies a random horizontal flip, or a random crop after zero padding.
+
+    Args:
+        images: Array of shape `[images, height, width, channels]`.
+        term: The augmentation to apply. Both kinds preserve the shape.
+        bits: Random integers of shape `[images, 2]`.
 
     Example:
         >>> image = np.arange(2, dtype=np.float32).reshape(1, 1, 2, 1)
@@ -259,8 +294,6 @@ def augment_images(
     top, left = (bits % np.uint64(2 * term.pad + 1)).astype(np.int64).T
     rows = top[:, None] + np.arange(height)
     columns = left[:, None] + np.arange(width)
-    images_first = np.arange(len(images))[:, None, None]
-    cropped: NDArray[np.float32] = padded[
-        images_first, rows[:, :, None], columns[:, None]
-    ]
-    return cropped
+    # The three indices broadcast to [images, height, width].
+    index = np.arange(len(images))[:, None, None]
+    return np.asarray(padded[index, rows[:, :, None], columns[:, None]])

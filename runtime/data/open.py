@@ -1,20 +1,22 @@
-"""The reader of each kind of data, one row per term of the language.
+"""Opens the dataset that a scheme declares, and converts epochs to steps.
 
-New data need one file in this folder and one row here.
+A scheme (the user's training configuration) describes its data with a term, a frozen
+dataclass such as `Digits(batch=32)`. `open_data` dispatches on the type of that term.
+Readers that need an optional dependency are imported only when they are used. To add a
+data source, write a reader in this package and add a case to `open_data`.
 """
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
 from diamond.dsl.load import verify_scheme
-from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Images, Table, Text
 from diamond.dsl.vocabulary.losses import Loss
 from diamond.dsl.vocabulary.models import Model, Transformer
 from diamond.dsl.vocabulary.plugins import PluginData
-from diamond.dsl.vocabulary.scheme import has_epochs, replace_epochs
+from diamond.dsl.vocabulary.scheme import Scheme, has_epochs, replace_epochs
 from diamond.dsl.vocabulary.tables import check_implementations
 from diamond.runtime.data.arrays import DEFAULT_LOSS, open_arrays
 from diamond.runtime.data.dataset import Dataset, LogFn, no_log
@@ -23,87 +25,36 @@ from diamond.runtime.data.text import open_text
 from diamond.runtime.failures import DataError
 
 if TYPE_CHECKING:
-    from diamond.runtime.data.table.open import SurveyedTable
+    from diamond.runtime.data.table.open import ScannedTable
 
-# Tokens in a window of text, where the model has no `context` of its own.
+# Sequence length of text batches if the model is not the built-in transformer.
 DEFAULT_CONTEXT = 128
 
 
-class Surroundings(NamedTuple):
-    """What a reader may need besides its own term; see `open_data`."""
-
-    root: Path
-    seed: int
-    model: Model | None
-    loss: Loss
-    log: LogFn
-
-    @property
-    def context(self) -> int:
-        """The number of tokens in a window of text."""
-        if isinstance(self.model, Transformer):
-            return self.model.context
-        return DEFAULT_CONTEXT
-
-
-def _open_text(term: Text, around: Surroundings) -> Dataset:
-    with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
-        return open_text(term, around.root, around.seed, around.context, around.log)
-
-
-def survey_data(
+def scan_data(
     term: Table, root: Path, seed: int, loss: Loss, log: LogFn
-) -> "SurveyedTable":
-    """Finds what the rows of a table have in common; see `survey_table`."""
+) -> "ScannedTable":
+    """Imports `scan_table` and calls it to compute a table's column statistics."""
     with explain_missing_library("table", "pyarrow"):
-        from diamond.runtime.data.table.open import survey_table
-    return survey_table(term, root, seed, loss, log)
-
-
-def _open_table(term: Table, around: Surroundings) -> Dataset:
-    table = survey_data(term, around.root, around.seed, around.loss, around.log)
-    return table.open(log=around.log)
-
-
-def _open_images(term: Images, around: Surroundings) -> Dataset:
-    with explain_missing_library("images", "Pillow"):
-        from diamond.runtime.data.images import open_images
-    return open_images(term, around.root, around.seed, around.log)
+        from diamond.runtime.data.table.open import scan_table
+    return scan_table(term, root, seed, loss, log)
 
 
 @contextlib.contextmanager
-def explain_missing_library(word: str, library: str) -> Iterator[None]:
-    """Says how to install a library that some data need.
+def explain_missing_library(source: str, library: str) -> Iterator[None]:
+    """Turns an `ImportError` into a `DataError` with installation instructions.
 
-    Raises:
-        DataError: In place of an `ImportError`.
+    Args:
+        source: Name of the data source as written in a scheme, e.g. `table`.
+        library: Name of the optional package that it needs.
     """
     try:
         yield
     except ImportError as error:
         raise DataError(
-            f"data `{word}` needs {library}: install it with "
+            f"data `{source}` needs {library}: install it with "
             "`pip install 'diamondc[data]'`"
         ) from error
-
-
-READERS: dict[type, Callable[[Any, Surroundings], Dataset]] = {
-    Digits: lambda term, around: open_digits(term, around.seed),
-    Text: _open_text,
-    Arrays: lambda term, around: open_arrays(
-        term, around.root, around.seed, around.loss, around.log
-    ),
-    Table: _open_table,
-    Images: _open_images,
-}
-
-
-# Functions that were added as data before this import open themselves.
-check_implementations(
-    "data",
-    (*READERS, *PluginData.__subclasses__()),
-    "READERS of runtime/data/open.py",
-)
 
 
 def open_data(
@@ -114,40 +65,64 @@ def open_data(
     loss: Loss = DEFAULT_LOSS,
     log: LogFn = no_log,
 ) -> Dataset:
-    """Opens the data of a scheme.
+    """Returns the dataset that a term describes.
 
     Args:
-        term: The data.
-        root: The scheme's folder, which must contain all files.
-        seed: Seed of the order of examples; the held-out ones do not depend on it.
-        model: The scheme's model, whose `context` is the length of a window of text.
-        loss: The scheme's loss, which decides whether targets of arrays are classes.
-        log: Reports what takes long, such as converting files.
+        term: The data source and its settings.
+        root: Directory of the scheme. All data files must be inside it.
+        seed: Shuffling seed. It does not affect which examples are held out.
+        model: Model settings. A transformer's `context` sets the text sequence length.
+        loss: Training loss, which determines whether targets are classes.
+        log: Receives progress messages, e.g. about slow file conversions.
 
     Raises:
-        DataError: If the data cannot be used.
+        DataError: If the data is missing or invalid.
 
     Example:
         >>> data = open_data(Digits(batch=32), Path("."))
         >>> data.batch_at(7)["x"].shape
         (32, 8, 8, 1)
     """
-    if isinstance(term, PluginData):
-        dataset: Dataset = term.open()
-        return dataset
-    return READERS[type(term)](term, Surroundings(root, seed, model, loss, log))
+    match term:
+        case Digits():
+            return open_digits(term, seed)
+        case Arrays():
+            return open_arrays(term, root, seed, loss, log)
+        case Table():
+            return scan_data(term, root, seed, loss, log).open(log=log)
+        case Text():
+            context = (
+                model.context if isinstance(model, Transformer) else DEFAULT_CONTEXT
+            )
+            with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
+                return open_text(term, root, seed, context, log)
+        case Images():
+            with explain_missing_library("images", "Pillow"):
+                from diamond.runtime.data.images import open_images
+            return open_images(term, root, seed, log)
+        case _:  # a plugin, which opens itself
+            dataset: Dataset = term.open()
+            return dataset
+
+
+# Fails at import if the language gains a data source that is not handled above.
+check_implementations(
+    "data",
+    (Digits, Arrays, Table, Text, Images, *PluginData.__subclasses__()),
+    "open_data of runtime/data/open.py",
+)
 
 
 def convert_epochs(scheme: Scheme, data: Dataset | None) -> Scheme:
-    """Returns a scheme with numbers of steps in place of epochs.
+    """Converts every duration that a scheme gives in epochs to a number of steps.
 
     Args:
-        scheme: The scheme.
-        data: The data; None if there is only an example batch.
+        scheme: The scheme to convert. It is returned as is if it uses no epochs.
+        data: The opened dataset, or None if only an example batch is available.
 
     Raises:
-        ValueError: If the data has no epochs.
-        SchemeError: If the scheme cannot be trained for this number of steps.
+        ValueError: If the scheme uses epochs but the dataset size is unknown.
+        SchemeError: If the resulting step counts make the scheme invalid.
 
     Example:
         >>> from pathlib import Path
@@ -159,13 +134,13 @@ def convert_epochs(scheme: Scheme, data: Dataset | None) -> Scheme:
     """
     if not has_epochs(scheme):
         return scheme
-    num_examples = data and data.num_examples
-    if data is None or num_examples is None:
+    if data is None or data.num_examples is None:
         raise ValueError(
             "the data has no epochs, since nothing says how many examples there are: "
             "give numbers of steps instead"
         )
     batch = next(iter(data.example_shapes().values())).shape[0]
-    scheme = replace_epochs(scheme, num_examples / batch)
+    scheme = replace_epochs(scheme, data.num_examples / batch)
+    # Rules that involve step counts could not be checked until now.
     verify_scheme(scheme)
     return scheme

@@ -1,10 +1,18 @@
-"""Opens the data of a scheme, whose sites may have examples of their own."""
+"""Opens a scheme's data, including federated data that is spread over processes.
+
+A scheme (the user's training configuration) can distribute its data in two ways. With a
+`partition`, each *site*, an index along the outermost replica axis, has different
+examples. With a table `key`, each *party* has different columns of the same examples.
+
+If sites have separate files, a process opens only the files of the sites that it hosts.
+Processes then exchange metadata such as counts, shapes and digests, but no examples.
+"""
 
 import dataclasses
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypedDict, TypeVar
 
 from diamond.dsl.legality.parallelism.features import PARTY, find_party_axis
 from diamond.dsl.legality.sites import SITE, count_sites
@@ -23,7 +31,7 @@ from diamond.runtime.data.dataset import (
 from diamond.runtime.data.open import (
     explain_missing_library,
     open_data,
-    survey_data,
+    scan_data,
 )
 from diamond.runtime.data.partition import partition_dataset
 from diamond.runtime.data.sites import (
@@ -34,11 +42,23 @@ from diamond.runtime.data.sites import (
 from diamond.runtime.failures import DataError
 
 T = TypeVar("T")
-Parts = tuple[T | None, ...]  # of each site; None where another process has it
+PerSite = tuple[T | None, ...]  # None for a site that another process has opened
 
 
-def call_alone(function: Callable[[], Any]) -> list[Any]:
-    """Returns the results of a function in all processes, of which there is one."""
+class _SiteSummary(TypedDict):
+    """The metadata of a site that is sent to the other processes as JSON."""
+
+    num_train: int
+    num_held_out: int
+    class_counts: list[tuple[int, int]]  # pairs, since JSON keys must be strings
+    classes: int | None
+    shapes: dict[str, str]
+    digests: dict[str, str]
+    checksums: dict[str, str]
+
+
+def gather_locally(function: Callable[[], Any]) -> list[Any]:
+    """Implements `GatherResults` for a single process."""
     return [function()]
 
 
@@ -48,23 +68,23 @@ def open_scheme_data(
     rank: int = 0,
     num_processes: int = 1,
     log: LogFn = no_log,
-    gather_results: GatherResults = call_alone,
+    gather_results: GatherResults = gather_locally,
 ) -> Dataset:
-    """Opens the data that a scheme names.
+    """Opens the part of a scheme's data that this process needs.
 
-    With `partition = files` a process opens the files of its own sites and no others;
-    see `sync_site_metadata`. With a `key` it opens those of its own parties.
+    With `partition = files`, the result describes only the local sites until it is
+    passed through `sync_site_metadata`.
 
     Args:
-        scheme: The scheme, with data.
-        root: The scheme's folder, which must contain all files.
-        rank: The number of this process.
-        num_processes: The number of processes, which share the sites in order.
-        log: Reports what takes long, such as converting files.
-        gather_results: See `GatherResults`.
+        scheme: A scheme that declares data.
+        root: Directory of the scheme. All data files must be inside it.
+        rank: Index of this process.
+        num_processes: Number of processes. Each hosts a contiguous range of sites.
+        log: Receives progress messages, e.g. about slow file conversions.
+        gather_results: Runs a function in every process and returns all results.
 
     Raises:
-        DataError: If the data cannot be used.
+        DataError: If the data is missing or invalid.
 
     Example:
         >>> from diamond.dsl.vocabulary import Digits
@@ -85,36 +105,32 @@ def open_scheme_data(
         )
     if partition is None:
         return _open_term(scheme, scheme.data, root, log)
+    # Except with `files`, every process opens the full dataset and splits it.
     if not isinstance(partition, Files):
         if isinstance(scheme.data, Table):
-            return _divide_table(scheme, scheme.data, partition, root, log)
+            return _partition_table(scheme, scheme.data, partition, root, log)
         data = _open_term(scheme, scheme.data, root, log)
         assert isinstance(data, ArrayDataset)
         return partition_dataset(data, partition, num_sites)
-    # Rounded outwards: several processes may share a site.
-    local_sites = range(
-        rank * num_sites // num_processes,
-        -(-(rank + 1) * num_sites // num_processes),
-    )
-    terms = tuple(
-        _find_site_term(scheme.data, site, num_sites) if site in local_sites else None
-        for site in range(num_sites)
-    )
-    return _open_sites(scheme, terms, root, log, gather_results)
+    # Round outwards, because one site may span several processes.
+    stop = math.ceil((rank + 1) * num_sites / num_processes)
+    local_sites = range(rank * num_sites // num_processes, stop)
+    return _open_sites(scheme, local_sites, root, log, gather_results)
 
 
 def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
-    """Opens data to plan with, where only some sites have their files here.
+    """Opens data for `diamondc explain` on a machine that lacks some sites' files.
 
     Returns:
-        The data, in which the first site that is here stands in for the absent ones;
-        None if there is no such site, or none is absent.
+        A dataset in which the first available site substitutes for the absent ones,
+        which suffices for planning. None if all sites or no sites are absent.
 
     Raises:
-        DataError: If the data cannot be used, or the files of a party are absent.
+        DataError: If the data is invalid or a party's files are absent.
     """
     term = scheme.data
     if isinstance(term, Table) and term.key is not None:
+        # Parties have different columns, so none can substitute for another.
         for party in _find_parties(scheme, 0, 1)[0]:
             if _is_absent(root, pattern := term.files.replace(PARTY, str(party))):
                 raise DataError(
@@ -124,8 +140,7 @@ def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
                 )
     if term is None or not isinstance(getattr(term, "partition", None), Files):
         return None
-    settings = [getattr(term, field.name) for field in dataclasses.fields(term)]
-    patterns = [text for text in settings if isinstance(text, str) and SITE in text]
+    patterns = _find_site_patterns(term).values()
     sites = range(count_sites(scheme))
     absent = tuple(
         site
@@ -134,13 +149,11 @@ def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
     )
     if len(absent) in (0, len(sites)):
         return None
-    terms = [
-        None if s in absent else _find_site_term(term, s, len(sites)) for s in sites
-    ]
-    opened = _open_sites(scheme, terms, root, no_log, call_alone).parts
-    first = next(part for part in opened if part is not None)
-    parts = tuple(first if part is None else part for part in opened)
-    data = _combine(parts, [_describe_part(part) for part in parts])
+    present = set(sites) - set(absent)
+    local_parts = _open_sites(scheme, present, root, no_log, gather_locally).parts
+    substitute = next(part for part in local_parts if part is not None)
+    parts = tuple(substitute if part is None else part for part in local_parts)
+    data = _combine_sites(parts, [_summarize_site(part) for part in parts])
     return dataclasses.replace(data, absent=absent)
 
 
@@ -148,63 +161,84 @@ def _is_absent(root: Path, pattern: str) -> bool:
     try:
         return not any(root.glob(pattern))
     except (ValueError, OSError):
-        return False  # an error where it is opened
+        return False  # opening the files reports the invalid pattern
 
 
 def _open_sites(
     scheme: Scheme,
-    terms: Sequence[Data | None],
+    sites: Container[int],
     root: Path,
     log: LogFn,
     gather_results: GatherResults,
 ) -> SiteDataset:
-    """Opens the files of the sites that have a term."""
-    if isinstance(scheme.data, Table):
-        parts = _open_site_tables(scheme, terms, root, log, gather_results)
-    else:
+    """Opens the files of the given sites."""
+    num_sites, seed, loss = count_sites(scheme), scheme.train.seed, scheme.train.loss
+    terms = [
+        _make_site_term(scheme.data, site, num_sites) if site in sites else None
+        for site in range(num_sites)
+    ]
+    if not isinstance(scheme.data, Table):
         parts = _map_sites(lambda term: _open_term(scheme, term, root, log), terms)
-    return _combine(parts, [_describe_part(part) for part in parts])
+        return _combine_sites(parts, [_summarize_site(part) for part in parts])
+
+    # Tables must encode classes, categories and scales identically at all sites, so
+    # their column statistics are merged before any example is built.
+    tables: PerSite[Any] = ()
+
+    def scan_sites() -> list[Any]:
+        # Files are read inside the gather, so that a failure reaches every process.
+        nonlocal tables
+        tables = _map_sites(lambda term: scan_data(term, root, seed, loss, log), terms)
+        return [table and table.to_json() for table in tables]
+
+    site_stats = _coalesce(gather_results(scan_sites))
+    first_table = next(filter(None, tables))
+    # Statistics are missing only for the absent sites of `open_present_sites`.
+    merged = first_table.merge_sites([s or first_table.to_json() for s in site_stats])
+    logs = iter([log])  # all sites have the same classes, so only the first logs them
+    parts = _map_sites(lambda table: table.open(merged, next(logs, no_log)), tables)
+    return _combine_sites(parts, [_summarize_site(part) for part in parts])
 
 
 def sync_site_metadata(
     data: Dataset, all_gather: Callable[[Any], list[Any]]
 ) -> Dataset:
-    """Adds to a dataset what other processes know of their sites.
+    """Completes a dataset with the counts, classes and digests of remote sites.
 
-    These are numbers of examples, classes and shapes, and digests of the files.
+    Every process must call this. Data without remote sites is returned unchanged.
 
     Args:
-        data: The data, as this process has opened it.
-        all_gather: Returns the values of all processes, which are JSON.
+        data: Result of `open_scheme_data` in this process.
+        all_gather: Gathers one JSON-serializable value from every process.
 
     Raises:
-        DataError: If the examples of the sites have different shapes.
+        DataError: If example shapes differ between sites.
     """
     if not isinstance(data, SiteDataset) or data.has_all_sites:
         return data
-    descriptions = [_describe_part(part) for part in data.parts]
-    for of_process in all_gather(descriptions):
-        pairs = zip(descriptions, of_process, strict=True)
-        descriptions = [mine or other for mine, other in pairs]
-    return _combine(data.parts, descriptions)
+    summaries = [_summarize_site(part) for part in data.parts]
+    return _combine_sites(data.parts, _coalesce([summaries, *all_gather(summaries)]))
+
+
+def _coalesce(by_process: Sequence[Sequence[Any]]) -> list[Any]:
+    """Returns, for each site, the first value from any process that is not None."""
+    return [next(filter(None, site), None) for site in zip(*by_process, strict=True)]
 
 
 def _find_parties(
     scheme: Scheme, rank: int, num_processes: int
 ) -> tuple[list[int], int]:
-    """Returns the parties whose devices a process has, and the number of all.
-
-    A process has devices that follow each other, with the innermost axis first.
-    """
+    """Returns the parties that process `rank` hosts, and the total party count."""
     axis = find_party_axis(scheme)
-    assert axis is not None, "`check_parties` refuses a key without parties"
-    sizes = [each.size for each in scheme.mesh]
+    assert axis is not None, "`check_parties` rejects a key without parties"
+    sizes = [mesh_axis.size for mesh_axis in scheme.mesh]
     index = scheme.mesh.index(axis)
-    num_devices, inside = math.prod(sizes), math.prod(sizes[index + 1 :])
+    num_devices, stride = math.prod(sizes), math.prod(sizes[index + 1 :])
+    # Each process owns a contiguous range of devices, in row-major mesh order.
     devices = range(
         rank * num_devices // num_processes, (rank + 1) * num_devices // num_processes
     )
-    return sorted({device // inside % axis.size for device in devices}), axis.size
+    return sorted({device // stride % axis.size for device in devices}), axis.size
 
 
 def _open_term(scheme: Scheme, term: Data, root: Path, log: LogFn) -> Dataset:
@@ -212,11 +246,11 @@ def _open_term(scheme: Scheme, term: Data, root: Path, log: LogFn) -> Dataset:
     return open_data(term, root, train.seed, scheme.model, train.loss, log)
 
 
-def _divide_table(
+def _partition_table(
     scheme: Scheme, term: Table, partition: Partition, root: Path, log: LogFn
 ) -> Dataset:
-    """Divides the rows of a table in memory among the sites."""
-    table = survey_data(term, root, scheme.train.seed, scheme.train.loss, log)
+    """Loads a table into memory and splits its rows among the sites."""
+    table = scan_data(term, root, scheme.train.seed, scheme.train.loss, log)
     if table.is_large:
         raise DataError(
             f"`partition = {term_name(partition)}` cannot divide a table that is so "
@@ -225,126 +259,93 @@ def _divide_table(
         )
     num_sites, sites = count_sites(scheme), None
     if isinstance(partition, ByColumn):
-        values, sites = table.number_values(partition.name)
-        listed = [f"{site} has `{value}`" for site, value in enumerate(values[:8])]
+        values, sites = table.factorize_column(partition.name)
+        entries = [f"{site} has `{value}`" for site, value in enumerate(values[:8])]
         if len(values) != num_sites:
             raise DataError(
                 f"column `{partition.name}` has {len(values):,} different values for "
                 f"{num_sites} sites, and each site has the rows with one: set the "
                 f"size of the mesh's axis to {len(values)}, or use `partition = even`"
             )
-        more = ", and so on" if len(values) > len(listed) else ""
-        log(f"site {', '.join(listed)}{more}")
+        suffix = ", and so on" if len(values) > len(entries) else ""
+        log(f"site {', '.join(entries)}{suffix}")
     data = table.open(log=log)
     assert isinstance(data, ArrayDataset)
     return partition_dataset(data, partition, num_sites, sites)
 
 
-def _find_site_term(term: Any, site: int, num_sites: int) -> Data:
-    """Returns the data of one site, for its stretch of each batch."""
-    changes: dict[str, Any] = {
-        field.name: getattr(term, field.name).replace(SITE, str(site))
-        for field in dataclasses.fields(term)
-        if isinstance(getattr(term, field.name), str)
+def _find_site_patterns(term: Any) -> dict[str, str]:
+    """Returns the fields of a data term that contain the `{site}` placeholder."""
+    values = {
+        field.name: getattr(term, field.name) for field in dataclasses.fields(term)
     }
-    changes |= {"partition": None, "batch": term.batch // num_sites}
-    site_term: Data = dataclasses.replace(term, **changes)
-    return site_term
+    return {k: v for k, v in values.items() if isinstance(v, str) and SITE in v}
 
 
-def _map_sites(function: Callable[[Any], T], values: Sequence[Any]) -> Parts[T]:
-    """Calls a function with what each site has; None stands for other processes'."""
+def _make_site_term(term: Any, site: int, num_sites: int) -> Any:
+    """Specializes a data term to one site's files and slice of the batch."""
+    patterns = _find_site_patterns(term)
+    files = {name: text.replace(SITE, str(site)) for name, text in patterns.items()}
+    batch = term.batch // num_sites
+    return dataclasses.replace(term, **files, partition=None, batch=batch)
+
+
+def _map_sites(function: Callable[[Any], T], values: Sequence[Any]) -> PerSite[T]:
+    """Maps over per-site values, skipping None and naming the site in errors."""
     results: list[T | None] = []
     for site, value in enumerate(values):
         try:
             results.append(None if value is None else function(value))
         except DataError as error:
-            share = f"which has 1/{len(values)} of each batch"
-            raise DataError(f"site {site}, {share}: {error}") from error
+            detail = f"which has 1/{len(values)} of each batch"
+            raise DataError(f"site {site}, {detail}: {error}") from error
     return tuple(results)
 
 
-def _open_site_tables(
-    scheme: Scheme,
-    terms: Sequence[Data | None],
-    root: Path,
-    log: LogFn,
-    gather_results: GatherResults,
-) -> Parts[Dataset]:
-    """Opens the tables of sites, which agree on classes, categories and scales."""
-    seed, loss = scheme.train.seed, scheme.train.loss
-    tables: list[Any] = []
-
-    def survey_sites() -> list[Any]:
-        tables.extend(
-            _map_sites(lambda term: survey_data(term, root, seed, loss, log), terms)
-        )
-        return [table and table.describe() for table in tables]
-
-    surveys: list[Any] = [None] * len(terms)
-    for of_process in gather_results(survey_sites):
-        surveys = [a or b for a, b in zip(surveys, of_process, strict=True)]
-    first = next(site for site, table in enumerate(tables) if table is not None)
-    # A site has no survey only in `open_present_sites`.
-    whole = tables[first].merge_sites([each or surveys[first] for each in surveys])
-    notes = iter([log])  # the classes of all sites are the same
-    return _map_sites(lambda table: table.open(whole, next(notes, no_log)), tables)
-
-
-def _describe_part(part: Dataset | None) -> dict[str, Any] | None:
-    """Returns what all processes must know of a site, as JSON."""
+def _summarize_site(part: Dataset | None) -> _SiteSummary | None:
     if part is None:
         return None
     counts = count_site(part)
-    shapes = {
-        name: f"{list(shape.shape[1:])} of {shape.dtype}"
-        for name, shape in part.example_shapes().items()
-    }
-    return {
-        "counts": [counts.train, counts.held_out, list(counts.classes.items())],
-        "classes": part.classes,
-        "shapes": shapes,
-        "digests": dict(part.fingerprint.digests),
-        "checksums": dict(part.fingerprint.checksums),
-    }
-
-
-def _combine(
-    parts: tuple[Any, ...], descriptions: list[dict[str, Any] | None]
-) -> SiteDataset:
-    """Returns the data of all sites; of some there may be no description yet."""
-    known = [(site, each) for site, each in enumerate(descriptions) if each]
-    first, expected = known[0]
-    for site, each in known:
-        if each["shapes"] != expected["shapes"]:
-            raise DataError(
-                f"the examples of site {site} are {each['shapes']}, and those of site "
-                f"{first} are {expected['shapes']}"
-            )
-    counts = tuple(
-        SiteCounts(each["counts"][0], each["counts"][1], dict(each["counts"][2]))
-        if each
-        else SiteCounts(0, 0, {})
-        for each in descriptions
+    shapes = part.example_shapes()
+    return _SiteSummary(
+        num_train=counts.train,
+        num_held_out=counts.held_out,
+        class_counts=list(counts.classes.items()),
+        classes=part.classes,
+        shapes={
+            name: f"{list(x.shape[1:])} of {x.dtype}" for name, x in shapes.items()
+        },
+        digests=dict(part.fingerprint.digests),
+        checksums=dict(part.fingerprint.checksums),
     )
-    classes = [each["classes"] for _, each in known]
+
+
+def _combine_sites(
+    parts: PerSite[Dataset], summaries: Sequence[_SiteSummary | None]
+) -> SiteDataset:
+    """Builds the dataset of all sites. A site without a summary counts as empty."""
+    available = [(site, summary) for site, summary in enumerate(summaries) if summary]
+    first_site, expected = available[0]
+    counts = [SiteCounts(0, 0, {})] * len(parts)
     digests: dict[str, str] = {}
     checksums: dict[str, str] = {}
-    for _, each in known:
-        digests |= each["digests"]
-        checksums |= each["checksums"]
-    preprocessings = [
-        part.fingerprint.preprocessing for part in parts if part is not None
-    ]
-    files = {
-        name: file
-        for part in parts
-        if part is not None
-        for name, file in part.fingerprint.files.items()
-    }
-    return SiteDataset(
-        parts,
-        counts,
-        None if None in classes else max(classes),
-        Fingerprint(digests, checksums, files, preprocessing=preprocessings[0]),
-    )
+    for site, summary in available:
+        if summary["shapes"] != expected["shapes"]:
+            raise DataError(
+                f"the examples of site {site} are {summary['shapes']}, and those of "
+                f"site {first_site} are {expected['shapes']}"
+            )
+        counts[site] = SiteCounts(
+            summary["num_train"], summary["num_held_out"], dict(summary["class_counts"])
+        )
+        digests |= summary["digests"]
+        checksums |= summary["checksums"]
+    # A site may lack the highest classes, so take the maximum over sites.
+    classes: list[Any] = [summary["classes"] for _, summary in available]
+    num_classes = None if None in classes else max(classes)
+    # Only local files have block checksums. Preprocessing is the same at all sites.
+    local = [part.fingerprint for part in parts if part is not None]
+    files = {name: file for f in local for name, file in f.files.items()}
+    preprocessing = local[0].preprocessing
+    fingerprint = Fingerprint(digests, checksums, files, preprocessing=preprocessing)
+    return SiteDataset(parts, tuple(counts), num_classes, fingerprint)

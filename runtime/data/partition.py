@@ -1,27 +1,31 @@
-"""Divides the examples of a dataset among sites, each of which keeps its own.
+"""Splits a dataset among sites to simulate federated, possibly non-IID data.
 
-A partition is a table of shares: which part of the examples of each class lies at each
-site. The examples to train on and those held out are divided by the same table, so that
-a site is evaluated with what it trains on.
+A site is a model replica that trains only on the examples assigned to it. Each
+partition is expressed as a `[classes, sites]` matrix whose rows sum to 1, giving the
+fraction of each class at each site. The same matrix splits the training and held-out
+sets, so a site is evaluated on the distribution that it trains on.
 
-`even`       all examples count as one class, of which each site has an equal part
-`labels`     the classes stand in random order, in a circle; each site takes the next
-             few, and sites with the same class have equal parts of it
-`dirichlet`  the shares of each class are drawn from a Dirichlet distribution
-`column`     the values of a column count as classes, of which each site has one
+* `even`: all examples form one class, which is split equally.
+* `labels`: each site takes the next few classes from a shuffled cycle. Sites with the
+  same class split it equally.
+* `dirichlet`: each row is sampled from a symmetric Dirichlet distribution.
+* `column`: each distinct value of a table column is assigned to one site.
 
-`files` divides nothing: each site opens its own; see `open_sites`.
+With `files`, nothing is split: each site opens separate files (see `open_sites`).
 
-References: H. B. McMahan et al., Communication-Efficient Learning of Deep Networks from
-Decentralized Data, arXiv 1602.05629, 2017 (sites with two classes each); T.-M. H. Hsu,
-H. Qi, M. Brown, Measuring the Effects of Non-Identical Data Distribution for Federated
-Visual Classification, arXiv 1909.06335, 2019 (there a Dirichlet distribution gives the
-classes of each site; here the sites of each class, as in M. Yurochkin et al., Bayesian
-Nonparametric Federated Learning of Neural Networks, arXiv 1905.12022, 2019).
+References:
+    H. B. McMahan et al., Communication-Efficient Learning of Deep Networks from
+    Decentralized Data, arXiv 1602.05629, 2017 (two classes per site).
+
+    T.-M. H. Hsu, H. Qi, M. Brown, Measuring the Effects of Non-Identical Data
+    Distribution for Federated Visual Classification, arXiv 1909.06335, 2019. They
+    sample the classes of each site. We sample the sites of each class, following M.
+    Yurochkin et al., Bayesian Nonparametric Federated Learning of Neural Networks,
+    arXiv 1905.12022, 2019.
 """
 
-import dataclasses
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -39,35 +43,37 @@ from diamond.dsl.vocabulary.tables import check_implementations, term_name
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.sampling import (
     Integers,
+    make_permutation,
     random_bits,
-    remember_orders,
-    shuffle,
 )
 from diamond.runtime.data.sites import SiteDataset, count_examples, read_classes
 from diamond.runtime.failures import DataError
 
-Shares = NDArray[np.float64]
-# Where a site would get fewer examples than it needs for a batch, all is drawn again.
-MAX_DRAWS = 1000
+Fractions = NDArray[np.float64]
+# Dirichlet fractions are resampled until every site can fill its slice of a batch.
+MAX_ATTEMPTS = 1000
 
 
 def partition_dataset(
     data: ArrayDataset,
     term: Partition,
     num_sites: int,
-    sites: Integers | None = None,
+    site_of_row: Integers | None = None,
 ) -> SiteDataset:
-    """Returns a dataset of which each site draws its own examples.
+    """Assigns every example to one site.
 
     Args:
-        data: The dataset.
-        term: How the examples are divided.
-        num_sites: The number of sites.
-        sites: The site of each row, for `column`.
+        data: Dataset to split. Its arrays are shared with the result, not copied.
+        term: The partitioning rule and its parameters.
+        num_sites: Number of sites.
+        site_of_row: Site index of each row. Required for `column` only.
+
+    Returns:
+        A dataset in which each site supplies an equal slice of every batch.
 
     Raises:
-        DataError: If the partition needs classes that the data does not have, the batch
-            does not divide by the sites, or a site has too few examples for its share.
+        DataError: If the rule needs class labels and there are none, the batch size is
+            not divisible by `num_sites`, or a site cannot fill its slice.
 
     Example:
         >>> from diamond.dsl.vocabulary import Digits
@@ -76,15 +82,15 @@ def partition_dataset(
         >>> [len(site.classes) for site in data.counts]
         [3, 3, 3, 3]
     """
-    share, rest = divmod(data.batch, num_sites)
-    if rest:
+    site_batch, remainder = divmod(data.batch, num_sites)
+    if remainder:
         raise DataError(f"`batch = {data.batch}` does not divide by {num_sites} sites")
     classes = read_classes(data)
     # All examples count as one class, unless the partition is by class.
     groups, num_groups = np.zeros(len(data.arrays["y"]), np.int64), 1
     if isinstance(term, ByColumn):
-        assert sites is not None
-        groups, num_groups = sites, num_sites
+        assert site_of_row is not None
+        groups, num_groups = site_of_row, num_sites
     elif not isinstance(term, Even):
         if classes is None:
             raise DataError(
@@ -93,92 +99,83 @@ def partition_dataset(
                 "`partition = even`"
             )
         groups, num_groups = classes, data.classes or int(np.max(classes)) + 1
-    for draw in range(MAX_DRAWS):
-        shares = SHARES[type(term)](term, num_groups, num_sites, draw)
-        training, held_out = (
-            _divide_rows(rows, groups[rows], shares)
-            for rows in (data.train_rows, data.held_out_rows)
-        )
-        if min(map(len, training)) >= share:
-            parts = tuple(
-                dataclasses.replace(
-                    data,
-                    train_rows=train_rows,
-                    held_out_rows=held_out_rows,
-                    batch=share,
-                    order=remember_orders(2),
-                )
-                for train_rows, held_out_rows in zip(training, held_out, strict=True)
-            )
-            counts = tuple(count_examples(part, classes) for part in parts)
-            return SiteDataset(parts, counts, data.classes, data.fingerprint)
-        if not isinstance(term, Dirichlet):  # the others give the same shares again
+
+    # Only `dirichlet` gives different fractions on a retry.
+    for attempt in range(MAX_ATTEMPTS if isinstance(term, Dirichlet) else 1):
+        fractions = FRACTIONS[type(term)](term, num_groups, num_sites, attempt)
+        train_rows = _assign_rows(data.train_rows, groups, fractions)
+        if min(map(len, train_rows)) >= site_batch:
             break
-    raise DataError(
-        f"`partition = {term_name(term)}` leaves a site with fewer examples than its "
-        f"{share} of each batch: take a smaller batch, or fewer sites"
-        + (", or a larger `alpha`" if isinstance(term, Dirichlet) else "")
+    else:
+        raise DataError(
+            f"`partition = {term_name(term)}` leaves a site with fewer examples than "
+            f"its {site_batch} of each batch: take a smaller batch, or fewer sites"
+            + (", or a larger `alpha`" if isinstance(term, Dirichlet) else "")
+        )
+
+    held_out_rows = _assign_rows(data.held_out_rows, groups, fractions)
+    parts = tuple(
+        replace(data, train_rows=train, held_out_rows=held_out, batch=site_batch)
+        for train, held_out in zip(train_rows, held_out_rows, strict=True)
     )
+    counts = tuple(count_examples(part, classes) for part in parts)
+    return SiteDataset(parts, counts, data.classes, data.fingerprint)
 
 
-def _divide_rows(rows: Integers, classes: Integers, shares: Shares) -> list[Integers]:
-    """Returns the rows of each site, given the shares of each class."""
-    sites: list[list[Integers]] = [[] for _ in shares[0]]
-    for label, of_class in enumerate(shares):
-        members = rows[classes == label]
-        # By no seed of the run: sites keep their examples when another one is tried.
-        members = members[shuffle(0, label, len(members))]
-        cuts = np.rint(np.cumsum(of_class)[:-1] * len(members)).astype(np.int64)
-        for site, part in zip(sites, np.split(members, cuts), strict=True):
+def _assign_rows(
+    rows: Integers, classes: Integers, fractions: Fractions
+) -> list[Integers]:
+    """Splits `rows` among the sites, given the class of every row in the dataset."""
+    sites: list[list[Integers]] = [[] for _ in fractions[0]]
+    row_classes = classes[rows]
+    for label, class_fractions in enumerate(fractions):
+        class_rows = rows[row_classes == label]
+        # The seed is fixed so that sites keep their examples when the run's seed
+        # changes.
+        class_rows = class_rows[make_permutation(0, label, len(class_rows))]
+        bounds = np.rint(np.cumsum(class_fractions)[:-1] * len(class_rows)).astype(
+            np.int64
+        )
+        for site, part in zip(sites, np.split(class_rows, bounds), strict=True):
             site.append(part)
     return [np.sort(np.concatenate(parts)) for parts in sites]
 
 
-def _share_evenly(term: Even, num_classes: int, num_sites: int, draw: int) -> Shares:
-    del term, draw
-    return np.full((num_classes, num_sites), 1 / num_sites)
-
-
-def _share_few_classes(
-    term: Labels, num_classes: int, num_sites: int, draw: int
-) -> Shares:
-    del draw
+def _assign_few_classes(
+    term: Labels, num_classes: int, num_sites: int, attempt: int
+) -> Fractions:
+    """Returns fractions that give each site exactly `term.classes` classes."""
+    del attempt
     if not term.classes <= num_classes <= term.classes * num_sites:
         raise DataError(
             f"`labels(classes = {term.classes})` over {num_sites} sites cannot divide "
             f"{num_classes} classes: take {-(-num_classes // num_sites)} to "
             f"{num_classes} classes a site"
         )
-    order = shuffle(term.seed, 0, num_classes)
-    shares = np.zeros((num_classes, num_sites))
+    order = make_permutation(term.seed, 0, num_classes)
+    fractions = np.zeros((num_classes, num_sites))
     for site in range(num_sites):
         next_classes = np.arange(site * term.classes, (site + 1) * term.classes)
-        shares[order[next_classes % num_classes], site] = 1
-    return np.asarray(shares / shares.sum(axis=1, keepdims=True))
+        fractions[order[next_classes % num_classes], site] = 1
+    return np.asarray(fractions / fractions.sum(axis=1, keepdims=True))
 
 
-def _share_by_dirichlet(
-    term: Dirichlet, num_classes: int, num_sites: int, draw: int
-) -> Shares:
-    # NumPy promises to keep the stream of `RandomState`, unlike that of `Generator`.
-    [seed] = random_bits(term.seed, draw, 1) % 2**32
+def _sample_dirichlet(
+    term: Dirichlet, num_classes: int, num_sites: int, attempt: int
+) -> Fractions:
+    # `RandomState`, unlike `Generator`, is guaranteed stable across NumPy releases.
+    [seed] = random_bits(term.seed, attempt, 1) % 2**32
     random = np.random.RandomState(int(seed))
     return np.asarray(random.dirichlet([term.alpha] * num_sites, num_classes))
 
 
-def _share_by_column(
-    term: ByColumn, num_classes: int, num_sites: int, draw: int
-) -> Shares:
-    del term, num_classes, draw
-    return np.eye(num_sites)
-
-
-SHARES: dict[type, Callable[[Any, int, int, int], Shares]] = {
-    Even: _share_evenly,
-    ByColumn: _share_by_column,
-    Labels: _share_few_classes,
-    Dirichlet: _share_by_dirichlet,
+# Each entry maps (term, num_classes, num_sites, attempt) to the matrix of fractions.
+FRACTIONS: dict[type, Callable[[Any, int, int, int], Fractions]] = {
+    Even: lambda term, classes, sites, attempt: np.full((classes, sites), 1 / sites),
+    ByColumn: lambda term, classes, sites, attempt: np.eye(sites),
+    Labels: _assign_few_classes,
+    Dirichlet: _sample_dirichlet,
 }
 check_implementations(
-    "partition", (*SHARES, Files), "SHARES of runtime/data/partition.py"
+    "partition", (*FRACTIONS, Files), "FRACTIONS of runtime/data/partition.py"
 )

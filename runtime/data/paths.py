@@ -1,6 +1,8 @@
-"""Finds the data files of a scheme, which must be regular files under its folder.
+"""Resolves data file paths safely and manages the on-disk cache directory.
 
-A scheme may come from somebody else, and must not read files elsewhere.
+A scheme (a training configuration file) may come from an untrusted source, so it may
+only read regular files inside the directory that contains it, called `root` here.
+Absolute paths, `..` and symlinks that escape `root` are rejected.
 """
 
 import hashlib
@@ -13,35 +15,49 @@ from diamond.runtime import files
 from diamond.runtime.data.dataset import CONTENTS
 from diamond.runtime.failures import DataError
 
-# The folder, in that of the scheme, of what is converted or decoded once.
-CACHE = ".diamond"
-# Arrays up to this size are read into memory, larger ones in blocks. Checkpoints have a
-# digest of the former, and type and shape of the latter: changing it would break them.
+# Subdirectory of `root` for decoded images, tokenized text and converted tables.
+CACHE_DIR = ".diamond"
+# Arrays up to this size are loaded into memory, and larger ones are read in blocks. The
+# two are fingerprinted differently, so changing the limit would break checkpoints.
 MAX_EAGER_BYTES = 64 * 2**20
 
 
-def make_cache(root: Path) -> Path:
-    """Returns the folder of what is converted or decoded once, which git ignores.
+def make_cache_dir(root: Path) -> Path:
+    """Creates the git-ignored cache directory if necessary and returns its path.
 
     Raises:
-        OSError: If it cannot be written.
+        OSError: If the directory is not writable.
     """
-    folder = root / CACHE
+    folder = root / CACHE_DIR
     files.make_folder(folder)
+    # Several processes of a run may get here at the same time.
     with files.lock_folder(folder):
         if not (folder / ".gitignore").exists():
             files.write_atomic(folder, ".gitignore", b"*\n")
     return folder
 
 
-def find_files(root: Path, pattern: str) -> list[Path]:
-    """Returns the files under `root` that a pattern such as `corpus/*.txt` matches.
+def make_cache_key(identity: bytes) -> str:
+    """Returns a short hash of `identity`, for use as a file name in the cache."""
+    return hashlib.sha256(identity).hexdigest()[:16]
 
-    They are sorted by name; `**` stands for any folders.
+
+def stat_file(path: Path) -> tuple[int, int]:
+    """Returns a file's size in bytes and modification time in nanoseconds."""
+    status = path.stat()
+    return status.st_size, status.st_mtime_ns
+
+
+def find_files(root: Path, pattern: str) -> list[Path]:
+    """Returns the sorted files under `root` that match a glob pattern.
+
+    Args:
+        root: Directory that must contain all matches.
+        pattern: Relative glob such as `corpus/*.txt`. `**` matches recursively.
 
     Raises:
-        DataError: If the pattern leads out of `root`, matches no file, or matches one
-            that `find_file` refuses.
+        DataError: If the pattern escapes `root`, matches no file, or matches one that
+            `find_file` would reject.
     """
     _check_pattern(root, pattern)
     try:
@@ -57,16 +73,15 @@ def find_files(root: Path, pattern: str) -> list[Path]:
 
 
 def find_file(root: Path, name: str, *, may_link: bool = False) -> Path:
-    """Returns the path of a file under `root`.
+    """Returns `root / name` after checking that it is safe to read.
 
     Args:
-        root: The scheme's folder.
-        name: The file.
-        may_link: Whether links may lead out of `root`.
+        root: Directory that must contain the file.
+        name: Relative path of the file.
+        may_link: Whether to allow a symlink whose target is outside `root`.
 
     Raises:
-        DataError: If it leads out of `root`, also by a link, is missing, or is no
-            regular file.
+        DataError: If the path escapes `root`, is missing, or is not a regular file.
     """
     _check_pattern(root, name)
     _check_file(root.resolve(), root / name, may_link=may_link)
@@ -74,8 +89,7 @@ def find_file(root: Path, name: str, *, may_link: bool = False) -> Path:
 
 
 def _check_pattern(root: Path, pattern: str) -> None:
-    reason = find_path_problem(pattern)
-    if reason:
+    if reason := find_path_problem(pattern):
         raise DataError(f"`{pattern}` {reason}; name files under {root.absolute()}")
 
 
@@ -92,26 +106,31 @@ def _check_file(real_root: Path, path: Path, *, may_link: bool = False) -> None:
             f"{path} is a link to {real_path}, outside of the scheme's folder; copy "
             "the file instead"
         )
+    # Reading a FIFO or a device could block forever.
     if not stat.S_ISREG(mode):
         raise DataError(f"{path} is no regular file")
 
 
-def name_contents(path: Path, root: Path) -> str:
-    """Returns the name of a file's digest in checkpoints."""
+def digest_key(path: Path, root: Path) -> str:
+    """Returns the key under which checkpoints store a file's digest.
+
+    Example:
+        >>> digest_key(Path("study/data/x.npy"), Path("study"))
+        'data contents of data/x.npy'
+    """
     return f"{CONTENTS} of {path.relative_to(root).as_posix()}"
 
 
 def legacy_digest(paths: Sequence[Path], root: Path) -> str:
-    """Returns the single digest that older checkpoints have of all arrays.
+    """Computes the combined digest of all array files that older checkpoints store.
 
-    Of files above `MAX_EAGER_BYTES` it covers size and time of change only.
+    Files above `MAX_EAGER_BYTES` contribute their mtime instead of their contents.
     """
     digest = hashlib.sha256()
     for path in paths:
-        status = path.stat()
-        header = f"{path.relative_to(root).as_posix()}\0{status.st_size}\0"
+        size, mtime = stat_file(path)
+        header = f"{path.relative_to(root).as_posix()}\0{size}\0"
         digest.update(header.encode("utf-8", "surrogateescape"))
-        is_small = status.st_size <= MAX_EAGER_BYTES
-        changed = str(status.st_mtime_ns).encode()
-        digest.update(path.read_bytes() if is_small else changed)
+        is_small = size <= MAX_EAGER_BYTES
+        digest.update(path.read_bytes() if is_small else str(mtime).encode())
     return digest.hexdigest()

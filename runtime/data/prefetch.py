@@ -1,32 +1,35 @@
-"""Prepares the next batches in a thread while the devices compute."""
+"""Loads upcoming batches in a background thread while the devices compute.
+
+Besides hiding I/O latency, prefetching gives early warning of data errors: the training
+loop can inspect `Prefetcher.error` and save a checkpoint before it reaches the step
+whose batch failed to load.
+"""
 
 import queue
 import threading
 from collections.abc import Callable, Iterator
-from types import TracebackType
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
-# Processes that exchange at each step are at most two steps apart. Being further ahead,
-# a process whose data fail knows it while all can still stop and save at a step for
-# which it has a batch.
-DEPTH = 4
+# Processes that synchronize every step are at most two steps apart. Reading further
+# ahead lets a process detect a data error while all can still stop at a step for which
+# it has a batch.
+DEFAULT_DEPTH = 4
 
 
 class Prefetcher(Generic[T]):
-    """Calls `make(step)` in a thread, up to `depth` steps ahead of the reader.
+    """A context manager that iterates over `produce(step)`, computed ahead of time.
 
-    It is used in a `with` statement, which ends the thread. An exception of `make` is
-    raised when the reader comes to its step.
-
-    Attributes:
-        error: The exception of `make`, as soon as it was raised; else None.
+    If `produce` raises, the iterator yields all earlier items and then re-raises.
 
     Args:
-        make: Step -> the item of that step, such as a batch.
-        start: The first step.
-        stop: The step after the last.
-        depth: How many items may wait for the reader.
+        produce: Returns the item for a step. Called in order, from one thread.
+        start: First step.
+        stop: End of the step range, exclusive.
+        depth: Maximum number of items produced but not yet consumed.
+
+    Attributes:
+        error: The exception from `produce`, set as soon as it is raised, or None.
 
     Example:
         >>> with Prefetcher(lambda step: step * step, 0, 4) as squares:
@@ -35,12 +38,19 @@ class Prefetcher(Generic[T]):
     """
 
     def __init__(
-        self, make: Callable[[int], T], start: int, stop: int, *, depth: int = DEPTH
+        self,
+        produce: Callable[[int], T],
+        start: int,
+        stop: int,
+        *,
+        depth: int = DEFAULT_DEPTH,
     ) -> None:
         self.error: BaseException | None = None
-        self._make = make
+        self._produce = produce
         self._steps = range(start, stop)
         self._items: queue.Queue[tuple[T | None, BaseException | None]] = queue.Queue()
+        # The slot is acquired before an item is produced. A bounded queue would only
+        # block afterwards, with one extra item in memory.
         self._free_slots = threading.Semaphore(depth)
         self._is_closed = threading.Event()
         self._thread = threading.Thread(
@@ -52,15 +62,10 @@ class Prefetcher(Generic[T]):
         self._thread.start()
         return self._read()
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        """Ends the thread and drops items that were not read."""
+    def __exit__(self, *exc_info: object) -> None:
+        """Stops the thread, waiting for any call of `produce` that is in progress."""
         self._is_closed.set()
-        self._free_slots.release()  # the thread may be waiting for one
+        self._free_slots.release()  # wakes the thread if it is waiting for a slot
         self._thread.join()
 
     def _fill(self) -> None:
@@ -69,8 +74,8 @@ class Prefetcher(Generic[T]):
             if self._is_closed.is_set():
                 return
             try:
-                self._items.put((self._make(step), None))
-            except BaseException as error:  # the reader raises it
+                self._items.put((self._produce(step), None))
+            except BaseException as error:  # re-raised by the consumer
                 self.error = error
                 self._items.put((None, error))
                 return

@@ -1,8 +1,9 @@
-"""The order of examples, as a pure function of the seed and the step.
+"""Reproducible shuffling and train/held-out splitting of example indices.
 
-Random numbers are the raw output of Philox, whose stream NumPy promises to keep. That
-of `Generator.permutation` may change between releases, and a run that is resumed with
-another one must see the same examples.
+A resumed run must see the same examples as an uninterrupted one, even after a NumPy
+upgrade. `Generator.permutation` may change between releases, but NumPy guarantees the
+raw output of the Philox bit generator. All permutations here are therefore built by
+sorting raw Philox output.
 """
 
 import functools
@@ -15,94 +16,96 @@ Integers = NDArray[np.int64]
 
 
 def random_bits(seed: int, stream: int, count: int) -> NDArray[np.uint64]:
-    """Returns `count` random 64-bit integers; each pair of seed and stream has others.
+    """Returns `count` uniformly random 64-bit integers.
 
-    Negative numbers and large ones are taken modulo 2^64.
+    Args:
+        seed: Random seed, taken modulo 2^64.
+        stream: Selects an independent sequence for the same seed, e.g. one per epoch.
+            Also taken modulo 2^64.
+        count: Number of integers.
     """
     key = np.array([seed % 2**64, stream % 2**64], np.uint64)
     return np.random.Philox(key=key).random_raw(count)
 
 
-def shuffle(seed: int, epoch: int, size: int) -> Integers:
-    """Returns the order of `size` examples in an epoch, as a read-only array.
+def make_permutation(seed: int, epoch: int, size: int) -> Integers:
+    """Returns the random permutation of `range(size)` for an epoch.
 
     Example:
-        >>> sorted(shuffle(0, 3, 4).tolist())
+        >>> sorted(make_permutation(0, 3, 4).tolist())
         [0, 1, 2, 3]
     """
     order = np.argsort(random_bits(seed, epoch, size), kind="stable")
+    # Callers cache and share the result, so it must not be modified.
     order.flags.writeable = False
     return order
 
 
-Shuffle = Callable[[int, int, int], Integers]
-
-
-def remember_orders(epochs: int) -> Shuffle:
-    """Returns `shuffle`, but it remembers the orders of the last epochs."""
-    return functools.lru_cache(maxsize=epochs)(shuffle)
-
-
-permutation = remember_orders(4)
+PermutationFn = Callable[[int, int, int], Integers]
+# Cached, because every step of an epoch needs the same permutation.
+permutation = functools.lru_cache(maxsize=4)(make_permutation)
 
 
 def sample_indices(
-    seed: int, size: int, start: int, count: int, order: Shuffle = permutation
+    seed: int, size: int, start: int, count: int, permute: PermutationFn = permutation
 ) -> Integers:
-    """Returns `count` indices of examples from an endless stream of shuffled epochs.
+    """Returns a slice of the infinite sequence of shuffled epochs.
 
-    Within an epoch no example comes twice. A batch may cross into the next epoch.
+    Every example occurs exactly once per epoch. The slice may span an epoch boundary.
 
     Args:
-        seed: Seed of the order.
-        size: Number of examples, which is the length of an epoch.
-        start: Position in the stream.
-        count: Number of indices.
-        order: `shuffle`, as `remember_orders` returns it.
+        seed: Shuffling seed.
+        size: Number of examples per epoch.
+        start: Position in the sequence, typically `step * batch_size`.
+        count: Number of indices to return.
+        permute: A cached version of `make_permutation`.
 
     Example:
         >>> sorted(sample_indices(0, 3, 0, 6).tolist())
         [0, 0, 1, 1, 2, 2]
     """
     stop = start + count
-    epochs = range(start // size, (stop - 1) // size + 1)
-    return np.concatenate(
-        [
-            order(seed, epoch, size)[max(start - epoch * size, 0) : stop - epoch * size]
-            for epoch in epochs
-        ]
-    )
+    chunks = []
+    for epoch in range(start // size, (stop - 1) // size + 1):
+        order, offset = permute(seed, epoch, size), epoch * size
+        chunks.append(order[max(start - offset, 0) : stop - offset])
+    return np.concatenate(chunks)
 
 
 def split_held_out(size: int, held_out: float) -> tuple[Integers, Integers]:
-    """Splits indices of examples into those to train on and those held out, sorted.
+    """Randomly splits `range(size)` into training and held-out indices.
 
     Args:
         size: Number of examples.
-        held_out: Share to hold out. If it is above 0, at least one example is held
-            out; but one always stays to train on.
+        held_out: Fraction to hold out. A positive fraction holds out at least one
+            example, unless that would leave none for training.
+
+    Returns:
+        The training indices and the held-out indices, each sorted.
 
     Example:
         >>> [len(indices) for indices in split_held_out(4, 0.05)]
         [3, 1]
     """
-    # Whatever the seed of a run, the same examples are held out.
+    # The seed is fixed so that runs with different seeds share one evaluation set.
     order = permutation(0, 0, size)
     num_wanted = max(round(size * held_out), 1 if held_out else 0)
     num_held_out = max(min(num_wanted, size - 1), 0)
     return np.sort(order[num_held_out:]), np.sort(order[:num_held_out])
 
 
-def shuffled(seed: int, stream: int, size: int) -> Integers:
-    """Returns the numbers below `size` in a random order, faster than `permutation`.
+def fast_permutation(seed: int, stream: int, size: int) -> Integers:
+    """Returns a random permutation of `range(size)` without an argsort.
 
-    The index stands in the low bits of each key. So no two keys are equal, and every
-    way to sort them gives the same order.
+    This is faster than `make_permutation` but gives a different order, so swapping one
+    for the other would change the data order of existing runs.
 
     Example:
-        >>> sorted(shuffled(0, 3, 4).tolist())
+        >>> sorted(fast_permutation(0, 3, 4).tolist())
         [0, 1, 2, 3]
     """
+    # Each key holds its index in the low bits. Keys are then unique, so the result does
+    # not depend on the sorting algorithm.
     num_bits = size.bit_length()
     keys = random_bits(seed, stream, size) << np.uint64(num_bits)
     keys |= np.arange(size, dtype=np.uint64)

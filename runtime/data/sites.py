@@ -1,4 +1,10 @@
-"""Data whose sites keep examples of their own."""
+"""Federated datasets, in which each site trains on different examples.
+
+A site is one index along the outermost replica axis of the device mesh, e.g. one
+hospital. A global batch is the concatenation of equal slices from all sites, so
+sharding it along that axis gives each site exactly its examples. This module also
+formats the summaries of federated data that `diamondc explain` prints.
+"""
 
 import dataclasses
 from collections.abc import Sequence
@@ -12,18 +18,30 @@ from diamond.dsl.legality.parallelism.features import list_shared_columns
 from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
-from diamond.runtime.data.dataset import ALL_ROWS, Batch, Dataset, Fingerprint
+from diamond.runtime.data.dataset import (
+    ALL_ROWS,
+    Batch,
+    Dataset,
+    Fingerprint,
+    concat_batches,
+)
 from diamond.runtime.data.sampling import Integers
+
+MAX_LISTED_CLASSES = 4  # per row of `describe_sites`
+ABSENT_LEGEND = (
+    "?: its files are not here, and figures assume those of the first site that is;",
+    "   further classes or categories there make the model and its messages larger",
+)
 
 
 class SiteCounts(NamedTuple):
-    """The numbers of examples of a site, which all processes know.
+    """Example counts of one site, which are shared with all processes.
 
     Attributes:
-        train: Examples to train on.
-        held_out: Examples held out.
-        classes: The examples to train on, by class, the largest first; empty if
-            examples do not have one class each.
+        train: Number of training examples.
+        held_out: Number of held-out examples.
+        classes: Training examples per class, most frequent first. Empty unless each
+            example has exactly one class.
     """
 
     train: int
@@ -33,14 +51,15 @@ class SiteCounts(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class SiteDataset:
-    """A dataset a site, each with an equal stretch of every batch, in order.
+    """Combines one dataset per site into a global dataset.
 
     Attributes:
-        parts: The data of each site; None where another process has them.
-        counts: The numbers of examples of each site.
-        classes: The number of classes over all sites; None where targets are numbers.
-        fingerprint: What identifies the data of all sites.
-        absent: Sites whose data are those of another, which is enough to plan.
+        parts: Dataset of each site, or None if only another process has opened it.
+        counts: Example counts of each site.
+        classes: Number of classes over all sites, or None if targets are not classes.
+        fingerprint: Digests that identify the data of all sites.
+        absent: Sites whose files are unavailable and whose entry in `parts` is a
+            substitute. Such a dataset can be used for planning only.
     """
 
     parts: tuple[Dataset | None, ...]
@@ -60,35 +79,35 @@ class SiteDataset:
         return sum(site.train for site in self.counts)
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Returns the batch of a step, or some rows of it, of sites that are here."""
-        [batch] = {shape.shape[0] for shape in self.example_shapes().values()}
-        size = batch // len(self.parts)
-        start, stop, _ = rows.indices(batch)
-        stretches = []
-        for site in range(start // size, -(-stop // size)):
-            part, first = self.parts[site], site * size
+        """Returns `rows` of a step's global batch. They must belong to local sites."""
+        [batch_size] = {shape.shape[0] for shape in self.example_shapes().values()}
+        site_batch = batch_size // len(self.parts)
+        start, stop, _ = rows.indices(batch_size)
+        slices = []
+        # Visit only the sites whose slice overlaps [start, stop).
+        for site in range(start // site_batch, -(-stop // site_batch)):
+            part, offset = self.parts[site], site * site_batch
             assert part is not None, f"another process has the data of site {site}"
-            own = slice(max(start - first, 0), min(stop - first, size))
-            stretches.append(part.batch_at(step, own))
-        return _join(stretches)
+            site_rows = slice(max(start - offset, 0), min(stop - offset, site_batch))
+            slices.append(part.batch_at(step, site_rows))
+        return concat_batches(slices)
 
     def held_out(self) -> Batch:
-        """Returns the held-out examples of the sites that are here, in order."""
-        return _join([part.held_out() for part in self.parts if part is not None])
+        """Returns the held-out examples of the local sites, in site order."""
+        return concat_batches(
+            [part.held_out() for part in self.parts if part is not None]
+        )
 
     def held_out_by_site(self) -> tuple[Integers, ...]:
-        """Returns where the examples of each site stand in `held_out`."""
+        """Returns each site's row indices in `held_out()`, empty for remote sites."""
         sizes = [
             0 if part is None else site.held_out
             for part, site in zip(self.parts, self.counts, strict=True)
         ]
-        stops = np.cumsum(sizes)
-        return tuple(
-            np.arange(int(b) - n, int(b)) for b, n in zip(stops, sizes, strict=True)
-        )
+        return tuple(np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1]))
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes and types of a batch."""
+        """Returns the shapes and dtypes of a global batch."""
         part = next(part for part in self.parts if part is not None)
         return {
             name: jax.ShapeDtypeStruct(
@@ -98,17 +117,13 @@ class SiteDataset:
         }
 
 
-def _join(batches: list[Batch]) -> Batch:
-    names = batches[0]
-    return {name: np.concatenate([batch[name] for batch in batches]) for name in names}
-
-
 def read_classes(data: ArrayDataset) -> Integers | None:
-    """Returns the class of each row; None if rows do not have one class each."""
+    """Returns the class index of every row, or None unless each row has one class."""
+    # Indexing loads the targets if they are backed by a file.
     targets = data.arrays["y"][np.arange(len(data.arrays["y"]))]
     if is_one_hot(targets):
         return np.asarray(np.argmax(targets, axis=-1))
-    # A model of yes or no has one output, so that its data count no classes.
+    # A binary classifier has one output, so its dataset has `classes=None`.
     has_classes = data.classes is not None or np.isin(targets, (0, 1)).all()
     if not has_classes or targets.size != len(targets):
         return None
@@ -116,40 +131,35 @@ def read_classes(data: ArrayDataset) -> Integers | None:
 
 
 def count_site(data: Dataset) -> SiteCounts:
-    """Counts the examples of a site: of a streamed table, these are known."""
+    """Returns the example counts of an `ArrayDataset` or a `StreamedTable`."""
     if isinstance(data, ArrayDataset):
         return count_examples(data, read_classes(data))
+    # A streamed table was counted when it was opened. Its class is not imported here,
+    # because that would require pyarrow.
     counts: SiteCounts = data.counts  # type: ignore[attr-defined]
     return counts
 
 
 def count_examples(data: ArrayDataset, classes: Integers | None) -> SiteCounts:
-    """Counts the examples of a site.
-
-    Args:
-        data: The data of the site.
-        classes: The class of each row, as from `read_classes`.
-    """
+    """Counts a site's examples, given the per-row `classes` from `read_classes`."""
     by_class = {}
     if classes is not None:
-        labels, numbers = np.unique(classes[data.train_rows], return_counts=True)
-        order = np.argsort(-numbers, kind="stable")
-        pairs = zip(labels[order].tolist(), numbers[order].tolist(), strict=True)
+        labels, counts = np.unique(classes[data.train_rows], return_counts=True)
+        order = np.argsort(-counts, kind="stable")
+        pairs = zip(labels[order].tolist(), counts[order].tolist(), strict=True)
         by_class = dict(pairs)
     return SiteCounts(len(data.train_rows), len(data.held_out_rows), by_class)
-
-
-MAX_CLASSES = 4  # in a row of the table
-ABSENT = (
-    "?: its files are not here, and figures assume those of the first site that is;",
-    "   further classes or categories there make the model and its messages larger",
-)
 
 
 def describe_sites(
     counts: Sequence[SiteCounts], axis: str, absent: Sequence[int] = ()
 ) -> str:
-    """Returns a table of the examples and classes of each member of an axis.
+    """Formats a table of each site's example counts and most common classes.
+
+    Args:
+        counts: Example counts of each site.
+        axis: Name of the mesh axis that indexes the sites.
+        absent: Sites whose counts are unknown and shown as `?`.
 
     Example:
         >>> print(describe_sites([SiteCounts(4, 1, {7: 3, 2: 1})], "site"))
@@ -164,16 +174,18 @@ def describe_sites(
             continue
         most_common = [
             f"{label}: {number / site.train:.0%}".replace("%", " %")
-            for label, number in list(site.classes.items())[:MAX_CLASSES]
+            for label, number in list(site.classes.items())[:MAX_LISTED_CLASSES]
         ]
         numbers = f"{site.train:,}", f"{site.held_out:,}", str(len(site.classes) or "")
         rows.append([str(index), *numbers, ", ".join(most_common)])
     title = f"examples of each member of `{axis}`"
-    return "\n  ".join([title, *format_table(rows), *(ABSENT if absent else ())])
+    return "\n  ".join([title, *format_table(rows), *(ABSENT_LEGEND if absent else ())])
 
 
 def describe_parties(term: Table) -> str:
-    """Returns what parties tell each other of their tables, before the first step.
+    """Lists the information that parties disclose when their tables are joined.
+
+    Unlike sites, parties hold different columns of the same examples.
 
     Example:
         >>> print(describe_parties(Table("party{party}.csv", "sick", key="patient")))

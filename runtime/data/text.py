@@ -1,4 +1,10 @@
-"""Datasets of text, whose tokens are its bytes or those of a tokenizer."""
+"""Text datasets for next-token prediction.
+
+The corpus is held in memory as one token array, either raw bytes or the output of a
+Hugging Face tokenizer. Training batches are windows at random offsets, sampled with
+replacement. The default corpus is the source of Python's standard library, which needs
+no download.
+"""
 
 import dataclasses
 import functools
@@ -21,18 +27,18 @@ from diamond.runtime.data.dataset import (
     LogFn,
     no_log,
 )
-from diamond.runtime.data.paths import find_files, name_contents
+from diamond.runtime.data.paths import digest_key, find_files
 from diamond.runtime.data.sampling import Integers, random_bits, split_held_out
 from diamond.runtime.failures import DataError
 
-VOCABULARY = 256
-# Bytes of the default corpus: few enough to be read in an instant.
+BYTE_VOCAB_SIZE = 256
+# Bytes in the default corpus, small enough to load without noticeable delay.
 DEFAULT_SIZE = 8 * 2**20
-# Held-out text is taken in chunks from all over the corpus, not from its end, which
-# may be of another kind. A small corpus is cut into smaller ones, of at least a window.
+# Text is held out in chunks of this many tokens from across the corpus, because its end
+# may not be representative. Small corpora use smaller chunks, of at least one window.
 CHUNK_SIZE = 16 * 2**10
 MIN_CHUNKS = 64
-# Held-out windows that are evaluated: enough to know the loss to about 1 %.
+# Number of evaluation windows, enough to estimate the loss to about 1%.
 MAX_HELD_OUT = 512
 SKIPPED_FOLDERS = ("site-packages", "dist-packages", "test", "tests")
 
@@ -42,18 +48,18 @@ Tokens = NDArray[np.unsignedinteger]
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class TextDataset:
-    """Windows of a text, in which the target of each token is the next one.
+    """Serves token windows `x` and the same windows shifted by one token as `y`.
 
     Attributes:
-        train_text: The tokens to train on.
-        held_out_text: The tokens held out.
-        context: Tokens in a window.
-        batch: Windows a step.
-        seed: Seed of the windows.
-        fingerprint: What identifies the text.
-        classes: The size of the vocabulary.
-        separator: The token after each document, whose tokens attend to no others; None
-            where all attend to all before them.
+        train_text: 1-D array of training tokens.
+        held_out_text: 1-D array of evaluation tokens.
+        context: Tokens per window.
+        batch: Windows per step.
+        seed: Seed for the window offsets.
+        fingerprint: Digests that identify the corpus in checkpoints.
+        classes: Vocabulary size.
+        separator: ID of the end-of-document token, across which the model masks
+            attention. None for plain causal attention.
     """
 
     train_text: Tokens
@@ -62,32 +68,33 @@ class TextDataset:
     batch: int
     seed: int
     fingerprint: Fingerprint
-    classes: int = VOCABULARY
+    classes: int = BYTE_VOCAB_SIZE
     separator: int | None = None
 
     @property
     def num_examples(self) -> int:
-        """The number of windows that the text to train on is long."""
+        """Number of non-overlapping training windows, which defines one epoch."""
         return max(1, (len(self.train_text) - 1) // self.context)
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Returns windows that start anywhere in the text, drawn for each step."""
+        """Returns the slice `rows` of a step's randomly positioned windows."""
         num_starts = len(self.train_text) - self.context
         bits = random_bits(self.seed, step, self.batch)[rows]
         return self._read(self.train_text, (bits % num_starts).astype(np.int64))
 
     def held_out(self) -> Batch:
-        """Returns windows of the held-out text that do not overlap, evenly spaced."""
+        """Returns up to `MAX_HELD_OUT` evenly spaced, non-overlapping windows."""
         count = max(0, (len(self.held_out_text) - 1) // self.context)
         windows = np.linspace(0, count - 1, min(count, MAX_HELD_OUT)).astype(np.int64)
         return self._read(self.held_out_text, windows * self.context)
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes and types of a batch."""
+        """Returns `int32[batch, context]` for both `x` and `y`."""
         shape = jax.ShapeDtypeStruct((self.batch, self.context), np.int32)
         return {"x": shape, "y": shape}
 
     def _read(self, text: Tokens, starts: Integers) -> Batch:
+        # One extra token provides the target of the last position.
         indices = starts[:, None] + np.arange(self.context + 1)
         tokens = text[indices].astype(np.int32)
         return {"x": tokens[:, :-1], "y": tokens[:, 1:]}
@@ -96,10 +103,17 @@ class TextDataset:
 def open_text(
     term: Text, root: Path, seed: int, context: int, log: LogFn = no_log
 ) -> TextDataset:
-    """Opens the text files that a term names, by default Python's standard library.
+    """Loads and tokenizes a corpus and splits off the held-out text.
+
+    Args:
+        term: File pattern, tokenizer, batch size and held-out fraction.
+        root: Directory that file names are relative to.
+        seed: Seed for the window offsets.
+        context: Tokens per window.
+        log: Receives progress messages during tokenization.
 
     Raises:
-        DataError: If no file matches, or the text is shorter than a window.
+        DataError: If no file matches or the corpus is too short.
 
     Example:
         >>> data = open_text(Text(batch=2), Path("."), seed=0, context=16)
@@ -109,52 +123,55 @@ def open_text(
     """
     checksums = {}
     if term.files is None:
-        texts = [read_standard_library()]
+        documents = [read_standard_library()]
     else:
         paths = find_files(root, term.files)
-        texts = _read_files(paths)
+        documents = _read_files(paths)
         checksums = {
-            name_contents(path, root): f"{zlib.crc32(part.data):08x}"
-            for path, part in zip(paths, texts, strict=True)
+            digest_key(path, root): f"{zlib.crc32(document.data):08x}"
+            for path, document in zip(paths, documents, strict=True)
         }
-    vocabulary, separator = VOCABULARY, None
+
+    vocab_size, separator = BYTE_VOCAB_SIZE, None
     preprocessing: dict[str, str | int | None] = {}
-    # One digest of the whole text, which may be spread over other files next time.
+    # Hash the concatenated text, so that renaming or re-splitting files does not by
+    # itself prevent a resume.
     digest = hashlib.sha256()
-    for part in texts:
-        digest.update(part.data)
+    for document in documents:
+        digest.update(document.data)
     text: Tokens
     if term.tokenizer is None:
-        text = np.concatenate(texts)
+        text = np.concatenate(documents)
     else:
+        # Imported lazily, because `tokenizers` is an optional dependency.
         from diamond.runtime.data.tokens import encode_documents
 
-        text, vocabulary, separator, definition = encode_documents(
-            texts, term.tokenizer, term.separator, root, log
+        text, vocab_size, separator, tokenizer_json = encode_documents(
+            documents, term.tokenizer, term.separator, root, log
         )
         digest.update(text.data)
-        preprocessing = {"tokenizer": definition, "separator": separator}
+        preprocessing = {"tokenizer": tokenizer_json, "separator": separator}
     unit = "bytes" if term.tokenizer is None else "tokens"
     _check_length(len(text), context, term.held_out, unit)
 
-    size = max(context + 1, min(CHUNK_SIZE, len(text) // MIN_CHUNKS))
-    # The last chunk also has the rest of the text.
-    chunks = np.split(text, np.arange(1, len(text) // size) * size)
+    chunk_size = max(context + 1, min(CHUNK_SIZE, len(text) // MIN_CHUNKS))
+    # The last chunk absorbs the remainder.
+    chunks = np.split(text, np.arange(1, len(text) // chunk_size) * chunk_size)
     train_text, held_out_text = (
-        np.concatenate([text[:0], *(chunks[i] for i in indices)])  # there may be none
+        # The empty slice keeps this valid if no chunk is held out.
+        np.concatenate([text[:0], *(chunks[i] for i in indices)])
         for indices in split_held_out(len(chunks), term.held_out)
     )
+    digests = {CONTENTS: digest.hexdigest()}
     return TextDataset(
         train_text,
         held_out_text,
         context,
-        term.batch,
-        seed,
-        Fingerprint(
-            {CONTENTS: digest.hexdigest()}, checksums, preprocessing=preprocessing
-        ),
-        vocabulary,
-        separator,
+        batch=term.batch,
+        seed=seed,
+        fingerprint=Fingerprint(digests, checksums, preprocessing=preprocessing),
+        classes=vocab_size,
+        separator=separator,
     )
 
 
@@ -167,7 +184,7 @@ def read_standard_library() -> Bytes:
 def _read_sources(root: Path) -> Bytes:
     paths: list[Path] = []
     for folder, subfolders, names in os.walk(root):
-        # Changed in place, which keeps `os.walk` out of the others.
+        # Assigning in place stops `os.walk` from entering the skipped directories.
         subfolders[:] = [name for name in subfolders if name not in SKIPPED_FOLDERS]
         paths += [Path(folder, name) for name in names if name.endswith(".py")]
     paths = sorted(path for path in paths if path.is_file())

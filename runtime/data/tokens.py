@@ -1,13 +1,12 @@
-"""Text as the tokens of a tokenizer of the library `tokenizers`, encoded once.
+"""Tokenizes documents with a Hugging Face tokenizer and caches the result on disk.
 
-    .diamond/                    in the scheme's folder
-      8c1d0a7be2f94365.npy       the tokens of a part of a document
-
-A run that is stopped while it encodes goes on after the last part.
+`open_text` calls this if a `tokenizer.json` is configured. Documents are processed in
+parts of about `PART_SIZE` bytes, each cached as `.diamond/<hash>.npy`. The hash covers
+the text and the tokenizer, so entries never go stale, and an interrupted run only has
+to encode the remaining parts.
 """
 
 import contextlib
-import hashlib
 import io
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -20,7 +19,12 @@ from tokenizers import Tokenizer
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.runtime import files
 from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.data.paths import CACHE, find_file, make_cache
+from diamond.runtime.data.paths import (
+    CACHE_DIR,
+    find_file,
+    make_cache_dir,
+    make_cache_key,
+)
 from diamond.runtime.failures import DataError, format_reason
 
 PART_SIZE = 32 * 2**20  # bytes of text per cache file
@@ -30,20 +34,20 @@ Bytes = NDArray[np.uint8]
 TokenIds = NDArray[np.unsignedinteger]
 
 
-class Tokens(NamedTuple):
-    """Encoded documents, one after another.
+class EncodedCorpus(NamedTuple):
+    """Tokenized documents, concatenated.
 
     Attributes:
-        tokens: The tokens, as unsigned integers of 16 or 32 bits.
-        vocabulary: How many different ones there are.
-        separator: The token after each document; None where there is none.
-        definition: The `tokenizer.json`.
+        tokens: 1-D array of token IDs, uint16 if they fit and otherwise uint32.
+        vocab_size: Vocabulary size, including added tokens.
+        separator: ID of the token that follows each document, or None.
+        tokenizer_json: Contents of `tokenizer.json`, to be saved for inference.
     """
 
     tokens: TokenIds
-    vocabulary: int
+    vocab_size: int
     separator: int | None
-    definition: str
+    tokenizer_json: str
 
 
 def encode_documents(
@@ -52,98 +56,107 @@ def encode_documents(
     separator: str | None,
     root: Path,
     log: LogFn = no_log,
-) -> Tokens:
-    """Encodes documents, or reads what was encoded before.
+) -> EncodedCorpus:
+    """Tokenizes documents, reusing cached parts.
 
     Args:
-        documents: The text of each, in UTF-8.
-        tokenizer: The name of a `tokenizer.json`.
-        separator: The token to put after each document.
-        root: The scheme's folder.
-        log: Reports that text is encoded.
+        documents: UTF-8 bytes of each document.
+        tokenizer: Path of a `tokenizer.json`, relative to `root`.
+        separator: Token to append to each document, or None to append nothing.
+        root: Base directory for the tokenizer and the cache.
+        log: Receives a message for each large part that has to be encoded.
 
     Raises:
-        DataError: If the tokenizer cannot be read, or lacks the separator.
+        DataError: If the tokenizer is unreadable or lacks `separator`, or the cache is
+            not writable.
     """
-    # The cache of Hugging Face is made of links, and `pretrained` follows them, too.
+    # Symlinks are allowed because the Hugging Face cache consists of them.
     path = find_file(root, tokenizer, may_link=True)
     try:
-        definition = path.read_bytes()
-        encoder = Tokenizer.from_buffer(definition)
-    except Exception as error:  # the library raises no class of its own
+        tokenizer_json = path.read_bytes()
+        encoder = Tokenizer.from_buffer(tokenizer_json)
+    except Exception as error:  # `tokenizers` raises plain `Exception`
         raise DataError(f"{path} is no tokenizer: {error}") from error
-    # A tokenizer.json may carry both, which would drop most of each long text.
+    # A `tokenizer.json` may enable truncation or padding, which would corrupt the
+    # corpus.
     encoder.no_truncation()
     encoder.no_padding()
     settings = encoder.to_str().encode()
-    vocabulary = encoder.get_vocab_size(with_added_tokens=True)
-    dtype = np.uint16 if vocabulary <= 2**16 else np.uint32
-    end: TokenIds = np.empty(0, dtype)
+    vocab_size = encoder.get_vocab_size(with_added_tokens=True)
+    dtype = np.uint16 if vocab_size <= 2**16 else np.uint32
+
+    separator_id = None
+    suffix: TokenIds = np.empty(0, dtype)
     if separator is not None:
         separator_id = encoder.token_to_id(separator)
         if separator_id is None:
-            advice = did_you_mean(separator, encoder.get_vocab())
+            suggestion = did_you_mean(separator, encoder.get_vocab())
             raise DataError(
                 f"{path} has no token `{separator}` for `separator`"
-                + (f": {advice}" if advice else "")
+                + (f": {suggestion}" if suggestion else "")
             )
-        end = np.array([separator_id], dtype)
+        suffix = np.array([separator_id], dtype)
+
     parts: list[TokenIds] = []
     try:
         # Other processes wait, and then read what this one has encoded.
-        with files.lock_folder(make_cache(root)):
+        with files.lock_folder(make_cache_dir(root)):
             for document in documents:
                 for start in range(0, len(document), PART_SIZE):
-                    first, stop = (_align(document, start + n) for n in (0, PART_SIZE))
+                    first = _align_to_character(document, start)
+                    stop = _align_to_character(document, start + PART_SIZE)
                     text = document[first:stop].tobytes()
-                    name = hashlib.sha256(settings + b"\0" + text).hexdigest()[:16]
-                    path = root / CACHE / f"{name}.npy"
-                    parts.append(_encode_once(encoder, text, dtype, path, log))
-                parts.append(end)
+                    key = make_cache_key(settings + b"\0" + text)
+                    path = root / CACHE_DIR / f"{key}.npy"
+                    parts.append(_encode_cached(encoder, text, dtype, path, log))
+                parts.append(suffix)
     except OSError as error:
         raise DataError(
-            f"{root / CACHE} cannot be written: {format_reason(error)}; tokens are "
+            f"{root / CACHE_DIR} cannot be written: {format_reason(error)}; tokens are "
             "kept there, to be encoded once"
         ) from error
-    separator_id = None if separator is None else int(end[0])
-    tokens = np.concatenate([end[:0], *parts])
-    return Tokens(tokens, vocabulary, separator_id, definition.decode())
+    tokens = np.concatenate([suffix[:0], *parts])
+    return EncodedCorpus(tokens, vocab_size, separator_id, tokenizer_json.decode())
 
 
-def _encode_once(
+def _encode_cached(
     encoder: Tokenizer, text: bytes, dtype: type, path: Path, log: LogFn
 ) -> TokenIds:
+    """Loads tokens from `path`, or encodes `text` and stores them there."""
     with contextlib.suppress(OSError, ValueError, EOFError):  # missing or damaged
-        # A token of 4 bytes for each byte of text at most, after a header.
+        # The size limit allows one 4-byte token per byte of text, plus the header.
         data = files.read_regular(path.parent, path.name, 4 * PART_SIZE + 2**10)
-        saved: TokenIds = np.load(io.BytesIO(data))
-        return saved
-    if len(text) >= TEXT_SIZE:  # else there might be a line for each of many files
+        cached_tokens: TokenIds = np.load(io.BytesIO(data))
+        return cached_tokens
+    if len(text) >= TEXT_SIZE:  # avoids one log line per small file
         log(f"encoding {len(text) / 1e6:.1f} MB of text, once")
-    encodings = encoder.encode_batch(list(_split(text)), add_special_tokens=False)
-    tokens: TokenIds = np.array(
-        [i for encoding in encodings for i in encoding.ids], dtype
+    encodings = encoder.encode_batch(
+        list(_split_at_lines(text)), add_special_tokens=False
     )
+    ids = [token for encoding in encodings for token in encoding.ids]
+    tokens: TokenIds = np.array(ids, dtype)
     file = io.BytesIO()
     np.save(file, tokens)
     files.write_atomic(path.parent, path.name, file.getvalue())
     return tokens
 
 
-def _align(text: bytes | Bytes, offset: int) -> int:
+def _align_to_character(text: bytes | Bytes, offset: int) -> int:
     """Moves an offset back to the first byte of its character in UTF-8."""
+    # A character has at most 4 bytes, and continuation bytes match 0b10xxxxxx.
     for start in range(offset, offset - 4, -1):
         if not 0 < start < len(text) or text[start] & 0xC0 != 0x80:
             return start
-    return offset  # this is no UTF-8
+    return offset  # invalid UTF-8
 
 
-def _split(text: bytes) -> Iterator[str]:
-    """Cuts a text after ends of lines, since tokenizers are slow with long ones."""
+def _split_at_lines(text: bytes) -> Iterator[str]:
+    """Yields pieces of at most `TEXT_SIZE` bytes, as long strings tokenize slowly."""
     start = 0
     while start < len(text):
         end = text.rfind(b"\n", start, start + TEXT_SIZE) + 1
         if end <= start:
-            end = _align(text, start + TEXT_SIZE)
+            # There is no newline in range, so split between two characters.
+            end = _align_to_character(text, start + TEXT_SIZE)
         yield text[start:end].decode("utf-8", "replace")
         start = end

@@ -1,4 +1,9 @@
-"""Data that a Python program brings: arrays in memory, or a function of the step."""
+"""Wraps in-memory arrays or a `step -> batch` function as a `Dataset`.
+
+This implements `diamond.dataset`, for Python programs that pass their data directly to
+`diamond.run`. The data is hashed so that a run cannot be resumed on different data. For
+a function, only the batch of step 0 is hashed.
+"""
 
 import dataclasses
 import hashlib
@@ -16,6 +21,7 @@ from diamond.runtime.data.dataset import (
     Batch,
     Dataset,
     Fingerprint,
+    select_rows,
 )
 from diamond.runtime.data.sampling import split_held_out
 from diamond.runtime.failures import DataError
@@ -31,26 +37,24 @@ def dataset(
     seed: int = 0,
     classes: int | None = None,
 ) -> Dataset:
-    """Makes data for `diamond.run` of arrays in memory, or of a function.
+    """Creates a dataset for `diamond.run` from arrays or from a function.
 
     Args:
-        source: Arrays by name, each with a row for each example; they are taken in
-            shuffled epochs. Or a function `step -> batch` of such arrays. It must
-            return the same batch whenever it is given the same step, since a run that
-            was stopped goes on with the steps that are left. It is called in a thread,
-            a few steps ahead.
-        batch: Examples a step, over all devices; for arrays only.
-        held_out: Arrays to evaluate with; or, for arrays only, the share of their rows
-            that is kept for it.
-        seed: Seed of the order of the rows.
-        classes: For models of the language, the number of classes in `y`, or the size
-            of the vocabulary. Of arrays it is counted, if `y` has a whole number of at
-            least 0 for each row.
+        source: Either named arrays with one row per example, which are reshuffled every
+            epoch, or a function `step -> batch` that returns such arrays. The function
+            must be deterministic, so that a resumed run sees the same data. It is
+            called from a background thread, a few steps ahead.
+        batch: Global batch size. Required for arrays and not allowed for a function.
+        held_out: Named arrays to evaluate on or, if `source` is arrays, the fraction of
+            its rows to set aside for evaluation.
+        seed: Shuffling seed for arrays.
+        classes: Number of classes in `y`, or vocabulary size, for built-in models. It
+            is inferred from arrays if `y` is a vector of non-negative integers.
 
     Raises:
-        ValueError: If arrays differ in their number of rows, or the arguments do not go
-            with the source.
-        DataError: If a batch takes more examples than there are to train on.
+        ValueError: If the arrays differ in length, or an argument does not apply to
+            this kind of source.
+        DataError: If `batch` exceeds the size of the training set.
 
     Example:
         >>> import diamond
@@ -61,115 +65,113 @@ def dataset(
         >>> data.batch_at(3)["x"][0].tolist()
         [3, 3]
     """
-    share = 0.0 if isinstance(held_out, Mapping) else held_out
+    fraction = 0.0 if isinstance(held_out, Mapping) else held_out
     if callable(source):
-        if batch is not None or share:
+        if batch is not None or fraction:
             raise ValueError(
                 "a function says itself how many examples a batch has, and keeps none "
                 "back: leave `batch` out, and give `held_out` as arrays"
             )
-        function, first = source, _to_arrays(source(0))
-        fingerprint, num_examples = _fingerprint(first), None
+        batch_fn, first_batch = source, _to_arrays(source(0))
+        fingerprint, num_examples = _make_fingerprint(first_batch), None
     else:
         if batch is None:
             raise ValueError("arrays need `batch`, the number of examples a step")
         arrays = _to_arrays(source)
-        settings = {"data.batch": batch, "data.held_out": share, "data.seed": seed}
-        fingerprint = _fingerprint(arrays, settings)
+        # These settings determine the batches, so they must also match on resume.
+        settings = {"data.batch": batch, "data.held_out": fraction, "data.seed": seed}
+        fingerprint = _make_fingerprint(arrays, settings)
         classes = classes or _count_classes(arrays)
-        train_rows, held_out_rows = split_held_out(_count_rows(arrays), share)
-        rows = ArrayDataset(
+        num_rows = len(next(iter(arrays.values())))
+        train_rows, held_out_rows = split_held_out(num_rows, fraction)
+        data = ArrayDataset(
             arrays, train_rows, held_out_rows, batch, seed, classes, fingerprint
         )
-        if share or not held_out:
-            return rows
-        function, first = rows.batch_at, rows.batch_at(0)
-        num_examples = rows.num_examples
-    examples = _to_arrays(held_out) if isinstance(held_out, Mapping) else {}
-    if examples and set(examples) != set(first):
+        if fraction or not held_out:
+            return data
+        # An `ArrayDataset` cannot take separate held-out arrays, so it is wrapped.
+        batch_fn, first_batch = data.batch_at, data.batch_at(0)
+        num_examples = data.num_examples
+    held_out_batch = _to_arrays(held_out) if isinstance(held_out, Mapping) else {}
+    if held_out_batch and set(held_out_batch) != set(first_batch):
         raise ValueError(
-            f"`held_out` has {sorted(examples)}, and a batch has {sorted(first)}"
+            f"`held_out` has {sorted(held_out_batch)}, and a batch has "
+            f"{sorted(first_batch)}"
         )
     return FunctionDataset(
-        function, first, examples, fingerprint, num_examples, classes
+        batch_fn, first_batch, held_out_batch, fingerprint, num_examples, classes
     )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class FunctionDataset:
-    """Batches that a function of the step returns.
+    """A dataset whose batches come from a function of the step.
 
     Attributes:
-        function: Step -> batch, a pure function.
-        first: The batch of step 0, whose shapes and types the others have.
-        examples: Arrays to evaluate with; empty where there are none.
-        fingerprint: What identifies the data.
-        num_examples: The number of examples in an epoch, if there are epochs.
-        classes: The number of classes, if it is known.
+        batch_fn: Pure function `step -> batch`.
+        first_batch: Batch of step 0. All batches must match its shapes and dtypes.
+        held_out_batch: Evaluation arrays, or an empty dict if there are none.
+        fingerprint: Digests that identify the data in checkpoints.
+        num_examples: Examples per epoch, or None if there are no epochs.
+        classes: Number of classes, or None if unknown.
     """
 
-    function: Callable[[int], Arrays]
-    first: Batch
-    examples: Batch
+    batch_fn: Callable[[int], Arrays]
+    first_batch: Batch
+    held_out_batch: Batch
     fingerprint: Fingerprint
     num_examples: int | None = None
     classes: int | None = None
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Returns the batch of a step, counted from 0, or some rows of it.
+        """Returns the slice `rows` of the batch for a zero-based step.
 
         Raises:
-            DataError: If its arrays are not like those of step 0.
+            DataError: If the shapes or dtypes differ from step 0.
         """
-        batch = _to_arrays(self.function(step))
-        shapes, expected = _format_shapes(batch), _format_shapes(self.first)
+        batch = _to_arrays(self.batch_fn(step))
+        shapes, expected = _format_shapes(batch), _format_shapes(self.first_batch)
         if shapes != expected:
             raise DataError(
                 f"the batch of step {step} has {shapes}, and that of step 0 {expected}"
             )
-        return {name: array[rows] for name, array in batch.items()}
+        return select_rows(batch, rows)
 
     def held_out(self) -> Batch:
-        """Returns the arrays to evaluate with; of length 0 where there are none."""
-        return self.examples or {name: array[:0] for name, array in self.first.items()}
+        """Returns the evaluation examples as one batch, which may have zero rows."""
+        return self.held_out_batch or select_rows(self.first_batch, slice(0))
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes and types of a batch."""
-        return {
-            name: jax.ShapeDtypeStruct(array.shape, array.dtype)
-            for name, array in self.first.items()
-        }
+        """Returns the shapes and dtypes of a batch."""
+        return infer_batch_shapes(self.first_batch)
 
 
 def _to_arrays(arrays: Arrays) -> Batch:
-    """Returns NumPy's arrays, cast to 32 bits where JAX would do so anyway.
-
-    Raises:
-        ValueError: If they do not have a row for each example.
-    """
-    rows = {name: np.asarray(array) for name, array in arrays.items()}
-    shapes = {name: array.shape for name, array in rows.items()}
-    if len({shape[:1] for shape in shapes.values()} - {(), (0,)}) != 1:
-        raise ValueError(
-            "the arrays of a batch need a row for each example, one at least: these "
-            f"have the shapes {shapes}"
-        )
+    """Validates a batch and converts it to NumPy, in the dtypes that JAX would use."""
+    batch = {name: np.asarray(array) for name, array in arrays.items()}
+    _check_leading_dims(batch)
     return {
         name: array.astype(jax.dtypes.canonicalize_dtype(array.dtype), copy=False)
-        for name, array in rows.items()
+        for name, array in batch.items()
     }
 
 
+def _check_leading_dims(batch: Arrays) -> None:
+    shapes = {name: np.shape(array) for name, array in batch.items()}
+    sizes = {shape[0] if shape else 0 for shape in shapes.values()}
+    if len(sizes) != 1 or 0 in sizes:
+        raise ValueError(
+            "the arrays of a batch need a row for each example, and the same number of "
+            f"examples (at least one), but their shapes are {shapes}"
+        )
+
+
 def _count_classes(arrays: Batch) -> int | None:
-    """Returns the number of classes, or None if the targets are none."""
+    """Returns `max(y) + 1` if `y` is a vector of class indices, and otherwise None."""
     targets: Any = arrays.get("y")
     if targets is None or targets.ndim != 1 or targets.dtype.kind not in "iu":
         return None
     return int(targets.max()) + 1 if targets.min() >= 0 else None
-
-
-def _count_rows(arrays: Batch) -> int:
-    return len(next(iter(arrays.values())))
 
 
 def _format_shapes(batch: Batch) -> str:
@@ -178,7 +180,9 @@ def _format_shapes(batch: Batch) -> str:
     )
 
 
-def _fingerprint(arrays: Batch, settings: Mapping[str, object] = {}) -> Fingerprint:
+def _make_fingerprint(
+    arrays: Batch, settings: Mapping[str, object] = {}
+) -> Fingerprint:
     digest = hashlib.sha256(_format_shapes(arrays).encode())
     for _, array in sorted(arrays.items()):
         digest.update(np.ascontiguousarray(array).data)
@@ -187,25 +191,17 @@ def _fingerprint(arrays: Batch, settings: Mapping[str, object] = {}) -> Fingerpr
 
 
 def infer_batch_shapes(batch: Arrays) -> dict[str, jax.ShapeDtypeStruct]:
-    """Returns the shapes of a batch, with the element types that jax gives it.
+    """Returns the shapes and dtypes that a batch has inside `jax.jit`.
 
     Raises:
-        ValueError: If its arrays have no examples, or unequal numbers of them.
+        ValueError: If the arrays are empty or differ in their leading dim.
 
     Example:
         >>> infer_batch_shapes({"x": np.ones((4, 2))})["x"].shape
         (4, 2)
     """
-    sizes = {name: np.shape(array)[:1] for name, array in batch.items()}
-    if len(set(sizes.values())) != 1 or set(sizes.values()) <= {(), (0,)}:
-        raise ValueError(
-            "a batch needs arrays with the same number of examples, one at least, as "
-            f"their first dim, not {sizes}"
-        )
+    _check_leading_dims(batch)
     return {
-        name: jax.ShapeDtypeStruct(
-            np.shape(array),
-            jax.dtypes.canonicalize_dtype(jax.dtypes.result_type(array)),
-        )
+        name: jax.ShapeDtypeStruct(np.shape(array), jax.dtypes.result_type(array))
         for name, array in batch.items()
     }

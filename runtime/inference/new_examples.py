@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike, NDArray
 from diamond.dsl.vocabulary.data import Arrays, Images, Table
 from diamond.runtime.data.arrays import READ_ERRORS
 from diamond.runtime.data.open import explain_missing_library
-from diamond.runtime.data.paths import CACHE
+from diamond.runtime.data.paths import CACHE_DIR
 from diamond.runtime.failures import DataError, format_reason
 from diamond.runtime.inference.trained_run import TrainedRun
 
@@ -132,8 +132,8 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
     from diamond.runtime.data.images import (
         CHANNELS,
         decode_image,
+        normalize_pixels,
         select_images,
-        to_floats,
     )
 
     paths = []
@@ -151,22 +151,26 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
                 lambda path: decode_image(path, (height, width)), paths[rows]
             )
             pixels = np.frombuffer(b"".join(images), np.uint8)
-        return to_floats(pixels.reshape(-1, height, width, CHANNELS))
+        return normalize_pixels(pixels.reshape(-1, height, width, CHANNELS))
 
     classes = run.read_preprocessing()["classes"]
     return NewExamples(len(paths), read, classes, [str(path) for path in paths])
 
 
 def _read_table(run: TrainedRun, data: Table, source: Path) -> NewExamples:
-    from diamond.runtime.data.table.inputs import Inputs, read_new_rows
-    from diamond.runtime.data.table.layout import Layout
-    from diamond.runtime.data.table.open import freeze
+    from diamond.runtime.data.table.inputs import InputEncoder, read_new_rows
+    from diamond.runtime.data.table.layout import ColumnLayout
+    from diamond.runtime.data.table.open import lists_to_tuples
     from diamond.runtime.data.table.source import open_blocks
-    from diamond.runtime.data.table.survey import Survey
+    from diamond.runtime.data.table.stats import TableStats
 
     preprocessing = run.read_preprocessing()
     parts = [
-        Inputs(data, Layout(*freeze(each["layout"])), Survey(*freeze(each["survey"])))
+        InputEncoder(
+            data,
+            ColumnLayout(*lists_to_tuples(each["layout"])),
+            TableStats(*lists_to_tuples(each["survey"])),
+        )
         for each in (
             [preprocessing]
             if data.key is None
@@ -196,7 +200,7 @@ def _read_parties(run: TrainedRun, parties: Sequence[Any]) -> list[Any]:
     if missing:
         raise DataError(
             "predictions need the means and categories that each party has kept to "
-            f"itself, in `{CACHE}` beside its scheme: if they agree, copy "
+            f"itself, in `{CACHE_DIR}` beside its scheme: if they agree, copy "
             f"{' and '.join(missing)} from there to {run.folder}"
         )
     return [

@@ -18,7 +18,7 @@ from diamond.compiler.parallelism.layers.ring_attention import split_heads
 from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.data.open import explain_missing_library
-from diamond.runtime.data.text import VOCABULARY
+from diamond.runtime.data.text import BYTE_VOCAB_SIZE
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.inference.trained_run import build_model, read_run
 from diamond.runtime.models.functional import FunctionalModule
@@ -133,7 +133,7 @@ def sample_text(
 class _Bytes:
     """Text whose tokens are its bytes."""
 
-    vocabulary = VOCABULARY
+    vocabulary = BYTE_VOCAB_SIZE
 
     def encode(self, text: str) -> list[int]:
         return list(text.encode())

@@ -1,1 +1,1 @@
-"""Tables: rows of Parquet, Arrow, CSV, JSON lines and libsvm files."""
+"""Tabular datasets from Parquet, Arrow, CSV, JSON Lines and libsvm files."""

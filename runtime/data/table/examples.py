@@ -1,5 +1,12 @@
-"""Blocks of a table as examples: a matrix of inputs, and their targets."""
+"""Converts blocks of table rows to training examples.
 
+This is the last stage of reading a table, after the columns have been chosen
+(`ColumnLayout`) and scanned (`TableStats`). `ExampleReader` turns one block into
+inputs, targets and optional weights. Small tables read every block once at startup, and
+streamed tables read blocks on demand.
+"""
+
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,55 +20,55 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.runtime.data.blocks import BlockChecksums
 from diamond.runtime.data.dataset import WEIGHT, Batch, Fingerprint
-from diamond.runtime.data.paths import name_contents
-from diamond.runtime.data.sampling import Integers
+from diamond.runtime.data.paths import digest_key
 from diamond.runtime.data.table.columns import read_numbers, read_texts
-from diamond.runtime.data.table.inputs import Inputs
-from diamond.runtime.data.table.layout import Layout, explain_column
-from diamond.runtime.data.table.source import Block, digest_ends
-from diamond.runtime.data.table.survey import (
-    Split,
-    Survey,
-    find_held_out,
+from diamond.runtime.data.table.inputs import InputEncoder
+from diamond.runtime.data.table.layout import ColumnLayout
+from diamond.runtime.data.table.source import RowBlock, digest_ends
+from diamond.runtime.data.table.stats import (
+    HeldOutSplit,
+    TableStats,
+    make_held_out_mask,
     read_weights,
 )
 from diamond.runtime.failures import DataError
 
 
-class Classes(NamedTuple):
-    """How targets become classes.
+class ClassEncoding(NamedTuple):
+    """The mapping from target values to class indices.
 
     Attributes:
-        num_classes: The number of classes; None where the targets are numbers.
-        values: The target of each class, where classes are not the targets themselves.
+        num_classes: Number of classes. None for regression and binary cross-entropy,
+            whose models have a single output.
+        values: Sorted target value of each class. Empty if targets are used unchanged.
     """
 
     num_classes: int | None = None
     values: tuple[str, ...] | tuple[float, ...] = ()
 
 
-def number_classes(
+def choose_class_encoding(
     name: str, targets: tuple[Any, ...], loss: Loss, num_rows: int
-) -> Classes:
-    """Decides which class each target is.
+) -> ClassEncoding:
+    """Chooses the class index of each target value.
 
-    Whole numbers from 0 on are classes as they stand. Text and negative numbers are
-    numbered in their order.
+    Non-negative integers are used as class indices directly. Strings, and integers that
+    include negative values, are numbered in sorted order.
 
     Args:
-        name: The column, for messages.
-        targets: The different targets, sorted.
-        loss: The loss, whose ignored targets are no class.
-        num_rows: The rows of the table.
+        name: Name of the target column, for error messages.
+        targets: Distinct target values, sorted.
+        loss: Classification loss. An ignored target value does not become a class.
+        num_rows: Row count of the table, which bounds a plausible class index.
 
     Raises:
-        DataError: If the targets are no classes.
+        DataError: If the values are not valid classes for this loss.
 
     Example:
-        >>> number_classes("label", ("no", "yes"), CrossEntropy(), 10)
-        Classes(num_classes=2, values=('no', 'yes'))
-        >>> number_classes("label", (0.0, 3.0), CrossEntropy(), 10)
-        Classes(num_classes=4, values=())
+        >>> choose_class_encoding("label", ("no", "yes"), CrossEntropy(), 10)
+        ClassEncoding(num_classes=2, values=('no', 'yes'))
+        >>> choose_class_encoding("label", (0.0, 3.0), CrossEntropy(), 10)
+        ClassEncoding(num_classes=4, values=())
     """
     ignored = loss.ignore if isinstance(loss, CrossEntropy) else None
     targets = tuple(target for target in targets if target != ignored)
@@ -69,126 +76,142 @@ def number_classes(
         raise DataError(f"the target `{name}` has no values")
     has_text = isinstance(targets[0], str)
     if isinstance(loss, BinaryCrossEntropy):
+        # Values in [0, 1] are already probabilities.
         if not has_text and 0 <= targets[0] <= targets[-1] <= 1:
-            return Classes()
+            return ClassEncoding()
         if len(targets) == 2:
-            return Classes(values=targets)
+            return ClassEncoding(values=targets)
         raise DataError(
             f"the target `{name}` has {len(targets):,} different values, but "
             "`binary_cross_entropy` needs two: use `cross_entropy`"
         )
     if has_text:
-        return Classes(len(targets), targets)
+        return ClassEncoding(len(targets), targets)
     if any(target % 1 for target in targets):
         raise DataError(
             f"the target `{name}` holds {next(t for t in targets if t % 1)}, which is "
             "no class: use `mean_squared_error` for numbers"
         )
     if targets[0] < 0:
-        return Classes(len(targets), targets)
+        return ClassEncoding(len(targets), targets)
     if targets[-1] >= num_rows:
         raise DataError(
             f"the classes of `{name}` run up to {targets[-1]:,.0f}, for {num_rows:,} "
             "rows: use `mean_squared_error` if they are numbers"
         )
-    return Classes(int(targets[-1]) + 1)
+    return ClassEncoding(int(targets[-1]) + 1)
 
 
-class Examples:
-    """The examples of a table, read block by block.
+class ExampleReader:
+    """Reads the examples of a table one block at a time.
 
     Attributes:
-        blocks: The blocks.
-        inputs: How rows become inputs.
-        classes: How targets become classes.
-        num_held_out: The number of rows held out of each block.
-        fingerprint: What identifies the files.
+        blocks: All row blocks of the table.
+        inputs: Encoder of the input columns.
+        classes: Encoding of the target column.
+        num_held_out: Number of held-out rows in each block.
+        fingerprint: File digests, block checksums and preprocessing state.
     """
 
     def __init__(
         self,
-        blocks: Sequence[Block],
+        blocks: Sequence[RowBlock],
         term: Table,
         loss: Loss,
-        layout: Layout,
-        split: Split,
-        survey: Survey,
+        layout: ColumnLayout,
+        split: HeldOutSplit,
+        stats: TableStats,
         root: Path,
     ) -> None:
         self.blocks = blocks
         self.num_held_out = split.counts
-        self.inputs = Inputs(term, layout, survey)
-        self._survey = survey
+        self.inputs = InputEncoder(term, layout, stats)
+        self._stats = stats
         self._term, self._layout, self._split = term, layout, split
-        self.classes = Classes()
+        self.classes = ClassEncoding()
         if layout.has_classes:
-            targets = tuple(target for target, _ in survey.targets)
-            self.classes = number_classes(term.target, targets, loss, survey.num_rows)
+            targets = tuple(target for target, _ in stats.targets)
+            self.classes = choose_class_encoding(
+                term.target, targets, loss, stats.num_rows
+            )
         self._ignored = loss.ignore if isinstance(loss, CrossEntropy) else None
-        counts: dict[Path, int] = {}
-        self._places = []
+
+        # A converted text file consists of several parts, each counting its blocks from
+        # 0, so blocks are renumbered per original file.
+        counts = Counter[Path]()
+        self._positions = []
         for block in blocks:
-            place = counts.get(block.file.path, 0)
-            self._places.append(place)
-            counts[block.file.path] = place + 1
-        self._checksums = {
-            path: _RowChecksums(path, count) for path, count in counts.items()
-        }
+            self._positions.append(counts[block.file.path])
+            counts[block.file.path] += 1
+        self._checksums = {path: _RowChecksums(path, n) for path, n in counts.items()}
         self.fingerprint = Fingerprint(
-            {name_contents(path, root): digest_ends(path) for path in counts},
-            files={name_contents(p, root): c for p, c in self._checksums.items()},
+            {digest_key(path, root): digest_ends(path) for path in counts},
+            files={digest_key(p, root): c for p, c in self._checksums.items()},
+            # Saved with the run for inference, so these keys must not change.
             preprocessing={
                 "layout": layout,
-                "survey": survey._replace(targets=()),
+                "survey": stats._replace(targets=()),
                 "classes": self.classes.values,
             },
         )
 
-    @property
-    def has_weights(self) -> bool:
-        """Whether examples have weights."""
-        return self._term.weight is not None
+    def make_empty_batch(self) -> Batch:
+        """Returns a batch of zero rows, with the shapes and dtypes of `read`."""
+        has_indices = self.classes.num_classes or self.classes.values
+        batch: Batch = {
+            "x": np.empty((0, self.inputs.width), np.float32),
+            "y": np.empty(0, np.int32 if has_indices else np.float32),
+        }
+        return (
+            {**batch, WEIGHT: np.empty(0, np.float32)} if self._term.weight else batch
+        )
 
     def count_classes(self, targets: Iterable[tuple[Any, int]]) -> dict[int, int]:
-        """Returns the examples of each class, given those with each target."""
-        are_binary = all(target in (0, 1) for target, _ in self._survey.targets)
+        """Converts `(target value, count)` pairs to a count per class index.
+
+        Returns an empty dict if the targets are probabilities rather than classes.
+        """
+        are_binary = all(target in (0, 1) for target, _ in self._stats.targets)
         if not (self.classes.num_classes or self.classes.values or are_binary):
             return {}
-        places = {value: place for place, value in enumerate(self.classes.values)}
+        indices = {value: index for index, value in enumerate(self.classes.values)}
         return {
-            places[target] if places else int(target): count
+            indices[target] if indices else int(target): count
             for target, count in targets
             if count and target != self._ignored
         }
 
-    def read(self, index: int) -> tuple[Batch, Integers, Integers]:
-        """Returns a block's examples, and the rows to train on and those held out.
+    def read(self, index: int) -> tuple[Batch, NDArray[np.bool_]]:
+        """Reads and encodes the block `blocks[index]`.
+
+        Returns:
+            The examples (`x` of shape `[rows, width]`, `y` and optional weights of
+            shape `[rows]`) and a boolean mask of the held-out rows.
 
         Raises:
-            DataError: If it cannot be read, has changed, or lacks a number.
+            DataError: If the block is unreadable, has changed or has invalid values.
         """
         block = self.blocks[index]
         numbers = self._layout.read_numbers(block)
         targets = self._read_targets(block)
-        # Of what was read, before `missing` and `scale` change it by what other rows
-        # hold.
+        # Checksum the raw values, since imputation and scaling depend on other blocks.
         checksums = self._checksums[block.file.path]
-        checksums.check(self._places[index], numbers.data, targets.data)
-        inputs = self.inputs.make(block, numbers)
-        is_held_out = find_held_out(index, block, self._term, self._split)
-        rows = np.flatnonzero(~is_held_out), np.flatnonzero(is_held_out)
+        checksums.check(self._positions[index], numbers.data, targets.data)
+        inputs = self.inputs.encode(block, numbers)
+        is_held_out = make_held_out_mask(index, block, self._term, self._split)
         batch: Batch = {"x": inputs, "y": targets}
         if self._term.weight:
             weights = read_weights(block, self._term.weight)
-            batch[WEIGHT] = weights / np.float32(self._survey.mean_weight)
-        return batch, *rows
+            # Normalize to mean 1, so that the loss remains a plain mean over examples.
+            batch[WEIGHT] = weights / np.float32(self._stats.mean_weight)
+        return batch, is_held_out
 
-    def _read_targets(self, block: Block) -> NDArray[Any]:
+    def _read_targets(self, block: RowBlock) -> NDArray[Any]:
         name, values = self._layout.target, self.classes.values
-        column = block.read([name])[name]
+        column = block.read_column(name)
         if column.null_count:
             raise DataError(f"{block.file.path}: the target `{name}` misses values")
-        with explain_column(block, name):
+        with block.wrap_errors(name):
             if self._layout.has_text_target:
                 codes = pc.index_in(read_texts(column), value_set=pa.array(values))
                 return np.asarray(codes.to_numpy(), np.int32)
@@ -197,10 +220,13 @@ class Examples:
             raise DataError(f"{block.file.path}: the target `{name}` is not finite")
         if values:
             classes = np.searchsorted(np.array(values, np.float32), numbers)
+            # Ignored targets keep their value, so that the loss recognizes them.
             return np.where(numbers == self._ignored, numbers, classes).astype(np.int32)
         return numbers.astype(np.int32) if self.classes.num_classes else numbers
 
 
 class _RowChecksums(BlockChecksums):
-    def place(self, block: int) -> str:
+    """Checksums whose error messages refer to blocks of rows instead of bytes."""
+
+    def describe_block(self, block: int) -> str:
         return f"block {block:,} of its rows"

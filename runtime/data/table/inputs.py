@@ -1,4 +1,9 @@
-"""The inputs that a model gets of the rows of a table: scaled, filled and one-hot."""
+"""Encodes table rows as a model's input matrix.
+
+Numeric columns are optionally mean-imputed and standardized, and categorical columns
+are one-hot encoded. Training and inference share this code, and both use the statistics
+that were computed for training, so new rows are encoded identically.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -10,101 +15,106 @@ import pyarrow.compute as pc
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.table.columns import Floats, list_columns, read_texts
-from diamond.runtime.data.table.layout import Layout
-from diamond.runtime.data.table.source import Block
-from diamond.runtime.data.table.survey import Survey
+from diamond.runtime.data.table.layout import ColumnLayout
+from diamond.runtime.data.table.source import RowBlock
+from diamond.runtime.data.table.stats import TableStats
 from diamond.runtime.failures import DataError
 
 
-class Inputs(NamedTuple):
-    """How rows become inputs, in training and for predictions.
+class InputEncoder(NamedTuple):
+    """The preprocessing of a table's input columns.
 
     Attributes:
-        term: The settings of the table.
-        layout: The columns that are used.
-        survey: What the rows of the training have in common.
+        term: Table settings, of which `scale` and `missing` are used here.
+        layout: Names and widths of the input columns.
+        stats: Means, deviations and category values of the training table.
     """
 
     term: Table
-    layout: Layout
-    survey: Survey
+    layout: ColumnLayout
+    stats: TableStats
 
     @property
     def width(self) -> int:
-        """The number of inputs."""
-        return self.layout.num_numbers + sum(map(len, self.survey.categories))
+        """Number of input features after one-hot encoding."""
+        return self.layout.numeric_width + sum(map(len, self.stats.categories))
 
-    def make(self, block: Block, numbers: Floats) -> Floats:
-        """Returns the inputs of a block as `[rows, width]`.
+    def encode(self, block: RowBlock, numbers: Floats) -> Floats:
+        """Returns `float32[rows, width]`: numeric features, then one-hot features.
 
         Args:
-            block: The rows.
-            numbers: Their columns of numbers, which are changed.
+            block: Rows to encode. Their categorical columns are read here.
+            numbers: Result of `layout.read_numbers(block)`. Modified in place.
 
         Raises:
-            DataError: If a value is missing that may not be.
+            DataError: If a value is infinite, or is missing under `missing = refuse`.
         """
         self._fill_missing(block, numbers)
         if self.term.scale == "standard":
-            deviations = self.survey.deviations  # 0 where a column is constant
-            numbers -= np.array(self.survey.means, np.float32)
+            deviations = self.stats.deviations  # 0 for a constant column
+            numbers -= np.array(self.stats.means, np.float32)
             numbers /= np.where(deviations > 0, deviations, 1).astype(np.float32)
         categories = self._read_categories(block)
-        # Without any, it would copy all.
+        # Avoid copying the matrix if there is nothing to append.
         return np.concatenate([numbers, *categories], axis=1) if categories else numbers
 
-    def _fill_missing(self, block: Block, numbers: Floats) -> None:
+    def _fill_missing(self, block: RowBlock, numbers: Floats) -> None:
+        """Replaces NaN with the column mean, in place, if the settings allow it."""
         is_finite = np.isfinite(numbers)
         if is_finite.all():
             return
-        row, column = np.argwhere(~is_finite)[0]
-        name = self.layout.find_name(column)
         if np.isinf(numbers).any():
+            _, column = np.argwhere(np.isinf(numbers))[0]
+            name = self.layout.find_column(column)
             raise DataError(
                 f"{block.file.path}: column `{name}` holds a number that is not finite "
                 "in fp32"
             )
         if self.term.missing == "refuse":
+            row, column = np.argwhere(~is_finite)[0]
+            name = self.layout.find_column(column)
             raise DataError(
                 f"{block.file.path}: column `{name}` misses a number in row {row:,} of "
-                f"block {block.place:,}: set `missing = mean`, or leave the column out"
+                f"block {block.position:,}: set `missing = mean`, or leave the "
+                "column out"
             )
-        means = np.array(self.survey.means, np.float32)
+        means = np.array(self.stats.means, np.float32)
         np.copyto(numbers, means, where=~is_finite)
 
-    def _read_categories(self, block: Block) -> list[Floats]:
-        """Returns a one-hot matrix for each column; a missing value has only zeros."""
+    def _read_categories(self, block: RowBlock) -> list[Floats]:
+        """Returns one `[rows, num_values]` one-hot matrix per categorical column."""
         matrices = []
-        for name, values in zip(
-            self.layout.categories, self.survey.categories, strict=True
-        ):
-            column = block.read([name])[name]
+        vocabularies = zip(self.layout.categories, self.stats.categories, strict=True)
+        for name, values in vocabularies:
+            column = block.read_column(name)
             if column.null_count and self.term.missing == "refuse":
                 raise DataError(
                     f"{block.file.path}: column `{name}` misses a category: set "
                     "`missing = mean`, or leave the column out"
                 )
             codes = pc.index_in(read_texts(column), value_set=pa.array(values))
+            # Missing and unseen values get the code -1, and hence a row of zeros.
             codes = codes.fill_null(-1).to_numpy()
-            matrices.append((codes[:, None] == np.arange(len(values))).astype("f4"))
+            one_hot = codes[:, None] == np.arange(len(values))
+            matrices.append(one_hot.astype(np.float32))
         return matrices
 
 
-def read_new_rows(inputs: Inputs, blocks: Sequence[Block]) -> Floats:
-    """Returns the inputs of rows that are not those of the training.
+def read_new_rows(encoder: InputEncoder, blocks: Sequence[RowBlock]) -> Floats:
+    """Encodes rows for inference, as `float32[rows, encoder.width]`.
 
-    They need no target. Categories that the training has not seen have only zeros.
+    No target column is required. Categories unseen in training are encoded as zeros.
 
     Raises:
-        DataError: If a column is missing, or lacks a value.
+        DataError: If an input column is absent or has invalid values.
     """
-    kinds = list_columns(blocks)
-    for name in (*inputs.layout.numbers, *inputs.layout.categories):
-        if name not in kinds:
-            advice = did_you_mean(name, kinds)
+    columns = list_columns(blocks)
+    for name in (*encoder.layout.numbers, *encoder.layout.categories):
+        if name not in columns:
+            suggestion = did_you_mean(name, columns)
             raise DataError(
                 f"{blocks[0].file.path} has no column `{name}`, which the model was "
-                "trained on" + (f": {advice}" if advice else "")
+                "trained on" + (f": {suggestion}" if suggestion else "")
             )
-    read = inputs.layout.read_numbers
-    return np.concatenate([inputs.make(block, read(block)) for block in blocks])
+    read = encoder.layout.read_numbers
+    return np.concatenate([encoder.encode(block, read(block)) for block in blocks])

@@ -1,7 +1,12 @@
-"""Which columns of a table are inputs, and how they become one matrix."""
+"""Selects the input and target columns of a table.
 
-import contextlib
-from collections.abc import Iterator, Sequence
+The `Table` settings name columns by wildcard pattern, or not at all. When a table is
+opened, `choose_columns` resolves these settings against the file schemas and checks the
+column types. The resulting `ColumnLayout` is saved with the run, so that inference
+reads the same columns in the same order.
+"""
+
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -12,27 +17,33 @@ from diamond.dsl.vocabulary.partition import ByColumn
 from diamond.dsl.vocabulary.traits import has_numeric_targets
 from diamond.runtime.data.table.columns import (
     Floats,
-    Kind,
     find_width,
     list_columns,
     match_columns,
     read_numbers,
     read_vectors,
 )
-from diamond.runtime.data.table.source import Block
+from diamond.runtime.data.table.source import RowBlock
 from diamond.runtime.failures import DataError
 
 
-class Layout(NamedTuple):
-    """The columns that a table's examples are made of.
+class ColumnLayout(NamedTuple):
+    """The columns that form a table's examples.
+
+    It is saved as a JSON list, so the order of the fields must not change.
 
     Attributes:
-        numbers: Columns of numbers or vectors.
-        widths: The values in a vector of each; 0 for a number.
-        categories: Columns of categories.
-        target: The column of the targets.
-        has_classes: Whether its values are classes.
-        has_text_target: Whether they are text.
+        numbers: Names of the numeric input columns, scalar or vector-valued.
+        widths: Vector length of each of these columns, or 0 for a scalar column.
+        categories: Names of the input columns to one-hot encode.
+        target: Name of the target column.
+        has_classes: Whether the task is classification.
+        has_text_target: Whether the target values are strings.
+
+    Example:
+        >>> layout = ColumnLayout(("age", "scan"), (0, 3), (), "sick", True, False)
+        >>> layout.numeric_width, layout.find_column(2)
+        (4, 'scan')
     """
 
     numbers: tuple[str, ...]
@@ -43,22 +54,22 @@ class Layout(NamedTuple):
     has_text_target: bool
 
     @property
-    def num_numbers(self) -> int:
-        """The width of the inputs without categories."""
+    def numeric_width(self) -> int:
+        """Number of numeric features, counting each vector element."""
         return sum(max(width, 1) for width in self.widths)
 
-    def find_name(self, index: int) -> str:
-        """Returns the column that gives a certain number of the inputs."""
+    def find_column(self, index: int) -> str:
+        """Returns the name of the column that provides numeric feature `index`."""
         ends = np.cumsum([max(width, 1) for width in self.widths])
         return self.numbers[int(np.searchsorted(ends, index, "right"))]
 
-    def read_numbers(self, block: Block) -> Floats:
-        """Returns the columns of numbers of a block as `[rows, num_numbers]`."""
+    def read_numbers(self, block: RowBlock) -> Floats:
+        """Reads a block's numeric features as `[rows, numeric_width]`, NaN if null."""
         table = block.read(self.numbers)
-        values = np.empty((block.num_rows, self.num_numbers), np.float32)
+        values = np.empty((block.num_rows, self.numeric_width), np.float32)
         start = 0
         for name, width in zip(self.numbers, self.widths, strict=True):
-            with explain_column(block, name):
+            with block.wrap_errors(name):
                 if width:
                     values[:, start : start + width] = read_vectors(table[name], width)
                 else:
@@ -67,70 +78,59 @@ class Layout(NamedTuple):
         return values
 
 
-def choose_columns(blocks: Sequence[Block], term: Table, loss: Loss) -> Layout:
-    """Finds the columns that a term names.
+def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> ColumnLayout:
+    """Resolves the column settings of a table.
+
+    Args:
+        blocks: Row blocks of all files of the table.
+        term: Table settings. Without `inputs`, every column that has no other role
+            becomes an input.
+        loss: Training loss, which determines whether targets are classes.
 
     Raises:
-        DataError: If one is missing, or holds something else than it should.
+        DataError: If a column is missing or has an unsuitable type.
     """
     kinds = list_columns(blocks)
-    [target] = match_columns([term.target], kinds, "target")[:1]
-    for use in ("weight", "group", "time"):
-        name = getattr(term, use)
-        if name is not None:
-            match_columns([name], kinds, use)
+    target = match_columns([term.target], kinds, "target")[0]
     site = term.partition.name if isinstance(term.partition, ByColumn) else None
-    if site is not None:
-        match_columns([site], kinds, "partition")
+    roles = {"weight": term.weight, "group": term.group, "time": term.time}
+    for role, name in (roles | {"partition": site}).items():
+        if name is not None:
+            match_columns([name], kinds, role)  # raises if the column is missing
     categories = match_columns(term.categories, kinds, "categories")
-    # A patient's number or a date would be learnt by heart, so they are no inputs
-    # unless `inputs` names them.
-    others = {target, term.weight, term.group, term.time, site, *categories}
+    # A model would memorize a patient ID or a date, so such columns are inputs only if
+    # `inputs` names them explicitly.
+    reserved = {target, site, *roles.values(), *categories}
     if term.inputs:
-        named = match_columns(term.inputs, kinds, "inputs")
-        inputs = [name for name in named if name not in categories]
+        matches = match_columns(term.inputs, kinds, "inputs")
+        inputs = [name for name in matches if name not in categories]
         if target in inputs:
             raise DataError(
                 f"`{target}` is both the target and one of the `inputs`: leave it out "
                 "of one of them"
             )
     else:
-        inputs = [name for name in kinds if name not in others]
+        inputs = [name for name in kinds if name not in reserved]
     if not inputs and not categories:
         raise DataError(f"the table has no column but `{target}`: there are no inputs")
     for name in inputs:
         if kinds[name] not in ({"numbers"}, {"vectors"}):
+            contents = " and ".join(sorted(kinds[name]))
             raise DataError(
-                f"column `{name}` holds {_list(kinds[name])}, and not numbers alone: "
+                f"column `{name}` holds {contents}, and not numbers alone: "
                 "name it in `categories`, or list the columns to use in `inputs`"
             )
-    held = kinds[target]
-    has_text = "text" in held
-    needs_numbers = has_numeric_targets(loss) and not isinstance(
-        loss, BinaryCrossEntropy
+
+    has_classes = isinstance(loss, BinaryCrossEntropy) or not has_numeric_targets(loss)
+    if not kinds[target] <= ({"numbers", "text"} if has_classes else {"numbers"}):
+        contents = " and ".join(sorted(kinds[target]))
+        raise DataError(f"the target `{target}` holds {contents}, and not numbers")
+    widths = [find_width(blocks, n) if "vectors" in kinds[n] else 0 for n in inputs]
+    return ColumnLayout(
+        numbers=tuple(inputs),
+        widths=tuple(widths),
+        categories=tuple(categories),
+        target=target,
+        has_classes=has_classes,
+        has_text_target="text" in kinds[target],
     )
-    if not held <= ({"numbers"} if needs_numbers else {"numbers", "text"}):
-        raise DataError(f"the target `{target}` holds {_list(held)}, and not numbers")
-    return Layout(
-        tuple(inputs),
-        tuple(find_width(blocks, n) if "vectors" in kinds[n] else 0 for n in inputs),
-        tuple(categories),
-        target,
-        isinstance(loss, BinaryCrossEntropy) or not has_numeric_targets(loss),
-        has_text,
-    )
-
-
-def _list(kinds: set[Kind]) -> str:
-    return " and ".join(sorted(kinds))
-
-
-@contextlib.contextmanager
-def explain_column(block: Block, name: str) -> Iterator[None]:
-    """Names the file and the column of a `ValueError`."""
-    try:
-        yield
-    except DataError:
-        raise
-    except ValueError as error:
-        raise DataError(f"{block.file.path}: column `{name}` {error}") from error

@@ -1,24 +1,27 @@
-"""The order of examples that lie in blocks, a pure function of the seed and the step.
+"""A seekable, bounded-memory shuffle for tables that are read in blocks of rows.
 
-A batch consists of *lanes*: rows i to j of each batch come from blocks of their own, so
-that a process reads few blocks that others read too. In each epoch the blocks are put
-in a random sequence, and every lane gets the next piece of it.
+The order depends only on the seed and the step. This module computes indices, and
+`StreamedTable` does the reading.
 
-A lane mixes the rows of W blocks at a time. The rows of each block are shuffled and cut
-into W pieces. Tick t of a lane has the first piece of its block t, the second of block
-t - 1, and so on, shuffled. So each tick needs one new block, and to resume takes W:
+Each batch is split into *lanes*, contiguous row ranges that are fed by different
+blocks, so that processes rarely read the same block. Every epoch, the blocks are
+shuffled and each lane takes a contiguous part of that sequence.
+
+A lane interleaves W blocks at a time. Each block's rows are shuffled and split into W
+*pieces*. *Tick* t shuffles together the first piece of block t, the second piece of
+block t - 1, and so on. Advancing a tick thus reads one new block, and seeking reads W:
 
     tick      0     1     2     3
     block 0   1st   2nd   3rd
     block 1         1st   2nd   3rd      W = 3
     block 2               1st   2nd  ...
 
-In the first ticks, the blocks before block 0 are the last ones of the same epoch.
-Up to a batch of examples is left out of each epoch, others each time.
+The first ticks wrap around to the lane's last blocks. Each epoch skips a different
+remainder of less than one batch.
 
-Files are often sorted, by time or by class. So the blocks are not shuffled freely: they
-are divided into as many equal stretches as all lanes mix blocks, and at any time there
-is one block of each stretch.
+Because files are often sorted by time or class, the block shuffle is stratified: the
+table is divided into `lanes * W` contiguous strata, with one block of each in use at
+any time.
 """
 
 import functools
@@ -26,131 +29,147 @@ from typing import NamedTuple
 
 import numpy as np
 
-from diamond.runtime.data.sampling import Integers, shuffled
+from diamond.runtime.data.sampling import Integers, fast_permutation
 
-# Changing one of these would change the order of examples in runs that are resumed.
-LANES = 8
-# Bytes of the blocks that all lanes mix at a time, and how many these may be at most.
+# Changing any of these constants would change the data order of resumed runs.
+MAX_LANES = 8
+# Memory budget in bytes for the interleaved blocks of all lanes, and the upper bound on
+# W.
 WINDOW = 160 * 2**20
 MAX_MIXED = 16
-# What a stream of random numbers is for; see `_stream`.
+# Tags that give each level of shuffling separate random streams.
 EPOCH, BLOCK, TICK = 1, 2, 3
 
 
-class Piece(NamedTuple):
-    """Some rows of a block, in the order in which the block is shuffled.
+class BlockSlice(NamedTuple):
+    """A piece: a range of a block's shuffled rows.
 
     Attributes:
-        place: The place of the block in its lane.
-        start: The first row.
-        stop: The row after the last.
+        position: Index into `LaneEpoch.blocks`.
+        start: First row of the range.
+        stop: End of the range, exclusive.
     """
 
-    place: int
+    position: int
     start: int
     stop: int
 
 
 class LaneEpoch(NamedTuple):
-    """What a lane reads in an epoch.
+    """The read schedule of one lane for one epoch, with one tick per block.
 
     Attributes:
-        first: The place of its first block in the epoch's sequence.
-        blocks: The blocks, in their order.
-        cuts: `[blocks, W + 1]`, where the shuffled rows of each block are cut.
-        ends: The number of rows up to the end of each tick.
+        offset: Position of the lane's first block in the epoch's block sequence.
+        blocks: `[blocks]`, indices of the lane's blocks in reading order.
+        bounds: `[blocks, W + 1]`, piece boundaries within each block's shuffled rows.
+        tick_ends: `[blocks]`, cumulative number of rows at the end of each tick.
     """
 
-    first: int
+    offset: int
     blocks: Integers
-    cuts: Integers
-    ends: Integers
+    bounds: Integers
+    tick_ends: Integers
 
-    def pieces(self, tick: int) -> list[Piece]:
-        """Returns what a tick consists of."""
-        num_blocks, num_cuts = self.cuts.shape
-        places = [(tick - age) % num_blocks for age in range(num_cuts - 1)]
+    def pieces(self, tick: int) -> list[BlockSlice]:
+        """Returns the W pieces of a tick, starting with the newest block."""
+        num_blocks, num_bounds = self.bounds.shape
+        positions = [(tick - age) % num_blocks for age in range(num_bounds - 1)]
         return [
-            Piece(place, *self.cuts[place, age : age + 2].tolist())
-            for age, place in enumerate(places)
+            BlockSlice(position, *self.bounds[position, age : age + 2].tolist())
+            for age, position in enumerate(positions)
         ]
 
 
 class BlockOrder:
-    """The order of the examples of a table.
-
-    Attributes:
-        batch: Examples a step.
-        steps: Steps in an epoch.
-        edges: The first row of each lane in a batch, and the end of the last.
+    """Computes the order of a table's training examples in every epoch.
 
     Args:
-        rows: The number of examples in each block.
-        batch: Examples a step.
-        seed: Seed of the order.
-        row_size: Bytes of an example.
+        rows: Number of training examples in each block.
+        batch: Global batch size.
+        seed: Shuffling seed.
+        row_size: Bytes per example, which determines W.
+
+    Attributes:
+        batch: Global batch size.
+        steps_per_epoch: Number of full batches per epoch.
+        lane_bounds: `[lanes + 1]`, the row boundaries of the lanes within a batch.
+        lane_epoch: Cached function `(epoch, lane) -> LaneEpoch`.
+
+    Example:
+        >>> order = BlockOrder(np.array([40, 60]), batch=2, seed=0, row_size=4)
+        >>> order.steps_per_epoch, order.lane_bounds.tolist()
+        (50, [0, 1, 2])
     """
 
     def __init__(self, rows: Integers, batch: int, seed: int, row_size: int) -> None:
         self.batch = batch
-        self.steps = int(rows.sum()) // batch
-        num_lanes = min(LANES, batch)
-        self.edges = np.arange(num_lanes + 1) * batch // num_lanes
+        self.steps_per_epoch = int(rows.sum()) // batch
+        num_lanes = min(MAX_LANES, batch)
+        self.lane_bounds = np.arange(num_lanes + 1) * batch // num_lanes
         self._rows, self._seed = rows, seed
-        self._filled = np.flatnonzero(rows)
-        block_size = int(rows.sum()) * row_size // len(self._filled)
+        self._nonempty_blocks = np.flatnonzero(rows)
+        block_size = int(rows.sum()) * row_size // len(self._nonempty_blocks)
         num_mixed = WINDOW // max(block_size * num_lanes, 1)
         self._num_mixed = min(max(num_mixed, 1), MAX_MIXED)
         self.lane_epoch = functools.lru_cache(4 * num_lanes)(self._find_lane_epoch)
         self._order_blocks = functools.lru_cache(4)(self._find_block_order)
 
     def _find_block_order(self, epoch: int) -> Integers:
-        """Returns the blocks of an epoch, those of the first lane first."""
-        num_blocks, num_lanes = len(self._filled), len(self.edges) - 1
-        num_stretches = num_lanes * self._num_mixed
-        blocks = shuffled(self._seed, _stream(EPOCH, epoch), num_blocks)
-        stretches = blocks * num_stretches // num_blocks
-        # By stretch, and at random within each.
-        by_stretch = np.argsort(stretches, kind="stable")
-        blocks, stretches = blocks[by_stretch], stretches[by_stretch]
-        turns = np.arange(num_blocks) - np.searchsorted(stretches, stretches)
-        # A stretch goes from lane to lane, but keeps its place among the blocks that a
-        # lane mixes, so that one block of it follows another.
-        order = shuffled(self._seed, _stream(EPOCH, epoch, 1), num_stretches)
-        places, lanes = np.divmod(order[stretches], num_lanes)
-        lanes = (lanes + turns) % num_lanes
-        return self._filled[blocks[np.lexsort((places, turns, lanes))]]
+        """Returns an epoch's sequence of non-empty blocks, grouped by lane."""
+        num_blocks, num_lanes = len(self._nonempty_blocks), len(self.lane_bounds) - 1
+        num_strata = num_lanes * self._num_mixed
+        blocks = fast_permutation(self._seed, _make_stream_id(EPOCH, epoch), num_blocks)
+        strata = blocks * num_strata // num_blocks
+        # The stable sort groups blocks by stratum and keeps their random order within
+        # it. `ranks` then numbers the blocks of each stratum from 0.
+        by_stratum = np.argsort(strata, kind="stable")
+        blocks, strata = blocks[by_stratum], strata[by_stratum]
+        ranks = np.arange(num_blocks) - np.searchsorted(strata, strata)
+        # A stratum rotates through the lanes but keeps its slot among the W interleaved
+        # blocks, so each of its blocks starts as the previous one ends.
+        order = fast_permutation(
+            self._seed, _make_stream_id(EPOCH, epoch, 1), num_strata
+        )
+        slots, lanes = np.divmod(order[strata], num_lanes)
+        lanes = (lanes + ranks) % num_lanes
+        return self._nonempty_blocks[blocks[np.lexsort((slots, ranks, lanes))]]
 
     def _find_lane_epoch(self, epoch: int, lane: int) -> LaneEpoch:
-        """Returns what a lane reads in an epoch."""
+        """Computes the read schedule of a lane."""
         blocks = self._order_blocks(epoch)
         ends = np.cumsum(self._rows[blocks])
-        start, stop = (self.edges[lane : lane + 2] * self.steps).tolist()
+        # The lane owns the rows [start, stop) of the concatenated blocks.
+        start, stop = (
+            self.lane_bounds[lane : lane + 2] * self.steps_per_epoch
+        ).tolist()
         first = int(np.searchsorted(ends, start, "right"))
         last = int(np.searchsorted(ends, stop, "left"))
-        places = slice(first, last + 1)
-        begins = ends[places] - self._rows[blocks[places]]
-        # The first and the last block may be shared with the lanes beside.
+        span = slice(first, last + 1)
+        begins = ends[span] - self._rows[blocks[span]]
+        # The first and last block may be shared with the neighboring lanes.
         starts = np.maximum(start - begins, 0)
-        counts = np.minimum(stop, ends[places]) - begins - starts
-        num_cuts = min(self._num_mixed, len(counts))
-        cuts = counts[:, None] * np.arange(num_cuts + 1) // num_cuts
-        sizes = np.diff(cuts, axis=1)
-        ticks = sum(np.roll(sizes[:, age], age) for age in range(num_cuts))
+        counts = np.minimum(stop, ends[span]) - begins - starts
+        num_pieces = min(self._num_mixed, len(counts))
+        bounds = counts[:, None] * np.arange(num_pieces + 1) // num_pieces
+        sizes = np.diff(bounds, axis=1)
+        # Piece `age` of block b belongs to tick b + age, cyclically.
+        tick_sizes = sum(np.roll(sizes[:, age], age) for age in range(num_pieces))
         return LaneEpoch(
-            first, blocks[places], starts[:, None] + cuts, np.cumsum(ticks)
+            first, blocks[span], starts[:, None] + bounds, np.cumsum(tick_sizes)
         )
 
     def shuffle_block(self, epoch: int, block: int, size: int) -> Integers:
         """Returns the order of a block's rows in an epoch."""
-        return shuffled(self._seed, _stream(BLOCK, epoch, block), size)
+        return fast_permutation(self._seed, _make_stream_id(BLOCK, epoch, block), size)
 
     def shuffle_tick(self, epoch: int, lane: int, tick: int, size: int) -> Integers:
         """Returns the order of a tick's rows."""
-        place = self.lane_epoch(epoch, lane).first + tick
-        return shuffled(self._seed, _stream(TICK, epoch, place * LANES + lane), size)
+        position = self.lane_epoch(epoch, lane).offset + tick
+        return fast_permutation(
+            self._seed, _make_stream_id(TICK, epoch, position * MAX_LANES + lane), size
+        )
 
 
-def _stream(use: int, epoch: int, index: int = 0) -> int:
-    """Returns the number of a stream of random numbers that nothing else uses."""
-    return (use << 62) | (epoch % 2**26 << 36) | index
+def _make_stream_id(purpose: int, epoch: int, index: int = 0) -> int:
+    """Packs a purpose (2 bits), epoch (26 bits) and index (36 bits) into one ID."""
+    return (purpose << 62) | (epoch % 2**26 << 36) | index

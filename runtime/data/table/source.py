@@ -1,4 +1,9 @@
-"""The files of a table as one sequence of blocks of rows."""
+"""Presents the files of a table as one list of row blocks.
+
+A block is the unit of reading, e.g. a Parquet row group. This layer hides the file
+format from the rest of the table code, adds the columns that Hive-style directory names
+imply, and detects files that change during a run.
+"""
 
 import contextlib
 import datetime
@@ -6,73 +11,73 @@ import hashlib
 import os
 import re
 import urllib.parse
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path, PurePosixPath
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.data.paths import find_files
-from diamond.runtime.data.table.contract import Blocks, TextFormat
+from diamond.runtime.data.paths import find_files, stat_file
+from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.convert import MAX_PARSED, open_text_blocks
-from diamond.runtime.data.table.formats import FORMATS
+from diamond.runtime.data.table.formats import FORMATS, BlockReader, TextFormat
 from diamond.runtime.failures import DataError, format_reason
 
 READ_ERRORS = (OSError, ValueError, KeyError, MemoryError, pa.ArrowException)
-# Spark and Hive write `hospital=3/part-0.parquet`, where each row has `hospital` 3.
-FOLDER_COLUMN = re.compile(r"([^=]+)=(.*)")
-# Bytes from each end of a file that its digest covers. Parquet's footer is at the end.
+# Hive-style partitioning: every row in `hospital=3/part-0.parquet` has `hospital` 3.
+PARTITION_DIR = re.compile(r"([^=]+)=(.*)")
+# Bytes hashed at each end of a file. The end of a Parquet file holds its metadata.
 DIGEST_SIZE = 64 * 2**10
 
 
 class TableFile(NamedTuple):
-    """A part of a table.
+    """An open table file, or one converted part of a large text file.
 
     Attributes:
-        path: The file, as the user knows it.
-        blocks: Its rows; several parts of a converted file have the same path.
-        constants: Columns that its path gives, each a `pyarrow.Scalar`.
-        state: Size and time of change when it was opened, if blocks are read from it.
+        path: Path of the original file, which all its converted parts share.
+        reader: Reader of the row blocks.
+        constants: Column values implied by partition directories in the path.
+        opened_stat: Size and mtime at opening, or None if `path` is not read again.
     """
 
     path: Path
-    blocks: Blocks
-    constants: dict[str, Any]
-    state: tuple[int, int] | None = None
+    reader: BlockReader
+    constants: dict[str, pa.Scalar]
+    opened_stat: tuple[int, int] | None = None
 
 
-class Block(NamedTuple):
-    """Rows that are read at once.
+class RowBlock(NamedTuple):
+    """A handle to rows that are read together.
 
     Attributes:
-        file: The file.
-        place: The place of the block in it.
-        num_rows: Its rows.
-        is_held_out: Whether all of them are held out.
+        file: File that contains the block.
+        position: Index of the block within `file.reader`.
+        num_rows: Number of rows in the block.
+        is_held_out: Whether the block comes from a file reserved for evaluation.
     """
 
     file: TableFile
-    place: int
+    position: int
     num_rows: int
     is_held_out: bool
 
-    def read(self, columns: Sequence[str]) -> Any:
-        """Returns some columns as a `pyarrow.Table`.
+    def read(self, columns: Sequence[str]) -> pa.Table:
+        """Reads the named columns, which may include partition columns.
 
         Raises:
-            DataError: If it cannot be read any more.
+            DataError: If the file is unreadable or has changed since it was opened.
         """
-        path, blocks, constants, state = self.file
-        stored = [name for name in columns if name not in constants]
+        path, reader, constants, opened_stat = self.file
+        file_columns = [name for name in columns if name not in constants]
         try:
-            table = blocks.read(self.place, stored)
-            # Looked up after reading. A block that is read for the first time has no
-            # checksum yet that would tell.
-            has_changed = state is not None and state != find_state(path)
+            table = reader.read(self.position, file_columns)
+            # Checksums cannot catch a change before a block's first read. Comparing
+            # after the read also catches a write that happened during it.
+            has_changed = opened_stat is not None and opened_stat != stat_file(path)
         except READ_ERRORS as error:
             raise DataError(f"{path} cannot be read: {format_reason(error)}") from error
         if has_changed or table.num_rows != self.num_rows:
@@ -85,34 +90,51 @@ class Block(NamedTuple):
                 table = table.append_column(name, values)
         return table.select(list(columns))
 
+    def read_column(self, name: str) -> pa.ChunkedArray:
+        """Reads a single column."""
+        return self.read([name])[name]
+
+    @contextlib.contextmanager
+    def wrap_errors(self, column: str) -> Iterator[None]:
+        """Re-raises a `ValueError` as a `DataError` that names the file and column."""
+        try:
+            yield
+        except DataError:  # already names the file
+            raise
+        except ValueError as error:
+            raise DataError(f"{self.file.path}: column `{column}` {error}") from error
+
 
 def open_blocks(
     root: Path, pattern: str, log: LogFn = no_log, *, is_held_out: bool = False
-) -> list[Block]:
-    """Opens the files that a pattern matches, in the order of their names.
+) -> list[RowBlock]:
+    """Returns the non-empty blocks of all matching files, ordered by file name.
 
-    Of large files only the footers are read.
+    Text files are parsed or converted here. Binary files are read on demand.
+
+    Args:
+        root: Base directory for `pattern` and the cache.
+        pattern: Glob pattern or directory name.
+        log: Receives a message when a large text file is converted.
+        is_held_out: Whether to mark the blocks as evaluation data.
 
     Raises:
-        DataError: If there is none, or one cannot be read.
+        DataError: If no file matches or a file is unreadable.
     """
     paths = find_table_files(root, pattern)
-    text_size = sum(
-        path.stat().st_size
-        for path in paths
-        if isinstance(FORMATS[path.suffix], TextFormat)
-    )
+    # The limit applies to the total size, because parsed text stays in memory.
+    text_paths = [p for p in paths if isinstance(FORMATS[p.suffix], TextFormat)]
+    is_large = sum(path.stat().st_size for path in text_paths) > MAX_PARSED
 
-    def open_one(path: Path) -> list[TableFile]:
+    def open_file(path: Path) -> list[TableFile]:
         reader = FORMATS[path.suffix]
-        constants = _read_folder_columns(path.relative_to(root))
+        constants = _parse_partition_columns(path.relative_to(root))
         try:
             if isinstance(reader, TextFormat):
-                is_large = text_size > MAX_PARSED
                 parts = open_text_blocks(path, reader, root, log, is_large=is_large)
-                state = None  # read whole already
+                opened_stat = None  # the original file is not read again
             else:
-                state = find_state(path)
+                opened_stat = stat_file(path)
                 parts = [reader(path)]
         except DataError:
             raise
@@ -120,38 +142,35 @@ def open_blocks(
             raise DataError(
                 f"{path} cannot be read as {path.suffix[1:]}: {format_reason(error)}"
             ) from error
-        return [TableFile(path, blocks, constants, state) for blocks in parts]
+        return [TableFile(path, part, constants, opened_stat) for part in parts]
 
     with ThreadPoolExecutor() as pool:
-        files = [file for part in pool.map(open_one, paths) for file in part]
+        files = [file for part in pool.map(open_file, paths) for file in part]
     return [
-        Block(file, place, num_rows, is_held_out)
+        RowBlock(file, position, num_rows, is_held_out)
         for file in files
-        for place, num_rows in enumerate(file.blocks.rows)
+        for position, num_rows in enumerate(file.reader.block_sizes)
         if num_rows  # Spark writes a file for an empty partition, too
     ]
 
 
 def find_table_files(root: Path, pattern: str) -> list[Path]:
-    """Returns the files of a table: those of a folder, or that a pattern matches.
+    """Returns the data files that match a glob pattern or are in a directory.
 
-    Files and folders whose names begin with `_` or `.`, which Spark writes beside its
-    parts, are left out unless the pattern names them.
+    Names that start with `_` or `.`, such as Spark's `_SUCCESS`, are skipped unless the
+    pattern spells them out.
 
     Raises:
-        DataError: If there is none, or the format of one is not supported.
+        DataError: If there are no files or one has an unsupported extension.
     """
     is_folder = not {"*", "?", "["} & set(pattern) and (root / pattern).is_dir()
     paths = find_files(root, f"{pattern}/**/*" if is_folder else pattern)
-    named = PurePosixPath(pattern).parts
-    paths = [
-        path
-        for path in paths
-        if not any(
-            part[0] in "_." and part not in named
-            for part in path.relative_to(root).parts
-        )
-    ]
+
+    def is_hidden(path: Path) -> bool:
+        parts = set(path.relative_to(root).parts) - set(PurePosixPath(pattern).parts)
+        return any(part.startswith(("_", ".")) for part in parts)
+
+    paths = [path for path in paths if not is_hidden(path)]
     if not paths:
         raise DataError(f"`{pattern}` has no files of data in {root.absolute()}")
     for path in paths:
@@ -163,17 +182,11 @@ def find_table_files(root: Path, pattern: str) -> list[Path]:
     return paths
 
 
-def find_state(path: Path) -> tuple[int, int]:
-    """Returns the size of a file, and when it last changed."""
-    status = path.stat()
-    return status.st_size, status.st_mtime_ns
-
-
 def digest_ends(path: Path) -> str:
-    """Returns a digest of a file's size, beginning and end.
+    """Returns the SHA-256 of a file's size and its first and last bytes.
 
-    It tells files apart without reading them whole. Changes in between are noticed when
-    a block is read.
+    This identifies a large file cheaply. Changes in the middle are detected later, by
+    the checksums of the blocks.
     """
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
@@ -184,13 +197,13 @@ def digest_ends(path: Path) -> str:
     return digest.hexdigest()
 
 
-def _read_folder_columns(path: Path) -> dict[str, Any]:
-    matches = (FOLDER_COLUMN.fullmatch(part) for part in path.parts[:-1])
+def _parse_partition_columns(path: Path) -> dict[str, pa.Scalar]:
+    matches = (PARTITION_DIR.fullmatch(part) for part in path.parts[:-1])
     return {match[1]: _parse_value(match[2]) for match in matches if match}
 
 
-def _parse_value(text: str) -> Any:
-    """Returns a value in a folder's name as a whole number, a date or text.
+def _parse_value(text: str) -> pa.Scalar:
+    """Parses the value of a partition directory as an integer, a date or a string.
 
     Example:
         >>> _parse_value("3").type, _parse_value("2024-05-01").type
@@ -198,13 +211,13 @@ def _parse_value(text: str) -> Any:
     """
     text = urllib.parse.unquote(text)
     for parse in (int, datetime.date.fromisoformat):
-        # Only what is written in the usual way: `007` may be a name.
+        # Require an exact round trip, so that an ID such as `007` stays a string.
         with contextlib.suppress(ValueError):
             if str(parse(text)) == text:
                 return pa.scalar(parse(text))
     return pa.scalar(text)
 
 
-def count_rows(blocks: Sequence[Block]) -> np.ndarray[Any, np.dtype[np.int64]]:
+def count_rows(blocks: Sequence[RowBlock]) -> Integers:
     """Returns the number of rows in each block."""
     return np.array([block.num_rows for block in blocks], np.int64)

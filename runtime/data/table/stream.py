@@ -1,4 +1,11 @@
-"""Large tables, of which only some blocks are in memory at a time."""
+"""Streams a table that is too large for memory, a few row blocks at a time.
+
+`BlockOrder` defines the shuffle and this module performs the reads. Each batch is split
+into *lanes*, row ranges that are fed by different blocks. A lane's rows arrive in
+*ticks*: shuffled buffers that hold one *piece* from each of several blocks. A block's
+*age* is the number of ticks since it was first used, and selects its piece. While one
+tick is consumed, a thread pool loads the next.
+"""
 
 import functools
 import os
@@ -8,162 +15,167 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import jax
 import numpy as np
 
-from diamond.runtime.data.dataset import ALL_ROWS, WEIGHT, Batch, Fingerprint
+from diamond.runtime.data.dataset import (
+    ALL_ROWS,
+    Batch,
+    Fingerprint,
+    concat_batches,
+    select_rows,
+)
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteCounts
-from diamond.runtime.data.table.examples import Examples
+from diamond.runtime.data.table.examples import ExampleReader
 from diamond.runtime.data.table.order import BlockOrder
-from diamond.runtime.data.table.survey import map_blocks
+from diamond.runtime.data.table.source import count_rows
+from diamond.runtime.data.table.stats import map_blocks
 from diamond.runtime.failures import DataError
 
-# Held-out examples that are evaluated, from blocks all over the table: enough to know a
-# share of 50 % to 0.2 %.
+# Approximate cap on evaluation examples, enough to measure an accuracy to about 0.2%.
 MAX_HELD_OUT = 100_000
 
 
 class StreamedTable:
-    """A table whose blocks are read when a step needs them, in shuffled epochs.
-
-    Attributes:
-        num_examples: The number of examples to train on.
-        classes: The number of classes; None where targets are numbers.
-        fingerprint: What identifies the files.
-        counts: The numbers of examples, of those held out the evaluated ones.
+    """A `Dataset` that reads the blocks of a table on demand, in shuffled epochs.
 
     Args:
-        examples: The examples.
-        batch: Examples a step.
-        seed: Seed of the order.
-        by_class: The examples to train on of each class.
+        examples: Reader that converts blocks to examples.
+        batch: Number of examples per step.
+        seed: Shuffling seed.
+        class_counts: Number of training examples per class.
+
+    Attributes:
+        num_examples: Number of training examples.
+        classes: Number of classes, or None for regression and binary cross-entropy.
+        fingerprint: Digests that identify the files.
+        counts: Example counts. Only held-out rows that are evaluated are included.
 
     Raises:
-        DataError: If a batch takes more examples than there are to train on.
+        DataError: If `batch` exceeds the size of the training set.
     """
 
     def __init__(
-        self, examples: Examples, batch: int, seed: int, by_class: dict[int, int]
+        self,
+        examples: ExampleReader,
+        batch: int,
+        seed: int,
+        class_counts: dict[int, int],
     ) -> None:
         self.classes = examples.classes.num_classes
         self.fingerprint: Fingerprint = examples.fingerprint
         self._examples = examples
-        rows = np.array([block.num_rows for block in examples.blocks])
-        rows -= examples.num_held_out
+        rows = count_rows(examples.blocks) - np.array(examples.num_held_out)
         self.num_examples = int(rows.sum())
         if batch > rows.sum():
             raise DataError(
                 f"`batch = {batch}` takes more than the {rows.sum():,} examples to "
                 "train on: make the batch smaller"
             )
-        self._held_out_blocks = _choose_blocks(np.array(examples.num_held_out))
+        self._held_out_blocks = _choose_eval_blocks(np.array(examples.num_held_out))
         self.counts = SiteCounts(
             self.num_examples,
             sum(examples.num_held_out[block] for block in self._held_out_blocks),
-            dict(sorted(by_class.items(), key=lambda pair: -pair[1])),
+            dict(sorted(class_counts.items(), key=lambda pair: -pair[1])),
         )
+        # A row takes 4 bytes per input feature and 4 for the target.
         self._order = BlockOrder(rows, batch, seed, 4 * (examples.inputs.width + 1))
         pool = ThreadPoolExecutor(os.cpu_count(), "diamond-table")
         self._lanes = [
-            _Lane(examples, self._order, lane, pool)
-            for lane in range(len(self._order.edges) - 1)
+            _LaneReader(examples, self._order, lane, pool)
+            for lane in range(len(self._order.lane_bounds) - 1)
         ]
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Returns the batch of a step, counted from 0, or some rows of it.
-
-        Only the blocks of the lanes in question are read.
-        """
-        epoch, step = divmod(step, self._order.steps)
+        """Returns `rows` of a step's batch, reading only the overlapping lanes."""
+        epoch, step = divmod(step, self._order.steps_per_epoch)
         first, last, _ = rows.indices(self._order.batch)
-        edges = self._order.edges.tolist()
+        edges = self._order.lane_bounds.tolist()
         reads = []
         for lane, start, stop in zip(self._lanes, edges[:-1], edges[1:], strict=True):
             low, high = max(first, start), min(last, stop)
             if low < high:
+                # Convert the batch row to an offset into this lane's epoch.
                 begin = step * (stop - start) + low - start
-                lane.prepare(epoch, begin)  # all lanes at once, before the first waits
+                # Start all lanes before waiting for any, so that they load in parallel.
+                lane.prefetch(epoch, begin)
                 reads.append((lane, begin, begin + high - low))
         parts = [
             part for lane, begin, end in reads for part in lane.read(epoch, begin, end)
         ]
-        if not parts:  # with more processes than rows, some have none
-            return {name: array[:0] for name, array in self.held_out().items()}
-        return {name: np.concatenate([p[name] for p in parts]) for name in parts[0]}
+        # A process has no rows if there are more processes than rows in a batch.
+        return concat_batches(parts or [self._examples.make_empty_batch()])
 
     def held_out(self) -> Batch:
-        """Returns held-out examples from blocks that are evenly spaced."""
+        """Returns the held-out examples of evenly spaced blocks, read on first use."""
         return self._held_out
 
     @functools.cached_property
     def _held_out(self) -> Batch:
         def read(index: int) -> Batch:
-            arrays, _, held_out = self._examples.read(index)
-            return {name: array[held_out] for name, array in arrays.items()}
+            arrays, is_held_out = self._examples.read(index)
+            return select_rows(arrays, np.flatnonzero(is_held_out))
 
-        # Without any, an empty part of the first block has the shapes.
-        parts = list(map_blocks(read, self._held_out_blocks or [0]))
-        return {name: np.concatenate([p[name] for p in parts]) for name in parts[0]}
+        # If nothing is held out, block 0 supplies a batch of zero rows.
+        return concat_batches(list(map_blocks(read, self._held_out_blocks or [0])))
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes and types of a batch."""
-        batch, width = self._order.batch, self._examples.inputs.width
-        kind = np.float32 if self.classes is None else np.int32
-        shapes = {
-            "x": jax.ShapeDtypeStruct((batch, width), np.float32),
-            "y": jax.ShapeDtypeStruct((batch,), kind),
+        """Returns the shapes and dtypes of a batch, without reading a block."""
+        return {
+            name: jax.ShapeDtypeStruct((self._order.batch, *x.shape[1:]), x.dtype)
+            for name, x in self._examples.make_empty_batch().items()
         }
-        if self._examples.has_weights:
-            shapes[WEIGHT] = jax.ShapeDtypeStruct((batch,), np.float32)
-        return shapes
 
 
-def _choose_blocks(num_held_out: Integers) -> list[int]:
-    """Returns the blocks whose held-out rows are evaluated, all over the table."""
+def _choose_eval_blocks(num_held_out: Integers) -> list[int]:
+    """Picks evenly spaced blocks with up to about `MAX_HELD_OUT` held-out rows."""
     blocks = np.flatnonzero(num_held_out)
-    share = min(1.0, MAX_HELD_OUT / max(int(num_held_out.sum()), 1))
-    chosen = np.linspace(0, len(blocks) - 1, int(np.ceil(len(blocks) * share)))
-    return [int(block) for block in blocks[chosen.astype(np.int64)]]
+    fraction = min(1.0, MAX_HELD_OUT / max(int(num_held_out.sum()), 1))
+    indices = np.linspace(0, len(blocks) - 1, int(np.ceil(len(blocks) * fraction)))
+    return [int(block) for block in blocks[indices.astype(np.int64)]]
 
 
-class _Lane:
-    """Reads one lane's blocks, and the next tick while the last one is in use.
+class _LaneReader:
+    """Reads the rows of one lane, loading one tick ahead.
 
-    What it keeps only saves time: any step gives the same rows without it.
+    All state is a cache, so steps may be requested in any order.
     """
 
     def __init__(
-        self, examples: Examples, order: BlockOrder, lane: int, pool: ThreadPoolExecutor
+        self,
+        examples: ExampleReader,
+        order: BlockOrder,
+        lane: int,
+        pool: ThreadPoolExecutor,
     ) -> None:
         self._examples, self._order, self._lane = examples, order, lane
         self._pool = pool
+        # Keyed by (epoch, tick).
         self._ticks: dict[tuple[int, int], Future[Batch]] = {}
-        # By epoch, the place of their block, and their number in it.
+        # Pieces that later ticks will use, keyed by (epoch, block position, age).
         self._pieces: dict[tuple[int, int, int], Batch] = {}
         self._lock = threading.Lock()
 
-    def prepare(self, epoch: int, start: int) -> None:
-        """Begins to read what a row needs, without waiting for it."""
-        ends = self._order.lane_epoch(epoch, self._lane).ends
+    def prefetch(self, epoch: int, start: int) -> None:
+        """Starts loading the tick that contains row `start`, without blocking."""
+        ends = self._order.lane_epoch(epoch, self._lane).tick_ends
         self._submit((epoch, int(np.searchsorted(ends, start, "right"))))
 
     def read(self, epoch: int, start: int, stop: int) -> list[Batch]:
-        """Returns some of the rows that the lane has in an epoch, in parts."""
-        parts, ends = [], self._order.lane_epoch(epoch, self._lane).ends
+        """Returns the lane's rows [start, stop) of an epoch, one batch per tick."""
+        parts, ends = [], self._order.lane_epoch(epoch, self._lane).tick_ends
         while start < stop:
             tick = int(np.searchsorted(ends, start, "right"))
             begin = int(ends[tick - 1]) if tick else 0
             rows = slice(start - begin, min(stop, int(ends[tick])) - begin)
-            arrays = self._find_tick(epoch, tick)
-            parts.append({name: array[rows] for name, array in arrays.items()})
+            parts.append(select_rows(self._await_tick(epoch, tick), rows))
             start = begin + rows.stop
         return parts
 
-    def _find_tick(self, epoch: int, tick: int) -> Batch:
+    def _await_tick(self, epoch: int, tick: int) -> Batch:
         arrays = self._submit((epoch, tick)).result()
-        is_last = tick + 1 == len(self._order.lane_epoch(epoch, self._lane).ends)
-        following = (epoch + 1, 0) if is_last else (epoch, tick + 1)
-        self._submit(following)
-        kept = {(epoch, tick), following}
-        self._ticks = {key: self._ticks[key] for key in kept}
+        is_last = tick + 1 == len(self._order.lane_epoch(epoch, self._lane).tick_ends)
+        next_tick = (epoch + 1, 0) if is_last else (epoch, tick + 1)
+        # Read ahead by one tick and drop all other ticks.
+        self._ticks = {key: self._submit(key) for key in ((epoch, tick), next_tick)}
         return arrays
 
     def _submit(self, key: tuple[int, int]) -> Future[Batch]:
@@ -173,36 +185,33 @@ class _Lane:
 
     def _read_tick(self, epoch: int, tick: int) -> Batch:
         pieces = self._order.lane_epoch(epoch, self._lane).pieces(tick)
-        places = [piece.place for piece in pieces]
-        # Not two ticks at once, which share most blocks and would read them twice.
+        positions = [piece.position for piece in pieces]
+        # Adjacent ticks share most blocks, so concurrent loads would read them twice.
         with self._lock:
-            # Before others are read: at the end of an epoch, all of them change.
+            # Evict before reading to limit peak memory: a new epoch replaces every
+            # block.
             self._pieces = {
                 key: piece
                 for key, piece in self._pieces.items()
-                if key[0] == epoch and key[1] in places
+                if key[0] == epoch and key[1] in positions
             }
             parts = []
-            for number, place in enumerate(places):
-                if (epoch, place, number) not in self._pieces:
-                    self._read_block(epoch, place, number)
-                # Later ticks only need the pieces after it.
-                parts.append(self._pieces.pop((epoch, place, number)))
+            for age, position in enumerate(positions):
+                if (epoch, position, age) not in self._pieces:
+                    self._read_block(epoch, position, age)
+                # Each piece belongs to exactly one tick, so it can leave the cache.
+                parts.append(self._pieces.pop((epoch, position, age)))
         size = sum(len(part["y"]) for part in parts)
         order = self._order.shuffle_tick(epoch, self._lane, tick, size)
-        return {
-            name: np.take(np.concatenate([part[name] for part in parts]), order, axis=0)
-            for name in parts[0]
-        }
+        return select_rows(concat_batches(parts), order)
 
-    def _read_block(self, epoch: int, place: int, first: int) -> None:
-        """Reads the pieces of a block from a certain one on."""
+    def _read_block(self, epoch: int, position: int, first_age: int) -> None:
+        """Reads and shuffles a block, and caches its pieces from `first_age` on."""
         lane = self._order.lane_epoch(epoch, self._lane)
-        block, cuts = int(lane.blocks[place]), lane.cuts[place].tolist()
-        arrays, train_rows, _ = self._examples.read(block)
+        block, bounds = int(lane.blocks[position]), lane.bounds[position].tolist()
+        arrays, is_held_out = self._examples.read(block)
+        train_rows = np.flatnonzero(~is_held_out)
         rows = train_rows[self._order.shuffle_block(epoch, block, len(train_rows))]
-        for number in range(first, len(cuts) - 1):
-            piece = rows[cuts[number] : cuts[number + 1]]
-            self._pieces[epoch, place, number] = {
-                name: np.take(array, piece, axis=0) for name, array in arrays.items()
-            }
+        for age in range(first_age, len(bounds) - 1):
+            piece = rows[bounds[age] : bounds[age + 1]]
+            self._pieces[epoch, position, age] = select_rows(arrays, piece)

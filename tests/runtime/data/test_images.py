@@ -84,7 +84,7 @@ def test_images_are_decoded_once_and_go_on_where_they_were(
 ) -> None:
     from diamond.runtime.data import images
 
-    monkeypatch.setattr(images, "IMAGES_AT_ONCE", 4)
+    monkeypatch.setattr(images, "DECODE_BATCH_SIZE", 4)
     last = root / "photos" / "dog" / "19.png"
     whole, decode, decoded = last.read_bytes(), images.decode_image, []
     stops = [11]  # after so many images

@@ -11,7 +11,7 @@ from diamond.dsl.vocabulary import Arrays, Digits, Dirichlet, Even, Labels
 from diamond.runtime.data import DataError
 from diamond.runtime.data.arrays import open_arrays
 from diamond.runtime.data.digits import open_digits
-from diamond.runtime.data.partition import SHARES, partition_dataset
+from diamond.runtime.data.partition import FRACTIONS, partition_dataset
 
 PINNED = [[0.07640379, 0.51173034, 0.41186587], [0.09886287, 0.49502983, 0.4061073]]
 PARTITIONS = (Even(), Labels(classes=2), Dirichlet(alpha=0.1), Dirichlet(alpha=10.0))
@@ -81,7 +81,7 @@ def test_held_out_examples_are_of_the_classes_of_their_site():
 
 def test_the_shares_are_pinned():
     # A run that is resumed with another version of NumPy finds the same sites.
-    shares = SHARES[Dirichlet](Dirichlet(alpha=0.5, seed=1), 2, 3, 0)
+    shares = FRACTIONS[Dirichlet](Dirichlet(alpha=0.5, seed=1), 2, 3, 0)
     np.testing.assert_allclose(shares, PINNED, atol=1e-8)
 
 

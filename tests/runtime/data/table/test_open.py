@@ -273,3 +273,11 @@ def test_weights_have_mean_one_and_weigh_the_loss(tmp_path: Path) -> None:
     np.testing.assert_allclose(
         task.loss(params, batch), (each * batch["w"]).mean(), rtol=1e-6
     )
+
+
+def test_an_infinite_value_is_blamed_on_its_own_column(tmp_path: Path) -> None:
+    x1, x2 = np.ones((2, ROWS))
+    x1[0], x2[1] = np.nan, np.inf
+    write(tmp_path / "t.parquet", COLUMNS | {"x1": x1, "x2": x2})
+    with pytest.raises(DataError, match="`x2` holds a number that is not finite"):
+        opened(tmp_path, replace(TERM, missing="mean"))

@@ -14,14 +14,14 @@ ROWS = np.array([50, 0, 70, 31, 64, 58, 90, 12, 77, 49])
 def read(order: BlockOrder, epoch: int, lane: int) -> list[tuple[int, int]]:
     """Returns the (block, row) of all examples of a lane, in their order."""
     part, examples = order.lane_epoch(epoch, lane), []
-    for tick in range(len(part.ends)):
+    for tick in range(len(part.tick_ends)):
         rows = []
         for piece in part.pieces(tick):
-            block = int(part.blocks[piece.place])
+            block = int(part.blocks[piece.position])
             shuffled = order.shuffle_block(epoch, block, int(ROWS[block]))
             rows += [(block, int(r)) for r in shuffled[piece.start : piece.stop]]
         examples += [rows[i] for i in order.shuffle_tick(epoch, lane, tick, len(rows))]
-        assert len(examples) == part.ends[tick]
+        assert len(examples) == part.tick_ends[tick]
     return examples
 
 
@@ -32,8 +32,8 @@ def test_an_epoch_has_each_example_once(
     monkeypatch.setattr(order_module, "WINDOW", window)
     order = BlockOrder(ROWS, batch, seed=1, row_size=4)
     for epoch in (0, 1):
-        lanes = [read(order, epoch, lane) for lane in range(len(order.edges) - 1)]
-        sizes = np.diff(order.edges) * order.steps
+        lanes = [read(order, epoch, lane) for lane in range(len(order.lane_bounds) - 1)]
+        sizes = np.diff(order.lane_bounds) * order.steps_per_epoch
         assert [len(lane) for lane in lanes] == sizes.tolist()
         examples = [example for lane in lanes for example in lane]
         assert len(set(examples)) == len(examples) == sum(ROWS) // batch * batch
@@ -54,7 +54,7 @@ def test_a_lane_mixes_its_blocks() -> None:
     part = order.lane_epoch(0, 0)
     assert [len(part.pieces(tick)) for tick in (0, 7)] == [8, 8]
     # Each block in turn is the youngest, so that a tick needs one new block.
-    places = [{piece.place for piece in part.pieces(tick)} for tick in range(8)]
+    places = [{piece.position for piece in part.pieces(tick)} for tick in range(8)]
     assert all(len(a | b) <= 9 for a, b in itertools.pairwise(places))
 
 
@@ -65,13 +65,15 @@ def test_batches_of_sorted_files_are_even() -> None:
     lanes = []
     for lane in range(8):
         part, blocks = order.lane_epoch(0, lane), []
-        for tick in range(len(part.ends)):
+        for tick in range(len(part.tick_ends)):
             pieces = part.pieces(tick)
             assert len(pieces) == 3
             counts = [piece.stop - piece.start for piece in pieces]
-            numbers = np.repeat([part.blocks[piece.place] for piece in pieces], counts)
+            numbers = np.repeat(
+                [part.blocks[piece.position] for piece in pieces], counts
+            )
             blocks.append(numbers[order.shuffle_tick(0, lane, tick, len(numbers))])
-        lanes.append(np.concatenate(blocks).reshape(order.steps, -1))
+        lanes.append(np.concatenate(blocks).reshape(order.steps_per_epoch, -1))
     shares = (np.concatenate(lanes, axis=1) >= 240).mean(axis=1)
     # Blocks in any order would give 0.13, and rows in any order 0.02.
     assert shares.std() < 0.03

@@ -14,7 +14,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from diamond.dsl.vocabulary import CrossEntropy, MeanSquaredError, Table
+from diamond.dsl.vocabulary import (
+    BinaryCrossEntropy,
+    CrossEntropy,
+    MeanSquaredError,
+    Table,
+)
 from diamond.runtime.data import DataError, LocalDataset, open_data
 
 pa = pytest.importorskip("pyarrow")
@@ -63,6 +68,13 @@ def test_rows_stay_together_and_come_once_an_epoch(root: Path) -> None:
         y = np.concatenate([batch["y"] for batch in batches])
         np.testing.assert_array_equal(2 * x, y)
         assert len(set(x.tolist())) == steps * 16
+
+
+def test_binary_labels_of_text_have_the_announced_dtype(tmp_path: Path) -> None:
+    rows = pa.table({"x": np.arange(32.0), "y": ["no", "yes"] * 16})
+    pa.parquet.write_table(rows, tmp_path / "t.parquet")
+    data = open_data(TERM, tmp_path, loss=BinaryCrossEntropy())
+    assert data.example_shapes()["y"].dtype == data.batch_at(0)["y"].dtype
 
 
 def test_any_step_can_be_the_first(root: Path) -> None:
@@ -128,7 +140,7 @@ def test_the_survey_is_kept(root: Path, monkeypatch: pytest.MonkeyPatch) -> None
     def fail(*args: Any) -> None:
         raise AssertionError("it should be read from `.diamond`")
 
-    monkeypatch.setattr("diamond.runtime.data.table.open.survey_rows", fail)
+    monkeypatch.setattr("diamond.runtime.data.table.open.scan_rows", fail)
     np.testing.assert_array_equal(opened(root, term).batch_at(3)["x"], first)
 
 

@@ -1,0 +1,316 @@
+"""Scans a table to choose its held-out rows and compute column statistics.
+
+Standardization, imputation, one-hot encoding and class numbering all depend on the full
+table, so it is scanned before the first batch. That takes one pass, or two if a `group`
+or `time` column determines the split. Row blocks are scanned in parallel, reading only
+the required columns, and the partial results are combined with `merge_stats`.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from diamond.dsl.vocabulary.data import Table
+from diamond.runtime.data.sampling import fast_permutation
+from diamond.runtime.data.table.columns import (
+    ColumnKind,
+    hash_values,
+    read_numbers,
+    read_texts,
+    read_times,
+)
+from diamond.runtime.data.table.layout import ColumnLayout
+from diamond.runtime.data.table.source import RowBlock, count_rows
+from diamond.runtime.failures import DataError
+
+T = TypeVar("T")
+Mask = NDArray[np.bool_]
+# Longer tables are subsampled when estimating the time threshold of the split.
+MAX_TIMES = 10_000_000
+# Limits on distinct values. Each category adds one input, and each class one output.
+MAX_CATEGORIES = 1000
+MAX_CLASSES = 100_000
+
+
+class HeldOutSplit(NamedTuple):
+    """The selection of held-out rows, which is independent of the run's seed.
+
+    Attributes:
+        counts: Number of held-out rows per block. With a threshold, this is empty until
+            `scan_rows` has counted them.
+        threshold: Rows whose key (see `read_split_keys`) is at least this value are
+            held out. None if rows are chosen at random or by file.
+    """
+
+    counts: tuple[int, ...] = ()
+    threshold: float | None = None
+
+
+class TableStats(NamedTuple):
+    """Mergeable statistics of a set of rows.
+
+    Fields that the table's settings do not need are empty. The tuple is saved as a JSON
+    list, so the order of the fields must not change.
+
+    Attributes:
+        num_rows: Number of rows, including held-out rows.
+        num_train: Number of training rows.
+        counts: Number of finite training values of each numeric feature.
+        means: Training mean of each numeric feature.
+        squares: Sum of squared deviations from that mean.
+        categories: Sorted distinct values of each categorical column.
+        targets: Sorted pairs of a target value and its number of training rows.
+        weight: Sum of the example weights of the training rows.
+    """
+
+    num_rows: int
+    num_train: int
+    counts: tuple[float, ...] = ()
+    means: tuple[float, ...] = ()
+    squares: tuple[float, ...] = ()
+    categories: tuple[tuple[str, ...], ...] = ()
+    targets: tuple[tuple[Any, int], ...] = ()
+    weight: float = 0.0
+
+    @property
+    def deviations(self) -> NDArray[np.float64]:
+        """Population standard deviation of each numeric feature."""
+        return np.asarray(np.sqrt(np.array(self.squares) / np.array(self.counts)))
+
+    @property
+    def mean_weight(self) -> float:
+        """The mean weight of the training rows."""
+        return self.weight / self.num_train
+
+
+def split_rows(blocks: Sequence[RowBlock], term: Table) -> HeldOutSplit:
+    """Chooses held-out rows by file, at random, by group, or as the latest in time.
+
+    Raises:
+        DataError: If the `group` or `time` column is constant or invalid.
+    """
+    if isinstance(term.held_out, str):
+        return HeldOutSplit(tuple(b.num_rows if b.is_held_out else 0 for b in blocks))
+    if term.held_out == 0 or not (term.group or term.time):
+        # Rounding the cumulative count up holds out at least one row. Rounding to six
+        # decimals first keeps floating-point error from adding another.
+        ends = np.cumsum(count_rows(blocks)) * term.held_out
+        ends = np.ceil(np.round(ends, 6)).astype(np.int64)
+        return HeldOutSplit(tuple(np.diff(ends, prepend=0).tolist()))
+    total = int(count_rows(blocks).sum())
+    stride = 1 if term.group else math.ceil(total / MAX_TIMES)
+
+    # With `group`, the fraction refers to distinct groups rather than to rows.
+    def read(block: RowBlock) -> NDArray[np.float64]:
+        keys = read_split_keys(block, term)
+        return np.unique(keys) if term.group else keys[::stride]
+
+    keys = np.concatenate(list(map_blocks(read, blocks)))
+    keys = np.unique(keys) if term.group else np.sort(keys)
+    if keys[0] == keys[-1]:
+        name = term.group or term.time
+        raise DataError(
+            f"`{name}` is the same in all rows, so it cannot decide which are held out"
+        )
+    num_held_out = math.ceil(round(len(keys) * term.held_out, 6))
+    return HeldOutSplit(threshold=float(keys[-num_held_out]))
+
+
+def read_split_keys(block: RowBlock, term: Table) -> NDArray[np.float64]:
+    """Returns each row's group hash or timestamp. The highest keys are held out."""
+    name = term.group or term.time
+    assert name is not None
+    with block.wrap_errors(name):
+        column = block.read_column(name)
+        return hash_values(column) if term.group else read_times(column)
+
+
+def make_held_out_mask(
+    index: int, block: RowBlock, term: Table, split: HeldOutSplit
+) -> Mask:
+    """Returns `bool[rows]`, marking the held-out rows of the `index`-th block."""
+    if split.threshold is not None:
+        return read_split_keys(block, term) >= split.threshold
+    mask = np.zeros(block.num_rows, bool)
+    count = split.counts[index]
+    if count:
+        mask[fast_permutation(0, index, block.num_rows)[:count]] = True
+    return mask
+
+
+def scan_rows(
+    blocks: Sequence[RowBlock], term: Table, layout: ColumnLayout
+) -> tuple[HeldOutSplit, TableStats]:
+    """Splits a table and computes the statistics that its settings require.
+
+    Args:
+        blocks: Row blocks of the table, at least one.
+        term: Table settings, e.g. the held-out fraction and the scaling.
+        layout: Input and target columns.
+
+    Returns:
+        The split, with `counts` filled in, and the statistics of all blocks.
+
+    Raises:
+        DataError: If a column is unreadable or has too many distinct values.
+    """
+    split = split_rows(blocks, term)
+    num_rows = int(count_rows(blocks).sum())
+    needs_means = term.scale == "standard" or term.missing == "mean"
+    needs_values = term.categories or term.weight or layout.has_classes
+    if split.counts and not (needs_means or needs_values):
+        return split, TableStats(num_rows, num_rows - sum(split.counts))
+
+    def scan(index: int) -> TableStats:
+        is_train = ~make_held_out_mask(index, blocks[index], term, split)
+        return _scan_block(blocks[index], term, layout, is_train, needs_means)
+
+    # Merge incrementally, so that per-block statistics need not all stay in memory.
+    held_out: list[int] = []
+    merged: TableStats | None = None
+    for stats in map_blocks(scan, range(len(blocks))):
+        held_out.append(stats.num_rows - stats.num_train)
+        merged = stats if merged is None else merge_stats(merged, stats)
+    assert merged is not None, "a table has a block"
+    return split._replace(counts=tuple(held_out)), merged
+
+
+def check_stats(stats: TableStats, term: Table, layout: ColumnLayout) -> None:
+    """Validates the statistics of a full table, after all merging.
+
+    Raises:
+        DataError: If a column has too many distinct values, a numeric column has no
+            training values, or all weights are zero.
+    """
+    for name, values in zip(layout.categories, stats.categories, strict=True):
+        _check_count(name, len(values), MAX_CATEGORIES)
+    _check_count(layout.target, len(stats.targets), MAX_CLASSES)
+    if 0 in stats.counts:
+        name = layout.find_column(stats.counts.index(0))
+        raise DataError(f"column `{name}` holds no number to train on")
+    if term.weight and not stats.weight:
+        raise DataError(f"column `{term.weight}` gives all examples weight 0")
+
+
+def _scan_block(
+    block: RowBlock,
+    term: Table,
+    layout: ColumnLayout,
+    is_train: Mask,
+    needs_means: bool,
+) -> TableStats:
+    numbers = np.empty((0, 0), np.float64)
+    if needs_means:
+        numbers = layout.read_numbers(block)[is_train].astype(np.float64)
+    is_finite = np.isfinite(numbers)  # infinities are rejected later
+    counts = is_finite.sum(axis=0).astype(np.float64)
+    numbers = np.where(is_finite, numbers, 0)
+    means = numbers.sum(axis=0) / np.maximum(counts, 1)
+    # Center on the block's mean, since E[x^2] - E[x]^2 suffers from cancellation.
+    squares = (np.where(is_finite, numbers - means, 0) ** 2).sum(axis=0)
+    categories = [
+        _count_values(block, name, "text", MAX_CATEGORIES, is_train)
+        for name in layout.categories
+    ]
+    targets: dict[Any, int] = {}
+    if layout.has_classes:
+        kind: ColumnKind = "text" if layout.has_text_target else "numbers"
+        targets = _count_values(block, layout.target, kind, MAX_CLASSES, is_train)
+    weight = 0.0
+    if term.weight:
+        weights = read_weights(block, term.weight)[is_train]
+        weight = float(weights.sum(dtype=np.float64))
+    return TableStats(
+        num_rows=block.num_rows,
+        num_train=int(is_train.sum()),
+        counts=tuple(counts.tolist()),
+        means=tuple(means.tolist()),
+        squares=tuple(squares.tolist()),
+        categories=tuple(tuple(sorted(values)) for values in categories),
+        targets=tuple(sorted(targets.items())),
+        weight=weight,
+    )
+
+
+def merge_stats(a: TableStats, b: TableStats) -> TableStats:
+    """Combines the statistics of two disjoint sets of rows.
+
+    Means and variances use the numerically stable pairwise update of Chan et al.
+
+    Example:
+        >>> a = TableStats(2, 2, counts=(2,), means=(1.0,), squares=(2.0,))
+        >>> b = TableStats(1, 1, counts=(1,), means=(4.0,), squares=(0.0,))
+        >>> merge_stats(a, b).means
+        (2.0,)
+    """
+    counts_a, counts_b = np.array(a.counts), np.array(b.counts)
+    counts = counts_a + counts_b
+    fraction_b = counts_b / np.maximum(counts, 1)
+    delta = np.subtract(b.means, a.means)
+    means = np.array(a.means) + delta * fraction_b
+    squares = np.add(a.squares, b.squares) + delta**2 * counts_a * fraction_b
+    # Unlike `+`, `update` keeps the zero counts of classes that are only held out.
+    targets = Counter(dict(a.targets))
+    targets.update(dict(b.targets))
+    categories = zip(a.categories, b.categories, strict=True)
+    return TableStats(
+        num_rows=a.num_rows + b.num_rows,
+        num_train=a.num_train + b.num_train,
+        counts=tuple(counts.tolist()),
+        means=tuple(means.tolist()),
+        squares=tuple(squares.tolist()),
+        categories=tuple(tuple(sorted({*x, *y})) for x, y in categories),
+        targets=tuple(sorted(targets.items())),
+        weight=a.weight + b.weight,
+    )
+
+
+def read_weights(block: RowBlock, name: str) -> NDArray[np.float32]:
+    """Reads the example weights in column `name`.
+
+    Raises:
+        DataError: If a weight is missing, infinite or negative.
+    """
+    with block.wrap_errors(name):
+        weights = read_numbers(block.read_column(name))
+        if not (np.isfinite(weights).all() and (weights >= 0).all()):
+            raise ValueError("must hold weights, which are finite and at least 0")
+        return weights
+
+
+def _count_values(
+    block: RowBlock, name: str, kind: ColumnKind, limit: int, is_train: Mask
+) -> dict[Any, int]:
+    """Counts training rows per non-null value. Held-out-only values get count 0."""
+    with block.wrap_errors(name):
+        column = block.read_column(name)
+        column = read_texts(column) if kind == "text" else column
+        values = dict.fromkeys(pc.unique(column).drop_null().to_pylist(), 0)
+        _check_count(name, len(values), limit)
+        for pair in pc.value_counts(column.filter(pa.array(is_train)).drop_null()):
+            values[pair["values"].as_py()] = pair["counts"].as_py()
+    if kind == "numbers":
+        return {float(value): count for value, count in values.items()}
+    return values
+
+
+def _check_count(name: str, num_values: int, limit: int) -> None:
+    if num_values > limit:
+        raise DataError(
+            f"column `{name}` has more than {limit:,} different values, too many for "
+            "categories or classes: numbers belong into `inputs`, or need the loss "
+            "`mean_squared_error`"
+        )
+
+
+def map_blocks(read: Callable[[Any], T], blocks: Sequence[Any]) -> Iterator[T]:
+    """Maps `read` over blocks (or block indices) in threads, preserving the order."""
+    with ThreadPoolExecutor() as pool:
+        yield from pool.map(read, blocks)
