@@ -1,1 +1,1 @@
-"""One member of the outermost replica axis as a program of its own."""
+"""Compiles one member of the outermost replica axis as a standalone program."""

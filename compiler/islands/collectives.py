@@ -1,10 +1,13 @@
-"""What members of an axis send each other where no mesh connects them, and get back.
+"""Collectives evaluated on the host, for processes that share no device mesh.
 
-A collective of a compiled step becomes a `Crossing`: the operand of one member, on the
-host. `answer` is what the collective means, given the operands of all members. It needs
-NumPy alone, so that whoever connects the members needs no accelerator.
+With `--engine actors`, each member (model replica) of the outermost mesh axis runs in a
+separate process, so XLA cannot execute collectives over that axis. Each member instead
+sends its operand to a coordinator process as a `Contribution`, and the coordinator
+calls `evaluate_collective`. The evaluation uses only NumPy, so the coordinator needs no
+accelerator.
 """
 
+import functools
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -18,14 +21,14 @@ Array = np.ndarray[Any, Any]
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """One member's part in a collective.
+    """One member's input to a collective.
 
     Attributes:
-        kind: The collective.
-        operand: What this member puts in; for an all-to-all and a reduce-scatter
-            `[members, ...]`, a row for each.
-        takes_max: Whether an all-reduce takes the maximum, and not the sum.
-        pairs: Of a collective-permute, the ranks of senders and receivers.
+        kind: HLO name of the collective, e.g. "all-reduce".
+        operand: The member's input. For all-to-all and reduce-scatter its shape is
+            `[num_members, ...]`, and row i is destined for rank i.
+        is_max: Whether an all-reduce computes the maximum instead of the sum.
+        pairs: (source rank, target rank) pairs of a collective-permute.
     """
 
     kind: CollectiveKind
@@ -35,27 +38,32 @@ class Contribution:
 
 
 def evaluate_collective(contributions: Sequence[Contribution]) -> list[Array]:
-    """Returns what each member gets, given the parts of all in the order of ranks.
+    """Evaluates one collective from the contributions of all members.
 
-    An all-reduce adds in this order, so that all get equal bits, and the same ones when
-    it is repeated. Results of an all-gather are `[members, ...]`.
+    Args:
+        contributions: One contribution per member, in rank order. They may differ only
+            in the values of their operands.
+
+    Returns:
+        One result per member, in rank order. All-gather and all-to-all results have
+        shape `[num_members, ...]`, indexed by source rank. Results may alias each other
+        or the operands, so callers must not modify them.
 
     Example:
-        >>> ones, twos = np.ones(2, np.float32), np.full(2, 2, np.float32)
-        >>> answer([Crossing("all-reduce", ones), Crossing("all-reduce", twos)])[0]
-        array([3., 3.], dtype=float32)
+        >>> operands = [np.ones(2), np.full(2, 2.0)]
+        >>> evaluate_collective([Contribution("all-reduce", x) for x in operands])
+        [array([3., 3.]), array([3., 3.])]
         >>> swap = ((0, 1), (1, 0))
-        >>> parts = [
-        ...     Crossing("collective-permute", x, pairs=swap) for x in (ones, twos)
-        ... ]
-        >>> answer(parts)[0]
-        array([2., 2.], dtype=float32)
+        >>> evaluate_collective(
+        ...     [Contribution("collective-permute", x, pairs=swap) for x in operands]
+        ... )
+        [array([2., 2.]), array([1., 1.])]
     """
-    first, operands = contributions[0], [crossing.operand for crossing in contributions]
+    first = contributions[0]
+    operands = [contribution.operand for contribution in contributions]
     if first.kind == "all-reduce":
-        total = operands[0]
-        for operand in operands[1:]:
-            total = np.maximum(total, operand) if first.is_max else total + operand
+        # Reduce in rank order, not arrival order, so that a replay is bit-identical.
+        total = functools.reduce(np.maximum if first.is_max else np.add, operands)
         return [total] * len(operands)
     if first.kind == "all-gather":
         return [np.stack(operands)] * len(operands)
@@ -64,6 +72,7 @@ def evaluate_collective(contributions: Sequence[Contribution]) -> list[Array]:
     if first.kind == "reduce-scatter":
         return list(sum(operands[1:], start=operands[0]))
     assert first.kind == "collective-permute"
+    # As in `lax.ppermute`, a rank that is not the target of any pair receives zeros.
     senders = {receiver: sender for sender, receiver in first.pairs}
     return [
         operands[senders[rank]] if rank in senders else np.zeros_like(operands[rank])

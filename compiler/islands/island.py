@@ -1,21 +1,25 @@
-"""The program of one member, whose exchanges over the outermost axis leave the mesh.
+"""The training step of one member that runs in a separate process.
 
-It has a mesh of its own: the plan's, with one place along the outermost axis. Its state
-is its share of the state over all devices, with the same names and dims.
+A *member* is one model replica along the outermost mesh axis, and its *rank* is its
+index along that axis. An *island* is a member with a private mesh, in which that axis
+has size 1. Its state is its slice of the global state, with the same structure and
+dims. Collectives over the outermost axis go through a callback (see `split_jaxpr`).
 
-A meeting of m of the N members is the step of the same scheme with m members. Only one
-part of the state depends on their number: where each member averages one chunk of a
-vector, it has a residual s of that chunk beside the residual e of what it sends. Before
-and after such a meeting
+Members can fail or be late, so a *group* of only m of the N members may synchronize.
+The group then takes the step of the same scheme planned for m members. Only the error
+feedback state depends on m: in a two-phase compressed mean, each member averages one
+chunk of the vector and keeps a residual s for that chunk, in addition to the residual e
+of the values it sends. Before and after a step in a smaller group,
 
     e[chunk] <- e[chunk] + m s        s <- 0
 
-by which the next mean gets what it is owed.
+so that the next mean still compensates for s although the chunk boundaries move.
 """
 
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -48,27 +52,30 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import resize_members
 
 Batch = Mapping[str, Any]
-Group = tuple[int, ...]  # places along the outermost axis, in order
+Group = tuple[int, ...]  # ranks that synchronize with each other, ascending
 
 
 def needs_sync(plan: Plan, due: DueExchanges) -> bool:
-    """Whether anything crosses the outermost axis in a step with some exchanges."""
+    """Returns whether a step with `due` exchanges uses the outermost axis."""
     axis = plan.axes[0].name
-    # Batch statistics and the weight of a loss cross a tight axis within the gradient.
+    # Batch statistics and loss weights are reduced inside the gradient computation. If
+    # they use the axis, every step synchronizes.
     if any(axis in traffic.axes for traffic in plan.traffic):
         return True
-    names = {each.name for each in plan.exchanges if each.agreement.axis == axis}
+    names = {e.name for e in plan.exchanges if e.agreement.axis == axis}
+    # Negative indices mark local work, such as applying a delayed mean.
     return any(name in names and pattern >= 0 for name, pattern in due)
 
 
 class PendingStep(NamedTuple):
-    """A step as far as a member can take it without knowing whom it meets.
+    """The result of `Island.begin_step`, valid for any group.
 
     Attributes:
-        state: The state before it.
-        batch: The member's examples, on its devices.
-        rank: The member's place along the outermost axis.
-        gradients: None if they depend on the group.
+        state: The member's state before the step.
+        batch: The member's batch shard, on its devices.
+        rank: The member's index along the outermost axis.
+        gradients: Output of the gradient half, or None if it depends on the group and
+            is left to `finish_step`.
     """
 
     state: State
@@ -77,19 +84,28 @@ class PendingStep(NamedTuple):
     gradients: Gradients | None
 
 
+class _Variant(NamedTuple):
+    """A step specialized to one group."""
+
+    halves: StepHalves
+    mixer_shapes: Any  # shapes and shardings of `State.mixers`, the codecs' state
+
+
 class Island:
-    """The compiled steps of a member. It has no state, and can take any place.
+    """The compiled steps of one member, usable for any rank and any group.
+
+    A step is `begin_step` followed by `finish_step`. An island holds no training state.
 
     Args:
-        scheme: The scheme of all members.
-        task: What is trained.
-        plan: Its plan.
-        batch_shapes: Shapes of a global batch of all members.
-        devices: The member's.
+        scheme: The user's training configuration, for all members.
+        task: Model, loss and optimizer.
+        plan: The compiler's plan for `scheme`.
+        batch_shapes: Shapes of the global batch, across all members.
+        devices: This member's devices. Surplus devices are not used.
 
     Attributes:
-        program: Initializes and evaluates the member's state.
-        everybody: The group of all places.
+        program: Single-member program, used to initialize and evaluate the state.
+        full_group: The group of all ranks.
     """
 
     def __init__(
@@ -100,49 +116,54 @@ class Island:
         batch_shapes: BatchShapes,
         devices: Sequence[jax.Device],
     ) -> None:
-        self._axis, *inner = plan.axes
+        self._axis, *inner_axes = plan.axes
         self._plan, self._batch_shapes = plan, batch_shapes
         self.full_group: Group = tuple(range(self._axis.size))
-        sizes = (1, *(axis.size for axis in inner))
+        sizes = (1, *(axis.size for axis in inner_axes))
         names = tuple(axis.name for axis in plan.axes)
         mesh = make_mesh(sizes, names, list(devices)[: math.prod(sizes)])
-        executables = Executables(plan, task, mesh, self._share_batch(1))
-        own = replace(
+        executables = Executables(plan, task, mesh, self._resize_batch(1))
+        member_plan = replace(
             plan,
-            axes=(replace(self._axis, size=1), *inner),
+            axes=(replace(self._axis, size=1), *inner_axes),
             batch=plan.batch // self._axis.size,
         )
-        self.program = Program(scheme, task, own, mesh, executables)
-        self._pieces = StepHalves(plan, task, mesh)
-        self._smaller: dict[Any, tuple[StepHalves, Any]] = {}
-        self._always_meets = needs_sync(plan, frozenset())
-        # On a tight axis dropout goes by rank, as do the delays of inner axes.
-        has_ranks = task.variables is not None and not self._axis.is_loose
-        self._needs_group = self._always_meets or has_ranks or bool(self._pieces.views)
-
-    def begin_step(self, state: State, batch: Batch, rank: int) -> PendingStep:
-        """Takes the part of a step that is the same in every group; donates the state.
-
-        Args:
-            state: The member's.
-            batch: Its share of a batch.
-            rank: Its place.
-        """
-        state = self._start_agreements(state, int(state.step))
-        return self._begin(
-            state, batch, rank, due_exchanges(self._plan, int(state.step))
+        self.program = Program(scheme, task, member_plan, mesh, executables)
+        self._halves = StepHalves(plan, task, mesh)
+        self._variants: dict[Group | int, _Variant] = {}
+        self._gradient_syncs = needs_sync(plan, frozenset())
+        # If replicas are kept identical, dropout is keyed by the rank within the group.
+        # So are the simulated delays of inner axes.
+        uses_rank = task.variables is not None and not self._axis.is_loose
+        self._needs_group = (
+            self._gradient_syncs or uses_rank or bool(self._halves.stale_exchanges)
         )
 
+    def begin_step(self, state: State, batch: Batch, rank: int) -> PendingStep:
+        """Runs the part of a step that does not depend on the group.
+
+        Args:
+            state: The member's state. Its buffers may be donated.
+            batch: The member's shard of the global batch.
+            rank: The member's index along the outermost axis.
+        """
+        step = int(state.step)
+        state = self._start_agreements(state, step)
+        return self._begin(state, batch, rank, due_exchanges(self._plan, step))
+
     def postpone_step(self, pending: PendingStep, step: int) -> PendingStep:
-        """Makes the step of a member that is late into a later one of the others."""
+        """Moves a late member's pending step to the `step` its group has reached."""
         state, start = pending.state, int(pending.state.step)
         for skipped in range(start + 1, step + 1):
             state = self._start_agreements(state, skipped)
-        # Random codecs draw by their count of uses: `randomk` needs the same at all.
+        # Stochastic codecs derive their keys from a use counter. Count the skipped
+        # exchanges too, because `randomk` must pick the same indices on all members.
         mixers = dict(state.mixers)
-        for bound in self._pieces.context.exchanges:
-            if num := bound.exchange.num_due(step) - bound.exchange.num_due(start):
-                mixers[bound.mixer_key] = _add_uses(mixers[bound.mixer_key], num)
+        for bound in self._halves.context.exchanges:
+            if count := bound.exchange.num_due(step) - bound.exchange.num_due(start):
+                mixers[bound.mixer_key] = _advance_use_counters(
+                    mixers[bound.mixer_key], count
+                )
         state = state._replace(step=np.asarray(step, np.int32), mixers=mixers)
         return pending._replace(state=state)
 
@@ -150,52 +171,52 @@ class Island:
         self,
         pending: PendingStep,
         group: Group = (),
-        exchange: CommunicateFn | None = None,
+        communicate: CommunicateFn | None = None,
     ) -> tuple[State, Metrics]:
-        """Returns the state after a step, and its losses, as `Program.step` does.
+        """Completes a step, synchronizing with `group` if the plan requires it.
 
         Args:
-            pending: The step. If `exchange` raises, it can be finished again.
-            group: The places that meet, if the step has a meeting.
-            exchange: Sends the member's parts of collectives, and returns what it gets.
+            pending: Result of `begin_step`. It stays valid if `communicate` raises, so
+                the step can be retried with another group.
+            group: Ranks that synchronize, including this member's.
+            communicate: Performs the collectives over the outermost axis. Like `group`,
+                it is ignored in a purely local step.
+
+        Returns:
+            The new state and the step's metrics, as from `Program.step`.
         """
         state, step = pending.state, int(pending.state.step)
         if not needs_sync(self._plan, due_exchanges(self._plan, step)):
-            group = self.full_group
-        # By the group's own plan: fewer members have a shorter cycle of partners.
-        due = due_exchanges(self._find_plan(group), step)
-        arrays, metrics = self._finish(pending, due, group, exchange)
-        mean, average = state.average, self.program.executables.average
-        if average is not None:
-            mean = average.update(mean, arrays.params, step + 1)
-        return State(np.asarray(step + 1, np.int32), *arrays, mean), metrics
+            group, communicate = self.full_group, None
+        # Use the group's plan, since fewer members have a shorter gossip cycle.
+        due = due_exchanges(self._get_variant(group).halves.context.plan, step)
+        arrays, metrics = self._finish(pending, due, group, communicate)
+        average, averager = state.average, self.program.executables.average
+        if averager is not None:
+            average = averager.update(average, arrays.params, step + 1)
+        return State(np.asarray(step + 1, np.int32), *arrays, average), metrics
 
     def warm_up(self, batch: Batch, groups: Sequence[Group]) -> None:
-        """Compiles all steps for some groups, by meeting copies of oneself."""
+        """Compiles every distinct step for `groups` by running it on a dummy state."""
         state = self.program.init(jax.random.key(0))
         for group in groups:
-
-            def echo(
-                _: bool, parts: Sequence[Contribution], g: Group = group
-            ) -> list[Array]:
-                return [evaluate_collective([part] * len(g))[0] for part in parts]
-
-            for due in distinct_due_exchanges(self._find_plan(group)):
+            loopback = partial(_loop_back, len(group))
+            plan = self._get_variant(group).halves.context.plan
+            for due in distinct_due_exchanges(plan):
                 pending = self._begin(state, batch, group[0], due)
-                arrays, _ = self._finish(pending, due, group, echo)
+                if needs_sync(self._plan, due):
+                    arrays, _ = self._finish(pending, due, group, loopback)
+                else:
+                    arrays, _ = self._finish(pending, due, self.full_group, None)
                 state = State(state.step, *arrays, state.average)
 
-    def _find_plan(self, group: Group) -> Plan:
-        if group == self.full_group:
-            return self._plan
-        return self._build_smaller(group)[0].context.plan
-
     def _start_agreements(self, state: State, step: int) -> State:
-        begun = find_starting_exchanges(self._plan, step)
-        if not begun:
+        """Initializes the state of exchanges whose schedule phase starts at `step`."""
+        starting = find_starting_exchanges(self._plan, step)
+        if not starting:
             return state
         arrays = self.program.executables.start_agreements(
-            StateArrays(*state[1:-1]), begun
+            StateArrays(*state[1:-1]), starting
         )
         return State(state.step, *arrays, state.average)
 
@@ -206,8 +227,8 @@ class Island:
         # Too many steps in flight deadlock XLA on CPUs; see `Program`.
         jax.block_until_ready(state.params)
         if not self._needs_group:
-            differentiate = self._pieces.differentiate(due)
-            gradients = differentiate(rank, None, StateArrays(*state[1:-1]), batch)
+            gradient_fn = self._halves.gradient_fn(due)
+            gradients = gradient_fn(rank, None, StateArrays(*state[1:-1]), batch)
         return PendingStep(state, batch, rank, gradients)
 
     def _finish(
@@ -215,49 +236,50 @@ class Island:
         pending: PendingStep,
         due: DueExchanges,
         group: Group,
-        exchange: CommunicateFn | None,
+        communicate: CommunicateFn | None,
     ) -> tuple[StateArrays, Metrics]:
-        meets = needs_sync(self._plan, due)
-        group = group if meets else self.full_group
-        arrays, pieces = StateArrays(*pending.state[1:-1]), self._pieces
+        arrays = StateArrays(*pending.state[1:-1])
+        halves, mixer_shapes = self._get_variant(group)
         group_rank, size = group.index(pending.rank), len(group)
         if group != self.full_group:
-            pieces, shapes = self._build_smaller(group)
-            arrays = self._fold_residuals(arrays, shapes, pending.rank, size)
-        # What crosses within the gradient is never the last of a step.
-        early: CommunicateFn | None = None
-        if exchange is not None and self._always_meets:
-            early = lambda is_last, parts: exchange(False, parts)  # noqa: E731
-        metrics, gradients, variables = pending.gradients or pieces.differentiate(due)(
-            group_rank, early, arrays, pending.batch
+            arrays = self._fold_residuals(arrays, mixer_shapes, pending.rank, size)
+
+        # The update half follows, so no collective of the gradient half is the last.
+        communicate_early: CommunicateFn | None = None
+        if communicate is not None and self._gradient_syncs:
+            communicate_early = lambda _, parts: communicate(False, parts)  # noqa: E731
+        metrics, gradients, variables = pending.gradients or halves.gradient_fn(due)(
+            group_rank, communicate_early, arrays, pending.batch
         )
         arrays = arrays._replace(variables=variables)
-        arrays = pieces.update(due)(
-            group_rank, exchange if meets else None, arrays, gradients
-        )
+        arrays = halves.update_fn(due)(group_rank, communicate, arrays, gradients)
+
+        # Between steps, the state always has the shapes of the full group.
         if group != self.full_group:
-            shapes = self.program.executables.arrays.mixers
-            arrays = self._fold_residuals(arrays, shapes, group_rank, size)
+            mixer_shapes = self._get_variant(self.full_group).mixer_shapes
+            arrays = self._fold_residuals(arrays, mixer_shapes, group_rank, size)
         return arrays, metrics
 
-    def _build_smaller(self, group: Group) -> tuple[StepHalves, Any]:
-        """Returns the steps of a smaller group, and the shapes of its mixers' state."""
-        program, exchanges = self.program, self._pieces.context.exchanges
-        # Only its size matters, unless places have weights.
+    def _get_variant(self, group: Group) -> _Variant:
+        """Returns the step specialized to `group`, planning it on first use."""
+        if group == self.full_group:
+            return _Variant(self._halves, self.program.executables.arrays.mixers)
+        program, exchanges = self.program, self._halves.context.exchanges
+        # Groups of equal size share a variant, unless the mean weights ranks unequally.
         key = group if any(bound.wire.weights for bound in exchanges) else len(group)
-        if key not in self._smaller:
+        if key not in self._variants:
             scheme, task = resize_members(program.scheme, len(group)), program.task
             if examples := task.site_examples:
-                task = task._replace(site_examples=tuple(examples[p] for p in group))
-            plan = plan_scheme(scheme, task, self._share_batch(len(group)))
-            pieces = StepHalves(plan, task, program.mesh)
-            shapes, specs = lower(pieces.context).shapes(), pieces.context.specs.state
+                task = task._replace(site_examples=tuple(examples[r] for r in group))
+            plan = plan_scheme(scheme, task, self._resize_batch(len(group)))
+            halves = StepHalves(plan, task, program.mesh)
+            shapes, specs = lower(halves.context).shapes(), halves.context.specs.state
             mixers = add_shardings(shapes.mixers, specs.mixers, program.mesh)
-            self._smaller[key] = pieces, mixers
-        return self._smaller[key]
+            self._variants[key] = _Variant(halves, mixers)
+        return self._variants[key]
 
-    def _share_batch(self, num_members: int) -> BatchShapes:
-        """Returns the shapes of the examples of some members."""
+    def _resize_batch(self, num_members: int) -> BatchShapes:
+        """Returns the shapes of a batch made of `num_members` batch shards."""
         return {
             name: jax.ShapeDtypeStruct(
                 (shape.shape[0] // self._axis.size * num_members, *shape.shape[1:]),
@@ -269,25 +291,29 @@ class Island:
     def _fold_residuals(
         self, arrays: StateArrays, shapes: Any, chunk: int, size: int
     ) -> StateArrays:
-        """Adds s to its chunk of e, and gives both the shapes of another group."""
+        """Folds residual s into e and resizes both; see the module docstring.
 
-        def fold(state: Any, like: Any) -> Any:
+        Args:
+            arrays: State in which `FeedbackState.worker` is e and `.server` is s.
+            shapes: Shapes and shardings that `arrays.mixers` should have afterwards.
+            chunk: Index of the chunk that s currently belongs to.
+            size: Number of members in the smaller group, m.
+        """
+
+        def fold(state: Any, target: Any) -> Any:
             if not isinstance(state, FeedbackState) or state.worker is None:
                 return state
             # The vector is padded to whole chunks, so its length changes, too.
-            old, new = state.worker.shape[-1], like.worker.shape[-1]
-            worker = np.zeros(
-                (*like.worker.shape[:-1], max(old, new)), like.worker.dtype
-            )
-            worker[..., :old] = state.worker
+            *device_dims, new_length = target.worker.shape
+            old_length, dtype = state.worker.shape[-1], target.worker.dtype
+            e = np.zeros((*device_dims, max(old_length, new_length)), dtype)
+            e[..., :old_length] = state.worker
             if state.server is not None:
                 start, stop = (n * state.server.shape[-1] for n in (chunk, chunk + 1))
-                worker[..., start:stop] += size * np.asarray(state.server)
-            server = None
-            if like.server is not None:
-                server = np.zeros(like.server.shape, like.server.dtype)
-            placed = jax.device_put((worker[..., :new], server), like.worker.sharding)
-            return state._replace(worker=placed[0], server=placed[1])
+                e[..., start:stop] += size * np.asarray(state.server)
+            s = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), target.server)
+            e, s = jax.device_put((e[..., :new_length], s), target.worker.sharding)
+            return state._replace(worker=e, server=s)
 
         folded = {
             key: jax.tree.map(
@@ -299,8 +325,13 @@ class Island:
         return arrays._replace(mixers=arrays.mixers | folded)
 
 
-def _add_uses(state: Any, num: int) -> Any:
-    """Returns the state of a mixer that has counted some more exchanges."""
+def _advance_use_counters(state: Any, count: int) -> Any:
+    """Adds `count` to every `uses` field in a pytree of codec state."""
     return jax.tree.map_with_path(
-        lambda path, leaf: leaf + num if str(path[-1]) == ".uses" else leaf, state
+        lambda path, leaf: leaf + count if str(path[-1]) == ".uses" else leaf, state
     )
+
+
+def _loop_back(size: int, is_last: bool, parts: Sequence[Contribution]) -> list[Array]:
+    """Evaluates collectives as if `size` members had all contributed `parts`."""
+    return [evaluate_collective([part] * size)[0] for part in parts]

@@ -1,27 +1,27 @@
-"""A real server: it has the only model, and members push gradients when they have them.
+"""Wire format and update rule of the parameter server of `--engine actors`.
 
-A member reads the parameters r, and pushes the gradient g of its examples at r:
+The server holds the only parameters x and optimizer state. A member (worker process)
+pulls parameters r, computes the gradient g of its batch shard at r, and pushes it
+through a codec C with error feedback e:
 
     p = C(g + e)        e <- g + e - p
 
-Under `asynchronous`, `stale_synchronous` and `hogwild` each push is an update. With N
-members, and tau the updates since r was read, over N:
+Under `asynchronous`, `stale_synchronous` and `hogwild`, every push is one update. With
+N members, and staleness tau = (updates since r was pulled) / N:
 
     damped:  p <- p / max(tau, 1)
     dc:      p <- p + strength p p (x - r)
-    x <- x + (the optimizer's update for p) / N
+    x <- x + optimizer_update(p) / N
 
-The update is divided and not the gradient, whose scale Adam would undo. N updates are a
-step of the optimizer's schedules. Under `synchronous` an update is that for the mean of
-a step's pushes, and is not divided. Batch statistics move towards those of the members
-by the same weight; counters advance as the member's have.
+N such updates count as one step of the optimizer's schedules. Under `synchronous`, one
+undivided update is made from the mean of a step's pushes.
 
-Cost: a push is one payload, a pull the parameters that are trained, uncompressed; both
-carry the model's other variables. The server keeps what each member has read.
-Special cases: N pushes at the same r under plain `sgd` are one synchronous step.
-Pitfalls: momenta decay with each update, so N times as often as on a mesh.
+Cost: a push is one compressed gradient, and a pull is the uncompressed trainable
+parameters. Both include the non-parameter variables. The server retains r per member.
+Special cases: N pushes at the same r under plain `sgd` equal one synchronous step.
+Pitfalls: momentum decays on every update, which is N times as often as on a mesh.
 
-References: those of the rules, in `compiler/exchange/consistency/`.
+References: see the individual rules in `compiler/exchange/consistency/`.
 """
 
 from collections.abc import Callable, Sequence
@@ -62,9 +62,11 @@ from diamond.dsl.vocabulary.members import (
     replace_outer_replicas,
 )
 
+# `hogwild` pulls the model in several chunks, so that reads interleave with updates.
 NUM_HOGWILD_CHUNKS = 4
 
-# An optimizer that changes nothing, and whose state is the last gradient.
+# A no-op optimizer that stores the gradient as its state. It lets a worker reuse the
+# ordinary training step to compute gradients.
 KEEP_GRADIENT = optax.GradientTransformation(
     optax.tree.zeros_like,
     lambda gradients, state, params=None: (optax.tree.zeros_like(gradients), gradients),
@@ -72,139 +74,148 @@ KEEP_GRADIENT = optax.GradientTransformation(
 
 
 class Push(NamedTuple):
-    """A member's gradient as the server has it.
+    """A gradient received by the server.
 
     Attributes:
-        arrays: What was sent; see `Traffic.encode`.
-        read: The model's leaves as the member has read them.
-        age: Steps since then: updates over the updates of a step.
-        rank: The member's.
+        arrays: The message payload, from `WireFormat.encode`.
+        pulled: The model's leaves at the time of the member's first pull.
+        staleness: Steps since that pull, possibly fractional (tau).
+        rank: The member's index along the outermost mesh axis.
     """
 
     arrays: Sequence[Any]
-    read: Sequence[Any]
-    age: float
+    pulled: Sequence[Any]
+    staleness: float
     rank: int
 
 
 class WireFormat:
-    """What crosses between a member and the server.
+    """Encodes pushes and lays out pulls.
 
-    A model is a list of leaves here: its parameters, then its other variables.
+    The model is treated as a flat list of leaves: the parameters, followed by
+    non-parameter variables such as batch statistics.
 
     Attributes:
-        shards: The indices of the leaves of each pull. Under `hogwild` there are
-            several, between which the server goes on updating.
-        push_bytes: Bytes of a push.
-        pull_bytes: Bytes of all pulls for one gradient.
+        pull_chunks: Leaf indices for each pull message. There is a single chunk except
+            under `hogwild`. Frozen parameters are in no chunk.
+        push_bytes: Payload size of one push.
+        pull_bytes: Total payload size of the pulls for one gradient.
     """
 
     def __init__(self, scheme: Scheme, plan: Plan) -> None:
-        block, tensors = find_outer_replicas(scheme), plan.tensors
-        self._codec = codec = make_codec(block.compression)
+        replicas, tensors = find_outer_replicas(scheme), plan.tensors
+        self._codec = codec = make_codec(replicas.compression)
         self._shapes = [jax.ShapeDtypeStruct(t.shape, t.dtype) for t in tensors]
+        # Gradients that the codec skips are sent as they are. All others are packed
+        # into one flat bucket and compressed together.
         sent = frozenset(i for i, tensor in enumerate(tensors) if tensor.needs_gradient)
-        exclude = getattr(block.compression, "exclude", ())
-        skipped = sent if codec.is_exact else find_uncompressed(tensors, codec, exclude)
-        self._plain, self._coded = sent.intersection(skipped), sent.difference(skipped)
-        shapes = tuple(tensors[index].shape for index in sorted(self._coded))
+        exclude = getattr(replicas.compression, "exclude", ())
+        raw = sent if codec.is_exact else find_uncompressed(tensors, codec, exclude)
+        self._raw, self._compressed = sent.intersection(raw), sent.difference(raw)
+        shapes = tuple(tensors[index].shape for index in sorted(self._compressed))
         self._bucket = make_bucket(shapes, block=codec.block)
-        self._seed = mesh_wire(block.axis, 1, seed=plan.seed).seed_for(Stream.ROUNDING)
-        form, _ = jax.eval_shape(self._encode, self._shapes, None, 0)
-        self._form: Any = jax.tree.structure(form)
+        self._seed = mesh_wire(replicas.axis, 1, seed=plan.seed).seed_for(
+            Stream.ROUNDING
+        )
+        encoded, _ = jax.eval_shape(self._encode, self._shapes, None, 0)
+        self._treedef: Any = jax.tree.structure(encoded)
 
-        num = NUM_HOGWILD_CHUNKS if isinstance(block.consistency, Hogwild) else 1
+        count = NUM_HOGWILD_CHUNKS if isinstance(replicas.consistency, Hogwild) else 1
         self.pull_chunks = [
-            [i for i in range(chunk, len(tensors), num) if tensors[i].is_updated]
-            for chunk in range(num)
+            [i for i in range(chunk, len(tensors), count) if tensors[i].is_updated]
+            for chunk in range(count)
         ]
         self.pull_chunks[0] += range(len(tensors), len(tensors) + len(plan.variables))
-        self.push_bytes = _count_bytes([*jax.tree.leaves(form), *plan.variables])
+        self.push_bytes = _count_bytes([*jax.tree.leaves(encoded), *plan.variables])
         trained = [tensor for tensor in tensors if tensor.is_updated]
         self.pull_bytes = _count_bytes([*trained, *plan.variables])
 
     def init_residual(self) -> Any:
-        """Returns e before a member's first push; None without feedback."""
-        if not (self._codec.feedback and self._coded):
+        """Returns the zero error feedback residual, or None if the codec uses none."""
+        if not (self._codec.feedback and self._compressed):
             return None
         return np.zeros(self._bucket.elements, self._shapes[0].dtype)
 
     def encode(
         self, gradients: Tree, variables: Tree, residual: Any, shard_id: Any
     ) -> tuple[Leaves, Any]:
-        """Returns the arrays of a push, and the new residual.
+        """Compresses a gradient for sending.
 
         Args:
-            gradients: Like the parameters.
-            variables: The model's other variables, after it has computed the loss.
-            residual: e.
-            shard_id: The number of the examples, by which random codecs draw.
+            gradients: Pytree with the structure of the parameters.
+            variables: Non-parameter variables after the forward pass.
+            residual: Error feedback residual from `init_residual` or the previous call.
+            shard_id: Id of the batch shard, which seeds stochastic rounding.
+
+        Returns:
+            The flat list of arrays to send, and the new residual.
         """
-        form, residual = self._encode(jax.tree.leaves(gradients), residual, shard_id)
-        return jax.tree.leaves((form, variables)), residual
+        encoded, residual = self._encode(jax.tree.leaves(gradients), residual, shard_id)
+        return jax.tree.leaves((encoded, variables)), residual
 
     def decode(self, arrays: Sequence[Any]) -> tuple[Leaves, Leaves]:
-        """Returns the gradients of a push, 0 for frozen tensors, and its variables."""
-        num = self._form.num_leaves
-        payload, gradients = jax.tree.unflatten(self._form, arrays[:num])
-        if self._coded:
+        """Returns the gradient leaves (zero if frozen) and variables of a push."""
+        num_encoded = self._treedef.num_leaves
+        payload, gradients = jax.tree.unflatten(self._treedef, arrays[:num_encoded])
+        if self._compressed:
             vector = self._codec.decode(payload, self._shapes[0].dtype)
-            indices = sorted(self._coded)
-            for i, leaf in zip(
-                indices, unpack(vector, self._bucket, indices), strict=True
-            ):
+            indices = sorted(self._compressed)
+            leaves = unpack(vector, self._bucket, indices)
+            for i, leaf in zip(indices, leaves, strict=True):
                 gradients[i] = leaf
         pairs = zip(gradients, self._shapes, strict=True)
         gradients = [jnp.zeros_like(shape) if g is None else g for g, shape in pairs]
-        return gradients, list(arrays[num:])
+        return gradients, list(arrays[num_encoded:])
 
     def _encode(
         self, gradients: Leaves, residual: Any, shard_id: Any
     ) -> tuple[Any, Any]:
         payload = None
-        if self._coded:
+        if self._compressed:
             payload, residual = encode_with_residual(
-                pack(select_leaves(gradients, self._coded), self._bucket),
+                pack(select_leaves(gradients, self._compressed), self._bucket),
                 residual,
                 with_block_counts(self._codec, block_counts(self._codec, self._bucket)),
                 make_key(self._seed, shard_id, 0),
             )
-        return (payload, select_leaves(gradients, self._plain)), residual
+        return (payload, select_leaves(gradients, self._raw)), residual
 
 
 def describe_pushes(scheme: Scheme, plan: Plan) -> str:
-    """Says what crosses to a real server; "" for a scheme that has none."""
+    """Describes server traffic for `diamondc explain`; "" if there is no server."""
     if not plan.axes or plan.axes[0].strategy is not None:
         return ""
-    block = find_outer_replicas(scheme)
-    if not needs_server(block) or type(block.compression) not in CODECS:
+    replicas = find_outer_replicas(scheme)
+    if not needs_server(replicas) or type(replicas.compression) not in CODECS:
         return ""
     wire_format = WireFormat(scheme, plan)
     return (
-        f"with --engine actors, a real server replaces all that crosses {block.axis}; "
-        "for each gradient\n"
+        "with --engine actors, a real server replaces all that crosses "
+        f"{replicas.axis}; for each gradient\n"
         f"  pushed to the server  {wire_format.push_bytes:,} B\n"
         f"  pulled from it        {wire_format.pull_bytes:,} B"
     )
 
 
-def plan_worker(scheme: Scheme, task: Task, batch_shapes: BatchShapes) -> Plan:
-    """Returns the plan of members that compute gradients, and never meet each other."""
-    outermost, *inner = scheme.mesh
-    # Under `local` nothing but the exchange crosses the axis, and that is taken out.
-    apart = Replicas(outermost.name, consistency=Local(every=1))
-    mesh = (replace(outermost, size=count_batch_shards(scheme)), *inner)
-    scheme = replace(replace_outer_replicas(scheme, apart), mesh=mesh)
-    plan = plan_scheme(scheme, task, batch_shapes)
-    inside = tuple(e for e in plan.exchanges if e.agreement.axis != outermost.name)
-    return replace(plan, exchanges=inside, clip=None, average_decay=None)
-
-
 def build_worker(
     scheme: Scheme, task: Task, batch_shapes: BatchShapes, devices: Sequence[jax.Device]
 ) -> Island:
-    """Returns an island whose step leaves its gradient as the optimizer's state."""
-    plan = plan_worker(scheme, task, batch_shapes)
+    """Builds a single-member program that only computes gradients.
+
+    Its step never communicates over the outermost axis, leaves the parameters
+    unchanged, and returns the gradient in `state.optimizer`. The arguments are as for
+    `Island`.
+    """
+    outermost, *inner = scheme.mesh
+    # Plan with `local`, whose only communication over the axis is the parameter
+    # exchange, and then remove that exchange.
+    independent = Replicas(outermost.name, consistency=Local(every=1))
+    mesh = (replace(outermost, size=count_batch_shards(scheme)), *inner)
+    worker_scheme = replace(replace_outer_replicas(scheme, independent), mesh=mesh)
+    plan = plan_scheme(worker_scheme, task, batch_shapes)
+    exchanges = tuple(e for e in plan.exchanges if e.agreement.axis != outermost.name)
+    # Clipping and parameter averaging happen on the server.
+    plan = replace(plan, exchanges=exchanges, clip=None, average_decay=None)
     task = task._replace(optimizer=KEEP_GRADIENT)
     return Island(scheme, task, plan, batch_shapes, devices)
 
@@ -212,37 +223,45 @@ def build_worker(
 def make_update(
     scheme: Scheme, task: Task, plan: Plan, wire_format: WireFormat
 ) -> Callable[[StateArrays, Sequence[Push], Any], StateArrays]:
-    """Returns (the server's state, pushes, steps so far) -> its next state."""
-    block, size = find_outer_replicas(scheme), scheme.mesh[0].size
-    rule: Any = block.consistency
+    """Builds the server's update rule, as given in the module docstring.
+
+    Returns:
+        A jittable function `(state, pushes, step) -> state`. `pushes` are averaged into
+        one update, and `step` is the position in the optimizer's schedules.
+    """
+    replicas, size = find_outer_replicas(scheme), scheme.mesh[0].size
+    rule: Any = replicas.consistency
     weight = 1 / size if isinstance(rule, STALE_RULES) else 1.0
     compensation = getattr(rule, "compensation", "none")
-    are_read = [tensor.needs_gradient for tensor in plan.tensors]
-    optimizer = with_clipping(task.optimizer, scheme.train.clip, (), are_read)
-    factors = np.ones(size)
-    if getattr(block.centralization, "weights", "equal") == "examples":
-        factors = size * np.array(task.site_examples) / sum(task.site_examples)
+    has_gradient = [tensor.needs_gradient for tensor in plan.tensors]
+    optimizer = with_clipping(task.optimizer, scheme.train.clip, (), has_gradient)
+    rank_weights = np.ones(size)
+    if getattr(replicas.centralization, "weights", "equal") == "examples":
+        rank_weights = size * np.array(task.site_examples) / sum(task.site_examples)
 
-    def correct(g: jax.Array, x: jax.Array, read: jax.Array, push: Push) -> jax.Array:
+    def correct(g: jax.Array, x: jax.Array, r: jax.Array, push: Push) -> jax.Array:
+        """Applies staleness compensation and the member's weight to one leaf."""
         if compensation == "damped":
-            g = g / jnp.maximum(push.age, 1).astype(g.dtype)
+            g = g / jnp.maximum(push.staleness, 1).astype(g.dtype)
         if compensation == "dc":
-            g = g + rule.strength * g * g * (x - read)
-        return g * jnp.asarray(factors, g.dtype)[push.rank]
+            g = g + rule.strength * g * g * (x - r)
+        return g * jnp.asarray(rank_weights, g.dtype)[push.rank]
 
-    def move(value: jax.Array, read: jax.Array, *pushed: jax.Array) -> jax.Array:
+    def merge(value: jax.Array, r: jax.Array, *pushed: jax.Array) -> jax.Array:
+        """Merges the members' values of a non-parameter variable into the server's."""
+        # Counters advance by the member's increment. Batch statistics move towards the
+        # members' mean, with the same weight as the parameter update.
         if not jnp.issubdtype(value.dtype, jnp.floating):
-            return value + (pushed[0] - read)
+            return value + (pushed[0] - r)
         return value + weight * (sum(pushed) / len(pushed) - value)
 
     def update(state: StateArrays, pushes: Sequence[Push], step: Any) -> StateArrays:
         x, tree = jax.tree.flatten(state.params)
-        gradients, pushed = zip(
-            *(wire_format.decode(p.arrays) for p in pushes), strict=True
-        )
+        decoded = [wire_format.decode(push.arrays) for push in pushes]
+        gradients, pushed = zip(*decoded, strict=True)
         pairs = list(zip(gradients, pushes, strict=True))
         mean = [
-            sum(correct(g[i], x[i], push.read[i], push) for g, push in pairs)
+            sum(correct(g[i], x[i], push.pulled[i], push) for g, push in pairs)
             / len(pairs)
             for i in range(len(x))
         ]
@@ -251,9 +270,10 @@ def make_update(
             set_schedule_step(state.optimizer, step),
             state.params,
         )
+        # Scale the update rather than the gradient, whose scale Adam would undo.
         params = optax.apply_updates(state.params, optax.tree.scale(weight, updates))
         values, tree = jax.tree.flatten(state.variables)
-        variables = map(move, values, pushes[0].read[len(x) :], *pushed)
+        variables = map(merge, values, pushes[0].pulled[len(x) :], *pushed)
         return StateArrays(
             params, opt_state, {}, {}, jax.tree.unflatten(tree, variables)
         )
@@ -262,16 +282,17 @@ def make_update(
 
 
 def set_schedule_step(opt_state: Tree, step: Any) -> Tree:
-    """Returns an optimizer's state at another step of its schedules.
+    """Sets the count of every `ScaleByScheduleState` in `opt_state` to `step`.
 
-    Schedules go by examples, of which an update has fewer than a step of all members.
+    Schedules follow the number of examples consumed. Optax's own count would run ahead
+    whenever an update covers less than a global batch.
     """
 
     def has_schedule(node: Any) -> bool:
         return isinstance(node, optax.ScaleByScheduleState)
 
     return jax.tree.map(
-        # The product keeps the count's shape and sharding.
+        # Adding to `count * 0` preserves the count's shape and sharding.
         lambda node: (
             node._replace(count=node.count * 0 + step) if has_schedule(node) else node
         ),

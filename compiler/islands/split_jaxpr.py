@@ -1,20 +1,23 @@
-"""Cuts a traced step at its collectives over one mesh axis.
+"""Splits a jaxpr at its collectives over one mesh axis.
 
-    step(x) = piece 0 -> collectives -> piece 1 -> collectives -> ... -> piece K
+    f(x) = segment 0 -> collectives -> segment 1 -> collectives -> ... -> segment K
 
-Piece 0 needs no result of a collective, piece 1 that of one, and so on. Collectives
-between two pieces do not depend on each other, so they cross together. A step that was
-written for a mesh so runs where its members have no mesh in common, and no exchange is
-written a second time.
+Each segment is compiled separately, and a Python callback performs the collectives in
+between. A training step written for a single mesh can therefore run with each member
+(index along the axis) in a separate process, without a second implementation of any
+algorithm. Collectives over the other axes stay inside the segments.
 
-A value inside a step belongs to one device. Between two pieces it is an array with a
-leading dim for each mesh axis along which it varies. Along the others it is equal, so
-it crosses once for all their devices.
+An equation goes to segment k if the longest chain of collectives it depends on has
+length k. The collectives between two segments are thus independent of each other and
+need only one round trip.
+
+Values in the jaxpr are per-device. Between segments, a value is a global array with one
+leading *device dim* for each mesh axis along which it varies. It is replicated along
+the remaining axes, and so is sent only once for all of their devices.
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -27,10 +30,11 @@ from diamond.compiler.islands.collectives import Array, Contribution
 from diamond.compiler.plan import CollectiveKind
 from diamond.compiler.step.state import add_dims, drop_dims
 
-# (whether these are a step's last collectives, a member's parts) -> what it gets.
+# Sends one member's contributions to a batch of collectives and blocks until it has the
+# result of each. The flag is true for the last batch of a step.
 CommunicateFn = Callable[[bool, Sequence[Contribution]], Sequence[Array]]
 
-_KINDS: dict[str, CollectiveKind] = {
+_COLLECTIVE_KINDS: dict[str, CollectiveKind] = {
     "psum": "all-reduce",
     "pmax": "all-reduce",
     "all_gather": "all-gather",
@@ -38,168 +42,151 @@ _KINDS: dict[str, CollectiveKind] = {
     "reduce_scatter": "reduce-scatter",
     "ppermute": "collective-permute",
 }
-# Their results are equal on all devices of their axes.
-_POOLING = {"psum", "pmax", "all_gather"}
+# Primitives whose result is replicated along the axes they communicate over.
+_REPLICATING_PRIMITIVES = {"psum", "pmax", "all_gather"}
 
 
 class Segment(NamedTuple):
-    """What a member computes between two meetings.
+    """A compiled part of the jaxpr, and the collectives that follow it.
 
     Attributes:
-        run: Values of `inputs` -> values of `kept`, then of `sent`.
-        inputs: What it reads.
-        kept: What later pieces read of it.
-        sent: What crosses after it.
-        collectives: How that crosses.
+        run: Maps the values of `inputs` to the values of `live_outputs + operands`.
+            The final segment returns the jaxpr's outputs instead.
+        inputs: Variables that the segment reads but does not define.
+        live_outputs: Variables defined here and needed by later segments.
+        operands: Distinct inputs of `collectives`.
+        collectives: Collective equations to perform after the segment.
     """
 
-    run: Callable[..., Sequence[Any]]
+    run: Callable[..., Sequence[jax.Array]]
     inputs: Sequence[Var]
-    kept: Sequence[Var] = ()
-    sent: Sequence[Var] = ()
+    live_outputs: Sequence[Var] = ()
+    operands: Sequence[Var] = ()
     collectives: Sequence[JaxprEqn] = ()
 
 
 class SplitJaxpr:
-    """A step in pieces, each of which is compiled on first use.
+    """A per-device jaxpr that runs as a sequence of lazily compiled segments.
 
     Args:
-        body: What one device does, traced.
-        constants: The values of its constants.
-        in_specs: The specs of its arguments.
-        out_specs: The specs of its results.
-        axis: The axis at whose collectives it is cut.
-        mesh: The devices of one member, where that axis has the size 1.
-        num_donated: How many arguments, from the first, are donated if nothing crosses.
+        body: The per-device computation, as it would appear inside `shard_map`.
+        constants: Values of `body.constvars`.
+        in_specs: One partition spec per input of `body`.
+        out_specs: One partition spec per output of `body`.
+        axis: Name of the mesh axis whose collectives are moved to the host.
+        mesh: Device mesh of one member, in which `axis` has size 1.
+        num_donated: Number of leading inputs to donate. Ignored if `body` has
+            collectives over `axis`, so that a failed communication can be retried.
 
     Raises:
-        ValueError: If a collective over the axis stands within a loop or a branch.
+        ValueError: If a collective over `axis` is nested in a loop or a branch.
     """
 
     def __init__(
         self,
         body: Jaxpr,
         constants: Sequence[Any],
+        *,
         in_specs: Sequence[PartitionSpec],
         out_specs: Sequence[PartitionSpec],
         axis: str,
         mesh: Mesh,
-        num_donated: int = 0,
+        num_donated: int,
     ) -> None:
         self._body, self._axis, self._mesh = body, axis, mesh
-        self._arguments = dict(zip(body.invars, in_specs, strict=True))
+        self._in_specs = dict(zip(body.invars, in_specs, strict=True))
         self._constants = dict(zip(body.constvars, constants, strict=True))
-        self._ranks: list[Var] = []
-        self._varying = self._find_varying_axes()
-        computed, crossing = self._sort_equations()
-        self._pieces = [
-            self._make_piece(computed, crossing, level)
-            for level in range(len(crossing))
-        ]
-        equations = computed[len(crossing)]
-        inputs = _find_inputs(equations, body.outvars)
+        self._rank_vars: list[Var] = []  # outputs of `axis_index(axis)`
+        self._varying_axes = self._find_varying_axes()
+        local, collectives = self._group_by_depth()
+
+        final_equations = local[len(collectives)]
+        inputs = _find_free_vars(final_equations, body.outvars)
         donated: tuple[int, ...] = ()
-        if not crossing:
-            inputs = [*body.invars, *(v for v in inputs if v not in self._arguments)]
+        if not collectives:
+            # Donation is positional, so the jaxpr's inputs must come first, in order.
+            inputs = [*body.invars, *(v for v in inputs if v not in self._in_specs)]
             donated = tuple(range(num_donated))
-        run = self._compile(equations, inputs, body.outvars, out_specs, donated)
-        self._pieces.append(Segment(run, inputs))
+        run = self._compile(final_equations, inputs, body.outvars, out_specs, donated)
+        self._segments = [Segment(run, inputs)]
+
+        # Build backwards, so that each segment returns only values that are read later.
+        live = set(inputs)
+        for depth in reversed(range(len(collectives))):
+            outputs = [v for eqn in local[depth] for v in eqn.outvars if v in live]
+            operands = _find_free_vars(collectives[depth], ())
+            inputs = _find_free_vars(local[depth], operands)
+            run = self._compile(local[depth], inputs, [*outputs, *operands])
+            segment = Segment(run, inputs, outputs, operands, collectives[depth])
+            self._segments.insert(0, segment)
+            live.update(inputs)
 
     def __call__(
-        self, arguments: Sequence[Any], rank: int, exchange: CommunicateFn | None
-    ) -> Sequence[Any]:
-        """Takes the step.
-
-        Where something crosses, the arguments are not donated: if an exchange fails,
-        the step can be taken again.
+        self, arguments: Sequence[Any], rank: int, communicate: CommunicateFn | None
+    ) -> Sequence[jax.Array]:
+        """Runs the jaxpr and returns its outputs as global arrays.
 
         Args:
-            arguments: Global arrays on the member's devices.
-            rank: The member's rank along the axis.
-            exchange: What this member puts into collectives -> what it gets; None in a
-                step without a meeting.
+            arguments: One global array on the member's mesh per input of the jaxpr.
+            rank: The value of `axis_index` along the split axis.
+            communicate: Performs the collectives. May be None if there are none.
         """
-        values = self._constants | dict.fromkeys(self._ranks, np.int32(rank))
-        values |= zip(self._arguments, arguments, strict=True)
-        *before, last = self._pieces
-        if exchange is not None and not before:
-            # A member that is alone may have nothing to send, and still has to come.
-            exchange(True, [])
-        for piece in before:
-            assert exchange is not None
-            results = piece.run(*(values[var] for var in piece.inputs))
-            values |= zip(piece.kept, results, strict=False)
-            sent = dict(zip(piece.sent, results[len(piece.kept) :], strict=True))
-            is_last = piece is before[-1]
-            values |= self._meet(piece.collectives, sent, partial(exchange, is_last))
-        return last.run(*(values[var] for var in last.inputs))
-
-    def _meet(
-        self,
-        collectives: Sequence[JaxprEqn],
-        sent: dict[Var, Any],
-        exchange: Callable[[Sequence[Contribution]], Sequence[Array]],
-    ) -> dict[Var, Array]:
-        parts = [
-            (equation, operand, result)
-            for equation in collectives
-            for operand, result in zip(
-                _variables(equation.invars), equation.outvars, strict=True
-            )
-        ]
-        received = exchange(
-            [
-                make_crossing(equation, np.asarray(sent[var]), self._num_dims(var))
-                for equation, var, _ in parts
+        env = self._constants | dict.fromkeys(self._rank_vars, np.int32(rank))
+        env |= zip(self._in_specs, arguments, strict=True)
+        *segments, final = self._segments
+        if communicate is not None and not segments:
+            # A group of one may have no collectives, but the coordinator still expects
+            # a message from it.
+            communicate(True, [])
+        for segment in segments:
+            assert communicate is not None
+            outputs = segment.run(*(env[var] for var in segment.inputs))
+            num_live = len(segment.live_outputs)
+            env |= zip(segment.live_outputs, outputs[:num_live], strict=True)
+            # Operands stay out of `env`: an input of the jaxpr can be an operand too,
+            # and later segments expect inputs without device dims.
+            operands = dict(zip(segment.operands, outputs[num_live:], strict=True))
+            transfers = [
+                (eqn, invar, outvar)
+                for eqn in segment.collectives
+                for invar, outvar in zip(_vars_in(eqn.invars), eqn.outvars, strict=True)
             ]
-        )
-        return {
-            result: read_answer(equation, array, self._num_dims(var))
-            for (equation, var, result), array in zip(parts, received, strict=True)
-        }
+            contributions = [
+                _to_contribution(eqn, np.asarray(operands[v]), self._num_device_dims(v))
+                for eqn, v, _ in transfers
+            ]
+            results = communicate(segment is segments[-1], contributions)
+            for (eqn, invar, outvar), result in zip(transfers, results, strict=True):
+                env[outvar] = _from_result(eqn, result, self._num_device_dims(invar))
+        return final.run(*(env[var] for var in final.inputs))
 
-    def _num_dims(self, var: Var) -> int:
-        return len(self._varying[var])
+    def _num_device_dims(self, var: Var) -> int:
+        return len(self._varying_axes[var])
 
-    def _sort_equations(
+    def _group_by_depth(
         self,
     ) -> tuple[dict[int, list[JaxprEqn]], dict[int, list[JaxprEqn]]]:
-        """Returns what each piece computes, and what crosses after it."""
-        computed, crossing = defaultdict(list), defaultdict(list)
-        levels: dict[Any, int] = defaultdict(int)
+        """Returns the local equations and the collectives, both keyed by segment."""
+        local, collectives = defaultdict(list), defaultdict(list)
+        depths: dict[Any, int] = defaultdict(int)
         for equation in self._body.eqns:
             name = equation.primitive.name
-            level = max((levels[v] for v in _variables(equation.invars)), default=0)
+            depth = max((depths[v] for v in _vars_in(equation.invars)), default=0)
             if self._axis not in _find_axis_names(equation):
-                computed[level].append(equation)
+                local[depth].append(equation)
             elif name == "axis_index":
-                self._ranks += equation.outvars
-            elif name in _KINDS:
-                crossing[level].append(equation)
-                level += 1
+                # The axis has size 1 on the member's mesh, so the compiled index would
+                # always be 0. `__call__` passes the real rank as an input instead.
+                self._rank_vars += equation.outvars
+            elif name in _COLLECTIVE_KINDS:
+                collectives[depth].append(equation)
+                depth += 1
             else:
                 raise ValueError(
-                    f"members of `{self._axis}` would have to meet within a `{name}`"
+                    f"members of `{self._axis}` cannot synchronize inside a `{name}`"
                 )
-            levels |= dict.fromkeys(equation.outvars, level)
-        return computed, crossing
-
-    def _make_piece(
-        self,
-        computed: dict[int, list[JaxprEqn]],
-        crossing: dict[int, list[JaxprEqn]],
-        level: int,
-    ) -> Segment:
-        """Returns the piece that computes what has a level, before a meeting."""
-        equations, collectives = computed[level], crossing[level]
-        later = [e for n in computed if n > level for e in computed[n]]
-        later += [e for n in crossing if n > level for e in crossing[n]]
-        read_later = set(_find_inputs(later, self._body.outvars))
-        kept = [v for e in equations for v in e.outvars if v in read_later]
-        sent = list(dict.fromkeys(v for e in collectives for v in _variables(e.invars)))
-        inputs = _find_inputs(equations, sent)
-        run = self._compile(equations, inputs, [*kept, *sent])
-        return Segment(run, inputs, kept, sent, collectives)
+            depths |= dict.fromkeys(equation.outvars, depth)
+        return local, collectives
 
     def _compile(
         self,
@@ -209,33 +196,37 @@ class SplitJaxpr:
         out_specs: Sequence[PartitionSpec] | None = None,
         donated: tuple[int, ...] = (),
     ) -> Callable[..., Sequence[Any]]:
-        """Returns a function of global arrays that runs equations on each device."""
-        part = self._body.replace(
+        """Wraps `equations` in `shard_map` and `jit`.
+
+        Intermediate values enter and leave with device dims. `out_specs` is given only
+        for the final segment, whose outputs already have their final layout.
+        """
+        jaxpr = self._body.replace(
             constvars=[], invars=inputs, outvars=outputs, eqns=equations
         )
 
         def run(*arrays: Any) -> Sequence[Any]:
             values = [
                 array
-                if var in self._arguments
-                else drop_dims(array, self._num_dims(var))
+                if var in self._in_specs
+                else drop_dims(array, self._num_device_dims(var))
                 for var, array in zip(inputs, arrays, strict=True)
             ]
-            results = run_jaxpr(part, values)
+            results = run_jaxpr(jaxpr, values)
             if out_specs is not None:
                 return tuple(results)
             return tuple(
-                add_dims(result, self._num_dims(var))
+                add_dims(result, self._num_device_dims(var))
                 for var, result in zip(outputs, results, strict=True)
             )
 
         def spec(var: Var) -> PartitionSpec:
-            return PartitionSpec(*self._varying[var])
+            return PartitionSpec(*self._varying_axes[var])
 
         mapped = jax.shard_map(
             run,
             mesh=self._mesh,
-            in_specs=tuple(self._arguments.get(v) or spec(v) for v in inputs),
+            in_specs=tuple(self._in_specs.get(v) or spec(v) for v in inputs),
             out_specs=tuple(out_specs or map(spec, outputs)),
             check_vma=False,
         )
@@ -243,63 +234,63 @@ class SplitJaxpr:
         return jax.jit(mapped, donate_argnums=donated, compiler_options=options)
 
     def _find_varying_axes(self) -> dict[Var, tuple[str, ...]]:
-        """Returns the axes of one member's mesh along which each value varies."""
-        inner = [name for name in self._mesh.axis_names if name != self._axis]
+        """Returns, for each variable, the inner mesh axes along which it may vary."""
+        inner_axes = [name for name in self._mesh.axis_names if name != self._axis]
         varying: dict[Any, set[str]] = {var: set() for var in self._constants}
         varying |= {
-            var: {name for part in spec for name in _as_names(part)}
-            for var, spec in self._arguments.items()
+            var: {name for entry in spec for name in _as_names(entry)}
+            for var, spec in self._in_specs.items()
         }
         for equation in self._body.eqns:
-            named = _find_axis_names(equation)
-            axes = set().union(*(varying[v] for v in _variables(equation.invars)))
-            is_pooled = equation.primitive.name in _POOLING
-            axes = axes - named if is_pooled else axes | named
+            used_axes = _find_axis_names(equation)
+            axes = set().union(*(varying[v] for v in _vars_in(equation.invars)))
+            # Any other use of an axis, e.g. `axis_index` or a loop that contains a
+            # collective, is conservatively assumed to make the result vary along it.
+            replicates = equation.primitive.name in _REPLICATING_PRIMITIVES
+            axes = axes - used_axes if replicates else axes | used_axes
             varying |= dict.fromkeys(equation.outvars, axes)
         return {
-            var: tuple(name for name in inner if name in axes)
+            var: tuple(name for name in inner_axes if name in axes)
             for var, axes in varying.items()
         }
 
 
-def make_crossing(equation: JaxprEqn, operand: Array, num_dims: int) -> Contribution:
-    """Returns one member's part in a traced collective.
+def _to_contribution(
+    equation: JaxprEqn, operand: Array, num_device_dims: int
+) -> Contribution:
+    """Converts the operand of a collective equation to the host layout.
 
     Args:
-        equation: The collective.
-        operand: The value, with leading dims for devices.
-        num_dims: How many of these there are.
+        equation: A collective over the split axis.
+        operand: Input of shape `[*device_dims, *per_device_shape]`.
+        num_device_dims: Number of leading device dims.
     """
     name, params = equation.primitive.name, equation.params
     if name in ("all_to_all", "reduce_scatter"):
         dim = params["split_axis" if name == "all_to_all" else "scatter_dimension"]
-        dim += num_dims
+        dim += num_device_dims
         if params["tiled"]:
             size = params["axis_size"]
             shape = operand.shape
             operand = operand.reshape(*shape[:dim], size, -1, *shape[dim + 1 :])
+        # The host expects one leading row per destination rank.
         operand = np.moveaxis(operand, dim, 0)
     return Contribution(
-        _KINDS[name],
+        _COLLECTIVE_KINDS[name],
         operand,
         is_max=name == "pmax",
         pairs=tuple(params.get("perm", ())),
     )
 
 
-def read_answer(equation: JaxprEqn, array: Array, num_dims: int) -> Array:
-    """Returns the result of a traced collective, from what a member got.
-
-    Args:
-        equation: The collective.
-        array: What the member got.
-        num_dims: As for `make_crossing`.
-    """
+def _from_result(equation: JaxprEqn, array: Array, num_device_dims: int) -> Array:
+    """Converts a result from the host layout to the layout that `equation` produces."""
     name, params = equation.primitive.name, equation.params
     if name not in ("all_gather", "all_to_all"):
         return array
     dim = params["concat_axis" if name == "all_to_all" else "all_gather_dimension"]
-    dim += num_dims
+    dim += num_device_dims
+    # The host returns one leading row per source rank.
     array = np.moveaxis(array, 0, dim)
     if params["tiled"]:
         shape = array.shape
@@ -307,19 +298,20 @@ def read_answer(equation: JaxprEqn, array: Array, num_dims: int) -> Array:
     return array
 
 
-def _find_inputs(equations: Sequence[JaxprEqn], results: Sequence[Any]) -> list[Var]:
-    """Returns what equations read and do not compute, and results likewise."""
-    computed = {var for equation in equations for var in equation.outvars}
-    read = [v for equation in equations for v in equation.invars] + list(results)
-    return [v for v in dict.fromkeys(_variables(read)) if v not in computed]
+def _find_free_vars(equations: Sequence[JaxprEqn], results: Sequence[Any]) -> list[Var]:
+    """Returns the variables read by `equations` or `results` but defined elsewhere."""
+    defined = {var for equation in equations for var in equation.outvars}
+    atoms = [v for equation in equations for v in equation.invars] + list(results)
+    return [v for v in dict.fromkeys(_vars_in(atoms)) if v not in defined]
 
 
-def _variables(atoms: Sequence[Any]) -> Iterator[Var]:
+def _vars_in(atoms: Sequence[Any]) -> Iterator[Var]:
+    """Yields the variables among `atoms`, skipping literals."""
     return (atom for atom in atoms if isinstance(atom, Var))
 
 
 def _find_axis_names(equation: JaxprEqn) -> set[str]:
-    """Returns the mesh axes that an equation names, or one within it."""
+    """Returns the mesh axes used by an equation, including its nested jaxprs."""
     params = equation.params
     names = {*_as_names(params.get("axes")), *_as_names(params.get("axis_name"))}
     for jaxpr in inner_jaxprs(equation):
@@ -327,7 +319,8 @@ def _find_axis_names(equation: JaxprEqn) -> set[str]:
     return names
 
 
-def _as_names(part: Any) -> tuple[str, ...]:
-    """Returns the names of axes among the forms that jax has for them."""
-    parts = part if isinstance(part, tuple | list) else (part,)
-    return tuple(name for name in parts if isinstance(name, str))
+def _as_names(axes: Any) -> tuple[str, ...]:
+    """Normalizes None, an axis or a sequence of axes to a tuple of axis names."""
+    entries = axes if isinstance(axes, tuple | list) else (axes,)
+    # Reductions such as `reduce_sum` also have an `axes` parameter, holding integers.
+    return tuple(name for name in entries if isinstance(name, str))

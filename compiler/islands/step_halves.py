@@ -1,10 +1,15 @@
-"""The two halves of one member's step, each cut where members meet.
+"""Compiles the gradient half and the update half of a training step separately.
 
-    differentiate    (arrays, batch) -> losses, gradients, the model's other variables
-    update           (arrays, gradients) -> arrays, with all exchanges that are due
+    gradient    (arrays, batch) -> losses, gradients, non-parameter model variables
+    update      (arrays, gradients) -> arrays, after the optimizer and due exchanges
 
-The first takes most of the time, to run and to compile, and seldom depends on who else
-is there. So when a group changes, only the second is compiled and run again.
+`Island` uses this to run one member (model replica) of the outermost mesh axis in a
+separate process. The gradient half dominates both run time and compile time, and rarely
+depends on which other members are alive. When that group changes mid-step, only the
+update half has to be recompiled and rerun.
+
+An *exchange* is a scheduled synchronization of gradients or parameters over a mesh
+axis. Each half is specialized to the set of exchanges that are due in a step.
 """
 
 from collections.abc import Callable
@@ -24,53 +29,62 @@ from diamond.compiler.step.member_step import apply_gradients, compute_gradients
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Params, Task
 
-# (rank, exchange, *global arrays) -> global arrays
+# Called as `half(rank, communicate, arrays,
+# batch_or_gradients)` with global arrays. See `SplitJaxpr.__call__` for the first two
+# arguments.
 Half = Callable[..., Any]
 
 
 class StepHalves:
-    """The halves of the steps of a plan, compiled on first use.
+    """Builds and caches the two step halves for one group of members.
 
     Args:
-        plan: The plan of all members of a group.
-        task: What is trained.
-        mesh: One member's devices, with one place along the outermost axis.
+        plan: The compiler's plan, whose outermost axis has the size of the group.
+        task: Model, loss and optimizer.
+        mesh: Device mesh of one member, whose outermost axis has size 1.
 
     Attributes:
-        context: Plan and task on that mesh.
-        views: The names of exchanges whose rules take gradients at older parameters.
+        context: The plan and the task bound to `mesh`.
+        stale_exchanges: Names of the exchanges whose consistency rule evaluates the
+            gradient at older parameters.
     """
 
     def __init__(self, plan: Plan, task: Task, mesh: Mesh) -> None:
         self.context, self._mesh = make_context(plan, task, mesh), mesh
-        self.views = {b.exchange.name for b in self.context.exchanges if b.rule.view}
-        # Before any exchange, each device has gradients of its own.
-        self._num_dims = len(plan.axes)
+        self.stale_exchanges = {
+            b.exchange.name for b in self.context.exchanges if b.rule.view
+        }
+        # Unreduced gradients differ on every device, so they pass between the halves
+        # with one leading dim per mesh axis. An automatically partitioned loss yields
+        # one gradient per replica instead.
+        self._num_leading_dims = len(plan.axes)
         self._gradient_specs: Any = PartitionSpec(*mesh.axis_names)
         if self.context.partition is not None:
-            self._num_dims = len(plan.replica_axes)
+            self._num_leading_dims = len(plan.replica_axes)
             self._gradient_specs = self.context.specs.per_replica
-        self._first_halves = cache(self._make_first_half)
-        self._second_halves = cache(self._make_second_half)
+        self._gradient_cache = cache(self._build_gradient_fn)
+        self._update_cache = cache(self._build_update_fn)
 
-    def differentiate(self, due: DueExchanges) -> Half:
-        """Returns the first half of a step with some exchanges."""
-        return self._first_halves(frozenset(p for p in due if p[0] in self.views))
+    def gradient_fn(self, due: DueExchanges) -> Half:
+        """Returns the gradient half for a step in which `due` exchanges happen."""
+        # Only stale exchanges affect the gradient, so the cache key omits all others.
+        stale = {(name, index) for name, index in due if name in self.stale_exchanges}
+        return self._gradient_cache(frozenset(stale))
 
-    def update(self, due: DueExchanges) -> Half:
-        """Returns the second half, which donates the state unless members meet."""
-        return self._second_halves(due)
+    def update_fn(self, due: DueExchanges) -> Half:
+        """Returns the update half, which donates `arrays` unless it communicates."""
+        return self._update_cache(due)
 
-    def _make_first_half(self, due: DueExchanges) -> Half:
+    def _build_gradient_fn(self, due: DueExchanges) -> Half:
         context, specs = self.context, self.context.specs
         active = context.select_due(due)
         if context.partition is not None:
-            # Such a loss has no collectives of its own, so there is nothing to cut.
-            whole = jax.jit(
+            # An automatically partitioned loss has no explicit collectives to split at.
+            gradient_fn = jax.jit(
                 make_partitioned_gradient(context, context.partition, active),
                 compiler_options=compiler_options(),
             )
-            return lambda rank, exchange, *arguments: (*whole(*arguments), None)
+            return lambda rank, communicate, *args: (*gradient_fn(*args), None)
 
         def body(arrays: StateArrays, batch: Batch) -> Any:
             local = context.drop_replica_dims(arrays)
@@ -79,34 +93,34 @@ class StepHalves:
             )
             return (
                 add_dims(losses, len(specs.losses)),
-                add_dims(gradients, self._num_dims),
+                add_dims(gradients, self._num_leading_dims),
                 add_dims(variables, len(context.replica_dims.params)),
             )
 
         out_specs = specs.losses, self._gradient_specs, specs.state.variables
-        return self._cut(body, specs.for_batch, out_specs, donates=False)
+        return self._split(body, specs.for_batch, out_specs, donates=False)
 
-    def _make_second_half(self, due: DueExchanges) -> Half:
+    def _build_update_fn(self, due: DueExchanges) -> Half:
         context, active = self.context, self.context.select_due(due)
 
         def body(arrays: StateArrays, gradients: Params) -> StateArrays:
             local = apply_gradients(
                 context.drop_replica_dims(arrays),
-                drop_dims(gradients, self._num_dims),
+                drop_dims(gradients, self._num_leading_dims),
                 context.task,
                 context.model,
                 active,
             )
             return context.add_replica_dims(local)
 
-        return self._cut(
+        return self._split(
             body,
             lambda gradients: self._gradient_specs,
             context.specs.state,
             donates=True,
         )
 
-    def _cut(
+    def _split(
         self,
         body: Callable[[StateArrays, Any], Any],
         find_specs: Callable[[Any], Any],
@@ -114,26 +128,26 @@ class StepHalves:
         *,
         donates: bool,
     ) -> Half:
-        """Returns a function of global arrays, which is traced at its first call.
+        """Wraps a per-device function in a `SplitJaxpr`, traced on the first call.
 
         Args:
-            body: What one device does with its state and one more argument.
-            find_specs: That argument -> its specs.
-            out_specs: The specs of the results.
-            donates: Whether the state is donated, if nothing crosses.
+            body: Per-device function of the state and one operand (batch or gradients).
+            find_specs: Maps the operand to its partition specs.
+            out_specs: Partition specs of the outputs, as a pytree prefix.
+            donates: Whether to donate the state if `body` does not communicate.
         """
-        sizes = [(axis.name, axis.size) for axis in self.context.plan.axes]
-        cut: SplitJaxpr | None = None
+        axis_env = [(axis.name, axis.size) for axis in self.context.plan.axes]
+        split: SplitJaxpr | None = None
         out_shapes: Any = None
 
         def run(
-            rank: int, exchange: CommunicateFn, arrays: StateArrays, other: Any
+            rank: int, communicate: CommunicateFn, arrays: StateArrays, operand: Any
         ) -> Any:
-            nonlocal cut, out_shapes
-            leaves, tree = jax.tree.flatten((arrays, other))
-            if cut is None:
-                specs = self.context.specs.state, find_specs(other)
-                in_specs = _list_specs(specs, (arrays, other))
+            nonlocal split, out_shapes
+            leaves, treedef = jax.tree.flatten((arrays, operand))
+            if split is None:
+                specs = self.context.specs.state, find_specs(operand)
+                in_specs = _flatten_specs(specs, (arrays, operand))
                 local_shapes = [
                     jax.ShapeDtypeStruct(
                         jax.NamedSharding(self._mesh, spec).shard_shape(leaf.shape),
@@ -141,31 +155,27 @@ class StepHalves:
                     )
                     for leaf, spec in zip(leaves, in_specs, strict=True)
                 ]
-                # With the size that the outermost axis has in the plan, not the mesh.
-                trace = jax.make_jaxpr(body, axis_env=sizes, return_shape=True)
-                traced, out_shapes = trace(*jax.tree.unflatten(tree, local_shapes))
+                # Trace with the plan's axis sizes. Under `shard_map` the outermost axis
+                # would have size 1, and means over it would be wrong.
+                trace = jax.make_jaxpr(body, axis_env=axis_env, return_shape=True)
+                traced, out_shapes = trace(*jax.tree.unflatten(treedef, local_shapes))
+                # Remove dead code, or unused collectives would still be sent.
                 are_used = [True] * len(traced.jaxpr.outvars)
-                cut = SplitJaxpr(
+                split = SplitJaxpr(
                     dce_jaxpr(traced.jaxpr, are_used, instantiate=True)[0],
                     traced.consts,
-                    in_specs,
-                    _list_specs(out_specs, out_shapes),
-                    sizes[0][0],
-                    self._mesh,
+                    in_specs=in_specs,
+                    out_specs=_flatten_specs(out_specs, out_shapes),
+                    axis=self._mesh.axis_names[0],
+                    mesh=self._mesh,
                     num_donated=len(jax.tree.leaves(arrays)) if donates else 0,
                 )
-            values = cut(leaves, rank, exchange)
+            values = split(leaves, rank, communicate)
             return jax.tree.unflatten(jax.tree.structure(out_shapes), values)
 
         return run
 
 
-def _list_specs(specs: Any, tree: Any) -> list[PartitionSpec]:
-    """Returns the spec of each leaf; one may stand for a whole subtree."""
-    whole = jax.tree.map(
-        lambda spec, part: jax.tree.map(lambda leaf: spec, part),
-        specs,
-        tree,
-        is_leaf=lambda node: isinstance(node, PartitionSpec),
-    )
-    return jax.tree.leaves(whole, is_leaf=lambda n: isinstance(n, PartitionSpec))
+def _flatten_specs(specs: Any, tree: Any) -> list[PartitionSpec]:
+    """Expands the pytree prefix `specs` to one spec per leaf of `tree`."""
+    return jax.tree.leaves(jax.tree.broadcast(specs, tree))

@@ -103,9 +103,9 @@ class ShardLedger:
 
     def revoke(self, rank: int) -> None:
         """Takes back the lots of a place, to deal them again."""
-        self.attach(self.finish(rank))
+        self.requeue(self.finish(rank))
 
-    def attach(self, shard_ids: Sequence[int]) -> None:
+    def requeue(self, shard_ids: Sequence[int]) -> None:
         """Lets lots be dealt again, before all others."""
         for shard_id in shard_ids:
             self._returned[shard_id % len(self._returned)].append(shard_id)

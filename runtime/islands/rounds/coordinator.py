@@ -337,7 +337,7 @@ class RoundCoordinator:
             newest = min(members, key=lambda member: len(self._missed[member]))
             undone = set(self._missed[newest])
             self._late.remove(newest)
-            self._ledger.attach(sorted(undone))
+            self._ledger.requeue(sorted(undone))
             self._missed = {m: [*{*self._missed[m]} - undone] for m in members}
         self._group, self._since = list(members), math.inf
         if not self._is_meeting:
