@@ -29,9 +29,8 @@ from diamond.compiler.step.member_step import apply_gradients, compute_gradients
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Params, Task
 
-# Called as `half(rank, communicate, arrays,
-# batch_or_gradients)` with global arrays. See `SplitJaxpr.__call__` for the first two
-# arguments.
+# Called as `half(rank, communicate, arrays, batch_or_gradients)` with global arrays.
+# See `SplitJaxpr.__call__` for the first two arguments.
 Half = Callable[..., Any]
 
 
@@ -113,12 +112,8 @@ class StepHalves:
             )
             return context.add_replica_dims(local)
 
-        return self._split(
-            body,
-            lambda gradients: self._gradient_specs,
-            context.specs.state,
-            donates=True,
-        )
+        in_specs, out_specs = self._gradient_specs, context.specs.state
+        return self._split(body, lambda _: in_specs, out_specs, donates=True)
 
     def _split(
         self,

@@ -1,1 +1,1 @@
-"""Members with processes of their own, which meet at a table and survive each other."""
+"""The fault-tolerant `actors` engine, which runs each replica in a separate process."""

@@ -1,4 +1,11 @@
-"""What a scheme must be like for its members to have processes of their own."""
+"""Rejects schemes that `diamondc launch --engine actors` cannot run.
+
+That engine runs each member (model replica along the outermost mesh axis) in a separate
+process, and supports a subset of the valid schemes (training configurations). If
+members synchronize in rounds, the scheme must stay valid as members drop out. If they
+push to a parameter server, each gradient must be decodable by itself. The launcher
+checks this before it starts any process.
+"""
 
 from collections.abc import Iterator
 
@@ -26,83 +33,88 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
     """Checks that a scheme can run with `--engine actors`.
 
     Args:
-        scheme: The scheme.
-        min_members: The fewest members that go on.
+        scheme: A scheme that has passed the language's checks.
+        min_members: Smallest number of live members with which training continues.
 
     Raises:
-        SetupError: If not, with the reasons.
+        SetupError: If the scheme is unsupported, with one line per problem.
     """
     axis, train = scheme.mesh[0], scheme.train
     if all(block.axis != axis.name for block in scheme.replicas):
         raise SetupError(
-            "--engine actors gives each copy of the outermost axis a process of its "
-            f"own, but `{axis.name}` has no copies: put an axis with `replicas` first"
+            "--engine actors gives each replica of the outermost axis a separate "
+            f"process, but `{axis.name}` has none: put an axis with `replicas` first"
         )
-    of_mesh = {
+    mesh_engine_only = {
         "train.keep": train.keep,
         "train.stop": train.stop,
         "train.non_finite": train.non_finite != "stop",
         "policy": scheme.policy,
     }
     problems = [
-        f"`{name}` needs the mesh engine: leave it out"
-        for name, value in of_mesh.items()
+        f"`{name}` needs the mesh engine: remove it"
+        for name, value in mesh_engine_only.items()
         if value
     ]
     if needs_server(find_outer_replicas(scheme)):
         problems += _find_server_problems(scheme)
     else:
-        problems += _find_size_problems(
-            scheme, make_round_config(scheme, min_members).min_group_size
-        )
+        problems += _find_size_problems(scheme, min_members)
     if problems:
         raise SetupError("\n".join(problems))
 
 
 def find_group_problem(scheme: Scheme, size: int) -> str:
-    """Returns why fewer members than all cannot meet; "" if they can."""
+    """Returns the reason why `size` members cannot synchronize, or "" if they can."""
     return find_size_problem(resize_members(scheme, size), size)
 
 
-def _find_size_problems(scheme: Scheme, fewest: int) -> Iterator[str]:
-    most = scheme.mesh[0].size
-    for size in reversed(range(fewest, most)):
+def _find_size_problems(scheme: Scheme, min_members: int) -> Iterator[str]:
+    """Yields the problem of the largest invalid group size, if there is one."""
+    config = make_round_config(scheme, min_members)
+    total = config.num_ranks
+    # Search downwards, so that the suggested minimum excludes all invalid sizes.
+    for size in reversed(range(config.min_group_size, total)):
         if problem := find_group_problem(scheme, size):
             yield (
-                f"{size} of {most} members cannot meet: {problem}; change that, or let "
-                f"{size + 1} be needed, by --hosts {size + 1}:{most} and any `quorum`"
+                f"{size} of {total} members cannot synchronize: {problem}; change "
+                f"that, or require {size + 1} with --hosts {size + 1}:{total} and in "
+                "any `quorum`"
             )
             return
 
 
 def _find_server_problems(scheme: Scheme) -> Iterator[str]:
-    block = find_outer_replicas(scheme)
-    center, rule, codec = block.centralization, block.consistency, block.compression
-    server = f"the members of `{block.axis}` push to a real server"
+    """Yields a message for each setting that the parameter server does not support."""
+    outer = find_outer_replicas(scheme)
+    center, rule, codec = outer.centralization, outer.consistency, outer.compression
+    prefix = f"the members of `{outer.axis}` push to a real server"
     if any(isinstance(clause, Scheduled) for clause in (center, rule, codec)):
-        yield f"{server}, which has no phases: take one term for each clause"
+        yield f"{prefix}, which has no phases: take one term for each clause"
         return
     if not isinstance(rule, (Synchronous, *STALE_RULES)):
-        yield f"`{term_name(rule)}` meets in rounds: take an `allreduce` with it"
+        yield f"`{term_name(rule)}` synchronizes in rounds: use it with `allreduce`"
     if not isinstance(codec, (NoCompression, *BLOCKWISE_CODECS)):
         yield (
-            f"{server}, which cannot decode `{term_name(codec)}` from one of them: "
-            "take a codec that goes by blocks, such as `int8`"
+            f"{prefix}, which cannot decode `{term_name(codec)}` from one of them: "
+            "use a blockwise codec, such as `int8`"
         )
     if isinstance(rule, STALE_RULES) and getattr(center, "backup", 0) > 0:
-        yield f"{server}, where `{term_name(rule)}` waits for nobody: drop `backup`"
-    inexact = [
+        yield f"{prefix}, where `{term_name(rule)}` waits for nobody: drop `backup`"
+    # Workers have no optimizer and only compute gradients, so the axes inside a worker
+    # must reduce gradients synchronously and without compression.
+    inexact_axes = [
         inner.axis
         for inner in scheme.replicas
-        if inner is not block
+        if inner is not outer
         and (inner.centralization, inner.consistency, inner.compression)
         != (AllReduce(), Synchronous(), NoCompression())
     ]
     for inner in scheme.parallelism:
         if getattr(inner.strategy, "compression", NoCompression()) != NoCompression():
-            inexact.append(inner.axis)
-    for name in inexact:
+            inexact_axes.append(inner.axis)
+    for name in inexact_axes:
         yield (
-            f"{server}, each the exact gradient of its examples: leave out what "
-            f"`{name}` says of consistency, centralization and compression"
+            f"{prefix}, which needs the exact gradient of each: remove the "
+            f"consistency, centralization and compression settings of `{name}`"
         )

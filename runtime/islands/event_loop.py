@@ -1,57 +1,72 @@
-"""Runs a table or a server: hears the members, and starts others for the lost."""
+"""The launcher's event loop, which connects a coordinator to its members.
+
+A *member* is a process that trains one model replica, identified by an id that is never
+reused. The *coordinator* decides what each member does next, and the *transport* starts
+members and carries their messages. The loop feeds messages, timeouts and failures to
+the coordinator, sends its replies, and replaces lost members.
+
+Every coordinator input is logged, so `replay` can reproduce a run exactly.
+"""
 
 import heapq
 import itertools
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from diamond.runtime.failures import ChildExitError, RunError
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Transport
 
-POLL_INTERVAL = 0.05  # seconds between two looks for lost members
-# Seconds after which a run begins without members that do not come, if it may.
+POLL_INTERVAL = 0.05  # seconds between checks for stop requests and pending starts
+# Seconds from the first ready member until a run may start with some ranks unfilled.
 STARTUP_GRACE = 60.0
-MAX_PAUSE = 60.0  # seconds before a member is started, if others have failed to start
-REPORTS = ("running", "measured", "saved")
+MIN_BACKOFF, MAX_BACKOFF = 1.0, 60.0  # seconds before a failed start is retried
+# Messages that are only logged, and not passed to the coordinator.
+STATUS_KINDS = ("running", "measured", "saved")
+# Coordinator inputs that are not messages.
 LOST, TICK, STOP = "lost", "tick", "stop"
 
-Replies = list[tuple[int, Message]]
-LogEventFn = Callable[[dict[str, Any]], None]
+Replies = list[tuple[int, Message]]  # (recipient, message) pairs
+# Called as `log_event(name, **fields)`. See `journal` for the on-disk event names.
+LogEventFn = Callable[..., None]
 
 
 class Coordinator(Protocol):
-    """Decides who does what. It has no clock: all it does follows from its inputs."""
+    """A deterministic state machine that assigns work to members.
+
+    A coordinator never reads a clock or the network. The current time is passed in as
+    `now`, in seconds on the transport's clock, and outgoing messages are returned.
+    """
 
     @property
     def step(self) -> int:
-        """The step of the run, by the examples that are trained."""
+        """Training progress, in global batches."""
 
     @property
     def deadline(self) -> float:
-        """When `tick` is due, if nothing happens before."""
+        """Time at which `tick` must be called, or infinity if no timeout is pending."""
 
     def receive(self, member: int, message: Message, now: float) -> Replies:
-        """Takes what a member says, and returns the replies that are due."""
+        """Handles a message from `member`."""
 
     def remove_member(self, member: int, now: float) -> Replies:
-        """Goes on without a member that is gone."""
+        """Handles the permanent loss of `member`."""
 
     def tick(self, now: float) -> Replies:
-        """Goes on without those that were waited for long enough."""
+        """Handles an expired `deadline` by proceeding without the missing members."""
 
     def stop(self) -> None:
-        """Lets the run end, and be saved, as soon as that loses nothing."""
+        """Requests that the run save and end as soon as no work would be lost."""
 
 
 class CoordinatorInput(NamedTuple):
-    """What a coordinator is told.
+    """A logged input of a coordinator. The field names are keys in `events.jsonl`.
 
     Attributes:
-        now: When, on the transport's clock.
-        kind: The kind of message, or `LOST`, `TICK` or `STOP`.
-        member: Who speaks, or is lost.
-        num_bytes: Those of the message's arrays.
+        now: Time in seconds on the transport's clock.
+        kind: A message kind, or one of `LOST`, `TICK` and `STOP`.
+        member: Id of the sender or of the lost member. -1 for `TICK` and `STOP`.
+        num_bytes: Total size of the message's arrays.
     """
 
     now: float
@@ -63,18 +78,21 @@ class CoordinatorInput(NamedTuple):
 def deliver(
     coordinator: Coordinator,
     transport: Transport,
-    told: CoordinatorInput,
+    entry: CoordinatorInput,
     message: Message | None,
 ) -> None:
-    """Tells a coordinator something, and sends its replies."""
-    if told.kind == STOP:
+    """Passes one input to the coordinator and sends the resulting replies.
+
+    `message` is None for `LOST`, `TICK` and `STOP`.
+    """
+    if entry.kind == STOP:
         coordinator.stop()
     if message is not None:
-        replies = coordinator.receive(told.member, message, told.now)
-    elif told.kind == LOST:
-        replies = coordinator.remove_member(told.member, told.now)
+        replies = coordinator.receive(entry.member, message, entry.now)
+    elif entry.kind == LOST:
+        replies = coordinator.remove_member(entry.member, entry.now)
     else:
-        replies = coordinator.tick(told.now)
+        replies = coordinator.tick(entry.now)
     for member, reply in replies:
         transport.send(member, reply)
 
@@ -83,81 +101,89 @@ def run_event_loop(
     coordinator: Coordinator,
     transport: Transport,
     num_members: int,
-    note: LogEventFn,
+    log_event: LogEventFn,
     *,
     should_stop: Callable[[], bool] = lambda: False,
     max_restarts: int = 3,
 ) -> None:
-    """Runs members until all steps are taken, saved and evaluated.
+    """Starts members and serves them until one reports the end of the run.
 
     Args:
-        coordinator: The table or the server.
-        transport: What starts members, and brings their messages.
-        num_members: Members to keep alive, with those that wait for a place.
-        note: Is told what members report, why they are lost, and each `Input`, by which
-            a run is replayed.
-        should_stop: Is asked again and again; it may raise to end the run at once.
-        max_restarts: How often all members may be lost without progress.
+        coordinator: A `RoundCoordinator` or a `ServerCoordinator`.
+        transport: An open transport that has not started any member.
+        num_members: Number of members to keep alive, including spares.
+        log_event: Receives coordinator inputs, status reports and member losses.
+        should_stop: Polled on every iteration. Return true to save and stop, or raise
+            to abort immediately.
+        max_restarts: How many times all members may be lost without any progress.
 
     Raises:
-        ChildExitError: If a member has failed in training, or before any progress.
-        RunError: If no member stays.
+        ChildExitError: If a member reports an error during training, or during startup
+            while the run has made no progress.
+        RunError: If `max_restarts` is exceeded.
     """
 
-    def tell(kind: str, member: int = -1, message: Message | None = None) -> None:
+    def dispatch(kind: str, member: int = -1, message: Message | None = None) -> None:
         num_bytes = sum(array.nbytes for array in message.arrays) if message else 0
-        told = CoordinatorInput(transport.now(), kind, member, num_bytes)
-        note({"event": "heard", **told._asdict()})
-        deliver(coordinator, transport, told, message)
+        entry = CoordinatorInput(transport.now(), kind, member, num_bytes)
+        log_event("heard", **entry._asdict())
+        deliver(coordinator, transport, entry, message)
 
-    numbers, starts = itertools.count(), [transport.now()] * num_members
-    ready: set[int] = set()  # have compiled, and live
-    farthest, num_failed, pause, is_stopping = coordinator.step, 0, 0.0, False
-    has_trained = False
+    member_ids = itertools.count()
+    start_times = [transport.now()] * num_members  # min-heap of pending starts
+    ready: set[int] = set()  # live members that have finished compiling
+    highest_step, num_failures, backoff = coordinator.step, 0, 0.0
+    has_trained = is_stopping = False
     while True:
-        while starts and starts[0] <= transport.now():
-            heapq.heappop(starts)
-            transport.start(next(numbers))
+        while start_times and start_times[0] <= transport.now():
+            heapq.heappop(start_times)
+            transport.start(next(member_ids))
         if should_stop() and not is_stopping:
             is_stopping = True
-            tell(STOP)
-        if heard := transport.receive(
-            min(coordinator.deadline - transport.now(), POLL_INTERVAL)
-        ):
-            member, message = heard
-            details = dict(message.header)
-            said = details.pop("kind")
-            if said == "end":
-                note({"event": "ended", "member": member})
+            dispatch(STOP)
+
+        timeout = min(coordinator.deadline - transport.now(), POLL_INTERVAL)
+        if received := transport.receive(timeout):
+            member, message = received
+            fields = dict(message.header)
+            kind = fields.pop("kind")
+            if kind == "end":
+                log_event("ended", member=member)
                 return
-            if said in REPORTS:
-                note({"event": said, "member": member, **details})
-            elif said != "fail":
-                pause = pause if member in ready else 0.0
+            if kind in STATUS_KINDS:
+                log_event(kind, member=member, **fields)
+            elif kind != "fail":
+                backoff = backoff if member in ready else 0.0
                 ready.add(member)
-                tell(said, member, message)
+                dispatch(kind, member, message)
             elif member in ready or not has_trained:
-                # Else its host is at fault, since others have started: it is only lost.
-                raise ChildExitError(details["reason"], details["code"])
+                # A startup error after others have trained is not fatal. It points to
+                # a bad host, and is handled below once the member has exited.
+                raise ChildExitError(fields["reason"], fields["code"])
         if transport.now() >= coordinator.deadline:
-            tell(TICK)
-        # Steps that are taken again from a checkpoint are no progress.
-        if coordinator.step > farthest:
-            farthest, num_failed, has_trained = coordinator.step, 0, True
-        for member, reason in transport.lost().items():
-            heapq.heappush(
-                starts, transport.now() + (0.0 if member in ready else pause)
-            )
-            if member not in ready:
-                pause = min(max(2 * pause, 1.0), MAX_PAUSE if has_trained else 1.0)
-            # A host that cannot start a member does not end those that train.
-            num_failed += member in ready or not (ready and has_trained)
-            ready.discard(member)
-            # A machine takes many members with it, which is one failure and not many.
-            if num_failed > max_restarts * num_members:
+            dispatch(TICK)
+        # Steps that are repeated after a rollback do not count as progress.
+        if coordinator.step > highest_step:
+            highest_step, num_failures, has_trained = coordinator.step, 0, True
+
+        for member, reason in transport.pop_lost().items():
+            if member in ready:
+                ready.remove(member)
+                heapq.heappush(start_times, transport.now())
+                num_failures += 1
+            else:
+                # The member died during startup, so back off exponentially. A run that
+                # has never trained retries quickly instead, in order to fail fast.
+                heapq.heappush(start_times, transport.now() + backoff)
+                limit = MAX_BACKOFF if has_trained else MIN_BACKOFF
+                backoff = min(max(2 * backoff, MIN_BACKOFF), limit)
+                # One bad host must not use up the restarts while others are training.
+                num_failures += not (ready and has_trained)
+            # One machine can take down all members, which counts as a single restart.
+            if num_failures > max_restarts * num_members:
                 raise RunError(
-                    f"member {member} {reason}, and no restart is left: {num_failed} "
+                    f"member {member} {reason}, and no restart is left: {num_failures} "
                     "were lost without progress; see --restarts"
                 )
-            note({"event": "gone", "member": member, "reason": reason})
-            tell(LOST, member)
+            log_event("gone", member=member, reason=reason)
+            dispatch(LOST, member)

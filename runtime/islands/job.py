@@ -1,4 +1,12 @@
-"""What every process of a run needs of it: examples, evaluations and checkpoints."""
+"""Data access, evaluation and checkpointing for the processes of an `actors` run.
+
+The launcher and every member (a process that trains one model replica) each build a
+`Job` from the same scheme and run directory.
+
+Progress is measured in two ways. The *step* counts consumed examples, in global
+batches, and drives learning rate schedules. The *clock* counts optimizer steps, and
+determines when members synchronize. The clock runs ahead while members are missing.
+"""
 
 import math
 from collections.abc import Mapping
@@ -22,96 +30,99 @@ from diamond.runtime.checkpoints.identity import (
 )
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
-from diamond.runtime.islands.ledger import Schedule, locate_shard
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.training.run_folder import RunFolder
 from diamond.runtime.training.session import Session
 
-_ADVICE = "; try a smaller learning rate, or `clip`"
+_HINT = "; try a smaller learning rate, or `clip`"
 
 
 class Job:
-    """A session with its run folder.
+    """A training session bound to its run directory.
 
     Attributes:
-        session: What is trained.
-        has_server: Whether members push to a server, or meet in rounds.
-        schedule: How long it is trained, and when it is evaluated and saved.
-        store: Its checkpoints.
+        session: The scheme with its data, model and plan.
+        has_server: True if members push gradients to a parameter server, false if they
+            synchronize in rounds.
+        store: The checkpoints in the run directory.
     """
 
     def __init__(self, session: Session, run: RunFolder) -> None:
-        scheme, train = session.scheme, session.scheme.train
+        scheme = session.scheme
         self.session, self._run = session, run
         self.has_server = needs_server(find_outer_replicas(scheme))
-        self.schedule = Schedule(train.steps, train.evaluate, train.checkpoint)
         self.store = CheckpointStore(run.checkpoints)
-        # Rounds have the state of the mesh engine, so either goes on from the other.
+        # Rounds use the state layout of the mesh engine, so either engine can resume
+        # from the other's checkpoints.
         engine = "server" if self.has_server else "mesh"
         digests = session.data.fingerprint.digests
-        self._meta = describe_run(scheme, engine, digests, session.user_parts)
-        self._batch = next(iter(session.data.example_shapes().values())).shape[0]
+        self._identity = describe_run(scheme, engine, digests, session.user_parts)
+        batch_size = next(iter(session.data.example_shapes().values())).shape[0]
+        self._num_shards = count_batch_shards(scheme)
+        self._shard_size = batch_size // self._num_shards
 
     def read_shard(self, shard_id: int) -> Batch:
-        """Returns one member's share of a batch; see `ledger`."""
-        num_shares = count_batch_shards(self.session.scheme)
-        return self.session.data.batch_at(
-            *locate_shard(shard_id, num_shares, self._batch)
-        )
+        """Reads a batch shard. With K shards, id K t + i is shard i of batch t."""
+        step, index = divmod(shard_id, self._num_shards)
+        rows = slice(index * self._shard_size, (index + 1) * self._shard_size)
+        return self.session.data.batch_at(step, rows)
 
     def evaluate(self, program: Program, state: State, step: int) -> Message:
-        """Returns the report of an evaluation; without held-out data it is empty."""
+        """Evaluates `state` and returns the status message for the launcher.
+
+        The message's metrics are empty if there is no held-out data.
+        """
         data = self.session.data.held_out()
         is_empty = not len(next(iter(data.values())))
         metrics = {} if is_empty else program.evaluate(state, data)
         return Message({"kind": "measured", "step": step, "metrics": metrics})
 
     def find_start(self) -> tuple[int, int]:
-        """Returns the newest step that was saved and its clock, or zeros.
+        """Returns `(step, clock)` of the latest checkpoint, or `(0, 0)` without one.
 
         Raises:
-            SetupError: If it belongs to another scheme or other data.
+            SetupError: If the checkpoint was trained with a different scheme or data.
         """
         step = self.store.latest_step()
         if step is None:
             return 0, 0
-        saved = migrate_digests(
-            self.store.metadata(step), self.session.data.fingerprint
-        )
+        fingerprint = self.session.data.fingerprint
+        saved = migrate_digests(self.store.metadata(step), fingerprint)
         check_identity(
-            saved, self._meta | {"way_out": "give another folder with --out"}
+            saved, self._identity | {"way_out": "give another folder with --out"}
         )
+        # Checkpoints of the mesh engine store no clock, since it equals the step there.
         return step, saved.get("clock", step)
 
     def save(self, state: State, step: int, clock: int) -> None:
-        """Saves a state, unless that was done.
+        """Writes a checkpoint, unless one exists for the same step and clock.
 
         Args:
-            state: The state.
-            step: The step of the run, by examples.
-            clock: Steps that were taken, by which exchanges are due.
+            state: The global training state.
+            step: Global batches consumed. It replaces `state.step` in the checkpoint.
+            clock: Optimizer steps taken. It is stored in the checkpoint's metadata.
 
         Raises:
-            RunError: If it is not finite, or cannot be written.
+            RunError: If the state contains NaN or infinity, or cannot be written.
         """
-        # Fewer members than all may have trained on within one step of the run.
+        # An incomplete group can advance the clock without completing another step.
         is_saved = step in self.store.all_steps()
         if is_saved and self.store.metadata(step).get("clock", step) == clock:
             return
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state)):
-            raise RunError(f"the state of step {step:,} is not finite{_ADVICE}")
+            raise RunError(f"the state of step {step:,} is not finite{_HINT}")
         state = state._replace(step=np.asarray(step, np.int32))
-        self.store.save(step, state, self._meta | {"clock": clock})
+        self.store.save(step, state, self._identity | {"clock": clock})
         self._run.write_inputs(self.session.inputs)
 
 
 def read_loss(metrics: Mapping[str, Any], step: int) -> float:
-    """Returns the mean loss of a member's devices in one step.
+    """Returns a step's loss, averaged over the member's devices.
 
     Raises:
-        RunError: If it is not finite.
+        RunError: If the loss is NaN or infinite. `step` is only used in this message.
     """
     loss = float(np.asarray(metrics["loss"]).mean())
     if not math.isfinite(loss):
-        raise RunError(f"the loss is not finite after step {step:,}{_ADVICE}")
+        raise RunError(f"the loss is not finite after step {step:,}{_HINT}")
     return loss

@@ -1,4 +1,20 @@
-"""Writes what happens in a run into its folder, and tells the user."""
+"""Records an `actors` run in `events.jsonl` and `metrics.jsonl`, and shows progress.
+
+The launcher logs every event here, and `diamondc replay` reads the events back. Event
+names and keys are therefore a file format. In it, "place" is the rank of a member (a
+process that trains one replica), and "lot" is the id of a batch shard.
+
+    started, ended     the launcher started or finished
+    begun              training started, or restarted after a rollback
+    heard              the coordinator received an input
+    dealt, exchanged   a round's shards were assigned, or its collectives completed
+    pushed, dropped    the parameter server accepted or rejected a gradient
+    met                a round or a server update completed
+    running, gone      a member's process started or exited
+    joined, lost       a rank was filled or vacated
+    late               a quorum synchronized without a rank
+    measured, saved    an evaluation or a checkpoint completed
+"""
 
 import contextlib
 import json
@@ -7,7 +23,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from statistics import fmean
-from typing import Any, TextIO
+from typing import IO, Any
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import count_batch_shards
@@ -26,125 +42,121 @@ LOG_EVERY = 10  # steps
 
 
 class Journal:
-    """The events and metrics of a run.
+    """Writes events and derives the run's metrics from them; see `open_journal`.
 
     Attributes:
-        log: Its `metrics.jsonl`.
-        metrics: Those of the last evaluation.
-        step: The last step that was saved.
-        num_steps: Steps of the run; 0 until it has begun.
-        counts: How often each kind of event has happened.
+        log: Writer of `metrics.jsonl`.
+        metrics: Held-out metrics of the latest evaluation.
+        saved_step: Step of the latest checkpoint reported since the launch.
+        num_steps: Total steps of the run, or 0 until training starts.
+        counts: Number of events logged since the launch, by name.
     """
 
     def __init__(
-        self,
-        scheme: Scheme,
-        events: TextIO,
-        log: MetricsLog,
-        progress: Progress,
-        sent_bytes: int,
+        self, scheme: Scheme, events: IO[str], log: MetricsLog, progress: Progress
     ) -> None:
         self._events, self.log, self._progress = events, log, progress
-        self._axis, self._num_shares = scheme.mesh[0], count_batch_shards(scheme)
-        self._batch = getattr(scheme.data, "batch", 0)
-        self._sent_bytes = sent_bytes * self._axis.size  # by all members
+        self._axis, self._num_shards = scheme.mesh[0], count_batch_shards(scheme)
+        self._batch_size = getattr(scheme.data, "batch", 0)
+        # The metrics log stores the mean per member, while this is the total.
+        self._sent_bytes = log.sent_bytes[self._axis.name] * self._axis.size
         self._losses: list[float] = []
-        self._logged = time.monotonic()
-        self._latecomers: set[int] = set()
+        self._window_start = time.monotonic()
+        self._reported_late: set[int] = set()
         self.metrics: dict[str, float] = {}
-        self.step = self.num_steps = 0
+        self.saved_step = self.num_steps = 0
         self.counts = Counter[str]()
 
-    def note(self, event: dict[str, Any]) -> None:
-        """Records an event.
+    def log_event(self, event: str, **fields: Any) -> None:
+        """Appends an event with JSON-serializable `fields`, and updates the metrics.
 
         Raises:
-            RunError: If it cannot be written.
+            RunError: If the event cannot be written.
         """
-        kind, step = event["event"], event.get("step", 0)
+        # Serial numbers let a replay detect missing lines.
+        stamp = {"time": round(time.time(), 3), "serial": self.counts.total()}
+        line = to_json_line({**stamp, "event": event, **fields})
         try:
-            stamp = {"time": round(time.time(), 3), "serial": self.counts.total()}
-            line = to_json_line(stamp | event)
-            print(line, file=self._events, flush=kind != "heard")
+            # There is one "heard" event per message, too many to flush individually.
+            print(line, file=self._events, flush=event != "heard")
         except OSError as error:
-            raise RunError(
-                f"{EVENTS} cannot be written: {format_reason(error)}"
-            ) from error
-        self.counts[kind] += 1
-        who, say = f"{self._axis.name} {event.get('place')}", self._progress.note
-        match kind:
+            reason = format_reason(error)
+            raise RunError(f"{EVENTS} cannot be written: {reason}") from error
+        self.counts[event] += 1
+
+        step, notify = fields.get("step", 0), self._progress.note
+        subject = f"step {step:,}: {self._axis.name} {fields.get('place')}"
+        match event:
             case "heard":
-                self._sent_bytes += event["num_bytes"]
+                self._sent_bytes += fields["num_bytes"]
             case "met":
-                self._note_losses(step, event["losses"])
+                self._log_losses(step, fields["losses"])
             case "begun":
-                if self.num_steps:
-                    say(f"too few members were left: all go back to step {step:,}")
+                if self.num_steps:  # training had started before, so this is a rollback
+                    notify(f"too few members were left: rolling back to step {step:,}")
                     self.log.rewind(step)
-                self.num_steps = event["steps"]
-                self._losses, self._logged = [], time.monotonic()
+                self.num_steps = fields["steps"]
+                self._losses, self._window_start = [], time.monotonic()
                 self._progress.start(step, self.num_steps)
             case "running":
-                say("member {member} is process {pid} on {host}".format(**event))
+                notify("member {member} is process {pid} on {host}".format(**fields))
             case "gone":
-                say(f"member {event['member']} {event['reason']}; another one starts")
+                notify("member {member} {reason}; another one starts".format(**fields))
             case "lost":
-                say(f"step {step:,}: {who} is lost")
+                notify(f"{subject} is lost")
             case "joined":
-                say(f"step {step:,}: {who} is back")
-            case "late" if event["place"] not in self._latecomers:
-                self._latecomers.add(event["place"])
-                say(f"step {step:,}: {who} is late, and the others meet without it")
-            case "measured" if event["metrics"]:
-                self.metrics = event["metrics"]
+                notify(f"{subject} is back")
+            case "late" if fields["place"] not in self._reported_late:
+                self._reported_late.add(fields["place"])
+                notify(f"{subject} is late, and the others synchronize without it")
+            case "measured" if fields["metrics"]:
+                self.metrics = fields["metrics"]
                 self.log.write_evaluation(step, self.metrics)
-                say(f"step {step:,}: held-out {format_metrics(self.metrics)}")
+                notify(f"step {step:,}: held-out {format_metrics(self.metrics)}")
             case "saved":
-                self.step = step
+                self.saved_step = step
 
-    def _note_losses(self, step: int, losses: list[list[float]]) -> None:
+    def _log_losses(self, step: int, losses: list[list[float]]) -> None:
+        """Buffers each member's losses, and logs their mean every `LOG_EVERY` steps."""
         self._progress.advance(step)
-        self._losses += [loss for of_member in losses for loss in of_member]
-        num_steps, now = len(self._losses) / self._num_shares, time.monotonic()
+        self._losses += [loss for member_losses in losses for loss in member_losses]
+        # There is one loss per batch shard, so this counts global batches.
+        num_steps, now = len(self._losses) / self._num_shards, time.monotonic()
         if num_steps >= LOG_EVERY or (num_steps and step == self.num_steps):
-            loss, rate = (
-                fmean(self._losses),
-                num_steps * self._batch / (now - self._logged),
-            )
+            loss = fmean(self._losses)
+            rate = num_steps * self._batch_size / (now - self._window_start)
             sent = {self._axis.name: self._sent_bytes // self._axis.size}
             record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
             self.log.write({**record, "sent_bytes": sent})
             self._progress.measure(loss, rate)
-            self._losses, self._logged = [], now
+            self._losses, self._window_start = [], now
 
 
 @contextlib.contextmanager
 def open_journal(
     run: RunFolder, scheme: Scheme, progress: Progress
 ) -> Iterator[Journal]:
-    """Opens the logs of a run, to go on after its newest checkpoint.
+    """Opens a run's logs for appending, with metrics rewound to the latest checkpoint.
 
     Raises:
-        SetupError: If they cannot be used.
+        SetupError: If a log file cannot be opened.
     """
     start = max(run.saved_steps(), default=0)
     with MetricsLog(run.metrics, start) as log:
         events = _open_events(run, os.O_WRONLY | os.O_APPEND | os.O_CREAT, "a")
         try:
-            yield Journal(
-                scheme, events, log, progress, log.sent_bytes[scheme.mesh[0].name]
-            )
+            yield Journal(scheme, events, log, progress)
         finally:
             progress.stop()
-            with contextlib.suppress(OSError):  # `note` has said it
+            with contextlib.suppress(OSError):  # already reported by `log_event`
                 events.close()
 
 
 def read_events(run: RunFolder) -> list[dict[str, Any]]:
-    """Returns the events of a run, without lines that a crash has cut short.
+    """Reads all events of a run, skipping lines that were truncated by a crash.
 
     Raises:
-        SetupError: If they cannot be read.
+        SetupError: If `events.jsonl` cannot be opened.
     """
     events = []
     with _open_events(run, os.O_RDONLY, "r") as lines:
@@ -154,11 +166,10 @@ def read_events(run: RunFolder) -> list[dict[str, Any]]:
     return [event for event in events if isinstance(event, dict) and "event" in event]
 
 
-def _open_events(run: RunFolder, flags: int, mode: str) -> Any:
+def _open_events(run: RunFolder, flags: int, mode: str) -> IO[str]:
     try:
-        return os.fdopen(
-            files.open_regular(run.path, EVENTS, flags), mode, errors="replace"
-        )
+        descriptor = files.open_regular(run.path, EVENTS, flags)
+        return os.fdopen(descriptor, mode, errors="replace")
     except OSError as error:
         raise SetupError(
             f"{run.path / EVENTS} cannot be used: {format_reason(error)}"

@@ -1,4 +1,10 @@
-"""A run of members that survive each other, from its folder to its result."""
+"""Entry point of `diamondc launch --engine actors`.
+
+This engine runs each member (model replica along the outermost mesh axis) in a separate
+process, so training continues when one of them fails. The launching process locks the
+run directory, hosts the coordinator that assigns work to members, and writes the logs.
+See docs/actors.md for the user-facing behavior.
+"""
 
 import contextlib
 from pathlib import Path
@@ -31,15 +37,33 @@ def launch_islands(
     spares: int,
     restarts: int,
 ) -> dict[str, Any]:
-    """Runs members until all steps are taken, and returns the result.
+    """Trains a scheme to completion, resuming from the latest checkpoint if any.
+
+    The first SIGINT or SIGTERM saves and stops. A second one aborts without saving.
+
+    Args:
+        scheme: A validated training configuration.
+        unopened_transport: Starts the members. It is entered once `folder` is locked.
+        progress: Receives progress updates and notes for the user.
+        root: Directory against which relative paths in `scheme` are resolved.
+        folder: Run directory for checkpoints and logs.
+        min_members: Smallest number of live members with which training continues.
+        spares: Number of extra members that compile and stand by.
+        restarts: How many times all members may be lost without any progress.
+
+    Returns:
+        The summary that `--format json` prints: final step, loss, held-out metrics,
+        checkpoint path, and counts of rounds, lost members and dropped gradients.
 
     Raises:
-        SetupError: If the scheme does not allow it.
-        RunInterruptedError: If a signal has ended the run.
+        SetupError: If the engine does not support the scheme, or the existing
+            checkpoint belongs to a different run.
+        RunError: If members keep failing without progress.
+        RunInterruptedError: If a signal stopped the run before its last step.
     """
     check_scheme(scheme, min_members)
-    # On the CPU, since the GPUs are the members'. What is wrong with data, model or
-    # checkpoint is so said once, and before anybody is started.
+    # Opening the session here reports problems with data, model or checkpoint once,
+    # before any member starts. It stays on the CPU to leave the GPUs to the members.
     session = open_session(
         scheme, root, engine=None, are_virtual=True, note=progress.note
     )
@@ -51,18 +75,21 @@ def launch_islands(
         job = Job(session, run)
         if start := job.find_start()[0]:
             is_done = start >= scheme.train.steps
-            rest = ": it is only evaluated, unless you raise `train.steps`" * is_done
-            progress.note(f"going on from step {start:,}{rest}")
-        record = enter(open_journal(run, scheme, progress))
-        started = {"event": "started", "members": num_members, "least": min_members}
-        record.note(started | {"scheme": emit(scheme), "root": str(root.resolve())})
-        coordinator = make_coordinator(job, min_members, job.find_start, record.note)
+            hint = ": it is only evaluated, unless you raise `train.steps`" * is_done
+            progress.note(f"going on from step {start:,}{hint}")
+        journal = enter(open_journal(run, scheme, progress))
+        log_event = journal.log_event
+        # A replay rebuilds the session and the coordinator from this event.
+        source = {"scheme": emit(scheme), "root": str(root.resolve())}
+        log_event("started", members=num_members, least=min_members, **source)
+        coordinator = make_coordinator(job, min_members, job.find_start, log_event)
         transport, signals = enter(unopened_transport), enter(SignalCounter().listen())
         progress.note(f"starting {num_members} members, which compile first")
 
         def should_stop() -> bool:
-            if signals.count > 1 or (signals.count and not record.num_steps):
-                when = "without saving" if record.num_steps else "before any step"
+            # Before training starts, `num_steps` is 0 and there is nothing to save.
+            if signals.count > 1 or (signals.count and not journal.num_steps):
+                when = "without saving" if journal.num_steps else "before any step"
                 raise RunInterruptedError(f"stopped {when}", signals.signal_number or 0)
             return bool(signals.count)
 
@@ -70,22 +97,22 @@ def launch_islands(
             coordinator,
             transport,
             num_members,
-            record.note,
+            log_event,
             should_stop=should_stop,
             max_restarts=restarts,
         )
-    if signals.signal_number is not None and record.step < record.num_steps:
+    if signals.signal_number is not None and journal.saved_step < journal.num_steps:
         raise RunInterruptedError(
-            f"stopped after step {record.step}; all is saved, and the same command"
-            " goes on from here",
+            f"stopped after step {journal.saved_step}; all is saved, and the same "
+            "command resumes from here",
             signals.signal_number,
         )
     return {
-        "steps": record.step,
-        "loss": record.log.last_loss,
-        "metrics": record.metrics,
-        "checkpoint": str(job.store.path(record.step)),
-        "meetings": record.counts["met"],
-        "lost_members": record.counts["gone"],
-        "dropped_gradients": record.counts["dropped"],
+        "steps": journal.saved_step,
+        "loss": journal.log.last_loss,
+        "metrics": journal.metrics,
+        "checkpoint": str(job.store.path(journal.saved_step)),
+        "meetings": journal.counts["met"],
+        "lost_members": journal.counts["gone"],
+        "dropped_gradients": journal.counts["dropped"],
     }

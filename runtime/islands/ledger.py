@@ -1,64 +1,54 @@
-"""Deals out the examples of a run, so that each is trained once.
+"""Tracks the assignment of training data, so that no example is trained twice.
 
-A *lot* is one member's share of one batch: with K places, lot K t + i is share i of
-batch t. While all K members meet, each gets the examples that it has on a common mesh.
-When one is lost, its lots go to whoever is dealt to next. Where a place has examples of
-its own, which nobody else can train, they wait until it is taken again.
+A *batch shard* is the part of a global batch that one member (model replica) trains on.
+With K ranks, shard id K t + i denotes shard i of batch t. While all K members are
+present, each one receives the examples it would receive on a single mesh.
+
+The shards of a lost member are requeued for the next assignment. If the data is
+partitioned, as in federated learning, they wait until the same rank is filled again.
 """
 
 import itertools
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
 
-
-@dataclass(frozen=True, slots=True)
-class Schedule:
-    """How long members train, and how often they evaluate and save, in steps."""
-
-    steps: int
-    evaluate_every: int | None = None
-    save_every: int | None = None
+from diamond.dsl.vocabulary import Scheme
 
 
 def crosses_multiple(before: int, after: int, every: int | None) -> bool:
-    """Whether something that is due every few steps is due between two of them.
+    """Returns whether `(before, after]` contains a multiple of `every`, if given.
 
     Example:
-        >>> is_crossed(8, 16, 10), is_crossed(10, 18, 10), is_crossed(0, 9, None)
-        (True, False, False)
+        >>> crosses_multiple(8, 16, every=10), crosses_multiple(10, 18, every=10)
+        (True, False)
+        >>> crosses_multiple(0, 9, every=None)
+        False
     """
     return every is not None and after // every > before // every
 
 
-def locate_shard(shard_id: int, num_ranks: int, batch: int) -> tuple[int, slice]:
-    """Returns the step of a lot's batch, and its rows there.
-
-    Example:
-        >>> locate_lot(9, num_places=4, batch=32)
-        (2, slice(8, 16, None))
-    """
-    (step, share), size = divmod(shard_id, num_ranks), batch // num_ranks
-    return step, slice(share * size, (share + 1) * size)
+def has_partitioned_data(scheme: Scheme) -> bool:
+    """Returns whether each rank has private examples that no other rank may train."""
+    return getattr(scheme.data, "partition", None) is not None
 
 
 class ShardLedger:
-    """The lots of a run.
+    """Assigns batch shards to ranks. Each assignment is later committed or revoked.
 
     Args:
-        num_places: Places of members.
-        steps: Steps of the run.
-        start: The step that it goes on from.
-        are_sites: Whether each place has examples of its own.
+        num_ranks: Number of shards per global batch.
+        steps: Total number of global batches in the run.
+        start: Number of global batches already trained, when resuming.
+        is_partitioned: Whether shard i of each batch may only go to rank i.
 
     Example:
-        >>> ledger = Ledger(num_places=2, steps=3)
-        >>> ledger.deal([0, 1], 2)
+        >>> ledger = ShardLedger(num_ranks=2, steps=3)
+        >>> ledger.assign([0, 1], 2)
         {0: (0, 2), 1: (1, 3)}
-        >>> ledger.finish(0)
+        >>> ledger.commit(0)
         (0, 2)
-        >>> ledger.take_back(1)  # it was lost
-        >>> ledger.deal([0], 1), ledger.num_left
+        >>> ledger.revoke(1)  # rank 1 was lost
+        >>> ledger.assign([0], 1), ledger.num_remaining
         ({0: (1,)}, 3)
     """
 
@@ -71,54 +61,60 @@ class ShardLedger:
         is_partitioned: bool = False,
     ) -> None:
         self._num_ranks = num_ranks
-        self._num_dealt, self._total = start * num_ranks, steps * num_ranks
-        # One pile for all, or one for each site.
-        num = num_ranks if is_partitioned else 1
-        self._fresh = [itertools.count(self._num_dealt + i, num) for i in range(num)]
-        self._returned = [deque[int]() for _ in range(num)]
-        self._dealt: dict[int, tuple[int, ...]] = {}
+        self._num_assigned, self._total = start * num_ranks, steps * num_ranks
+        # Partitioned data has one queue per rank. Otherwise all ranks share a queue.
+        num_queues = num_ranks if is_partitioned else 1
+        self._fresh = [
+            itertools.count(self._num_assigned + i, num_queues)
+            for i in range(num_queues)
+        ]
+        self._requeued = [deque[int]() for _ in range(num_queues)]
+        self._open: dict[int, tuple[int, ...]] = {}  # uncommitted shard ids by rank
 
     @property
     def num_remaining(self) -> int:
-        """How many lots are to be dealt."""
-        return self._total - self._num_dealt
+        """Number of shards that remain to be assigned."""
+        return self._total - self._num_assigned
 
     @property
     def step(self) -> int:
-        """The step at which as many examples are dealt where nobody is ever lost."""
-        return self._num_dealt // self._num_ranks
+        """Number of assigned or committed shards, in whole global batches."""
+        return self._num_assigned // self._num_ranks
 
-    def assign(self, ranks: Sequence[int], num: int) -> dict[int, tuple[int, ...]]:
-        """Gives each of some places `num` lots, in the order of the places."""
-        rows = [[self._take(rank) for rank in ranks] for _ in range(num)]
-        shard_ids = {
-            rank: tuple(row[i] for row in rows) for i, rank in enumerate(ranks)
-        }
-        self._dealt |= shard_ids
-        return shard_ids
+    def assign(self, ranks: Sequence[int], count: int) -> dict[int, tuple[int, ...]]:
+        """Assigns `count` shards to each rank, and returns their ids by rank.
 
-    def finish(self, rank: int) -> tuple[int, ...]:
-        """Returns the lots of a place, which are in the model now."""
-        return self._dealt.pop(rank, ())
+        The ranks must have no open assignment. The caller checks `num_remaining`.
+        """
+        # Round-robin order gives rank i shard i of each batch if all ranks take part.
+        rows = [[self._pop_shard(rank) for rank in ranks] for _ in range(count)]
+        by_rank = {rank: tuple(row[i] for row in rows) for i, rank in enumerate(ranks)}
+        self._open |= by_rank
+        return by_rank
+
+    def commit(self, rank: int) -> tuple[int, ...]:
+        """Marks the shards assigned to `rank` as trained, and returns their ids."""
+        return self._open.pop(rank, ())
 
     def revoke(self, rank: int) -> None:
-        """Takes back the lots of a place, to deal them again."""
-        self.requeue(self.finish(rank))
+        """Cancels the open assignment of `rank`, if any, and requeues its shards."""
+        self.requeue(self.commit(rank))
 
     def requeue(self, shard_ids: Sequence[int]) -> None:
-        """Lets lots be dealt again, before all others."""
+        """Makes shards available again, ahead of shards never assigned before."""
         for shard_id in shard_ids:
-            self._returned[shard_id % len(self._returned)].append(shard_id)
-        self._num_dealt -= len(shard_ids)
+            self._requeued[shard_id % len(self._requeued)].append(shard_id)
+        self._num_assigned -= len(shard_ids)
 
     def close(self) -> int:
-        """Deals no more than the batches that are begun, and returns their number."""
-        num_begun = self._num_dealt + sum(map(len, self._returned))
-        self._total = min(self._total, num_begun + -num_begun % self._num_ranks)
+        """Ends the run after the batches in progress, and returns the final step."""
+        num_started = self._num_assigned + sum(map(len, self._requeued))
+        # Round up to a whole batch, because a checkpoint records only a step.
+        self._total = min(self._total, num_started + -num_started % self._num_ranks)
         return self._total // self._num_ranks
 
-    def _take(self, rank: int) -> int:
-        pile = rank % len(self._returned)
-        self._num_dealt += 1
-        returned = self._returned[pile]
-        return returned.popleft() if returned else next(self._fresh[pile])
+    def _pop_shard(self, rank: int) -> int:
+        queue = rank % len(self._requeued)
+        self._num_assigned += 1
+        requeued = self._requeued[queue]
+        return requeued.popleft() if requeued else next(self._fresh[queue])

@@ -1,13 +1,18 @@
-"""Messages between members and the table: a line of JSON, then arrays as they are.
+"""Messages between the coordinator and member processes, and their wire format.
 
-Nothing that is read from a socket here is ever run or unpickled.
+    4 bytes    length of the JSON part, big-endian
+    JSON       [header, [[dtype name, shape], ...]]
+    raw bytes  contents of each array, in C order
+
+The format avoids pickle, so data read from a socket is never executed. Arrays may have
+any numeric NumPy or `ml_dtypes` dtype, such as bfloat16 or int4.
 """
 
 import json
 import socket
 import struct
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import ml_dtypes
@@ -15,31 +20,40 @@ import numpy as np
 
 Array = np.ndarray[Any, Any]
 
-MAX_HEADER_BYTES = 16 * 2**20  # bytes
+# Message kind with which an idle member asks for work. The value is stored in event
+# logs, so changing it would break the replay of existing runs.
+READY = "sit"
+
+MAX_HEADER_BYTES = 16 * 2**20
 _LENGTH = struct.Struct("!I")
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A message.
+    """A JSON header with a payload of host arrays.
 
     Attributes:
-        head: JSON: what is said.
-        arrays: What is carried.
+        header: JSON-serializable fields. Tuples arrive as lists over a socket.
+        arrays: The payload. It must not be modified after sending.
     """
 
     header: dict[str, Any]
-    arrays: Sequence[Array] = field(default=())
+    arrays: Sequence[Array] = ()
+
+    @property
+    def kind(self) -> str:
+        """The message type, on which receivers dispatch."""
+        return str(self.header["kind"])
 
 
 def encode(message: Message) -> list[memoryview]:
-    """Returns the bytes of a message in parts, without a copy of contiguous arrays.
+    """Serializes a message into buffers, without copying C-contiguous arrays.
 
     Example:
-        >>> a, b = socket.socketpair()
-        >>> a.sendall(b"".join(encode(Message({"kind": "meet"}, [np.arange(3)]))))
-        >>> receive(b)
-        Message(header={'kind': 'meet'}, arrays=[array([0, 1, 2])])
+        >>> sender, receiver = socket.socketpair()
+        >>> sender.sendall(b"".join(encode(Message({"kind": "push"}, [np.arange(3)]))))
+        >>> receive(receiver)
+        Message(header={'kind': 'push'}, arrays=[array([0, 1, 2])])
     """
     arrays = [np.asarray(array, order="C") for array in message.arrays]
     shapes = [[array.dtype.name, array.shape] for array in arrays]
@@ -50,14 +64,14 @@ def encode(message: Message) -> list[memoryview]:
 def receive(
     connection: socket.socket, wait: Callable[[], None] = lambda: None
 ) -> Message:
-    """Waits for a message.
+    """Blocks until a complete message has been read.
 
     Args:
-        connection: The connection.
-        wait: Is called before each read, and may raise if no bytes come.
+        connection: A blocking stream socket.
+        wait: Called before every read. It can raise to implement a timeout.
 
     Raises:
-        ConnectionError: If the other side is gone, or sends what is no message.
+        ConnectionError: If the peer has closed the connection or sent malformed data.
     """
 
     def fill(buffer: memoryview) -> memoryview:
@@ -66,24 +80,28 @@ def receive(
             wait()
             num_bytes = connection.recv_into(rest)
             if not num_bytes:
-                raise ConnectionError("the other side is gone")
+                raise ConnectionError("connection closed by peer")
             rest = rest[num_bytes:]
         return buffer
 
     [size] = _LENGTH.unpack(fill(memoryview(bytearray(_LENGTH.size))))
+    # Reject a corrupt length before allocating a buffer for it.
     if size > MAX_HEADER_BYTES:
-        raise ConnectionError("this is no message")
+        raise ConnectionError("malformed message")
     try:
         header, shapes = json.loads(bytes(fill(memoryview(bytearray(size)))))
         arrays = [
             np.empty(shape, getattr(ml_dtypes, name, name)) for name, shape in shapes
         ]
         for array in arrays:
-            fill(_view_bytes(array))  # which NumPy refuses for arrays of objects
+            # NumPy raises TypeError for a byte view of an object array, so a peer
+            # cannot inject pointers.
+            fill(_view_bytes(array))
     except (ValueError, TypeError) as error:
-        raise ConnectionError("this is no message") from error
+        raise ConnectionError("malformed message") from error
     return Message(header, arrays)
 
 
 def _view_bytes(array: Array) -> memoryview:
+    # View as uint8, because the buffer protocol does not support `ml_dtypes`.
     return array.reshape(-1).view(np.uint8).data

@@ -1,9 +1,13 @@
-"""Follows the log of a run whose members had clocks of their own.
+"""Reproduces an `actors` run from its event log, for `diamondc replay`.
 
-What a table or a server decides depends on what it hears, from whom and when, and on
-nothing else. So the same one, told the same in the same order, leads members through
-the same compiled steps, with all losses and newcomers. The reference engine follows its
-decisions instead, and shares no code with it.
+The result of such a run depends on when its members (replica processes) were late, lost
+or replaced. The log records this (see `journal` for the event names), and is checked in
+two independent ways:
+
+- `replay_compiled` feeds the logged inputs to a new coordinator. Coordinators are
+  deterministic, so the members repeat the same compiled steps, bit for bit.
+- `replay_reference` applies the logged decisions in the reference engine, a NumPy
+  implementation that shares no code with the coordinator.
 """
 
 import tempfile
@@ -33,17 +37,17 @@ from diamond.runtime.reference.replay.server import ServerReplay
 from diamond.runtime.training.run_folder import RunFolder
 
 Events = Sequence[dict[str, Any]]
-PATIENCE = 60.0  # simulated seconds for a member to say what it said
+MESSAGE_TIMEOUT = 60.0  # simulated seconds to wait for a logged message
 
 
 class Deviation(NamedTuple):
-    """How far a run is from the reference engine.
+    """Relative errors of a run with respect to the reference engine.
 
     Attributes:
-        losses: For each meeting its step, and the largest difference of a member's loss
-            in any of its steps, relative to the run's largest loss.
-        params: The largest difference of the saved parameters, relative to the largest
-            entry of their tensor.
+        losses: One `(step, error)` pair per round or server update. The error is the
+            largest difference of any loss in it, divided by the run's largest loss.
+        params: Largest difference of the final parameters, relative to the largest
+            magnitude in the same tensor.
     """
 
     losses: list[tuple[int, float]]
@@ -51,114 +55,132 @@ class Deviation(NamedTuple):
 
 
 def select_last_start(events: Events) -> Events:
-    """Returns the events from the last start that has trained to the end of its run.
+    """Returns the events of the most recent launch that made training progress.
 
     Raises:
-        SetupError: If there are none, or they begin at a checkpoint.
+        SetupError: If there is no such launch, or if it resumed from a checkpoint, has
+            not ended, or has gaps in its log.
     """
-    starts: list[list[dict[str, Any]]] = []
+    launches: list[list[dict[str, Any]]] = []
     for event in events:
+        # The mesh engine's supervisor also logs "started", but without "members".
         if event["event"] == "started" and "members" in event:
-            starts.append([])
-        if starts:
-            starts[-1].append(event)
-    trained = [s for s in starts if any(event["event"] == "met" for event in s)]
+            launches.append([])
+        if launches:
+            launches[-1].append(event)
+    trained = [launch for launch in launches if _select(launch, "met")]
     if not trained:
-        raise SetupError("this is no run of `diamondc launch --engine actors`")
-    for event in trained[-1]:
-        if event["event"] == "begun" and event["step"]:
+        raise SetupError("this is not a run of `diamondc launch --engine actors`")
+    latest = trained[-1]
+    for event in _select(latest, "begun"):
+        if event["step"]:
             raise SetupError(
-                f"the run went on from its checkpoint of step {event['step']:,}, and "
+                f"the run resumed from its checkpoint of step {event['step']:,}, and "
                 "a replay begins at the first step"
             )
-    if all(event["event"] != "ended" for event in trained[-1]):
+    if not _select(latest, "ended"):
         raise SetupError("the run has not ended: let it end, or stop it by Ctrl-C")
-    if [e.get("serial") for e in trained[-1]] != [*range(len(trained[-1]))]:
+    if [e.get("serial") for e in latest] != list(range(len(latest))):
         raise SetupError("lines of the run's events.jsonl are missing or damaged")
-    return trained[-1]
+    return latest
 
 
 def replay_compiled(
     job: Job, events: Events, train: Callable[[Job, Link], None]
 ) -> list[str]:
-    """Trains again, and returns the saved arrays that are not equal bit for bit.
+    """Retrains in a temporary directory and compares the final checkpoints.
 
     Args:
-        job: What was trained; its folder is only read.
-        events: From `select_last_start`.
-        train: From `compile_member`.
+        job: The original run. Its directory is only read.
+        events: Result of `select_last_start`.
+        train: A member's main loop, from `compile_member`.
+
+    Returns:
+        The names of the checkpoint arrays that are not bit-identical.
 
     Raises:
-        RunError: If a member does something else than it did.
+        RunError: If a member does not send a logged message, or if the final checkpoint
+            is missing.
     """
-    unheard: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
+    # Messages arrive in a different order than in the original run, so they are
+    # buffered by (sender, kind) until the log calls for them.
+    buffered: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
 
-    def hear(member: int, kind: str) -> Message:
-        deadline = transport.now() + PATIENCE
-        while not unheard[member, kind]:
-            if heard := transport.receive(PATIENCE):
-                unheard[heard[0], heard[1].header["kind"]].append(heard[1])
+    def wait_for_message(member: int, kind: str) -> Message:
+        deadline = transport.now() + MESSAGE_TIMEOUT
+        while not buffered[member, kind]:
+            if received := transport.receive(MESSAGE_TIMEOUT):
+                sender, message = received
+                buffered[sender, message.kind].append(message)
             elif transport.now() > deadline:
-                raise RunError(f"member {member} does not say `{kind}`, as it did")
-        return unheard[member, kind].popleft()
+                raise RunError(f"member {member} does not send the logged `{kind}`")
+        return buffered[member, kind].popleft()
 
     with tempfile.TemporaryDirectory() as folder:
-        again = Job(job.session, RunFolder(Path(folder)))
+        rerun = Job(job.session, RunFolder(Path(folder)))
         coordinator = make_coordinator(
-            again, events[0]["least"], lambda: (0, 0), lambda event: None
+            rerun,
+            min_members=events[0]["least"],
+            find_start=lambda: (0, 0),
+            log_event=lambda event, **fields: None,
         )
-        # In simulated time one member runs at a time, so all can share their devices.
-        with ThreadTransport(
-            lambda member, link: train(again, link), seed=0
-        ) as transport:
+        # With a seed only one thread runs at a time, so members can share devices.
+        with ThreadTransport(lambda _, link: train(rerun, link), seed=0) as transport:
             started: set[int] = set()
-            for event in events:
-                if event["event"] != "heard":
-                    continue
-                told, message = (
-                    CoordinatorInput(
-                        *(event[name] for name in CoordinatorInput._fields)
-                    ),
-                    None,
-                )
-                if told.kind not in (TICK, STOP) and told.member not in started:
-                    started.add(told.member)
-                    transport.start(told.member)
-                if told.kind == LOST:
-                    transport.kill(told.member)
-                elif told.kind not in (TICK, STOP):
-                    message = hear(told.member, told.kind)
-                deliver(coordinator, transport, told, message)
-        saved, replayed = (_load_result(each, events) for each in (job, again))
+            for event in _select(events, "heard"):
+                entry = CoordinatorInput(*(event[k] for k in CoordinatorInput._fields))
+                message = None
+                if entry.kind not in (TICK, STOP) and entry.member not in started:
+                    started.add(entry.member)
+                    transport.start(entry.member)
+                if entry.kind == LOST:
+                    transport.kill(entry.member)
+                elif entry.kind not in (TICK, STOP):
+                    message = wait_for_message(entry.member, entry.kind)
+                deliver(coordinator, transport, entry, message)
+        saved, replayed = _load_final(job, events), _load_final(rerun, events)
     return [name for name in saved if saved[name].tobytes() != replayed[name].tobytes()]
 
 
 def replay_reference(job: Job, events: Events) -> Deviation:
-    """Lets the reference engine follow a run, and compares the two."""
+    """Replays a run in the reference engine and measures the deviation.
+
+    Args:
+        job: The original run. Its directory is only read.
+        events: Result of `select_last_start`.
+
+    Raises:
+        RunError: If the log violates the scheme, e.g. its staleness bound, or if the
+            final checkpoint is missing.
+    """
     scheme, task = job.session.scheme, job.session.task
-    kind = ServerReplay if job.has_server else RoundsReplay
-    replay = kind(scheme, task, job.read_shard)
-    meetings = [event for event in events if event["event"] == "met"]
-    scale = max((abs(x) for e in meetings for xs in e["losses"] for x in xs), default=0)
+    cls = ServerReplay if job.has_server else RoundsReplay
+    replay = cls(scheme, task, job.read_shard)
+    rounds = _select(events, "met")
+    scale = max((abs(x) for e in rounds for xs in e["losses"] for x in xs), default=0)
     try:
-        followed = list(replay.follow(events))
+        reference_losses = list(replay.follow(events))
     except ValueError as error:
         raise RunError(f"the reference engine cannot follow: {error}") from error
     losses = []
-    for meeting, expected in zip(meetings, followed, strict=True):
-        difference = np.concatenate(meeting["losses"]) - np.concatenate(expected)
-        losses.append(
-            (meeting["step"], np.abs(difference).max(initial=0) / (scale or 1))
-        )
-    saved, differences = _load_result(job, events), []
+    for event, expected in zip(rounds, reference_losses, strict=True):
+        difference = np.concatenate(event["losses"]) - np.concatenate(expected)
+        losses.append((event["step"], np.abs(difference).max(initial=0) / (scale or 1)))
+    saved, differences = _load_final(job, events), []
     for name, leaf in name_leaves({"params": replay.params}).items():
+        # The checkpoint may have leading replica dims, which the reference lacks.
         mean = saved[name].reshape(-1, *leaf.shape).mean(0, dtype=np.float64)
         differences.append(np.abs(mean - leaf).max() / (np.abs(leaf).max() or 1))
     return Deviation(losses, float(np.max(differences)))
 
 
-def _load_result(job: Job, events: Events) -> dict[str, Any]:
-    step = max(event["step"] for event in events if event["event"] == "saved")
+def _select(events: Events, name: str) -> Events:
+    return [event for event in events if event["event"] == name]
+
+
+def _load_final(job: Job, events: Events) -> dict[str, Any]:
+    """Loads all arrays of the last checkpoint mentioned in `events`."""
+    step = max(event["step"] for event in _select(events, "saved"))
     if step not in job.store.all_steps():
         raise RunError(f"{job.store.folder} has no checkpoint of step {step:,}")
     return job.store.load_arrays(step, ("",))

@@ -1,4 +1,13 @@
-"""Builds both sides of a run: table and members, or server and workers."""
+"""Builds the coordinator and the members of an `actors` run.
+
+A member is a process that trains one model replica, and the coordinator assigns its
+work. The scheme (training configuration) selects one of two matching pairs:
+
+    collectives, in rounds    `RoundCoordinator` and `Member`
+    parameter server          `ServerCoordinator` and `Worker`
+
+The launcher calls `make_coordinator`, and each member process calls `compile_member`.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -14,8 +23,6 @@ from diamond.runtime.islands.rounds.coordinator import RoundCoordinator
 from diamond.runtime.islands.rounds.member import Member
 from diamond.runtime.islands.rounds.protocol import make_round_config
 from diamond.runtime.islands.server.coordinator import ServerCoordinator
-from diamond.runtime.islands.server.model import ServerModel
-from diamond.runtime.islands.server.schedulers import make_scheduler
 from diamond.runtime.islands.server.worker import Worker
 from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.training.session import wrap_value_errors
@@ -25,47 +32,46 @@ def make_coordinator(
     job: Job,
     min_members: int,
     find_start: Callable[[], tuple[int, int]],
-    note: LogEventFn,
+    log_event: LogEventFn,
 ) -> Coordinator:
-    """Returns the table or the server of a run.
+    """Builds the coordinator that the job's scheme requires.
 
     Args:
-        job: What is trained.
-        min_members: The fewest members that go on.
-        find_start: As that of `Job`.
-        note: Is told what happens, as records for the run's events.
+        job: The training session and its run directory.
+        min_members: Smallest number of live members with which training continues.
+        find_start: Returns the `(step, clock)` to start from or roll back to. This is
+            `job.find_start`, except in a replay.
+        log_event: Receives the coordinator's decisions; see `Journal.log_event`.
     """
     scheme, plan = job.session.scheme, job.session.plan
-    if not job.has_server:
-        return RoundCoordinator(
-            make_round_config(scheme, min_members),
-            job.schedule,
-            lambda step: needs_sync(plan, due_exchanges(plan, step)),
-            find_start,
-            note,
-        )
-    start, _ = find_start()
-    model, scheduler = ServerModel(job, start), make_scheduler(scheme, start)
-    return ServerCoordinator(
-        model, scheduler, job.schedule, scheme.mesh[0].size, min_members, note
+    if job.has_server:
+        start, _ = find_start()
+        return ServerCoordinator(job, start, min_members, log_event)
+    return RoundCoordinator(
+        make_round_config(scheme, min_members),
+        scheme.train,
+        syncs_at=lambda clock: needs_sync(plan, due_exchanges(plan, clock)),
+        find_start=find_start,
+        log_event=log_event,
     )
 
 
 def compile_member(
     job: Job, devices: Sequence[jax.Device]
 ) -> Callable[[Job, Link], None]:
-    """Compiles a member before it takes a place, so that nobody waits for that.
+    """Compiles a member's steps ahead of time, so that joining delays no other member.
 
     Args:
-        job: What is trained.
-        devices: The member's.
+        job: The training session and its run directory.
+        devices: Devices of this member.
 
     Returns:
-        What trains until the run ends. It can be called again, for other members of the
-        same session.
+        The member's main loop, `train(job, link)`. It keeps no state between calls, so
+        it can serve several members and run directories of the same session.
 
     Raises:
-        InvalidSchemeError: If a step cannot be cut where members meet.
+        InvalidSchemeError: If a step cannot be split at its collectives over the
+            outermost mesh axis.
     """
     session = job.session
     scheme, task, shapes = session.scheme, session.task, session.data.example_shapes()
@@ -73,9 +79,9 @@ def compile_member(
         if job.has_server:
             return Worker(job, build_worker(scheme, task, shapes, devices)).run
         island = Island(scheme, task, session.plan, shapes, devices)
-        # The first loss leaves one fewer. Smaller groups are compiled when they meet.
-        groups, fewer = [island.full_group], island.full_group[1:]
-        if fewer and not find_group_problem(scheme, len(fewer)):
-            groups.append(fewer)
+        # Also prepare for the loss of one member. Smaller groups compile on demand.
+        groups, survivors = [island.full_group], island.full_group[1:]
+        if survivors and not find_group_problem(scheme, len(survivors)):
+            groups.append(survivors)
         island.warm_up(job.read_shard(0), groups)
     return lambda job, link: Member(job, island, link).run()

@@ -94,7 +94,11 @@ def simulate(text, folder, *, seed=0, spares=0, min_members=1, stop_at=None, **f
         Job(session, RunFolder(folder)),
         [{"event": "started", "least": min_members}],
     )
-    coordinator = make_coordinator(job, min_members, job.find_start, events.append)
+
+    def log_event(event, **fields):
+        events.append({"event": event, **fields})
+
+    coordinator = make_coordinator(job, min_members, job.find_start, log_event)
     with ThreadTransport(
         lambda _, link: train(job, link), seed=seed, **fates
     ) as transport:
@@ -102,7 +106,7 @@ def simulate(text, folder, *, seed=0, spares=0, min_members=1, stop_at=None, **f
             coordinator,
             transport,
             session.scheme.mesh[0].size + spares,
-            events.append,
+            log_event,
             should_stop=lambda: stop_at is not None and transport.now() > stop_at,
         )
     run = Run(job, train, events)

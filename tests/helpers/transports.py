@@ -37,7 +37,7 @@ def wait_until(find):
 
 def hear(transport):
     heard = transport.receive(TIMEOUT)
-    assert heard, transport.lost()
+    assert heard, transport.pop_lost()
     return heard
 
 
@@ -62,7 +62,7 @@ def wait_for_loss(transport):
 
     def find_loss():
         heard.extend(filter(None, [transport.receive(0.1)]))
-        return transport.lost()
+        return transport.pop_lost()
 
     return wait_until(find_loss), heard
 

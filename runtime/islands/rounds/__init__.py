@@ -1,1 +1,1 @@
-"""Members that meet in rounds, at a table that answers their collectives."""
+"""Training in rounds, with a coordinator that evaluates the members' collectives."""

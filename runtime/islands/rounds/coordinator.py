@@ -1,375 +1,339 @@
-"""The table at which members meet: who is waited for, who is late, who gets a state.
+"""The coordinator of training in rounds; see `protocol` for terms and messages.
 
-    sit    a new member waits for a place; when all places are taken, all begin
-    meet   it brings its part of a step's collectives, and gets its answer once all of
-           its group have come
-    done   after the last step before a meeting and its exchange: once all have said so,
-           each gets an order, which says what to train until the next one
+It assigns ranks and batch shards to members (replica processes), and evaluates the
+collectives of each round's *group*. With a quorum, the group synchronizes without its
+slow members. These *late* members contribute to a later round instead. Afterwards they
+adopt the state of an up-to-date member, the *leader*, as new members do.
 
-With a quorum, a group meets without those that the grace has not brought. They bring
-their part to the next meeting, and then take the state of a member that was on time. So
-do those that are new. A member that is lost leaves its place to whoever sits next.
-
-Means, chunks and partners depend on how many there are, so a group that has changed
-begins the exchange again. This is a state machine without a clock or a network: it is
-given messages with their times, and returns what to say to whom.
+Logged events use the on-disk names listed in `journal`.
 """
 
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
-import numpy as np
-
-from diamond.compiler.islands.collectives import evaluate_collective
+from diamond.dsl.vocabulary import Train
 from diamond.runtime.islands.event_loop import STARTUP_GRACE, LogEventFn, Replies
-from diamond.runtime.islands.ledger import Schedule, ShardLedger, crosses_multiple
-from diamond.runtime.islands.messages import Array, Message
-from diamond.runtime.islands.rounds.protocol import (
-    Instruction,
-    RoundConfig,
-    decode_contributions,
-    encode_instruction,
-)
+from diamond.runtime.islands.ledger import ShardLedger, crosses_multiple
+from diamond.runtime.islands.messages import READY, Array, Message
+from diamond.runtime.islands.roster import Roster
+from diamond.runtime.islands.rounds import protocol
+from diamond.runtime.islands.rounds.protocol import Instruction, encode_instruction
 from diamond.runtime.islands.rounds.stragglers import StragglerPolicy
+
+_ROLLBACK = Message({"kind": "rollback"})
 
 
 class RoundCoordinator:
-    """Where the members of a run meet; a `Coordinator`.
+    """A `Coordinator` that leads members through rounds, despite failures.
 
     Args:
-        rules: What it is set for.
-        schedule: How long members train, and when one evaluates and saves.
-        meets_at: Step -> whether members exchange anything in it.
-        find_start: Returns step and clock of the newest checkpoint, or zeros.
-        note: Is told what happens, as records for the run's events.
+        config: Group size and quorum settings.
+        train: Provides the number of steps and the evaluation and checkpoint periods.
+        syncs_at: Returns whether a given optimizer step has collectives across members.
+        find_start: Returns `(step, clock)` of the latest checkpoint, or `(0, 0)`.
+        log_event: Receives every decision, for metrics and replay.
     """
 
     def __init__(
         self,
-        config: RoundConfig,
-        schedule: Schedule,
-        meets_at: Callable[[int], bool],
+        config: protocol.RoundConfig,
+        train: Train,
+        syncs_at: Callable[[int], bool],
         find_start: Callable[[], tuple[int, int]],
-        note: LogEventFn,
+        log_event: LogEventFn,
     ) -> None:
-        self._config, self._schedule, self._note = config, schedule, note
-        self._meets_at, self._find_start = meets_at, find_start
+        self._config, self._train, self._log_event = config, train, log_event
+        self._syncs_at, self._find_start = syncs_at, find_start
         self._is_stopping = False
-        self._ledger = ShardLedger(config.num_ranks, 0)
-        self._patience = StragglerPolicy(config.quorum, config.grace)
-        self._listening: set[int] = set()  # are owed a reply
-        self._round = Instruction(0, (), 0, 0)  # what its orders have in common
-        self._num_steps = 0  # of this round
-        self._clear()
+        self._stragglers = StragglerPolicy(config.quorum, config.grace)
+        self._blocked: set[int] = set()  # members that are waiting for a reply
+        self._round = Instruction()  # fields common to this round's instructions
+        self._round_length = 0  # in optimizer steps
+        self._reset()
 
-    def _clear(self) -> Replies:
-        """Sends everybody back to the newest checkpoint."""
-        self._waiting: set[int] = set()  # for a place
-        self._ranks: dict[int, int] = {}
-        self._group: list[int] = []  # who is expected, in the order of places
-        self._parts: dict[int, Message] = {}
-        self._is_meeting = False  # whether the exchange of this round is still to come
-        self._unawaited: list[
-            int
-        ] = []  # have brought a part that was not awaited any more
-        self._late: set[int] = set()  # of the group, those who were late
-        self._missed: dict[int, list[int]] = {}  # lots of meetings without a member
-        self._takers: dict[int, int] = {}  # who waits for whose state
-        self._heirs: dict[int, Message] = {}  # can end the run; the first one does
-        self._since = math.inf  # when there was a quorum, or the first one sat down
-        return self._reply(
-            (m, Message({"kind": "rollback"})) for m in sorted(self._listening)
-        )
+    def _reset(self) -> Replies:
+        """Forgets all members, and tells the blocked ones to roll back."""
+        self._spares: set[int] = set()  # ready members without a rank
+        self._roster = Roster(self._config.num_ranks)
+        self._group: list[int] = []  # in rank order, and empty until training starts
+        self._arrived: dict[int, Message] = {}  # the group's unanswered messages
+        self._sync_pending = False  # whether this round still has collectives to run
+        self._deferred: list[int] = []  # late members waiting for the next round
+        self._late: set[int] = set()  # group members with work from an earlier round
+        self._missed: dict[int, list[int]] = {}  # shards committed without each member
+        self._state_sources: dict[int, int] = {}  # receiver -> sender of a state
+        self._finishers: dict[int, Message] = {}  # candidates for the final checkpoint
+        self._wait_start = math.inf  # time at which the pending timeout started
+        return self._reply((member, _ROLLBACK) for member in sorted(self._blocked))
 
     @property
     def step(self) -> int:
-        """See `Coordinator`."""
+        """Number of global batches assigned before the current round."""
         return self._round.step
 
     @property
     def deadline(self) -> float:
-        """See `Coordinator`."""
-        return self._since + (self._patience.seconds if self._group else STARTUP_GRACE)
+        """Time at which the wait for stragglers, or for the initial members, ends."""
+        timeout = self._stragglers.timeout if self._group else STARTUP_GRACE
+        return self._wait_start + timeout
 
     def receive(self, member: int, message: Message, now: float) -> Replies:
-        """See `Coordinator`."""
-        said = message.header["kind"]
-        if said == "give":
-            takers = [m for m, giver in self._takers.items() if giver == member]
-            self._takers = {m: g for m, g in self._takers.items() if g != member}
+        """Handles a message, and returns the replies that it unblocks."""
+        if message.kind == protocol.SHARE_STATE:
             state = Message({"kind": "state"}, message.arrays)
-            return self._reply((taker, state) for taker in takers)
-        self._listening.add(member)
-        if said == "sit":
-            self._waiting.add(member)
+            return self._reply((m, state) for m in self._pop_receivers(member))
+        self._blocked.add(member)
+        if message.kind == READY:
+            self._spares.add(member)
             if self._group:
                 return []
-            self._since = min(self._since, now)
-            return self._begin(now)
-        if member not in self._ranks:
-            return self._reply([(member, Message({"kind": "rollback"}))])
-        self._patience.note_arrival(member, now)
+            self._wait_start = min(self._wait_start, now)
+            return self._try_start(now)
+        if member not in self._roster:  # it was busy when the others rolled back
+            return self._reply([(member, _ROLLBACK)])
+        self._stragglers.record_arrival(member, now)
         if member not in self._group:
-            self._unawaited.append(member)
+            self._deferred.append(member)
             return []
-        if said == "meet" and message.header["attempt"] != self._round.attempt:
-            return self._reply([self._regroup(member)])
-        self._parts[member] = message
-        if (
-            said == "meet"
-            and len(self._parts.keys() - self._late) == self._config.quorum
-        ):
-            self._since = min(self._since, now)
-        return self._answer(now)
+        is_contribution = message.kind == protocol.CONTRIBUTE
+        if is_contribution and message.header["attempt"] != self._round.attempt:
+            return self._regroup([member])
+        self._arrived[member] = message
+        # The grace period starts once a quorum of up-to-date members has arrived.
+        num_on_time = len(self._arrived.keys() - self._late)
+        if is_contribution and num_on_time == self._config.quorum:
+            self._wait_start = min(self._wait_start, now)
+        return self._try_answer_group(now)
 
     def remove_member(self, member: int, now: float) -> Replies:
-        """See `Coordinator`."""
-        self._listening.discard(member)
-        self._waiting.discard(member)
-        if self._heirs:
-            was_first = member == next(iter(self._heirs))
-            self._heirs.pop(member, None)
-            return self._name_heir() if was_first else []
-        if member not in self._ranks:
+        """Continues without a lost member, or rolls back if too few remain."""
+        self._blocked.discard(member)
+        self._spares.discard(member)
+        if self._finishers:
+            was_finishing = member == next(iter(self._finishers))
+            self._finishers.pop(member, None)
+            return self._instruct_finisher() if was_finishing else []
+        if member not in self._roster:
             return []
-        self._note_place("lost", member)
-        # Who waits for its state gets that of another one, after the next meeting.
-        stranded = [m for m, giver in self._takers.items() if giver == member]
-        self._waiting |= set(stranded)
-        for gone in (member, *stranded):
-            self._ledger.revoke(self._ranks.pop(gone))
-            self._takers.pop(gone, None)
-        self._unawaited = [m for m in self._unawaited if m in self._ranks]
-        if len(self._ranks) < self._config.min_members:
-            return self._clear()
-        remaining = [m for m in self._group if m in self._ranks]
-        return [] if remaining == self._group else self._shrink(remaining, now)
+        self._log_event("lost", place=self._roster[member], step=self.step)
+        # Members that were waiting for its state rejoin after the next round.
+        stranded = self._pop_receivers(member)
+        self._spares.update(stranded)
+        self._state_sources.pop(member, None)
+        for removed in (member, *stranded):
+            self._ledger.revoke(self._roster.pop(removed))
+        self._deferred = [m for m in self._deferred if m in self._roster]
+        if len(self._roster) < self._config.min_members:
+            return self._reset()
+        remaining = [m for m in self._group if m in self._roster]
+        return [] if remaining == self._group else self._shrink_group(remaining, now)
 
     def tick(self, now: float) -> Replies:
-        """See `Coordinator`."""
+        """Proceeds without the missing members if the deadline has passed."""
         if now < self.deadline:
             return []
         if not self._group:
-            return self._begin(now)
-        for member in self._group:
-            if member not in self._parts:
-                self._note_place("late", member)
-        return self._shrink([m for m in self._group if m in self._parts], now)
+            return self._try_start(now)
+        for rank in self._roster.ranks_of(
+            m for m in self._group if m not in self._arrived
+        ):
+            self._log_event("late", place=rank, step=self.step)
+        return self._shrink_group([m for m in self._group if m in self._arrived], now)
 
     def stop(self) -> None:
-        """See `Coordinator`."""
+        """Saves and ends the run after the current round."""
         self._is_stopping = True
 
-    def _begin(self, now: float) -> Replies:
-        """Lets all start from the newest checkpoint, if enough have sat down."""
-        config, is_due = self._config, now >= self.deadline
-        if len(self._waiting) < (config.min_members if is_due else config.num_ranks):
-            self._since = now if is_due else self._since
+    def _try_start(self, now: float) -> Replies:
+        """Starts from the latest checkpoint if enough members are ready."""
+        config, timed_out = self._config, now >= self.deadline
+        if len(self._spares) < (config.min_members if timed_out else config.num_ranks):
+            self._wait_start = now if timed_out else self._wait_start
             return []
         start, clock = self._find_start()
-        steps, self._since = max(self._schedule.steps, start), math.inf
+        steps = max(self._train.steps, start)
         self._ledger = ShardLedger(
             config.num_ranks, steps, start, is_partitioned=config.is_partitioned
         )
-        members = self._seat()
-        ranks = self._list_places(members)
-        self._note({"event": "begun", "step": start, "steps": steps, "places": ranks})
-        # All have the state of the checkpoint, which is as good as a mean.
+        members = self._roster.admit(sorted(self._spares))
+        ranks = self._roster.ranks_of(members)
+        self._log_event("begun", step=start, steps=steps, places=ranks)
+        # All replicas start out equal, as if they had just been averaged.
         self._round = replace(self._round, clock=clock, step=start, sends_replica=True)
-        self._num_steps = 0
-        return self._deal(members, (), now)
+        self._round_length, self._wait_start = 0, math.inf
+        return self._start_round(members, (), now)
 
-    def _answer(self, now: float) -> Replies:
-        """Answers the group, if all of it have brought their parts."""
-        if any(member not in self._parts for member in self._group):
+    def _try_answer_group(self, now: float) -> Replies:
+        """Runs the collectives or ends the round, once the whole group has arrived."""
+        if any(member not in self._arrived for member in self._group):
             return []
-        parts = {member: self._parts[member] for member in self._group}
-        self._parts, self._since = {}, math.inf
-        ranks, first = self._list_places(self._group), parts[self._group[0]].header
-        if not self._is_meeting or first["last"]:
-            shard_ids = [
-                shard_id for rank in ranks for shard_id in self._ledger.finish(rank)
-            ]
-            for member in self._ranks.keys() - parts:
-                self._missed[member] += shard_ids
-        if self._is_meeting:
-            if first["last"]:
-                self._is_meeting, clock = False, self._round.clock + self._num_steps - 1
-                self._note({"event": "exchanged", "clock": clock, "places": ranks})
-            collectives = zip(*map(decode_contributions, parts.values()), strict=True)
-            answers = [
-                evaluate_collective(contributions) for contributions in collectives
-            ]
-            return self._reply(
-                (
-                    member,
-                    Message({"kind": "results"}, [each[index] for each in answers]),
-                )
-                for index, member in enumerate(self._group)
-            )
-        late = self._list_places(m for m in self._group if m in self._late)
-        met = {
-            "event": "met",
-            "step": self._ledger.step,
-            "places": ranks,
-            "late": late,
-        }
-        self._note(met | {"losses": [part.header["losses"] for part in parts.values()]})
-        # The late have added their work, but their own copies are out of date.
-        current = [m for m in self._group if m not in self._late]
-        mean = [
-            np.mean(copies, axis=0, dtype=np.float64).astype(copies[0].dtype)
-            for copies in zip(*(parts[m].arrays for m in current), strict=True)
-        ]
-        return self._deal(current, mean, now)
+        arrived, self._arrived, self._wait_start = self._arrived, {}, math.inf
+        messages = [arrived[member] for member in self._group]
+        ranks = self._roster.ranks_of(self._group)
+        if not self._sync_pending or messages[0].header["last"]:
+            # After the last collective, a member's work survives the member's loss.
+            committed = [i for rank in ranks for i in self._ledger.commit(rank)]
+            for member in self._roster.keys() - self._group:
+                self._missed[member] += committed
+        if self._sync_pending:
+            if messages[0].header["last"]:
+                self._sync_pending = False
+                clock = self._round.clock + self._round_length - 1
+                self._log_event("exchanged", clock=clock, places=ranks)
+            results = protocol.evaluate_contributions(messages)
+            return self._reply(zip(self._group, results, strict=True))
+        late = self._roster.ranks_of(m for m in self._group if m in self._late)
+        step, losses = self._ledger.step, [m.header["losses"] for m in messages]
+        self._log_event("met", step=step, places=ranks, late=late, losses=losses)
+        # Late members have contributed their work, but their replicas are outdated.
+        up_to_date = [m for m in self._group if m not in self._late]
+        mean = protocol.average_replicas([arrived[m] for m in up_to_date])
+        return self._start_round(up_to_date, mean, now)
 
-    def _deal(
-        self, current: Sequence[int], mean: Sequence[Array], now: float
+    def _start_round(
+        self, up_to_date: Sequence[int], mean: Sequence[Array], now: float
     ) -> Replies:
-        """Begins a round, given who has the agreed state, and perhaps their mean."""
-        before, schedule, ledger = self._round, self._schedule, self._ledger
-        restores, clock = not self._group, before.clock + self._num_steps
-        # Only after a meeting: else a newcomer would double what its giver did alone.
-        has_met = self._num_steps > 0 and self._meets_at(clock - 1)
-        newcomers = self._seat() if has_met else []
-        takers = [*(m for m in self._group if m in self._late), *newcomers]
-        members = sorted([*current, *takers], key=self._ranks.__getitem__)
-        step = max(ledger.step, before.step)
-        num_remaining = 0 if self._is_stopping else ledger.num_remaining // len(members)
-        # A run ends with the mean of all copies, for which a last round may be needed.
-        if before.sends_replica and not num_remaining:
-            step = step if self._is_stopping else max(step, schedule.steps)
-            end = Instruction(0, (), 0, clock, step=step, restores=restores)
-            end = replace(end, evaluates=True, saves=True, ends_run=True)
-            self._heirs = dict.fromkeys(current, encode_instruction(end, mean))
-            self._group = list(current)
-            return self._name_heir()
+        """Instructs the members for the next round, or ends the run.
 
-        leg = next(
-            (n + 1 for n in range(num_remaining) if self._meets_at(clock + n)), None
+        Args:
+            up_to_date: Members that hold the current state, in rank order.
+            mean: Mean of their replicas, or empty if they did not send them.
+            now: Current time in seconds.
+        """
+        previous, roster, ledger = self._round, self._roster, self._ledger
+        clock = previous.clock + self._round_length
+        step = max(ledger.step, previous.step)  # requeued shards lower the ledger's
+        base = Instruction(clock=clock, step=step, restores=not self._group)
+        # Admit members only right after a sync. Otherwise they would copy the leader's
+        # local progress, which would then count twice.
+        has_synced = self._round_length > 0 and self._syncs_at(clock - 1)
+        newcomers = roster.admit(sorted(self._spares)) if has_synced else []
+        self._spares.difference_update(roster)
+        receivers = [*(m for m in self._group if m in self._late), *newcomers]
+        members = roster.sort([*up_to_date, *receivers])
+        max_length = 0 if self._is_stopping else ledger.num_remaining // len(members)
+        # The final checkpoint needs the mean. If it is missing, an empty round follows.
+        if previous.sends_replica and not max_length:
+            step = step if self._is_stopping else max(step, self._train.steps)
+            final = replace(base, step=step, evaluates=True, saves=True, ends_run=True)
+            self._finishers = dict.fromkeys(up_to_date, encode_instruction(final, mean))
+            self._group = list(up_to_date)
+            return self._instruct_finisher()
+
+        # The round lasts up to and including the next sync, or until the data ends.
+        length = next(
+            (n + 1 for n in range(max_length) if self._syncs_at(clock + n)), 0
         )
-        self._is_meeting, self._num_steps = leg is not None, leg or num_remaining
-        shard_ids = ledger.assign(self._list_places(members), self._num_steps)
-        self._patience.start_round(members, now)
-        self._missed |= {member: [] for member in members}
-        self._late, self._group = set(), members
-        if self._is_meeting:
-            self._late, self._unawaited = set(self._unawaited), []
-            awaited = {*self._patience.select_awaited(members), *self._late}
-            if len(awaited) < self._config.min_group_size:
-                awaited, self._late = {*self._ranks}, self._ranks.keys() - members
-            self._group = sorted(awaited, key=self._ranks.__getitem__)
-        periods = schedule.evaluate_every, schedule.save_every
-        is_last = not num_remaining or ledger.num_remaining < len(members)
-        self._round = Instruction(
-            attempt=before.attempt + 1,
-            group=tuple(self._list_places(self._group)),
-            rank=0,
-            clock=clock,
-            restores=restores,
+        self._sync_pending, self._round_length = length > 0, length or max_length
+        shard_ids = ledger.assign(roster.ranks_of(members), self._round_length)
+        self._choose_group(members, now)
+        periods = self._train.evaluate, self._train.checkpoint
+        is_last = not max_length or ledger.num_remaining < len(members)
+        needs_mean = any(crosses_multiple(step, ledger.step, p) for p in periods)
+        self._round = replace(
+            base,
+            attempt=previous.attempt + 1,
+            group=tuple(roster.ranks_of(self._group)),
+            newcomers=tuple(roster.ranks_of(newcomers)),
+            sends_replica=is_last or needs_mean,
+        )
+        leader = next((m for m in up_to_date if m in self._group), up_to_date[0])
+        self._state_sources |= dict.fromkeys(receivers, leader)
+        for rank in self._round.newcomers:
+            self._log_event("joined", place=rank, step=step)
+        self._log_event(
+            "dealt",
             step=step,
-            sends_replica=is_last
-            or any(crosses_multiple(step, ledger.step, p) for p in periods),
-            newcomers=tuple(self._list_places(newcomers)),
+            places=list(shard_ids),
+            lots=list(shard_ids.values()),
+            meets=self._sync_pending,
+            giver=roster[leader],
+            takers=roster.ranks_of(receivers),
+            newcomers=self._round.newcomers,
         )
-        leader = next((m for m in current if m in self._group), current[0])
-        self._takers |= dict.fromkeys(takers, leader)
-        for member in newcomers:
-            self._note_place("joined", member)
-        self._note(
-            {
-                "event": "dealt",
-                "step": step,
-                "places": [*shard_ids],
-                "lots": [*shard_ids.values()],
-                "meets": self._is_meeting,
-                "giver": self._ranks[leader],
-                "takers": self._list_places(takers),
-                "newcomers": self._round.newcomers,
-            }
-        )
-        evaluates, saves = (crosses_multiple(before.step, step, p) for p in periods)
+
+        evaluates, saves = (crosses_multiple(previous.step, step, p) for p in periods)
         replies = []
-        for member, (rank, own) in zip(members, shard_ids.items(), strict=True):
+        for member in members:
+            rank, is_leader = roster[member], member == leader
             instruction = replace(
                 self._round,
-                # Who is not waited for still takes its steps as one of a group.
+                # A straggler that is not awaited still needs a group that contains it.
                 group=tuple(sorted({*self._round.group, rank})),
                 rank=rank,
-                shard_ids=own,
-                receives_state=member in takers,
+                shard_ids=shard_ids[rank],
+                receives_state=member in receivers,
+                sends_state=is_leader and bool(receivers),
+                evaluates=is_leader and evaluates,
+                saves=is_leader and saves,
             )
-            if member == leader:
-                instruction = replace(
-                    instruction,
-                    sends_state=bool(takers),
-                    evaluates=evaluates,
-                    saves=saves,
-                )
-            replies.append(
-                (
-                    member,
-                    encode_instruction(instruction, mean if member == leader else ()),
-                )
-            )
-        arrived = sorted(self._late & self._listening - self._takers.keys())
-        return self._reply(replies + [self._regroup(m) for m in arrived])
+            message = encode_instruction(instruction, mean if is_leader else ())
+            replies.append((member, message))
+        # Late members that have already contributed must do so again for this group.
+        waiting = sorted((self._late & self._blocked) - self._state_sources.keys())
+        return self._reply(replies) + self._regroup(waiting)
 
-    def _name_heir(self) -> Replies:
-        """Lets one member evaluate and save the last state; the others wait."""
-        return self._reply([*self._heirs.items()][:1]) if self._heirs else self._clear()
+    def _choose_group(self, members: list[int], now: float) -> None:
+        """Chooses the members to wait for in the round that `members` are starting."""
+        self._stragglers.start_round(members, now)
+        self._missed |= {member: [] for member in members}
+        self._late, self._group = set(), members
+        if self._sync_pending:
+            self._late, self._deferred = set(self._deferred), []
+            awaited = {*self._stragglers.select_awaited(members), *self._late}
+            if len(awaited) < self._config.min_group_size:
+                awaited, self._late = set(self._roster), self._roster.keys() - members
+            self._group = self._roster.sort(awaited)
 
-    def _shrink(self, members: Sequence[int], now: float) -> Replies:
-        """Goes on with a smaller group."""
-        blocked, are_all_late = [*self._parts], set(members) <= self._late
-        if are_all_late and not self._is_meeting:
-            return self._clear()
-        is_short = are_all_late or len(members) < self._config.min_group_size
-        if self._is_meeting and is_short:
-            # Too few to meet, so the slow are waited for after all.
-            self._late |= self._ranks.keys() - members
-            members = sorted(self._ranks, key=self._ranks.__getitem__)
-            blocked, self._unawaited = blocked + self._unawaited, []
+    def _instruct_finisher(self) -> Replies:
+        """Asks the first candidate to end the run, while the others stand by."""
+        candidates = list(self._finishers.items())
+        return self._reply(candidates[:1]) if candidates else self._reset()
+
+    def _shrink_group(self, members: list[int], now: float) -> Replies:
+        """Continues the current round with only `members`, if they are enough."""
+        waiting, are_all_late = list(self._arrived), set(members) <= self._late
+        if are_all_late and not self._sync_pending:
+            return self._reset()  # no survivor holds the synchronized state
+        is_too_small = are_all_late or len(members) < self._config.min_group_size
+        if self._sync_pending and is_too_small:
+            # Wait for the stragglers after all.
+            self._late |= self._roster.keys() - members
+            members = self._roster.sort(self._roster)
+            waiting, self._deferred = waiting + self._deferred, []
         if are_all_late:
-            # The newest state that is left is the agreed one now, and what it has not
-            # seen is trained again.
+            # Promote the newest surviving state, and retrain the shards it has missed.
             newest = min(members, key=lambda member: len(self._missed[member]))
             undone = set(self._missed[newest])
             self._late.remove(newest)
             self._ledger.requeue(sorted(undone))
-            self._missed = {m: [*{*self._missed[m]} - undone] for m in members}
-        self._group, self._since = list(members), math.inf
-        if not self._is_meeting:
-            return self._answer(now)
-        group, self._parts = tuple(self._list_places(members)), {}
+            self._missed = {m: list(set(self._missed[m]) - undone) for m in members}
+        self._group, self._wait_start = members, math.inf
+        if not self._sync_pending:
+            return self._try_answer_group(now)
+        # Means, chunks and gossip partners depend on the group, so the sync restarts.
+        group, self._arrived = tuple(self._roster.ranks_of(members)), {}
         self._round = replace(self._round, attempt=self._round.attempt + 1, group=group)
-        return self._reply(self._regroup(m) for m in members if m in blocked)
+        return self._regroup(m for m in members if m in waiting)
 
-    def _seat(self) -> list[int]:
-        """Gives free places to those that wait, and returns them."""
-        free = sorted({*range(self._config.num_ranks)} - {*self._ranks.values()})
-        seated = sorted(self._waiting)[: len(free)]
-        for member, rank in zip(seated, free, strict=False):
-            self._waiting.remove(member)
-            self._ranks[member] = rank
-        return seated
+    def _regroup(self, members: Iterable[int]) -> Replies:
+        """Tells `members` to contribute again, for the current group and sync step."""
+        base = replace(self._round, clock=self._round.clock + self._round_length - 1)
+        return self._reply(
+            (m, encode_instruction(replace(base, rank=self._roster[m]), kind="regroup"))
+            for m in members
+        )
 
-    def _regroup(self, member: int) -> tuple[int, Message]:
-        """Tells a member with whom it meets, and in which step."""
-        clock = self._round.clock + self._num_steps - 1
-        instruction = replace(self._round, rank=self._ranks[member], clock=clock)
-        return member, encode_instruction(instruction, kind="regroup")
-
-    def _list_places(self, members: Iterable[int]) -> list[int]:
-        return [self._ranks[member] for member in members]
-
-    def _note_place(self, event: str, member: int) -> None:
-        step = self._round.step
-        self._note({"event": event, "place": self._ranks[member], "step": step})
+    def _pop_receivers(self, sender: int) -> list[int]:
+        """Removes and returns the members that are waiting for `sender`'s state."""
+        sources = self._state_sources.items()
+        self._state_sources = {m: source for m, source in sources if source != sender}
+        return [m for m, source in sources if source == sender]
 
     def _reply(self, replies: Iterable[tuple[int, Message]]) -> Replies:
-        listed = list(replies)
-        # Takers have their order, and still wait for a state to begin with.
-        self._listening -= {member for member, _ in listed} - set(self._takers)
-        return listed
+        """Returns `replies` as a list, and marks their recipients as unblocked."""
+        outgoing = list(replies)
+        # A member that is to receive a state stays blocked after its instruction.
+        self._blocked -= {m for m, _ in outgoing} - self._state_sources.keys()
+        return outgoing

@@ -1,8 +1,15 @@
-"""What a member does: trains between meetings, and meets."""
+"""The main loop of a member that trains in rounds.
+
+A member is a process that trains one model replica. For each round, the coordinator
+sends it an `Instruction` with batch shards to train on. The round's last step usually
+has collectives across members, which the coordinator evaluates. See `protocol` for the
+messages.
+
+The coordinator can interrupt a member that is blocked in the middle of a step. Such
+replies are raised as exceptions, which unwind to the point where work resumes.
+"""
 
 from collections.abc import Sequence
-from dataclasses import replace
-from typing import Any
 
 import jax
 import numpy as np
@@ -10,10 +17,13 @@ import numpy as np
 from diamond.compiler.islands.collectives import Contribution
 from diamond.compiler.islands.island import Island
 from diamond.compiler.islands.server import set_schedule_step
+from diamond.compiler.step.task import Metrics
 from diamond.runtime.data import Batch, Prefetcher
 from diamond.runtime.islands.job import Job, read_loss
-from diamond.runtime.islands.messages import Array, Message
+from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.rounds.protocol import (
+    SHARE_STATE,
+    Instruction,
     decode_instruction,
     encode_contributions,
 )
@@ -29,20 +39,20 @@ from diamond.runtime.islands.transports.interface import Link
 
 
 class GroupChangedError(Exception):
-    """The group has changed, so the exchange begins again."""
+    """The group has changed, so the current step's collectives must be repeated."""
 
 
 class RollbackError(Exception):
-    """All go back to the newest checkpoint."""
+    """The run is rolling back to its latest checkpoint."""
 
 
 class Member:
-    """One member of a run.
+    """Holds one replica's training state and executes the coordinator's instructions.
 
     Args:
-        job: What is trained, by all members.
-        island: Its program.
-        link: The connection to the table.
+        job: Provides data, evaluation and checkpoints.
+        island: The member's compiled steps.
+        link: Connection to the coordinator.
     """
 
     def __init__(self, job: Job, island: Island, link: Link) -> None:
@@ -50,93 +60,94 @@ class Member:
         self._axis = job.session.plan.axes[0]
 
     def run(self) -> None:
-        """Trains until the run ends."""
+        """Trains until instructed to end the run, rejoining after every rollback.
+
+        Raises:
+            ConnectionError: If the coordinator is gone.
+            RunError: If training diverges, or a checkpoint cannot be written.
+        """
         program = self._island.program
         while True:
             self._state = program.init(jax.random.key(program.scheme.train.seed))
-            self._link.send(Message({"kind": "sit"}))
+            self._link.send(Message({"kind": READY}))
             try:
-                return self._train()
+                return self._follow_instructions()
             except RollbackError:
-                del self._state
+                del self._state  # free device memory before reinitializing
 
-    def _train(self) -> None:
-        """Does what the table says until the run ends."""
-        message, axis = self._hear(), self._axis.name
+    def _follow_instructions(self) -> None:
+        message, axis = self._receive(), self._axis.name
         while True:
             instruction = self._instruction = decode_instruction(message)
             if instruction.restores and instruction.step:
-                del self._state
-                shapes = self._island.program.abstract_state
-                self._state = self._job.store.restore_resized(
-                    instruction.step, shapes, axis
-                )
-                self._state = self._state._replace(
-                    step=np.array(instruction.clock, np.int32)
-                )
+                del self._state  # free device memory before loading
+                store, shapes = self._job.store, self._island.program.abstract_state
+                self._state = store.restore_resized(instruction.step, shapes, axis)
+                # A checkpoint counts global batches, but a live state counts optimizer
+                # steps. The two differ if members were missing.
+                clock = np.array(instruction.clock, np.int32)
+                self._state = self._state._replace(step=clock)
             if instruction.receives_state:
-                message = self._hear()
-                if message.header["kind"] != "state":
-                    continue  # the giver was lost, and this is a new order
+                message = self._receive()
+                if message.kind != "state":
+                    continue  # the sender was lost, and this is a new instruction
                 self._state = import_shared_state(self._state, axis, message.arrays)
             if instruction.sends_state:
-                self._link.send(
-                    Message({"kind": "give"}, export_shared_state(self._state, axis))
-                )
-            if instruction.evaluates or instruction.saves:
-                self._report(message.arrays)
+                shared = export_shared_state(self._state, axis)
+                self._link.send(Message({"kind": SHARE_STATE}, shared))
+            if instruction.saves or instruction.evaluates:
+                self._save_and_evaluate(message.arrays)
             if instruction.ends_run:
                 self._link.send(Message({"kind": "end"}))
                 return
-            if instruction.newcomers:
-                is_new = instruction.rank in instruction.newcomers
-                self._state = reset_private_state(
-                    self._state, axis, with_residuals=is_new
-                )
-            optimizer = set_schedule_step(self._state.optimizer, instruction.step)
-            self._state = self._state._replace(optimizer=optimizer)
-            message = self._finish_round(self._train_lots(instruction.shard_ids))
+            self._train_round(instruction)
+            message = self._receive()
 
-    def _train_lots(self, shard_ids: Sequence[int]) -> list[float]:
-        """Takes a step for each lot, and returns the losses."""
-        with Prefetcher(
-            lambda i: self._job.read_shard(shard_ids[i]), 0, len(shard_ids)
-        ) as batches:
+    def _train_round(self, instruction: Instruction) -> None:
+        """Takes one step per assigned batch shard, and reports the losses."""
+        if instruction.newcomers:
+            axis, is_new = self._axis.name, instruction.rank in instruction.newcomers
+            self._state = reset_private_state(self._state, axis, with_residuals=is_new)
+        optimizer = set_schedule_step(self._state.optimizer, instruction.step)
+        self._state = self._state._replace(optimizer=optimizer)
+
+        ids = instruction.shard_ids
+        with Prefetcher(lambda i: self._job.read_shard(ids[i]), 0, len(ids)) as batches:
             metrics = [self._take_step(batch) for batch in batches]
-        return [read_loss(each, self._instruction.step) for each in metrics]
 
-    def _take_step(self, batch: Batch) -> Any:
-        """Takes a step, and returns its metrics."""
-        island = self._island
-        pending = island.begin_step(self._state, batch, self._instruction.rank)
+        # A late member has joined a later round by now, so reread the instruction.
+        losses = [read_loss(m, self._instruction.step) for m in metrics]
+        # Replicas can only differ, and need averaging, on a loose axis.
+        sends_replica = self._instruction.sends_replica and self._axis.is_loose
+        replica = export_replica(self._state) if sends_replica else []
+        self._link.send(Message({"kind": "done", "losses": losses}, replica))
+
+    def _take_step(self, batch: Batch) -> Metrics:
+        """Takes one step, retrying its collectives whenever the group changes."""
+        pending = self._island.begin_step(self._state, batch, self._instruction.rank)
         while True:
             try:
-                group = self._instruction.group
-                self._state, metrics = island.finish_step(
-                    pending, group, self._exchange
+                self._state, metrics = self._island.finish_step(
+                    pending, self._instruction.group, self._communicate
                 )
                 return metrics
             except GroupChangedError:
-                pending = island.postpone_step(pending, self._instruction.clock)
+                pending = self._island.postpone_step(pending, self._instruction.clock)
 
-    def _exchange(
+    def _communicate(
         self, is_last: bool, contributions: Sequence[Contribution]
     ) -> Sequence[Array]:
-        """Brings a part of a step's collectives to the table."""
-        said = {"kind": "meet", "last": is_last}
-        return self._ask(encode_contributions(said, contributions)).arrays
+        """Performs a batch of collectives through the coordinator."""
+        attempt = self._instruction.attempt
+        self._link.send(encode_contributions(contributions, attempt, is_last))
+        return self._receive().arrays
 
-    def _finish_round(self, losses: Sequence[float]) -> Message:
-        """Tells the table that a round is done, and returns the next order."""
-        has_copy = self._instruction.sends_replica and self._axis.is_loose
-        copy = export_replica(self._state) if has_copy else []
-        return self._ask(Message({"kind": "done", "losses": losses}, copy))
-
-    def _report(self, mean: Sequence[Array]) -> None:
-        """Evaluates and saves for all, with the mean of the copies if they differ."""
+    def _save_and_evaluate(self, mean: Sequence[Array]) -> None:
+        """Saves or evaluates the replicas' `mean`, or this replica if that is empty."""
         program, step = self._island.program, self._instruction.step
         state = import_replica(self._state, mean) if mean else self._state
         if self._instruction.saves:
+            # This member's private state would be wrong for all other members.
             state = reset_private_state(state, self._axis.name, with_residuals=True)
             self._job.save(
                 broadcast_to_members(state, program), step, self._instruction.clock
@@ -145,16 +156,12 @@ class Member:
         if self._instruction.evaluates:
             self._link.send(self._job.evaluate(program, state, step))
 
-    def _ask(self, message: Message) -> Message:
-        header = {**message.header, "attempt": self._instruction.attempt}
-        self._link.send(replace(message, header=header))
-        return self._hear()
-
-    def _hear(self) -> Message:
+    def _receive(self) -> Message:
+        """Returns the coordinator's next message, raising if it is an interruption."""
         message = self._link.receive()
-        if message.header["kind"] == "rollback":
+        if message.kind == "rollback":
             raise RollbackError
-        if message.header["kind"] == "regroup":
+        if message.kind == "regroup":
             self._instruction = decode_instruction(message)
             raise GroupChangedError
         return message

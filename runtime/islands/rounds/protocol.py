@@ -1,25 +1,45 @@
-"""What members and the table say to each other."""
+"""Configuration and messages of training in rounds.
+
+A *member* is a process that trains one model replica. In a *round*, every member takes
+local steps up to and including the next step with collectives across members. The
+members that take part in these collectives are the round's *group*.
+
+    member sends    coordinator replies
+    READY           "train" with an `Instruction`, once the member has a rank
+    CONTRIBUTE      "results" of the collectives, once the whole group has contributed,
+                    or "regroup" if the group has changed and must contribute again
+    "done"          "train" for the next round, once the whole group is done
+    SHARE_STATE     nothing, but forwards the arrays to late and new members as "state"
+
+Any reply may be "rollback" instead. The member then discards its state and sends READY.
+"""
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields
-from typing import Any
 
-from diamond.compiler.islands.collectives import Contribution
+import numpy as np
+
+from diamond.compiler.islands.collectives import Contribution, evaluate_collective
 from diamond.dsl.vocabulary import Quorum, Scheme
 from diamond.dsl.vocabulary.members import find_outer_replicas
+from diamond.runtime.islands.ledger import has_partitioned_data
 from diamond.runtime.islands.messages import Array, Message
+
+# These values are stored in event logs, so changing them would break existing replays.
+CONTRIBUTE, SHARE_STATE = "meet", "give"
 
 
 @dataclass(frozen=True, slots=True)
 class RoundConfig:
-    """What a table is set for.
+    """Membership settings of a `RoundCoordinator`.
 
     Attributes:
-        num_places: Members of a full table.
-        min_members: The fewest members that may go on.
-        quorum: The members that suffice for a meeting, or None for all.
-        grace: The most seconds that a quorum waits for the others.
-        are_sites: Whether each place has examples of its own.
+        num_ranks: Size of the outermost mesh axis, and so of a complete group.
+        min_members: With fewer live members, the run rolls back to a checkpoint.
+        quorum: Number of members that may synchronize without the others. None waits
+            for all live members.
+        grace: Longest time in seconds that a quorum waits for the others.
+        is_partitioned: Whether each rank has private training data.
     """
 
     num_ranks: int
@@ -30,12 +50,12 @@ class RoundConfig:
 
     @property
     def min_group_size(self) -> int:
-        """The fewest members of a meeting."""
+        """Smallest number of members that may synchronize."""
         return min(self.min_members, self.quorum or self.min_members)
 
 
 def make_round_config(scheme: Scheme, min_members: int) -> RoundConfig:
-    """Returns the rules of a scheme, with the fewest members that go on."""
+    """Reads the round settings from the outermost axis of `scheme`."""
     redundancy = find_outer_replicas(scheme).redundancy
     quorum = redundancy if isinstance(redundancy, Quorum) else None
     return RoundConfig(
@@ -43,90 +63,113 @@ def make_round_config(scheme: Scheme, min_members: int) -> RoundConfig:
         min_members,
         quorum=quorum.members if quorum else None,
         grace=quorum.grace if quorum else 0.0,
-        is_partitioned=getattr(scheme.data, "partition", None) is not None,
+        is_partitioned=has_partitioned_data(scheme),
     )
 
 
 @dataclass(frozen=True, slots=True)
 class Instruction:
-    """What a member does next.
+    """One member's work for a round.
+
+    The flags from `restores` to `ends_run` are handled before training, in that order.
 
     Attributes:
-        attempt: Names the group's attempt to meet.
-        group: The places that are expected, with the own one, in order.
-        rank: The member's own.
-        clock: Steps that the group has taken, by which exchanges are due.
-        lots: The examples to train on, one a step.
-        restores: Whether to go to the checkpoint of `step` first, or to the start.
-        step: The step of the run, by examples; after a loss it is behind the clock.
-        reports: Whether the copies' mean is formed after these steps.
-        newcomers: The places that have a new member.
-        adopts: Whether to take another member's state first.
-        gives: Whether to give the own state to others first.
-        evaluates: Whether to evaluate the state for all.
-        saves: Whether to save the state for all.
-        ends: Whether the run is over.
+        attempt: Counter that increases with every round and every change of group. It
+            lets the coordinator detect outdated contributions.
+        group: Ranks expected to synchronize, ascending and including `rank`.
+        rank: The recipient's index along the outermost mesh axis.
+        clock: Optimizer steps taken so far, which determine the collectives due.
+        step: Global batches consumed so far. It lags `clock` once members were missing.
+        shard_ids: Batch shards to train on, one per step.
+        newcomers: Ranks that a new member has taken over in this round.
+        restores: Whether to load the checkpoint of `step` (the initial state for 0).
+        receives_state: Whether to wait for another member's state and adopt it.
+        sends_state: Whether to send the state for other members to adopt.
+        saves: Whether to write a checkpoint on behalf of all members.
+        evaluates: Whether to evaluate on behalf of all members.
+        ends_run: Whether to exit instead of training.
+        sends_replica: Whether to attach the model to "done" if replicas can differ, so
+            that their mean can be saved or evaluated.
     """
 
-    attempt: int
-    group: tuple[int, ...]
-    rank: int
-    clock: int
-    shard_ids: tuple[int, ...] = ()
-    restores: bool = False
+    attempt: int = 0
+    group: tuple[int, ...] = ()
+    rank: int = 0
+    clock: int = 0
     step: int = 0
-    sends_replica: bool = False
+    shard_ids: tuple[int, ...] = ()
     newcomers: tuple[int, ...] = ()
+    restores: bool = False
     receives_state: bool = False
     sends_state: bool = False
-    evaluates: bool = False
     saves: bool = False
+    evaluates: bool = False
     ends_run: bool = False
+    sends_replica: bool = False
 
 
 def encode_instruction(
     instruction: Instruction, arrays: Sequence[Array] = (), kind: str = "train"
 ) -> Message:
-    """Returns an order as a message.
+    """Packs an instruction into a message.
 
     Args:
-        instruction: The order.
-        arrays: The mean of the copies, for who evaluates or saves.
-        kind: `go`, or `regroup` for an exchange that begins again.
+        instruction: Becomes the message's header.
+        arrays: Mean of the replicas, for a recipient that saves or evaluates.
+        kind: "train" for a new round, or "regroup" to restart the collectives.
     """
     return Message({"kind": kind, **asdict(instruction)}, arrays)
 
 
 def decode_instruction(message: Message) -> Instruction:
-    """Returns the order that a message has.
+    """Inverts `encode_instruction`.
 
     Example:
-        >>> order = Order(attempt=1, group=(0, 1), place=0, clock=8, lots=(16, 18))
-        >>> read_order(write_order(order)) == order
+        >>> instruction = Instruction(group=(0, 1), clock=8, shard_ids=(16, 18))
+        >>> decode_instruction(encode_instruction(instruction)) == instruction
         True
     """
-    said = {each.name: message.header[each.name] for each in fields(Instruction)}
-    return Instruction(
-        **said
-        | {name: tuple(said[name]) for name in ("group", "shard_ids", "newcomers")}
-    )
+    values = {field.name: message.header[field.name] for field in fields(Instruction)}
+    # JSON has turned the tuples into lists.
+    for name in ("group", "shard_ids", "newcomers"):
+        values[name] = tuple(values[name])
+    return Instruction(**values)
 
 
 def encode_contributions(
-    header: dict[str, Any], contributions: Sequence[Contribution]
+    contributions: Sequence[Contribution], attempt: int, is_last: bool
 ) -> Message:
-    """Returns a message with one member's parts of collectives."""
-    kinds = [(each.kind, each.is_max, each.pairs) for each in contributions]
-    return Message(
-        {**header, "crossings": kinds}, [each.operand for each in contributions]
-    )
+    """Packs a member's inputs to a batch of collectives into a message.
+
+    Args:
+        contributions: One entry per collective.
+        attempt: `Instruction.attempt` of the group they were computed for.
+        is_last: Whether this is the step's last batch of collectives.
+    """
+    ops = [(c.kind, c.is_max, c.pairs) for c in contributions]
+    header = {"kind": CONTRIBUTE, "attempt": attempt, "last": is_last, "ops": ops}
+    return Message(header, [c.operand for c in contributions])
 
 
-def decode_contributions(message: Message) -> list[Contribution]:
-    """Returns the parts of collectives that a message carries."""
+def evaluate_contributions(messages: Sequence[Message]) -> list[Message]:
+    """Maps a group's CONTRIBUTE messages to "results" replies, both in rank order."""
+    results = []  # indexed by [collective][member]
+    operands = zip(*(message.arrays for message in messages), strict=True)
+    # All members run the same step, so any of the headers describes the collectives.
+    ops = messages[0].header["ops"]
+    for (kind, is_max, pairs), arrays in zip(ops, operands, strict=True):
+        pairs = tuple(map(tuple, pairs))
+        contributions = [Contribution(kind, x, is_max, pairs) for x in arrays]
+        results.append(evaluate_collective(contributions))
     return [
-        Contribution(kind, array, is_max, tuple(map(tuple, pairs)))
-        for (kind, is_max, pairs), array in zip(
-            message.header["crossings"], message.arrays, strict=True
-        )
+        Message({"kind": "results"}, [result[index] for result in results])
+        for index in range(len(messages))
+    ]
+
+
+def average_replicas(messages: Sequence[Message]) -> list[Array]:
+    """Averages the models attached to "done" messages, accumulating in float64."""
+    return [
+        np.mean(replicas, axis=0, dtype=np.float64).astype(replicas[0].dtype)
+        for replicas in zip(*(message.arrays for message in messages), strict=True)
     ]

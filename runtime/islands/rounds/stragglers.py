@@ -1,49 +1,70 @@
-"""How long a quorum waits, and for whom, by what has been seen."""
+"""Decides how long a quorum waits for slow members, and for which of them.
+
+With `redundancy = quorum(...)`, a subset of the members (replica processes) may
+synchronize without the rest. Waiting out the grace period in every round would still
+let one slow member throttle the run. `RoundCoordinator` therefore times recent rounds,
+and does not wait for members that would miss the timeout anyway.
+"""
 
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from statistics import median
 
-NUM_GAPS, NUM_PACES = 9, 3  # that are remembered
+# Number of recent durations that are kept for whole rounds, and for each member.
+ROUND_WINDOW, MEMBER_WINDOW = 9, 3
 
 
 class StragglerPolicy:
-    """Times rounds and members.
+    """Estimates round and member durations from recent history. Times are in seconds.
 
     Args:
-        quorum: The members that suffice for a meeting, or None for all.
-        grace: The most seconds that they wait for the others.
+        quorum: Number of members that may synchronize without the others. None waits
+            for all members.
+        grace: Upper bound on `timeout`.
+
+    Example:
+        >>> policy = StragglerPolicy(quorum=2, grace=1.0)
+        >>> policy.start_round([0, 1, 2], now=0.0)
+        >>> for member, now in enumerate([1.0, 1.5, 10.0]):
+        ...     policy.record_arrival(member, now)
+        >>> policy.select_awaited([0, 1, 2])
+        [0, 1]
     """
 
     def __init__(self, quorum: int | None, grace: float) -> None:
         self._quorum, self._grace = quorum, grace
         self._last_start: float | None = None
-        self._gaps: deque[float] = deque(maxlen=NUM_GAPS)
-        self._started: dict[int, float] = {}
-        self._paces = defaultdict[int, deque[float]](lambda: deque(maxlen=NUM_PACES))
+        self._round_times: deque[float] = deque(maxlen=ROUND_WINDOW)
+        self._start_times: dict[int, float] = {}
+        self._durations = defaultdict[int, deque[float]](
+            lambda: deque(maxlen=MEMBER_WINDOW)
+        )
 
     @property
-    def seconds(self) -> float:
-        """How long a quorum waits: as long as a round takes, up to the grace."""
-        return min(self._grace, median(self._gaps)) if self._gaps else self._grace
+    def timeout(self) -> float:
+        """Time that a quorum waits: the median round duration, capped at `grace`."""
+        return min(self._grace, median(self._round_times or [self._grace]))
 
     def start_round(self, members: Sequence[int], now: float) -> None:
-        """Notes that members begin to train."""
+        """Records that `members` start training a new round."""
         if self._last_start is not None:
-            self._gaps.append(now - self._last_start)
+            self._round_times.append(now - self._last_start)
         self._last_start = now
-        self._started |= dict.fromkeys(members, now)
+        self._start_times |= dict.fromkeys(members, now)
 
-    def note_arrival(self, member: int, now: float) -> None:
-        """Notes that a member has trained its examples."""
-        if member in self._started:
-            self._paces[member].append(now - self._started.pop(member))
+    def record_arrival(self, member: int, now: float) -> None:
+        """Records that `member` has finished its local steps."""
+        # A member sends several messages per round, and only the first one is timed.
+        if member in self._start_times:
+            self._durations[member].append(now - self._start_times.pop(member))
 
     def select_awaited(self, members: Sequence[int]) -> Sequence[int]:
-        """Returns the members that are worth waiting for at the next meeting."""
-        # The best of a few rounds: one with a checkpoint does not make a member slow.
-        paces = {m: min(self._paces[m]) for m in members if self._paces[m]}
-        if self._quorum is None or len(paces) <= self._quorum:
+        """Returns the members expected to arrive within `timeout` of the quorum."""
+        # Use the best recent time, so that writing a checkpoint does not mark a member
+        # as slow.
+        best_times = {m: min(self._durations[m]) for m in members if self._durations[m]}
+        if self._quorum is None or len(best_times) <= self._quorum:
             return members
-        latest = sorted(paces.values())[self._quorum - 1] + self.seconds
-        return [m for m in members if paces.get(m, 0.0) <= latest]
+        cutoff = sorted(best_times.values())[self._quorum - 1] + self.timeout
+        # Members without any history are always awaited.
+        return [m for m in members if best_times.get(m, 0.0) <= cutoff]

@@ -1,1 +1,1 @@
-"""Members that push gradients to a server, which has the only model."""
+"""Training with a parameter server, to which members push gradients."""

@@ -1,13 +1,14 @@
-"""The server's side of the talk with its members.
+"""The parameter server's side of the protocol with its members (worker processes).
 
-    sit     a member has nothing to do; it is sent a lot with the model, or the model
-            to evaluate, as soon as the pacing allows
-    pull    it asks for the next shard of the model, if that comes in several
-    push    it brings its gradient, and has nothing to do again
+    member sends    server replies
+    READY           "train" with a batch shard id and the model, as soon as the
+                    scheduler allows it, or "evaluate" with the model to evaluate
+    "pull"          the next chunk of the model, if it is sent in several chunks
+    "push"          as for READY, after handling the attached gradient
 
-Members have no state that others need. So a lost one costs the gradient that it was
-computing, and a new one begins like any other. As the table, this is a state machine
-without a clock or a network.
+Members hold no state that others depend on. Losing one costs only the gradient it was
+computing, and its replacement starts like any other member. Logged events use the
+on-disk names listed in `journal`.
 """
 
 import math
@@ -15,161 +16,159 @@ from dataclasses import dataclass, field
 
 from diamond.compiler.islands.server import Push
 from diamond.runtime.islands.event_loop import STARTUP_GRACE, LogEventFn, Replies
-from diamond.runtime.islands.ledger import Schedule, crosses_multiple
+from diamond.runtime.islands.job import Job
+from diamond.runtime.islands.ledger import crosses_multiple
 from diamond.runtime.islands.messages import Array, Message
+from diamond.runtime.islands.roster import Roster
 from diamond.runtime.islands.server.model import ServerModel
-from diamond.runtime.islands.server.schedulers import Scheduler
+from diamond.runtime.islands.server.schedulers import make_scheduler
 
 
 @dataclass(slots=True)
 class _Assignment:
+    """A gradient that a member is currently computing."""
+
     shard_id: int
-    model: list[Array]  # at the first pull
-    versions: list[int] = field(default_factory=list)  # of each shard that was pulled
+    model: list[Array]  # snapshot at the first pull, for delay compensation
+    versions: list[int] = field(default_factory=list)  # model version of each pull
 
 
 class ServerCoordinator:
-    """Applies what members push; a `Coordinator`.
+    """A `Coordinator` that hands out batch shards and applies pushed gradients.
 
     Args:
-        model: Parameters and optimizer.
-        pacing: The consistency rule.
-        schedule: When to evaluate and to save.
-        num_places: Members that train at a time; others wait for a place.
-        least: With fewer members than this, all wait.
-        note: Is told what happens, as records for the run's events.
+        job: The training session and its checkpoints.
+        start: Step of the checkpoint to resume from, or 0.
+        min_members: No shards are assigned while fewer members hold a rank.
+        log_event: Receives every decision, for metrics and replay.
     """
 
     def __init__(
-        self,
-        model: ServerModel,
-        scheduler: Scheduler,
-        schedule: Schedule,
-        num_ranks: int,
-        min_members: int,
-        note: LogEventFn,
+        self, job: Job, start: int, min_members: int, log_event: LogEventFn
     ) -> None:
-        self._model, self._scheduler, self._schedule = model, scheduler, schedule
-        self._num_ranks, self._min_members, self._note = num_ranks, min_members, note
-        self._has_ended = self._has_begun = False
-        self.deadline = math.inf
-        self._idle: list[int] = []  # the first has waited longest
-        self._ranks: dict[int, int] = {}
-        self._assignments: dict[int, _Assignment] = {}
-        self._pushes: dict[int, tuple[Push, float]] = {}  # with their losses, by lot
-        self._evaluation: Message | None = None  # that nobody has taken yet
-        self._evaluating: dict[int, Message] = {}
+        scheme = job.session.scheme
+        self._model = ServerModel(job, start)
+        self._scheduler, self._train = make_scheduler(scheme, start), scheme.train
+        self._min_members, self._log_event = min_members, log_event
+        self._roster = Roster(scheme.mesh[0].size)
+        self._has_started = self._has_ended = False
+        self.deadline = math.inf  # finite only while waiting for the initial members
+        self._idle: list[int] = []  # members awaiting work, longest wait first
+        self._assignments: dict[int, _Assignment] = {}  # by member
+        self._pushes: dict[int, tuple[Push, float]] = {}  # shard id -> (push, loss)
+        self._queued_evaluation: Message | None = None
+        self._evaluating: dict[int, Message] = {}  # by member, at most one entry
 
     @property
     def step(self) -> int:
-        """See `Coordinator`."""
+        """Number of completed steps."""
         return self._scheduler.version // self._scheduler.updates_per_step
 
     def receive(self, member: int, message: Message, now: float) -> Replies:
-        """See `Coordinator`."""
-        if message.header["kind"] == "pull":
-            return [(member, self._pull(member))]
-        if message.header["kind"] == "push":
-            self._push(member, message)
-        if not self._has_begun:
+        """Answers a pull, or handles a push or READY and marks the member as idle."""
+        if message.kind == "pull":
+            return [(member, self._serve_pull(member))]
+        if message.kind == "push":
+            self._handle_push(member, message)
+        if not self._has_started:
             self.deadline = min(self.deadline, now + STARTUP_GRACE)
         self._evaluating.pop(member, None)
         self._idle.append(member)
         return self.tick(now)
 
     def remove_member(self, member: int, now: float) -> Replies:
-        """See `Coordinator`."""
+        """Frees a lost member's rank and requeues its unfinished work."""
         self._idle = [other for other in self._idle if other != member]
         self._assignments.pop(member, None)
         unfinished = self._evaluating.pop(member, None)
-        self._evaluation = self._evaluation or unfinished
-        if member in self._ranks:
-            rank = self._ranks.pop(member)
-            self._scheduler.remove_member(rank)
-            self._note({"event": "lost", "place": rank, "step": self.step})
+        self._queued_evaluation = self._queued_evaluation or unfinished
+        if member in self._roster:
+            rank = self._roster.pop(member)
+            self._scheduler.remove_rank(rank)
+            self._log_event("lost", place=rank, step=self.step)
         return self.tick(now)
 
     def tick(self, now: float) -> Replies:
-        """Does all that is possible now: seats, updates, and gives out work."""
-        free = sorted({*range(self._num_ranks)} - {*self._ranks.values()})
-        unseated = [member for member in self._idle if member not in self._ranks]
-        for member, rank in zip(unseated, free, strict=False):
-            self._ranks[member] = rank
-            self._scheduler.join(rank)
-            if self._has_begun:
-                self._note({"event": "joined", "place": rank, "step": self.step})
-        present = {*self._ranks.values()}
-        if not self._has_begun:
-            if len(present) < self._num_ranks and now < self.deadline:
+        """Fills free ranks, applies a pending update, and hands out work."""
+        roster, train = self._roster, self._train
+        for rank in roster.ranks_of(roster.admit(self._idle)):
+            self._scheduler.add_rank(rank)
+            if self._has_started:
+                self._log_event("joined", place=rank, step=self.step)
+        if not self._has_started:
+            if len(roster) < roster.num_ranks and now < self.deadline:
                 return []
-            self._has_begun, self.deadline = True, math.inf
-            begun = {"event": "begun", "step": self.step, "places": sorted(present)}
-            self._note({**begun, "steps": self._schedule.steps})
+            self._has_started, self.deadline = True, math.inf
+            ranks = sorted(roster.values())
+            self._log_event("begun", step=self.step, places=ranks, steps=train.steps)
 
-        before, schedule = self.step, self._schedule
-        is_open = before < self._scheduler.steps
-        if is_open and self._pushes and self._scheduler.complete():
-            self._update(before)
+        previous_step = self.step
+        is_training = previous_step < self._scheduler.steps
+        if is_training and self._pushes and self._scheduler.try_advance():
+            self._apply_pushes(previous_step)
         ends_run = not self._has_ended and self.step >= self._scheduler.steps
         self._has_ended |= ends_run
-        if ends_run or crosses_multiple(before, self.step, schedule.save_every):
+        if ends_run or crosses_multiple(previous_step, self.step, train.checkpoint):
             self._model.save(self.step)
-            self._note({"event": "saved", "step": self.step})
-        if ends_run or crosses_multiple(before, self.step, schedule.evaluate_every):
-            # If evaluations take longer than their period, the newest one wins.
-            order = {"kind": "evaluate", "step": self.step, "ends": ends_run}
-            self._evaluation = Message(order, self._model.read_result())
+            self._log_event("saved", step=self.step)
+        if ends_run or crosses_multiple(previous_step, self.step, train.evaluate):
+            # If evaluations take longer than their period, only the newest is kept.
+            header = {"kind": "evaluate", "step": self.step, "ends": ends_run}
+            self._queued_evaluation = Message(header, self._model.read_eval_leaves())
+        return self._assign_work()
 
+    def stop(self) -> None:
+        """Ends the run at the earliest step at which it can be saved."""
+        self._scheduler.stop()
+
+    def _assign_work(self) -> Replies:
+        """Gives the queued evaluation and new batch shards to idle members."""
         replies = []
-        if self._evaluation and self._idle and not self._evaluating:
-            member = self._idle.pop(0)  # a spare, if there is one
-            replies.append((member, self._evaluation))
-            self._evaluating, self._evaluation = {member: self._evaluation}, None
-        seated = [member for member in self._idle if member in self._ranks]
-        for member in seated if len(present) >= self._min_members else ():
-            shard_id = self._scheduler.assign(self._ranks[member])
+        if self._queued_evaluation and self._idle and not self._evaluating:
+            # The member that has waited longest is a spare, if there is one.
+            member, request = self._idle.pop(0), self._queued_evaluation
+            self._evaluating[member], self._queued_evaluation = request, None
+            replies.append((member, request))
+        if len(self._roster) < self._min_members:
+            return replies
+        for member in [m for m in self._idle if m in self._roster]:
+            shard_id = self._scheduler.assign(self._roster[member])
             if shard_id is not None:
                 self._idle.remove(member)
                 self._assignments[member] = _Assignment(shard_id, self._model.leaves)
-                replies.append((member, self._pull(member)))
+                replies.append((member, self._serve_pull(member)))
         return replies
 
-    def stop(self) -> None:
-        """See `Coordinator`."""
-        self._scheduler.stop()
-
-    def _pull(self, member: int) -> Message:
-        """Returns the next shard of the model as it is now."""
+    def _serve_pull(self, member: int) -> Message:
+        """Returns the member's next chunk, taken from the current model."""
         assignment = self._assignments[member]
         chunk = self._model.wire_format.pull_chunks[len(assignment.versions)]
         assignment.versions.append(self._scheduler.version)
-        order = {"kind": "train", "lot": assignment.shard_id}
-        return Message(order, [self._model.leaves[index] for index in chunk])
+        header = {"kind": "train", "shard_id": assignment.shard_id}
+        return Message(header, [self._model.leaves[index] for index in chunk])
 
-    def _push(self, member: int, message: Message) -> None:
-        """Keeps a gradient for the next update, or drops it."""
-        assignment, rank = self._assignments.pop(member), self._ranks[member]
-        oldest, loss = assignment.versions[0], message.header["loss"]
-        age = (self._scheduler.version - oldest) / self._scheduler.updates_per_step
-        counts = self._scheduler.accept(rank, oldest)
-        if counts:
-            push = Push(message.arrays, assignment.model, age, rank)
-            self._pushes[assignment.shard_id] = push, loss
-        self._note(
-            {
-                "event": "pushed" if counts else "dropped",
-                "step": self.step,
-                "member": member,
-                "place": rank,
-                "lot": assignment.shard_id,
-                "versions": assignment.versions,
-                "age": age,
-            }
+    def _handle_push(self, member: int, message: Message) -> None:
+        """Queues a gradient for the next update, unless the scheduler rejects it."""
+        assignment, rank = self._assignments.pop(member), self._roster[member]
+        # Staleness is measured in steps, from the oldest chunk that the member pulled.
+        scheduler, version = self._scheduler, assignment.versions[0]
+        staleness = (scheduler.version - version) / scheduler.updates_per_step
+        if is_accepted := scheduler.accept(rank, version):
+            push = Push(message.arrays, assignment.model, staleness, rank)
+            self._pushes[assignment.shard_id] = push, message.header["loss"]
+        self._log_event(
+            "pushed" if is_accepted else "dropped",
+            step=self.step,
+            member=member,
+            place=rank,
+            lot=assignment.shard_id,
+            versions=assignment.versions,
+            age=staleness,
         )
 
-    def _update(self, step: int) -> None:
-        # In the order of lots, so that the sum does not depend on who came first.
-        pairs = [self._pushes.pop(shard_id) for shard_id in sorted(self._pushes)]
-        self._model.update([push for push, _ in pairs], step, self.step > step)
-        met = {"event": "met", "step": self.step, "losses": [[x] for _, x in pairs]}
-        self._note(met | {"places": [push.rank for push, _ in pairs]})
+    def _apply_pushes(self, step: int) -> None:
+        # Sort by shard id, so that the sum does not depend on the order of arrival.
+        pushes, losses = zip(*map(self._pushes.pop, sorted(self._pushes)), strict=True)
+        self._model.update(pushes, step, ends_step=self.step > step)
+        ranks, per_member = [push.rank for push in pushes], [[x] for x in losses]
+        self._log_event("met", step=self.step, losses=per_member, places=ranks)

@@ -1,4 +1,9 @@
-"""The server's arrays: the only parameters and optimizer of a run."""
+"""The parameter server's model and optimizer state.
+
+The state lives unsharded on the launcher's CPU. Members (worker processes) only pull
+parameters and push gradients. `ServerCoordinator` decides which pushes form an update,
+and this module applies them with the rule from `compiler/islands/server.py`.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -16,11 +21,16 @@ from diamond.runtime.islands.messages import Array
 
 
 class ServerModel:
-    """The state of a step's checkpoint, or the initial one for 0, and its updates.
+    """The authoritative training state of a parameter server run.
+
+    Args:
+        job: The training session and its checkpoints.
+        start: Step of the checkpoint to restore, or 0 to initialize from the seed.
 
     Attributes:
-        traffic: What members pull and push.
-        leaves: Parameters and other variables as they are now. They are never changed.
+        wire_format: Layout of pulls and encoding of pushes.
+        leaves: Current parameters followed by non-parameter variables, on the host.
+            Updates replace the list without mutating it, so a reference is a snapshot.
     """
 
     def __init__(self, job: Job, start: int) -> None:
@@ -34,44 +44,53 @@ class ServerModel:
         key = jax.random.key(scheme.train.seed)
         params, variables = jax.jit(task.init)(key), jax.jit(init_variables(task))(key)
         if task.start is not None:
+            # Overwrite the random initialization with pretrained weights.
             params, variables = task.start(params), task.start(variables or {}) or None
-        self._average = mean = None
+        self._averager = average = None
         if scheme.train.average is not None:
             shardings = jax.tree.map(lambda leaf: leaf.sharding, params)
-            self._average = ParameterAverage(scheme.train.average.decay, shardings)
-            mean = self._average.start(params)
+            self._averager = ParameterAverage(scheme.train.average.decay, shardings)
+            average = self._averager.start(params)
         optimizer, zero = jax.jit(task.optimizer.init)(params), np.zeros((), np.int32)
-        self._state = State(zero, params, optimizer, {}, {}, variables, mean)
+        # The server has no rule or codec state, and `save` fills in the step.
+        self._state = State(zero, params, optimizer, {}, {}, variables, average)
         if start:
             self._state = job.store.restore(start, abstract_state(self._state))
-        self.leaves = self._read(self._state.params)
+        self.leaves = self._to_host_leaves(self._state.params)
 
     def update(self, pushes: Sequence[Push], step: int, ends_step: bool) -> None:
-        """Applies pushes.
+        """Applies one optimizer update.
 
         Args:
-            pushes: Those of one update.
-            step: Whole steps before it.
-            ends_step: Whether it is the last of its step.
+            pushes: Gradients to average into this update.
+            step: Number of completed steps, which sets the learning rate schedule.
+            ends_step: Whether this update completes a step. Asynchronous rules make
+                several updates per step, but the parameter average advances only once.
         """
         arrays = self._update(StateArrays(*self._state[1:-1]), pushes, step)
-        mean = self._state.average
-        if self._average is not None and ends_step:
-            mean = self._average.update(mean, arrays.params, step + 1)
-        self._state = self._state._replace(**arrays._asdict(), average=mean)
-        self.leaves = self._read(arrays.params)
+        average = self._state.average
+        if self._averager is not None and ends_step:
+            average = self._averager.update(average, arrays.params, step + 1)
+        self._state = self._state._replace(**arrays._asdict(), average=average)
+        self.leaves = self._to_host_leaves(arrays.params)
 
-    def read_result(self) -> list[Array]:
-        """Returns the shards of the model to evaluate, one after another."""
-        leaves = self._read(self._state.average or self._state.params)
+    def read_eval_leaves(self) -> list[Array]:
+        """Returns the leaves to evaluate, in pull order.
+
+        These are the averaged parameters if the scheme keeps an average.
+        """
+        leaves = self._to_host_leaves(self._state.average or self._state.params)
         # Copied, since the next update of an average overwrites it.
         return [
-            leaves[i].copy() for chunk in self.wire_format.pull_chunks for i in chunk
+            # Copy, because the next update of the average overwrites its buffers.
+            leaves[i].copy()
+            for chunk in self.wire_format.pull_chunks
+            for i in chunk
         ]
 
     def save(self, step: int) -> None:
-        """Writes a checkpoint."""
-        self._job.save(self._state, step, step)
+        """Saves the current state as the checkpoint of `step`."""
+        self._job.save(self._state, step, clock=step)
 
-    def _read(self, params: Any) -> list[Array]:
+    def _to_host_leaves(self, params: Any) -> list[Array]:
         return [np.asarray(x) for x in jax.tree.leaves((params, self._state.variables))]

@@ -1,6 +1,12 @@
-"""Who may compute what, and which pushes make an update. Nothing here has arrays."""
+"""Consistency rules of the parameter server, as bookkeeping without arrays.
 
-from typing import Any, Protocol
+A scheduler decides which batch shard each rank (worker slot) computes next, which
+pushed gradients are accepted, and when they form an update. `ServerCoordinator` calls
+it and moves the actual data. With K shards per global batch, shard id K t + i denotes
+shard i of batch t.
+"""
+
+from typing import Protocol
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import (
@@ -8,50 +14,54 @@ from diamond.dsl.vocabulary.members import (
     count_batch_shards,
     find_outer_replicas,
 )
-from diamond.runtime.islands.ledger import ShardLedger
+from diamond.runtime.islands.ledger import ShardLedger, has_partitioned_data
 
 
 class Scheduler(Protocol):
-    """A consistency rule in real time.
+    """The interface between the parameter server and a consistency rule.
 
     Attributes:
-        version: Updates so far.
-        updates_per_step: How many of them have the examples of a step.
-        steps: The step at which the run ends.
+        version: Number of updates applied to the model.
+        updates_per_step: Number of updates that consume one global batch.
+        steps: Step at which the run ends.
     """
 
     version: int
     updates_per_step: int
     steps: int
 
-    def join(self, rank: int) -> None:
-        """Notes that a place is taken."""
+    def add_rank(self, rank: int) -> None:
+        """Registers a new worker at `rank`."""
 
     def assign(self, rank: int) -> int | None:
-        """Returns the lot that a place trains next, or None if it has to wait."""
+        """Returns the next shard id for `rank`, or None if it must wait."""
 
     def accept(self, rank: int, version: int) -> bool:
-        """Returns whether the push of a place counts, given the version it has read."""
+        """Returns whether to use the gradient that `rank` computed at `version`."""
 
-    def complete(self) -> bool:
-        """Returns whether the pushes that count make an update, and counts that."""
+    def try_advance(self) -> bool:
+        """Increments `version` and returns true if accepted pushes form an update.
 
-    def remove_member(self, rank: int) -> None:
-        """Takes back what a place was dealt."""
+        Must only be called while at least one accepted push is pending.
+        """
+
+    def remove_rank(self, rank: int) -> None:
+        """Unregisters a lost worker and releases its batch shard."""
 
     def stop(self) -> None:
-        """Lets the run end with the steps that are begun."""
+        """Lowers `steps` to the earliest step at which the run can be saved."""
 
 
 class AsyncScheduler:
-    """Each push is an update: `asynchronous`, `hogwild` and `stale_synchronous`.
+    """Makes every push an update: `asynchronous`, `hogwild` and `stale_synchronous`.
 
     Args:
-        ledger: The examples.
-        num_places: Places of members.
-        max_staleness: Whole steps by which a push may be old. An older one is dropped,
-            and its examples are dealt again.
-        bound: Pushes by which a member may be ahead of the slowest when it reads.
+        ledger: Source of batch shards.
+        num_ranks: Number of worker slots, and so of updates per step.
+        max_staleness: Largest accepted age of a gradient in whole steps, or None for no
+            limit.
+        bound: Largest lead over the slowest worker, in pushes, at which a worker may
+            still pull. None for no limit.
     """
 
     def __init__(
@@ -64,58 +74,67 @@ class AsyncScheduler:
         self._ledger, self._max_staleness, self._bound = ledger, max_staleness, bound
         self.version, self.updates_per_step = ledger.step * num_ranks, num_ranks
         self.steps = ledger.step + ledger.num_remaining // num_ranks
-        self._clocks: dict[int, int] = {}
+        self._num_pushes: dict[int, int] = {}  # accepted pushes of each live rank
 
-    def join(self, rank: int) -> None:
-        """See `Pacing`."""
-        # Level with the slowest, so that nobody waits while it catches up.
-        self._clocks[rank] = min(self._clocks.values(), default=0)
+    def add_rank(self, rank: int) -> None:
+        """Registers a new worker at `rank`."""
+        # Start level with the slowest worker, so that no one waits for a catch-up.
+        self._num_pushes[rank] = min(self._num_pushes.values(), default=0)
 
     def assign(self, rank: int) -> int | None:
-        """See `Pacing`."""
+        """Returns the next shard id, or None if none is left or `rank` is ahead."""
         if not self._ledger.num_remaining or self._is_ahead(rank):
             return None
         return self._ledger.assign([rank], 1)[rank][0]
 
     def accept(self, rank: int, version: int) -> bool:
-        """See `Pacing`."""
+        """Accepts a push, or rejects it as too stale and requeues its shard."""
         age = (self.version - version) // self.updates_per_step
         if self._max_staleness is not None and age > self._max_staleness:
             self._ledger.revoke(rank)
             return False
         assert not self._is_ahead(rank), "an update beyond the bound on staleness"
-        self._ledger.finish(rank)
-        self._clocks[rank] += 1
+        self._ledger.commit(rank)
+        self._num_pushes[rank] += 1
         return True
 
-    def complete(self) -> bool:
-        """See `Pacing`."""
+    def try_advance(self) -> bool:
+        """Counts an update, since a single push is always enough."""
         self.version += 1
         return True
 
-    def remove_member(self, rank: int) -> None:
-        """See `Pacing`."""
+    def remove_rank(self, rank: int) -> None:
+        """Requeues a lost worker's shard and stops waiting for that worker."""
         self._ledger.revoke(rank)
-        self._clocks.pop(rank, None)
+        self._num_pushes.pop(rank, None)
 
     def stop(self) -> None:
-        """See `Pacing`."""
+        """Ends the run once all partly assigned batches are trained."""
         self.steps = self._ledger.close()
 
     def _is_ahead(self, rank: int) -> bool:
-        lead = self._clocks[rank] - min(self._clocks.values())
+        lead = self._num_pushes[rank] - min(self._num_pushes.values())
         return self._bound is not None and lead > self._bound
 
 
 class SyncScheduler:
-    """An update has the shares of one batch: `synchronous`, also `coded`.
+    """Makes one update per global batch: `synchronous`, optionally `coded`.
 
     Args:
-        steps: Those that are to be taken.
-        num_shares: Shares of a batch.
-        repeats: Neighbouring places that compute the same share; the first push counts.
-        backup: Shares that are not waited for, and never trained.
-        are_sites: Whether a share is of examples that one place alone has.
+        steps: Range of steps to train.
+        num_shards: Number of distinct shards per global batch.
+        repeats: Number of adjacent ranks that redundantly compute the same shard.
+        backup: Number of shards per batch that are skipped instead of awaited.
+        is_partitioned: Whether a shard's data is private to its rank.
+
+    Example:
+        >>> scheduler = SyncScheduler(range(10), num_shards=2, backup=1)
+        >>> scheduler.assign(0), scheduler.assign(1)
+        (0, 1)
+        >>> scheduler.accept(1, version=0), scheduler.try_advance()
+        (True, True)
+        >>> scheduler.accept(0, version=0)  # too late
+        False
     """
 
     updates_per_step = 1
@@ -123,85 +142,84 @@ class SyncScheduler:
     def __init__(
         self,
         steps: range,
-        num_shares: int,
+        num_shards: int,
         repeats: int = 1,
         backup: int = 0,
         *,
         is_partitioned: bool = False,
     ) -> None:
         self.version, self.steps = steps.start, steps.stop
-        self._num_shares, self._repeats = num_shares, repeats
+        self._num_shards, self._repeats = num_shards, repeats
         self._backup, self._is_partitioned = backup, is_partitioned
-        self._dealt: dict[int, int] = {}  # place -> share, in this step
-        self._pushed: set[int] = set()
-        self._present: set[int] = set()
+        self._assigned: dict[int, int] = {}  # rank -> shard index in this batch
+        self._pushed: set[int] = set()  # accepted shard indices of this batch
+        self._present: set[int] = set()  # ranks with a live worker
 
-    def join(self, rank: int) -> None:
-        """See `Pacing`."""
+    def add_rank(self, rank: int) -> None:
+        """Registers a new worker at `rank`."""
         self._present.add(rank)
 
     def assign(self, rank: int) -> int | None:
-        """See `Pacing`."""
-        shares = [rank // self._repeats]
-        if not self._is_partitioned:  # after its own, those that have nobody left
-            taken = {p // self._repeats for p in self._present} | {
-                *self._dealt.values()
-            }
-            shares += [s for s in range(self._num_shares) if s not in taken]
-        share = next((s for s in shares if s not in self._pushed), None)
-        if share is None or self.version >= self.steps:
+        """Returns a missing shard of the current batch that `rank` should compute."""
+        candidates = [rank // self._repeats]
+        if not self._is_partitioned:
+            # After its default shard, a worker takes over shards of lost workers.
+            covered = {other // self._repeats for other in self._present}
+            covered.update(self._assigned.values())
+            candidates += [s for s in range(self._num_shards) if s not in covered]
+        shard = next((s for s in candidates if s not in self._pushed), None)
+        if shard is None or self.version >= self.steps:
             return None
-        self._dealt[rank] = share
-        return self.version * self._num_shares + share
+        self._assigned[rank] = shard
+        return self.version * self._num_shards + shard
 
     def accept(self, rank: int, version: int) -> bool:
-        """See `Pacing`."""
-        share = self._dealt.pop(rank, None)
-        if share is None or share in self._pushed:
+        """Accepts the first push for each shard of the current batch."""
+        # Every update clears the assignments, so a push for an earlier step finds none.
+        shard = self._assigned.pop(rank, None)
+        if shard is None or shard in self._pushed:
             return False
         assert version == self.version, "an update with a gradient of another step"
-        self._pushed.add(share)
+        self._pushed.add(shard)
         return True
 
-    def complete(self) -> bool:
-        """See `Pacing`."""
-        has_all_sites = self._is_partitioned and self._pushed >= self._present
-        if len(self._pushed) < self._num_shares - self._backup and not has_all_sites:
+    def try_advance(self) -> bool:
+        """Moves to the next batch if enough shards have been pushed."""
+        # No worker can take over the private shard of an absent rank, so it is skipped.
+        is_exhausted = self._is_partitioned and self._pushed >= self._present
+        if len(self._pushed) < self._num_shards - self._backup and not is_exhausted:
             return False
-        self.version, self._dealt, self._pushed = self.version + 1, {}, set()
+        self.version, self._assigned, self._pushed = self.version + 1, {}, set()
         return True
 
-    def remove_member(self, rank: int) -> None:
-        """See `Pacing`."""
+    def remove_rank(self, rank: int) -> None:
+        """Releases a lost worker's shard."""
         self._present.remove(rank)
-        self._dealt.pop(rank, None)
+        self._assigned.pop(rank, None)
 
     def stop(self) -> None:
-        """See `Pacing`."""
-        self.steps, self._dealt = self.version, {}
+        """Ends the run at once, discarding the incomplete step."""
+        self.steps, self._assigned = self.version, {}
 
 
 def make_scheduler(scheme: Scheme, start: int) -> Scheduler:
-    """Returns the pacing of a scheme that goes on from a step."""
-    block, size = find_outer_replicas(scheme), scheme.mesh[0].size
+    """Builds the scheduler for the outermost axis of `scheme`, from step `start`."""
+    replicas, num_ranks = find_outer_replicas(scheme), scheme.mesh[0].size
+    # A checkpoint can be past the end if the user has since lowered `train.steps`.
     steps = max(scheme.train.steps, start)
-    is_partitioned = getattr(scheme.data, "partition", None) is not None
-    rule: Any = block.consistency
-    if isinstance(rule, STALE_RULES):
+    is_partitioned = has_partitioned_data(scheme)
+    if isinstance(replicas.consistency, STALE_RULES):
         return AsyncScheduler(
-            ShardLedger(size, steps, start, is_partitioned=is_partitioned),
-            size,
-            getattr(rule, "max_staleness", None),
-            getattr(rule, "bound", None),
+            ShardLedger(num_ranks, steps, start, is_partitioned=is_partitioned),
+            num_ranks,
+            max_staleness=getattr(replicas.consistency, "max_staleness", None),
+            bound=getattr(replicas.consistency, "bound", None),
         )
-    num_shares, backup = (
-        count_batch_shards(scheme),
-        getattr(block.centralization, "backup", 0),
-    )
+    num_shards = count_batch_shards(scheme)
     return SyncScheduler(
         range(start, steps),
-        num_shares,
-        size // num_shares,
-        backup,
+        num_shards,
+        repeats=num_ranks // num_shards,
+        backup=getattr(replicas.centralization, "backup", 0),
         is_partitioned=is_partitioned,
     )

@@ -1,4 +1,10 @@
-"""What a member does at a server: pulls the model, and pushes a gradient."""
+"""The main loop of a parameter server's worker.
+
+A worker repeatedly pulls the model, computes the gradient of one batch shard, and
+pushes it in compressed form. It also evaluates the model on request. The optimizer runs
+on the server, so the only training state that a worker carries between pushes is its
+error feedback residual. See `coordinator` for the messages.
+"""
 
 import itertools
 from collections.abc import Sequence
@@ -10,16 +16,16 @@ from diamond.compiler.islands.island import Island
 from diamond.compiler.islands.server import WireFormat
 from diamond.compiler.step.state import State, drop_dims
 from diamond.runtime.islands.job import Job, read_loss
-from diamond.runtime.islands.messages import Array, Message
+from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.transports.interface import Link
 
 
 class Worker:
-    """The compiled work of a member.
+    """A compiled gradient computation, and the loop that serves requests with it.
 
     Args:
-        job: What is trained.
-        island: From `build_worker`.
+        job: The training session. Its first batch shard is used for warm-up.
+        island: The gradient-only program from `build_worker`.
     """
 
     def __init__(self, job: Job, island: Island) -> None:
@@ -27,59 +33,70 @@ class Worker:
         self._wire_format = wire_format = WireFormat(
             job.session.scheme, job.session.plan
         )
-        # An island's arrays have a leading dim for its place.
+        # An island's arrays have a leading replica dim of size 1, which is not sent.
         self._encode = jax.jit(
             lambda arrays, *others: wire_format.encode(*drop_dims(arrays, 1), *others)
         )
-        state, residual = self._start()
-        for _ in range(2):  # the second time with a residual that is on the devices
-            state, residual, _ = self._differentiate(job, state, residual, 0)
+        state, residual = self._init_state()
+        # Warm up twice, because the residual is a host array in the first call and a
+        # device array in all later calls.
+        for _ in range(2):
+            state, residual, _ = self._compute_push(job, state, residual, 0)
 
     def run(self, job: Job, link: Link) -> None:
-        """Does what the server says until the run ends."""
-        state, residual = self._start()
-        link.send(Message({"kind": "sit"}))
+        """Serves requests until the launcher ends the worker.
+
+        Raises:
+            ConnectionError: If the server is gone.
+            RunError: If a loss is NaN or infinite.
+        """
+        state, residual = self._init_state()
+        link.send(Message({"kind": READY}))
         while True:
             message = link.receive()
-            order, arrays = message.header, list(message.arrays)
-            if order["kind"] == "evaluate":
-                state = self._load(state, arrays)
-                link.send(job.evaluate(self._island.program, state, order["step"]))
-                link.send(Message({"kind": "end" if order["ends"] else "sit"}))
+            request, arrays = message.header, list(message.arrays)
+            if request["kind"] == "evaluate":
+                state = self._load_model(state, arrays)
+                link.send(job.evaluate(self._island.program, state, request["step"]))
+                link.send(Message({"kind": "end" if request["ends"] else READY}))
                 continue
+            # The request came with the first chunk. Only `hogwild` has further chunks.
             for _ in self._wire_format.pull_chunks[1:]:
                 link.send(Message({"kind": "pull"}))
                 arrays += link.receive().arrays
-            state = self._load(state, arrays)
-            state, residual, push = self._differentiate(
-                job, state, residual, order["lot"]
-            )
+            state = self._load_model(state, arrays)
+            shard_id = request["shard_id"]
+            state, residual, push = self._compute_push(job, state, residual, shard_id)
             link.send(push)
 
-    def _start(self) -> tuple[State, Any]:
-        """Returns a state with the frozen parameters, which are never pulled."""
+    def _init_state(self) -> tuple[State, Any]:
+        """Returns the initial state and residual."""
         program = self._island.program
+        # Frozen parameters are never pulled, so the seed must match the server's.
         state = program.init(jax.random.key(program.scheme.train.seed))
         return state, self._wire_format.init_residual()
 
-    def _load(self, state: State, arrays: Sequence[Array]) -> State:
+    def _load_model(self, state: State, arrays: Sequence[Array]) -> State:
+        """Copies pulled arrays, in pull order, into the state on the devices."""
         leaves, tree = jax.tree.flatten((state.params, state.variables))
-        for i, array in zip(
-            itertools.chain(*self._wire_format.pull_chunks), arrays, strict=True
-        ):
+        indices = itertools.chain(*self._wire_format.pull_chunks)
+        for i, array in zip(indices, arrays, strict=True):
             leaves[i] = jax.device_put(array[None], leaves[i].sharding)
         params, variables = jax.tree.unflatten(tree, leaves)
         return state._replace(params=params, variables=variables)
 
-    def _differentiate(
+    def _compute_push(
         self, job: Job, state: State, residual: Any, shard_id: int
     ) -> tuple[State, Any, Message]:
-        # By its share and not its place, so that dropout does not depend on who it is.
-        step, share = divmod(shard_id, len(self._island.full_group))
-        pending = self._island.begin_step(state, job.read_shard(shard_id), share)
+        """Returns the new state, the new residual and the push for one batch shard."""
+        # Use the shard's index as the rank, so that dropout masks do not depend on
+        # which worker computes the shard.
+        step, index = divmod(shard_id, len(self._island.full_group))
+        pending = self._island.begin_step(state, job.read_shard(shard_id), index)
         state, metrics = self._island.finish_step(pending)
+        # The worker's no-op optimizer stores the gradient as its state.
         arrays, residual = self._encode(
             (state.optimizer, state.variables), residual, shard_id
         )
-        said = {"kind": "push", "loss": read_loss(metrics, step)}
-        return state, residual, Message(said, jax.device_get(arrays))
+        header = {"kind": "push", "loss": read_loss(metrics, step)}
+        return state, residual, Message(header, jax.device_get(arrays))

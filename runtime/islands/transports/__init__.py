@@ -1,1 +1,1 @@
-"""What starts members and brings messages between them and the table."""
+"""Transports, which start members and carry messages to and from the coordinator."""

@@ -1,24 +1,33 @@
-"""The interface of what carries members and their messages.
+"""The two ends of the connection between the coordinator and its members.
 
-Between a member and the table, messages arrive in the order in which they were sent.
-Sending does not wait for their arrival, so their arrays must not be changed afterwards.
+A member trains one model replica, as a thread, a local process or a process on a Ray
+node. The launcher starts members and talks to all of them through a `Transport`. Each
+member talks back through a `Link`.
+
+Messages to or from one member arrive in the order in which they were sent. Sending is
+asynchronous and avoids copies, so arrays must not be modified after they are sent.
 """
 
 import faulthandler
 import queue
-from typing import NamedTuple, Protocol
+import time
+from typing import NamedTuple, Protocol, Self
 
 from diamond.runtime.islands.messages import Message
 
+# Entries are (member, message), or (member, reason) for a loss. Both share one queue,
+# so that a loss cannot overtake the member's last messages.
+Inbox = queue.Queue[tuple[int, Message | str]]
+
 
 class Link(Protocol):
-    """A member's connection to the table."""
+    """A member's connection to the coordinator."""
 
     def send(self, message: Message) -> None:
-        """Says something to the table."""
+        """Queues a message for the coordinator without blocking."""
 
     def receive(self) -> Message:
-        """Waits for what the table says.
+        """Blocks until the coordinator's next message arrives.
 
         Raises:
             ConnectionError: If the coordinator is gone.
@@ -26,81 +35,114 @@ class Link(Protocol):
 
 
 class WatchdogLink(NamedTuple):
-    """Ends the process of a member that works for too long on what it was told.
+    """A `Link` that exits the process if handling one message takes too long.
 
-    Its heartbeat comes from another thread, and goes on while a device or a disk hangs.
+    Heartbeats cannot detect a hung device or disk, because a separate thread sends
+    them.
+
+    Attributes:
+        link: The wrapped connection.
+        seconds: Time allowed between one `receive` returning and the next call.
     """
 
     link: Link
     seconds: float
 
     def send(self, message: Message) -> None:
-        """See `Link`."""
+        """Forwards a message, leaving the watchdog running."""
         self.link.send(message)
 
     def receive(self) -> Message:
-        """See `Link`."""
+        """Waits for a message with the watchdog disarmed, and then restarts it."""
         faulthandler.cancel_dump_traceback_later()
         message = self.link.receive()
-        # It needs no lock of the interpreter, and prints where the member hangs.
+        # `faulthandler` works without the GIL, and prints where the member is stuck.
         faulthandler.dump_traceback_later(self.seconds, exit=True)
         return message
 
 
 class Transport(Protocol):
-    """Starts members, each with a number of its own, and talks to them."""
+    """Starts members, exchanges messages with them, and detects their loss."""
 
     def start(self, member: int) -> None:
-        """Starts a member, which then speaks first."""
+        """Starts a member with an unused id. The member sends the first message."""
 
     def send(self, member: int, message: Message) -> None:
-        """Says something to a member; nothing happens if it is gone."""
+        """Queues a message for `member`, or drops it if the member is lost."""
 
     def receive(self, seconds: float) -> tuple[int, Message] | None:
-        """Returns who says what, or None if nobody does for so long or one is lost."""
+        """Returns the next `(sender, message)`, or None on a timeout or a loss."""
 
-    def lost(self) -> dict[int, str]:
-        """Returns which members are gone since the last call, each with the reason.
+    def pop_lost(self) -> dict[int, str]:
+        """Returns the members lost since the last call, each with a readable reason.
 
-        A member that has ended is named after all that it said was received. Nothing
-        is received from a member once it has been named.
+        A member that exits is reported only after all its messages have been received.
+        No message from a member is delivered after its loss has been reported.
         """
 
     def now(self) -> float:
-        """Returns the time in seconds, on the clock by which `receive` waits."""
+        """Returns the time in seconds, on the clock used for timeouts."""
 
 
-class Inbox:
-    """What threads hear of members. A loss is queued too, so that it overtakes nothing.
+class Listener(Protocol):
+    """A thread that forwards one member's messages to an `Inbox`."""
 
-    Example:
-        >>> inbox = Inbox()
-        >>> inbox.put(3, Message({}))
-        >>> inbox.put(3, "has ended")
-        >>> inbox.lost(), inbox.receive(0), inbox.receive(0), inbox.lost()
-        ({}, (3, Message(header={}, arrays=())), None, {3: 'has ended'})
+    def send(self, message: Message) -> None:
+        """Queues a message for the member."""
+
+    def terminate(self) -> None:
+        """Starts shutting the member down, without blocking."""
+
+    def join(self) -> None:
+        """Waits until the member has been shut down."""
+
+
+class ListenerTransport:
+    """Base of the transports that run one `Listener` thread per member.
+
+    Subclasses implement `Transport.start` by adding a listener to `_listeners`. Leaving
+    the `with` block terminates all members.
     """
 
     def __init__(self) -> None:
-        self._heard: queue.Queue[tuple[int, Message | str]] = queue.Queue()
-        self._gone: dict[int, str] = {}
+        self._listeners: dict[int, Listener] = {}
+        self._inbox: Inbox = queue.Queue()
+        self._lost: dict[int, str] = {}
 
-    def put(self, member: int, content: Message | str) -> None:
-        """Adds a member's message or, last of all, the reason of its loss."""
-        self._heard.put((member, content))
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        # Copy, because in a Ray actor `receive` may be running in another thread.
+        listeners = list(self._listeners.values())
+        # Signal all members before joining any, so that they shut down in parallel.
+        for listener in listeners:
+            listener.terminate()
+        for listener in listeners:
+            listener.join()
+
+    def send(self, member: int, message: Message) -> None:
+        """Queues a message for `member`, or drops it if the member is lost."""
+        if listener := self._listeners.get(member):
+            listener.send(message)
 
     def receive(self, seconds: float) -> tuple[int, Message] | None:
-        """See `Transport`."""
+        """Returns the next `(sender, message)`, or None on a timeout or a loss."""
         try:
-            member, content = self._heard.get(timeout=max(seconds, 0.0))
+            member, content = self._inbox.get(timeout=max(seconds, 0.0))
         except queue.Empty:
             return None
         if isinstance(content, Message):
             return member, content
-        self._gone[member] = content
+        self._lost[member] = content
+        del self._listeners[member]
         return None
 
-    def lost(self) -> dict[int, str]:
-        """See `Transport`."""
-        gone, self._gone = self._gone, {}
-        return gone
+    def pop_lost(self) -> dict[int, str]:
+        """Returns the losses that `receive` has seen since the last call."""
+        lost, self._lost = self._lost, {}
+        return lost
+
+    def now(self) -> float:
+        """Returns the monotonic time in seconds."""
+        return time.monotonic()

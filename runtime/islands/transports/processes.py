@@ -1,7 +1,9 @@
-"""Members as processes of this machine.
+"""A transport that runs members as child processes on this machine.
 
-Each inherits one end of a pair of sockets. So no port is open, and there is no address
-at which another program could pose as a member.
+The launcher uses `ProcessTransport`, and each member (a process that trains one model
+replica) calls `connect_to_coordinator`. A member inherits one end of a socket pair, so
+there is no open port through which another program could impersonate it. A member
+counts as lost when it exits, closes its socket, or stops sending heartbeats.
 """
 
 import contextlib
@@ -13,65 +15,63 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Mapping, Sequence
-from typing import Self
 
 from diamond.runtime.devices import LOCAL_DEVICES
 from diamond.runtime.islands import messages
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import Inbox
+from diamond.runtime.islands.transports.interface import Inbox, ListenerTransport
 from diamond.runtime.supervisor.blame import describe_exit
 from diamond.runtime.supervisor.workers import kill_process, start_process
 
-SOCKET_ENV, HEARTBEAT_ENV = (
-    "DIAMOND_COORDINATOR_SOCKET",
-    "DIAMOND_COORDINATOR_HEARTBEAT",
-)
-ALIVE = Message({"kind": "heartbeat"})
-# Seconds.
-START_TIMEOUT = 120.0  # for Python to start, before which there is no heartbeat
-EXIT_TIMEOUT = 5.0
-POLL_INTERVAL = 0.25
+# Environment variables that pass a member its socket descriptor and heartbeat timeout.
+SOCKET_ENV = "DIAMOND_COORDINATOR_SOCKET"
+HEARTBEAT_ENV = "DIAMOND_COORDINATOR_HEARTBEAT"
+HEARTBEAT = Message({"kind": "heartbeat"})
+START_TIMEOUT = 120.0  # seconds allowed until a new process sends its first heartbeat
+EXIT_TIMEOUT = 5.0  # seconds to wait for a process to exit
+POLL_INTERVAL = 0.25  # seconds
 
 
 class SocketLink:
-    """One end of a connection. A thread sends, so nobody waits for the other end.
+    """A `Link` over a socket. A background thread sends, so `send` never blocks.
 
     Args:
-        connection: The socket.
-        pause: Seconds without a message after which it says that it lives, if ever.
+        connection: A connected stream socket, which the link takes ownership of.
+        keepalive: Idle seconds after which a heartbeat is sent. None sends none.
     """
 
-    def __init__(self, connection: socket.socket, pause: float | None = None) -> None:
-        self._connection, self._pause = connection, pause
+    def __init__(
+        self, connection: socket.socket, keepalive: float | None = None
+    ) -> None:
+        self._connection, self._keepalive = connection, keepalive
         self._outbox: queue.Queue[list[memoryview] | None] = queue.Queue()
-        self._sender = threading.Thread(target=self._send_all, daemon=True)
+        self._sender = threading.Thread(target=self._drain_outbox, daemon=True)
         self._sender.start()
 
     def send(self, message: Message) -> None:
-        """See `Link`."""
-        # Encoded here, so that a head which is no JSON fails where it was made.
+        """Queues a message for the sender thread."""
+        # Encode in the calling thread, so that serialization errors reach the caller.
         self._outbox.put(messages.encode(message))
 
     def receive(self) -> Message:
-        """See `Link`."""
+        """Blocks until the peer's next message arrives."""
         return messages.receive(self._connection)
 
     def close(self) -> None:
-        """Waits until all is sent or the other end is gone, and closes this one."""
+        """Flushes the queue, unless the peer is gone, and closes the socket."""
         self._outbox.put(None)
         self._sender.join()
         self._connection.close()
 
-    def _send_all(self) -> None:
-        with contextlib.suppress(OSError):  # whoever receives learns of it
+    def _drain_outbox(self) -> None:
+        with contextlib.suppress(OSError):  # `receive` reports a broken connection
             while True:
                 try:
-                    parts = self._outbox.get(timeout=self._pause)
+                    parts = self._outbox.get(timeout=self._keepalive)
                 except queue.Empty:
-                    parts = messages.encode(ALIVE)
-                if parts is None:
+                    parts = messages.encode(HEARTBEAT)
+                if parts is None:  # sentinel from `close`
                     return
                 while parts:  # frees each array once it is sent
                     self._connection.sendall(parts.pop(0))
@@ -80,132 +80,118 @@ class SocketLink:
 def connect_to_coordinator(
     environment: Mapping[str, str],
 ) -> contextlib.closing[SocketLink]:
-    """Returns a member's link for a `with` block, by whose end all has been sent."""
+    """Opens a member's link over the socket inherited from `ProcessTransport`.
+
+    Args:
+        environment: The member's environment variables, normally `os.environ`.
+
+    Returns:
+        A context manager that yields the link, and flushes and closes it on exit.
+    """
     connection = socket.socket(fileno=int(environment[SOCKET_ENV]))
     connection.set_inheritable(False)
+    # Send four heartbeats per timeout, so that one delayed heartbeat is harmless.
     link = SocketLink(connection, float(environment[HEARTBEAT_ENV]) / 4)
-    link.send(ALIVE)
+    link.send(HEARTBEAT)
     return contextlib.closing(link)
 
 
-class _Member(threading.Thread):
-    """A member's process, and the thread that listens to it until it is gone."""
+class _ProcessListener(threading.Thread):
+    """Spawns a member's process, and forwards its messages until it is lost."""
 
     def __init__(
         self,
-        number: int,
+        member: int,
         command: Sequence[str],
         environment: Mapping[str, str],
         heartbeat: float,
         inbox: Inbox,
     ) -> None:
-        super().__init__(daemon=True, name=f"member {number}")
-        self._number, self._heartbeat, self._inbox = number, heartbeat, inbox
-        self._patience = max(heartbeat, START_TIMEOUT)
-        self._connection, theirs = socket.socketpair()
-        with theirs:
-            table = {SOCKET_ENV: str(theirs.fileno()), HEARTBEAT_ENV: str(heartbeat)}
-            self.process = start_process(
-                command, {**environment, **table}, str(number), [theirs.fileno()]
-            )
+        super().__init__(daemon=True, name=f"member {member}")
+        self._member, self._heartbeat, self._inbox = member, heartbeat, inbox
+        self._timeout = max(heartbeat, START_TIMEOUT)
+        self._connection, child_end = socket.socketpair()
+        with child_end:
+            fd = child_end.fileno()
+            env = {**environment, SOCKET_ENV: str(fd), HEARTBEAT_ENV: str(heartbeat)}
+            self._process = start_process(command, env, str(member), [fd])
         self._readable = select.poll()
         self._readable.register(self._connection, select.POLLIN)
-        self.link = SocketLink(self._connection)
+        self._link = SocketLink(self._connection)
+
+    def send(self, message: Message) -> None:
+        self._link.send(message)
+
+    def terminate(self) -> None:
+        kill_process(self._process)
 
     def run(self) -> None:
         reason = "has lost its connection"
         try:
             while True:
                 message = messages.receive(self._connection, self._wait_for_bytes)
-                if message.header != ALIVE.header:
-                    self._inbox.put(self._number, message)
+                if message.header != HEARTBEAT.header:
+                    self._inbox.put((self._member, message))
         except TimeoutError:
-            reason = f"was silent for {self._patience:g} s"
+            reason = f"was silent for {self._timeout:g} s"
         except OSError:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                reason = describe_exit(self.process.wait(EXIT_TIMEOUT))
+                reason = describe_exit(self._process.wait(EXIT_TIMEOUT))
         finally:
-            kill_process(self.process)
-            # Its successor needs its devices, but a driver may never let it go.
+            kill_process(self._process)
+            # The replacement needs these devices, so wait for the exit. The wait is
+            # bounded, because a process stuck in a driver may never exit.
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self.process.wait(EXIT_TIMEOUT)
+                self._process.wait(EXIT_TIMEOUT)
             with contextlib.suppress(OSError):
                 self._connection.shutdown(socket.SHUT_RDWR)  # ends a blocked send
-            self.link.close()
-            self._inbox.put(self._number, reason)
+            self._link.close()
+            self._inbox.put((self._member, reason))
 
     def _wait_for_bytes(self) -> None:
-        # Polls are counted, and no clock is read: the time for which this process was
-        # suspended is no silence of the member.
-        for _ in range(round(self._patience / POLL_INTERVAL)):
-            has_ended = self.process.poll() is not None
+        """Blocks until the socket is readable, or raises if the member is lost."""
+        # Count polls instead of reading a clock, so that time during which the launcher
+        # was suspended does not count against the member.
+        for _ in range(round(self._timeout / POLL_INTERVAL)):
+            # Check for an exit first, so that the member's last bytes are still read.
+            has_exited = self._process.poll() is not None
             if self._readable.poll(1000 * POLL_INTERVAL):
-                self._patience = self._heartbeat
+                self._timeout = self._heartbeat  # startup is over
                 return
-            if has_ended:
-                raise ConnectionError("only a child of the member has its socket")
+            if has_exited:
+                raise ConnectionError("only a child of the member holds its socket")
         raise TimeoutError
 
 
-class ProcessTransport:
-    """Starts members as processes, and ends them with the `with` block.
+class ProcessTransport(ListenerTransport):
+    """A `Transport` whose members are child processes. Use it as a context manager.
 
-    They have the environment that this process has when the transport is made.
+    Members inherit the environment as it was when the transport was constructed.
 
     Args:
-        arguments: Those of Python, which make it run a member.
-        devices_each: Devices of each member; of its host's GPUs it uses the next ones
-            that no other member has.
+        arguments: Arguments to the Python interpreter that run a member.
+        devices_per_member: Number of local devices reserved for each member.
         heartbeat: Seconds of silence after which a member counts as lost.
     """
 
     def __init__(
         self, arguments: Sequence[str], devices_per_member: int, heartbeat: float
     ) -> None:
+        super().__init__()
         self._command = [sys.executable, *arguments]
         self._environment = dict(os.environ)
         self._devices_per_member, self._heartbeat = devices_per_member, heartbeat
-        self._members: dict[int, _Member] = {}
-        self._slots: dict[int, int] = {}  # which devices a member has
-        self._inbox = Inbox()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        for member in self._members.values():
-            kill_process(member.process)
-        for member in self._members.values():
-            member.join()
+        self._first_devices: dict[int, int] = {}  # member -> start of its device range
 
     def start(self, member: int) -> None:
-        """See `Transport`."""
-        slot = next(n for n in itertools.count() if n not in self._slots.values())
-        self._slots[member] = slot
-        first = slot * self._devices_per_member
-        devices = ",".join(map(str, range(first, first + self._devices_per_member)))
+        """Spawns a member on the lowest range of devices that no live member uses."""
+        in_use = {self._first_devices[other] for other in self._listeners}
+        size = self._devices_per_member
+        first = next(i for i in itertools.count(0, size) if i not in in_use)
+        devices = ",".join(map(str, range(first, first + size)))
         environment = {**self._environment, LOCAL_DEVICES: devices}
-        self._members[member] = _Member(
+        listener = _ProcessListener(
             member, self._command, environment, self._heartbeat, self._inbox
         )
-        self._members[member].start()
-
-    def send(self, member: int, message: Message) -> None:
-        """See `Transport`."""
-        if recipient := self._members.get(member):
-            recipient.link.send(message)
-
-    def receive(self, seconds: float) -> tuple[int, Message] | None:
-        """See `Transport`."""
-        return self._inbox.receive(seconds)
-
-    def lost(self) -> dict[int, str]:
-        """See `Transport`."""
-        gone = self._inbox.lost()
-        for member in gone:
-            del self._members[member], self._slots[member]
-        return gone
-
-    def now(self) -> float:
-        """See `Transport`."""
-        return time.monotonic()
+        self._listeners[member], self._first_devices[member] = listener, first
+        listener.start()

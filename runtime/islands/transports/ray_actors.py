@@ -1,8 +1,10 @@
-"""Members on the nodes of a Ray cluster, each in the care of an actor.
+"""A transport that runs members on the nodes of a Ray cluster.
 
-Messages travel as calls of the actors, so Ray's token guards them and we open no port.
-Actors belong to this process: Ray ends them with it, however it ends. It does not
-restart them, since the successor of a lost member is a new one to the table.
+Each member (a process that trains one model replica) is supervised by a `MemberActor`.
+Messages travel as actor calls, so Ray's token authenticates them and Diamond opens no
+port. The launcher owns the actors, and Ray kills them however the launcher exits. Ray's
+automatic restarts are not used, because the coordinator treats the replacement of a
+lost member as a new member.
 """
 
 import contextlib
@@ -10,7 +12,6 @@ import itertools
 import os
 import queue
 import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -21,7 +22,7 @@ import ray
 
 from diamond.runtime.failures import format_reason
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import Inbox
+from diamond.runtime.islands.transports.interface import Inbox, ListenerTransport
 from diamond.runtime.islands.transports.processes import (
     EXIT_TIMEOUT,
     POLL_INTERVAL,
@@ -30,41 +31,50 @@ from diamond.runtime.islands.transports.processes import (
 from diamond.runtime.islands.transports.ray_cluster import connect_to_ray
 from diamond.runtime.islands.transports.ray_node import MemberActor, MemberSpec
 
-# Seconds until a member without a node is first reported, and then again.
-FIRST_NOTE, NEXT_NOTE = 15.0, 60.0
+# Seconds until the user is told that a member has no node, and between reminders.
+FIRST_NOTE_DELAY, NOTE_INTERVAL = 15.0, 60.0
 PLACEMENT_RETRIES = 2
 
 
-class _Member(threading.Thread):
-    """A member's actor, and the thread that listens to it until it is gone."""
+class _ActorListener(threading.Thread):
+    """Creates a member's actor, and forwards its messages until it is lost."""
 
     def __init__(
         self,
-        number: int,
+        member: int,
         spec: MemberSpec,
         resources: Mapping[str, float],
         inbox: Inbox,
         note: Callable[[str], None],
     ) -> None:
-        super().__init__(daemon=True, name=f"member {number}")
-        self._number, self._heartbeat = number, spec.heartbeat
+        super().__init__(daemon=True, name=f"member {member}")
+        self._member, self._heartbeat = member, spec.heartbeat
         self._resources, self._inbox, self._note = resources, inbox, note
-        others = dict(resources)
+        # Ray takes its built-in resources as separate arguments.
+        custom = dict(resources)
         actor_class = ray.remote(
-            num_cpus=others.pop("CPU"),
-            num_gpus=others.pop("GPU", 0),
-            memory=others.pop("memory", None),
-            resources=others,
-            scheduling_strategy="SPREAD",  # so that a node takes few members with it
-            max_concurrency=3,  # to send, to receive and to stop
+            num_cpus=custom.pop("CPU"),
+            num_gpus=custom.pop("GPU", 0),
+            memory=custom.pop("memory", None),
+            resources=custom,
+            scheduling_strategy="SPREAD",  # limits the members lost with one node
+            max_concurrency=3,  # one thread each for send, receive and stop
         )(MemberActor)
-        self._make_actor = partial(actor_class.remote, number, spec)
+        self._make_actor = partial(actor_class.remote, member, spec)
         self._actor = self._make_actor()
-        self.outbox: queue.Queue[Message | None] = queue.Queue()
-        self.is_dismissed = False
+        self._outbox: queue.Queue[Message | None] = queue.Queue()
+        self._is_terminated = False
+
+    def send(self, message: Message) -> None:
+        # Unpickling a JAX array would make the actor claim the member's devices.
+        arrays = [np.asarray(array) for array in message.arrays]
+        self._outbox.put(Message(message.header, arrays))
+
+    def terminate(self) -> None:
+        self._is_terminated = True
 
     def run(self) -> None:
-        sender = threading.Thread(target=self._send_all, daemon=True)
+        sender = threading.Thread(target=self._drain_outbox, daemon=True)
         sender.start()
         reason = "has lost its connection"
         try:
@@ -74,99 +84,105 @@ class _Member(threading.Thread):
         except ray.exceptions.RayError as error:
             reason = f"was lost with its Ray actor ({_describe_error(error)})"
         finally:
-            if self.is_dismissed:
-                # It must not write to the run folder once the lock is released.
+            if self._is_terminated:
+                # Wait for the member to exit. It must not write to the run directory
+                # after the launcher has released its lock.
                 ray.wait([self._actor.stop.remote()], timeout=EXIT_TIMEOUT)
-            self.is_dismissed = True
-            self.outbox.put(None)
+            self._is_terminated = True
+            self._outbox.put(None)
             ray.kill(self._actor)
             sender.join()
-            self._inbox.put(self._number, reason)
+            self._inbox.put((self._member, reason))
 
     def _listen(self) -> str:
-        """Passes on what the member says, and returns why it is gone."""
-        node = self._place()
-        if problem := self._get(self._actor.start.remote(), START_TIMEOUT):
+        """Starts the member, forwards its messages, and returns why it was lost."""
+        node = self._schedule_actor()
+        if problem := self._fetch(self._actor.start.remote(), START_TIMEOUT):
             return (
                 f"cannot start on {node}: {problem}; all nodes must share the working "
                 "directory, the scheme and the run folder"
             )
-        self._note(f"member {self._number} starts on {node}")
+        self._note(f"member {self._member} starts on {node}")
         while True:
-            heard = self._get(self._actor.receive.remote(), self._heartbeat)
-            if isinstance(heard, str):
-                return heard
-            if heard is not None:
-                # Ray's arrays are read-only, and would hold on to its object store.
-                heard = Message(heard.header, [np.array(x) for x in heard.arrays])
-                self._inbox.put(self._number, heard)
+            received = self._fetch(self._actor.receive.remote(), self._heartbeat)
+            if isinstance(received, str):
+                return received
+            if received is not None:
+                # Copy, because Ray's arrays are read-only and pin its object store.
+                arrays = [np.array(array) for array in received.arrays]
+                self._inbox.put((self._member, Message(received.header, arrays)))
 
-    def _place(self) -> str:
-        """Returns the member's node, once it has one."""
-        # Until Ray gives a lost node up it places actors there, which then die with it.
+    def _schedule_actor(self) -> str:
+        """Waits until Ray has scheduled the actor, and returns the node's name."""
+        # Ray keeps scheduling actors on a failed node until it declares the node dead.
         for _ in range(PLACEMENT_RETRIES):
             try:
                 return self._wait_for_node()
             except ray.exceptions.ActorDiedError as error:
                 reason = _describe_error(error)
-                self._note(f"member {self._number} is placed again ({reason})")
+                self._note(f"member {self._member} is placed again ({reason})")
                 self._actor = self._make_actor()
         return self._wait_for_node()
 
     def _wait_for_node(self) -> str:
-        """Waits without a limit, since a node may yet come, but not in silence."""
-        call, seconds = self._actor.locate.remote(), FIRST_NOTE
-        while not self._wait(call, seconds) and not self.is_dismissed:
+        """Waits indefinitely, since a node may still join, and reports the shortage."""
+        call, seconds = self._actor.locate.remote(), FIRST_NOTE_DELAY
+        while not self._wait_for_call(call, seconds) and not self._is_terminated:
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
-            lack = _describe_lack(self._resources, nodes)
-            self._note(f"member {self._number} waits for a node: {lack}")
-            seconds = NEXT_NOTE
-        return str(self._get(call, self._heartbeat))
+            shortage = _describe_shortage(self._resources, nodes)
+            self._note(f"member {self._member} waits for a node: {shortage}")
+            seconds = NOTE_INTERVAL
+        return str(self._fetch(call, self._heartbeat))
 
-    def _wait(self, call: Any, seconds: float) -> bool:
-        """Returns whether a call is answered in time, wherever its result then lies."""
+    def _wait_for_call(self, call: Any, seconds: float) -> bool:
+        """Returns whether `call` completes within `seconds`, without fetching it."""
         for num_polls in itertools.count():
-            if self.is_dismissed or num_polls * POLL_INTERVAL >= seconds:
+            if self._is_terminated or num_polls * POLL_INTERVAL >= seconds:
                 break
             if ray.wait([call], timeout=POLL_INTERVAL, fetch_local=False)[0]:
                 return True
         return False
 
-    def _get(self, call: Any, seconds: float) -> Any:
-        """Returns the result of a call; fetching a large one is no silence."""
-        if self._wait(call, seconds):
-            while not self.is_dismissed:
+    def _fetch(self, call: Any, seconds: float) -> Any:
+        """Returns the result of `call`. Transfer time does not count towards `seconds`.
+
+        Raises:
+            TimeoutError: If the call times out, or the listener is terminated.
+        """
+        if self._wait_for_call(call, seconds):
+            while not self._is_terminated:
                 with contextlib.suppress(ray.exceptions.GetTimeoutError):
                     return ray.get(call, timeout=POLL_INTERVAL)
         raise TimeoutError
 
-    def _send_all(self) -> None:
+    def _drain_outbox(self) -> None:
         try:
-            # One after another: an actor with threads does not keep the order of calls.
-            while (message := self.outbox.get()) is not None:
-                self._get(self._actor.send.remote(message), float("inf"))
+            # Wait for each call, because a threaded actor may reorder concurrent calls.
+            while (message := self._outbox.get()) is not None:
+                self._fetch(self._actor.send.remote(message), float("inf"))
         except (TimeoutError, ray.exceptions.RayActorError):
-            pass  # the listener says why it is gone
+            pass  # `run` reports the loss
         except ray.exceptions.RayError as error:
             reason = _describe_error(error)
-            self._note(f"Ray cannot bring a message to member {self._number}: {reason}")
-            ray.kill(self._actor)  # or it would wait for that message for ever
+            self._note(f"Ray cannot send a message to member {self._member}: {reason}")
+            ray.kill(self._actor)  # the member would otherwise wait forever
 
 
-class RayTransport:
-    """Lets Ray place members, and ends them with the `with` block.
+class RayTransport(ListenerTransport):
+    """A `Transport` over Ray. Entering the `with` block connects to the cluster.
 
-    They have the working directory of this process, and its variables for JAX and XLA.
+    Members inherit the launcher's working directory and its `JAX_*` and `XLA_*`
+    environment variables.
 
     Args:
-        arguments: Those of a node's Python, which make it run a member.
-        devices_each: Devices of each member.
+        arguments: Arguments to a node's Python interpreter that run a member.
+        devices_per_member: Number of devices of each member, all on one node.
         heartbeat: Seconds of silence after which a member counts as lost.
-        address: That of the cluster; see `connect_to_ray`.
-        resources: What Ray reserves for each member. By default it is a CPU for each
-            device, and a GPU too if the cluster has any.
-        shared: Files that each node must see as they are when the block begins.
-        note: Is told in a line what Ray opens, and where members are.
+        address: `HOST:PORT` of the cluster's head, or "auto".
+        resources: Ray resources per member. They override the default of one CPU per
+            device, plus one GPU per device if the cluster has GPUs.
+        shared: Files that every node must see with the contents they have on entry.
+        note: Receives one-line notes for the user on open ports and member placement.
     """
 
     def __init__(
@@ -180,83 +196,48 @@ class RayTransport:
         shared: Sequence[Path],
         note: Callable[[str], None],
     ) -> None:
-        self._arguments, self._devices_per_member = arguments, devices_per_member
-        self._heartbeat, self._address = heartbeat, address
-        self._resources, self._shared, self._note = resources, shared, note
-        self._environment = {
-            name: value
-            for name, value in os.environ.items()
-            if name.startswith(("JAX_", "XLA_"))
-        }
-        self._members: dict[int, _Member] = {}
-        self._inbox = Inbox()
+        super().__init__()
+        self._address, self._shared, self._note = address, shared, note
+        self._resources = {"CPU": devices_per_member, **resources}
+        env = {k: v for k, v in os.environ.items() if k.startswith(("JAX_", "XLA_"))}
+        self._spec = MemberSpec(
+            arguments, devices_per_member, heartbeat, Path.cwd(), env, shared={}
+        )
         self._connection = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
-        shared = {path: path.read_bytes() for path in self._shared}
+        spec = self._spec
+        # The files include the run's lock, which is not yet written at construction.
+        spec.shared.update({path: path.read_bytes() for path in self._shared})
         self._note(self._connection.enter_context(connect_to_ray(self._address)))
-        defaults = {"CPU": self._devices_per_member}
-        wants_cpu = self._environment.get("JAX_PLATFORMS") == "cpu"
+        wants_cpu = spec.environment.get("JAX_PLATFORMS") == "cpu"
         if ray.cluster_resources().get("GPU") and not wants_cpu:
-            defaults["GPU"] = self._devices_per_member
-        self._resources = {**defaults, **self._resources}
+            self._resources.setdefault("GPU", spec.num_devices)
         if not self._resources.get("GPU"):
-            # Ray does not hide the GPUs of others from an actor that has none.
-            self._environment.setdefault("JAX_PLATFORMS", "cpu")
-        self._spec = MemberSpec(
-            arguments=self._arguments,
-            num_devices=self._devices_per_member,
-            heartbeat=self._heartbeat,
-            directory=Path.cwd(),
-            environment=self._environment,
-            shared=shared,
-        )
+            # Ray does not hide a node's GPUs from an actor that has reserved none.
+            spec.environment.setdefault("JAX_PLATFORMS", "cpu")
         return self
 
     def __exit__(self, *exception: object) -> None:
-        with self._connection:
-            for member in self._members.values():
-                member.is_dismissed = True
-            for member in self._members.values():
-                member.join()
+        with self._connection:  # disconnect only after the members have stopped
+            super().__exit__(*exception)
 
     def start(self, member: int) -> None:
-        """See `Transport`."""
-        self._members[member] = _Member(
+        """Requests an actor for `member`, without waiting for it to be scheduled."""
+        listener = _ActorListener(
             member, self._spec, self._resources, self._inbox, self._note
         )
-        self._members[member].start()
-
-    def send(self, member: int, message: Message) -> None:
-        """See `Transport`."""
-        if recipient := self._members.get(member):
-            # An array of JAX would make the actor take the member's devices.
-            arrays = [np.asarray(array) for array in message.arrays]
-            recipient.outbox.put(Message(message.header, arrays))
-
-    def receive(self, seconds: float) -> tuple[int, Message] | None:
-        """See `Transport`."""
-        return self._inbox.receive(seconds)
-
-    def lost(self) -> dict[int, str]:
-        """See `Transport`."""
-        gone = self._inbox.lost()
-        for member in gone:
-            del self._members[member]
-        return gone
-
-    def now(self) -> float:
-        """See `Transport`."""
-        return time.monotonic()
+        self._listeners[member] = listener
+        listener.start()
 
 
-def _describe_lack(
+def _describe_shortage(
     needed: Mapping[str, float], nodes: Sequence[Mapping[str, float]]
 ) -> str:
-    """Says why a member has no node yet, by the resources that each one has in all."""
+    """Explains why no node is available, given each live node's total resources."""
     amounts = ",".join(f"{name}={amount:g}" for name, amount in needed.items())
     fits = any(all(node.get(n, 0) >= x for n, x in needed.items()) for node in nodes)
-    state = "those that have so much are busy" if fits else "none has so much"
+    state = "all such nodes are busy" if fits else "no node has that much"
     return (
         f"it needs {amounts}, and {state}; see `ray status`, and add a node or ask for "
         "less with --resources"
@@ -264,8 +245,10 @@ def _describe_lack(
 
 
 def _describe_error(error: Exception) -> str:
-    """Returns the cause in an error of Ray, which follows the actor's description."""
+    """Extracts a one-line cause from a Ray error."""
     if isinstance(error, ray.exceptions.RayActorError | ray.exceptions.RayTaskError):
+        # The cause is the last line, after a description of the actor. Ray may append a
+        # generic "never ran" remark, which is dropped.
         text = str(error).partition("The actor never ran")[0]  # which is no cause
         return text.strip().splitlines()[-1].partition(". ")[0].strip(". \t")
     return format_reason(error)

@@ -1,4 +1,10 @@
-"""Connects to a Ray cluster, if it asks for a token."""
+"""Connects the launcher to a Ray cluster, requiring token authentication.
+
+Ray unpickles the data it receives, so anyone who can reach an unauthenticated Ray port
+can run code on the cluster and in the launcher. `RayTransport` therefore connects
+through this module, which rejects such clusters and turns Ray's connection errors into
+actionable messages. See docs/ray.md for the setup.
+"""
 
 import contextlib
 import os
@@ -10,39 +16,45 @@ import ray
 
 from diamond.runtime.failures import SetupError, format_reason
 
-AUTH_MODE = "RAY_AUTH_MODE"
+AUTH_MODE_ENV = "RAY_AUTH_MODE"
 MIN_VERSION = (2, 61)
 CONNECT_TIMEOUT = 10.0  # seconds
 TOKEN_ADVICE = (
     "make one with `ray get-auth-token --generate`, copy ~/.ray/auth_token to each "
-    f"node, and set {AUTH_MODE}=token for every `ray start` and for this command"
+    f"node, and set {AUTH_MODE_ENV}=token for every `ray start` and for this command"
 )
 
 
 @contextlib.contextmanager
 def connect_to_ray(address: str) -> Iterator[str]:
-    """Joins a cluster for the `with` block, and gives a note on what Ray opens.
+    """Connects to a cluster for the duration of a `with` block.
 
     Args:
-        address: `HOST:PORT` of its head, or `auto` for the one that this machine is in.
+        address: `HOST:PORT` of the head node, or "auto" for the cluster that this
+            machine belongs to.
+
+    Yields:
+        A note for the user about the ports that Ray opens.
 
     Raises:
-        SetupError: If it is not there, or admits strangers, or not us.
+        SetupError: If Ray is too old, the cluster is unreachable, authentication is
+            disabled, or the token is missing or wrong.
     """
     if tuple(map(int, ray.__version__.split(".")[:2])) < MIN_VERSION:
         raise SetupError(
             f"Ray {ray.__version__} may admit strangers without a token: upgrade it on "
             "every node with `pip install 'diamondc[ray]'`"
         )
-    # A cluster without a token refuses whoever brings one, so this checks both sides.
-    if os.environ.get(AUTH_MODE, "token").lower() != "token":
+    # A cluster without authentication rejects clients that present a token, so checking
+    # the client's mode also covers the cluster.
+    if os.environ.get(AUTH_MODE_ENV, "token").lower() != "token":
         raise SetupError(
             "--ray needs Ray's token, without which whoever reaches its ports can run "
             f"code on the cluster: {TOKEN_ADVICE}"
         )
     if address != "auto":
         _check_reachable(address)
-    # Ray prints news of the cluster to stdout, which is for the result.
+    # Ray prints cluster events to stdout, which is reserved for the run's result.
     with contextlib.redirect_stdout(sys.stderr), contextlib.ExitStack() as stack:
         stack.callback(ray.shutdown)
         try:
@@ -66,8 +78,9 @@ def connect_to_ray(address: str) -> Iterator[str]:
 
 
 def _check_reachable(address: str) -> None:
-    """Fails at once where Ray would try again for minutes."""
+    """Fails fast on a bad address, which `ray.init` would retry for minutes."""
     host, _, port = address.rpartition(":")
+    # The test for "/" rejects Ray Client addresses (`ray://...`).
     if not host or "/" in host or not port.isdecimal() or int(port) >= 2**16:
         raise SetupError(
             f"--ray takes `auto` or HOST:PORT of the cluster's head, not `{address}`"

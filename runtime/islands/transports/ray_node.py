@@ -1,12 +1,14 @@
-"""The Ray actor that runs one member on a node.
+"""The Ray actor that supervises one member on a cluster node.
 
-The member is a child of the actor, under a `ProcessTransport`. It is the same program
-as on one machine, and somebody is left to say how it has ended.
+The member (a process that trains one model replica) runs as a child of the actor, under
+a `ProcessTransport`. It is therefore the same program as in a single-machine run, and
+the actor survives to report the cause if the member crashes. `RayTransport` creates the
+actors and calls their methods from the launcher.
 """
 
 import contextlib
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,34 +21,41 @@ from diamond.runtime.islands.transports.processes import ProcessTransport
 
 @dataclass(frozen=True, slots=True)
 class MemberSpec:
-    """What a node needs to start a member.
+    """Settings for starting a member on any node.
 
     Attributes:
-        arguments: Those of the node's Python, which make it run a member.
-        num_devices: The member's devices.
-        heartbeat: Seconds of silence after which it counts as lost.
-        directory: Its working directory.
-        environment: Variables that it has on top of the node's.
-        shared: Files that the node must see, with their contents.
+        arguments: Arguments to the node's Python interpreter that run a member.
+        num_devices: Number of devices of the member.
+        heartbeat: Seconds of silence after which the member counts as lost.
+        directory: Working directory, which must exist on the node.
+        environment: Variables added to the node's environment.
+        shared: Expected contents of files, used to verify the shared file system.
     """
 
     arguments: Sequence[str]
     num_devices: int
     heartbeat: float
     directory: Path
-    environment: Mapping[str, str]
-    shared: Mapping[Path, bytes]
+    environment: dict[str, str]
+    shared: dict[Path, bytes]
 
 
 class MemberActor:
-    """Runs a member, which ends with this process. Calls come in several threads."""
+    """Relays messages between the launcher and a member that exits with this actor.
+
+    After `start`, Ray may call `send`, `receive` and `stop` from concurrent threads.
+    """
 
     def __init__(self, member: int, spec: MemberSpec) -> None:
         self._member, self._spec = member, spec
-        self._running = contextlib.ExitStack()
+        self._exit_stack = contextlib.ExitStack()
 
     def start(self) -> str | None:
-        """Starts the member, or returns which path is not as the launcher sees it."""
+        """Verifies the shared files and spawns the member.
+
+        Returns:
+            None on success, or a description of the path that is missing or differs.
+        """
         spec = self._spec
         try:
             os.chdir(spec.directory)
@@ -55,27 +64,29 @@ class MemberActor:
                     return f"{path} is not the file that the run began with"
         except OSError as error:
             return f"{error.filename}: {format_reason(error)}"
+        # This must come first, because `ProcessTransport` copies the environment.
         os.environ.update(spec.environment)
         self._transport = ProcessTransport(
             spec.arguments, spec.num_devices, spec.heartbeat
         )
-        self._running.enter_context(self._transport).start(self._member)
+        self._exit_stack.enter_context(self._transport).start(self._member)
         return None
 
     def stop(self) -> None:
-        """Kills the member with its children, and waits for its end."""
-        self._running.close()
+        """Kills the member and its children, and waits for the member to exit."""
+        self._exit_stack.close()
 
     def locate(self) -> str:
-        """Returns the address of the node, and the start of Ray's name for it."""
-        name = ray.get_runtime_context().get_node_id()
-        return f"{ray.util.get_node_ip_address()} (node {name[:8]})"
+        """Returns the node's IP address and abbreviated Ray id, for display."""
+        node_id = ray.get_runtime_context().get_node_id()
+        return f"{ray.util.get_node_ip_address()} (node {node_id[:8]})"
 
     def send(self, message: Message) -> None:
-        """Says something to the member."""
+        """Queues a message for the member."""
         self._transport.send(self._member, message)
 
     def receive(self) -> Message | str | None:
-        """Returns what the member says, why it is lost, or None as a heartbeat."""
-        heard = self._transport.receive(self._spec.heartbeat / 4)
-        return heard[1] if heard else self._transport.lost().get(self._member)
+        """Returns the next message, the reason for a loss, or None if idle."""
+        # Return well within the timeout, since each reply is the actor's heartbeat.
+        received = self._transport.receive(self._spec.heartbeat / 4)
+        return received[1] if received else self._transport.pop_lost().get(self._member)

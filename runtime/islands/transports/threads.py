@@ -1,8 +1,10 @@
-"""Members as threads of this process, for tests and replays.
+"""A transport that runs members as threads of this process, for tests and replays.
 
-With a seed, time is simulated. Only one thread runs at a time: a member that is started
-or told something runs until it waits for the table again. What it says meanwhile
-arrives at times that are drawn, so the whole run is a function of the seed.
+A member is a function that talks to the coordinator through a `Link`. Given a seed, the
+transport is a deterministic discrete-event simulation in which only one thread runs at
+a time. A member that is started or sent a message runs until it blocks in `receive`.
+The messages it sends meanwhile get pseudo-random arrival times, so the seed determines
+the whole run.
 """
 
 import contextlib
@@ -14,39 +16,40 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple, Self
 
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Link
 
-PACE = 0.1  # simulated seconds for a message
-DEADLOCK = 3600.0  # simulated seconds in which nothing was on its way
+DEFAULT_PACE = 0.1  # mean simulated seconds per message
+DEADLOCK_TIME = 3600.0  # simulated idle seconds after which the run counts as stuck
 KILLED, ENDED = "was killed", "has ended"
 
 
 class _Arrival(NamedTuple):
+    """A message or a loss on its way to the coordinator, ordered by arrival time."""
+
     time: float
     serial: int  # breaks ties
     member: int
-    content: Message | str  # a text is the reason of a loss
+    content: Message | str  # a string is the reason for a loss
 
 
 class _Link(NamedTuple):
-    transport: "ThreadTransport"
-    member: int
+    """A `Link` made of the transport's methods, bound to one member."""
 
-    def send(self, message: Message) -> None:
-        self.transport._say(self.member, message)
-
-    def receive(self) -> Message:
-        return self.transport._hear(self.member)
+    send: Callable[..., None]
+    receive: Callable[[], Message]
 
 
 @dataclass(slots=True)
 class _Member:
+    """A member's thread and mailbox, guarded by the transport's condition variable."""
+
     thread: threading.Thread
-    draw: random.Random
-    clock: float = 0.0  # when its last message arrives
+    rng: random.Random
+    clock: float = 0.0  # arrival time of its latest message
     inbox: deque[Message] = field(default_factory=deque)
     is_waiting: bool = False
     has_ended: bool = False
@@ -54,16 +57,16 @@ class _Member:
 
 
 class ThreadTransport:
-    """Runs members as threads; a `with` block ends them.
+    """A `Transport` whose members are threads. Leaving the `with` block ends them.
 
     Args:
-        run: What a member does, given its number and its link.
-        seed: That of simulated time, in which members may use their link from their own
-            thread only. Without one they run side by side, in real time.
-        paces: Member -> simulated seconds that it needs for a message, give or take a
-            half; `PACE` for the others.
-        kills: Member -> the simulated time at which it is killed, or at its start if
-            that is later.
+        run: A member's main function, called with its id and its link.
+        seed: Seed of the simulation, in which only a member's main thread may use its
+            link. If None, members run concurrently in real time.
+        paces: Mean simulated seconds per message, by member id (default
+            `DEFAULT_PACE`). Each delay is uniform within 50% of the mean.
+        kills: Simulated time at which to kill a member, by member id. A member that
+            starts after that time is killed immediately.
 
     Example:
         >>> def greet(member, link):
@@ -85,11 +88,11 @@ class ThreadTransport:
         assert seed is not None or not (paces or kills), "simulated time needs a seed"
         self._run, self._seed = run, seed
         self._paces, self._kills = paces or {}, kills or {}
-        self._changed = threading.Condition()  # guards all that follows
+        self._condition = threading.Condition()  # guards all fields below
         self._members: dict[int, _Member] = {}
         self._arrivals: list[_Arrival] = []  # a heap
         self._serials = itertools.count()
-        self._gone: dict[int, str] = {}
+        self._lost: dict[int, str] = {}
         self._time = self._last_arrival = 0.0
 
     def __enter__(self) -> Self:
@@ -102,114 +105,118 @@ class ThreadTransport:
             state.thread.join()
 
     def start(self, member: int) -> None:
-        """See `Transport`."""
-        thread = threading.Thread(
-            target=self._run_member,
-            args=(member,),
-            daemon=True,
-            name=f"member {member}",
-        )
-        with self._changed:
-            draw = random.Random(f"{self._seed} {member}")
-            self._members[member] = _Member(thread, draw)
+        """Starts a member's thread. In a simulation, runs it until it blocks."""
+        run = partial(self._run_member, member)
+        thread = threading.Thread(target=run, daemon=True, name=f"member {member}")
+        with self._condition:
+            # One generator per member keeps its delays independent of other members.
+            rng = random.Random(f"{self._seed} {member}")
+            self._members[member] = _Member(thread, rng)
             if member in self._kills:
                 self._schedule(max(self._kills[member], self._time), member, KILLED)
             thread.start()
             self._wake(member)
 
     def send(self, member: int, message: Message) -> None:
-        """See `Transport`."""
-        with self._changed:
+        """Delivers a message without delay, unless the member is lost."""
+        with self._condition:
             if not self._members[member].is_lost:
                 self._members[member].inbox.append(message)
                 self._wake(member)
 
     def receive(self, seconds: float) -> tuple[int, Message] | None:
-        """See `Transport`."""
-        with self._changed:
+        """Returns the next `(sender, message)`, or None on a timeout or a loss."""
+        with self._condition:
             if not self._wait_for_arrival(max(seconds, 0.0)):
                 return None
             _, _, member, content = heapq.heappop(self._arrivals)
             if isinstance(content, Message):
                 return member, content
-            self._lose(member, content)
+            self._mark_lost(member, content)
             return None
 
-    def lost(self) -> dict[int, str]:
-        """See `Transport`."""
-        with self._changed:
-            gone, self._gone = self._gone, {}
-        return gone
+    def pop_lost(self) -> dict[int, str]:
+        """Returns the members lost since the last call, each with the reason."""
+        with self._condition:
+            lost, self._lost = self._lost, {}
+        return lost
 
     def now(self) -> float:
-        """See `Transport`."""
+        """Returns the simulated time in seconds, or the real time without a seed."""
         return time.monotonic() if self._seed is None else self._time
 
     def kill(self, member: int) -> None:
-        """Cuts a member off: it ends when it next speaks or listens."""
-        with self._changed:
+        """Disconnects a member, whose link then raises `ConnectionError`."""
+        with self._condition:
             if not self._members[member].is_lost:
-                self._lose(member, KILLED)
+                self._mark_lost(member, KILLED)
 
     def _wait_for_arrival(self, seconds: float) -> bool:
-        """Lets time pass until something arrives, and returns whether it has."""
+        """Advances time by up to `seconds`, and returns whether an arrival is due."""
         if self._seed is None:
-            return self._changed.wait_for(lambda: bool(self._arrivals), seconds)
+            return self._condition.wait_for(lambda: bool(self._arrivals), seconds)
         if self._arrivals and self._arrivals[0].time <= self._time + seconds:
             self._time = self._last_arrival = self._arrivals[0].time
             return True
-        is_stuck = not self._arrivals and self._time > self._last_arrival + DEADLOCK
+        is_stuck = (
+            not self._arrivals and self._time > self._last_arrival + DEADLOCK_TIME
+        )
         assert not is_stuck, "the coordinator and all members wait for each other"
         self._time += seconds
         return False
 
-    def _lose(self, member: int, reason: str) -> None:
+    def _mark_lost(self, member: int, reason: str) -> None:
         self._members[member].is_lost = True
-        self._gone[member] = reason
+        self._lost[member] = reason
+        # Drop the member's messages in flight. A sorted list is a valid heap.
         self._arrivals = sorted(a for a in self._arrivals if a.member != member)
         self._wake(member)
 
     def _wake(self, member: int) -> None:
-        """Lets a member run; in simulated time, until it waits again or has ended."""
+        """Resumes a member. In a simulation, waits until it blocks again or ends."""
         state = self._members[member]
         state.is_waiting = False
-        self._changed.notify_all()
+        self._condition.notify_all()
         if self._seed is not None:
-            self._changed.wait_for(lambda: state.is_waiting or state.has_ended)
+            self._condition.wait_for(lambda: state.is_waiting or state.has_ended)
 
     def _schedule(self, when: float, member: int, content: Message | str) -> None:
         arrival = _Arrival(when, next(self._serials), member, content)
         heapq.heappush(self._arrivals, arrival)
-        self._changed.notify_all()
+        self._condition.notify_all()
 
     def _run_member(self, member: int) -> None:
+        send = partial(self._send_from, member)
+        link = _Link(send, partial(self._receive_for, member))
         try:
             with contextlib.suppress(ConnectionError):
-                self._run(member, _Link(self, member))
+                self._run(member, link)
         finally:
-            with self._changed, contextlib.suppress(ConnectionError):
+            with self._condition, contextlib.suppress(ConnectionError):
                 self._members[member].has_ended = True
-                self._changed.notify_all()
-                self._say(member, ENDED)
+                self._condition.notify_all()
+                # Queue the exit like a message, so that it cannot overtake one.
+                self._send_from(member, ENDED)
 
-    def _say(self, member: int, content: Message | str) -> None:
-        with self._changed:
+    def _send_from(self, member: int, content: Message | str) -> None:
+        with self._condition:
             state = self._members[member]
             if state.is_lost:
                 raise ConnectionError("the coordinator is gone")
+            # Delays accumulate per member, which keeps its messages in order.
             state.clock = max(state.clock, self.now())
             if self._seed is not None:
-                pace = self._paces.get(member, PACE)
-                state.clock += pace * state.draw.uniform(0.5, 1.5)
+                pace = self._paces.get(member, DEFAULT_PACE)
+                state.clock += pace * state.rng.uniform(0.5, 1.5)
             self._schedule(state.clock, member, content)
 
-    def _hear(self, member: int) -> Message:
-        with self._changed:
+    def _receive_for(self, member: int) -> Message:
+        with self._condition:
             state = self._members[member]
             if not (state.inbox or state.is_lost):
                 state.is_waiting = True
-                self._changed.notify_all()
-                self._changed.wait_for(lambda: not state.is_waiting)
+                self._condition.notify_all()
+                self._condition.wait_for(lambda: not state.is_waiting)
             if state.is_lost:
                 raise ConnectionError("the coordinator is gone")
             return state.inbox.popleft()

@@ -11,7 +11,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from diamond.compiler.islands.collectives import Contribution
-from diamond.runtime.islands.ledger import Schedule, ShardLedger
+from diamond.dsl.vocabulary import Train
+from diamond.runtime.islands.ledger import ShardLedger
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.rounds.coordinator import RoundCoordinator
 from diamond.runtime.islands.rounds.protocol import (
@@ -42,10 +43,10 @@ class Simulation:
         self.events = []
         self.coordinator = RoundCoordinator(
             config,
-            Schedule(STEPS),
+            Train(steps=STEPS),
             lambda step: step % LEG == LEG - 1,
             lambda: (0, 0),
-            self.events.append,
+            lambda event, **fields: self.events.append({"event": event, **fields}),
         )
         self.paces, self.deaths = dict(paces), list(deaths)
         self.queue, self.order_of_entry = [], itertools.count()
@@ -135,11 +136,9 @@ class Simulation:
 
     def meet(self, number):
         member = self.members[number]
-        header = {"kind": "meet", "attempt": member.instruction.attempt, "last": True}
-        self.say(
-            number,
-            encode_contributions(header, [Contribution("all-reduce", member.own)]),
-        )
+        parts = [Contribution("all-reduce", member.own)]
+        attempt = member.instruction.attempt
+        self.say(number, encode_contributions(parts, attempt, is_last=True))
 
     def finish(self, number):
         member = self.members[number]

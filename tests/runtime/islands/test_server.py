@@ -110,7 +110,10 @@ def test_fresh_pushes_under_sgd_are_a_synchronous_step(tmp_path) -> None:
             "consistency = hogwild; centralization = parameter_server(backup = 1)",
             "`backup`",
         ),
-        ("centralization = allreduce(reduce = adasum)", "3 of 4 members cannot meet"),
+        (
+            "centralization = allreduce(reduce = adasum)",
+            "3 of 4 members cannot synchronize",
+        ),
     ],
 )
 def test_what_real_clocks_cannot_do_is_refused(clauses, reason) -> None:

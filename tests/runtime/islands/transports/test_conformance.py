@@ -52,7 +52,7 @@ def test_messages_keep_their_member_and_their_order(make_transport):
         before = transport.now()
         assert transport.receive(-1) is transport.receive(0.01) is None
         assert transport.now() > before
-        assert not transport.lost()
+        assert not transport.pop_lost()
     for member in (3, 7):
         said = [message.header["index"] for who, message in heard if who == member]
         assert said == [[member, index] for index in range(30)]
@@ -101,7 +101,7 @@ def test_a_loss_is_told_once_and_nothing_is_left_of_the_member(make_transport):
         wait_until(lambda: set(threading.enumerate()) <= threads)
         assert ask(transport, 0, still="here") == {"still": "here"}
         assert transport.receive(0.1) is None
-        assert not transport.lost()
+        assert not transport.pop_lost()
 
 
 def test_members_end_with_the_block(make_transport):

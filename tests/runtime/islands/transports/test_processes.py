@@ -27,7 +27,7 @@ def test_a_large_state_is_sent_without_waiting_for_its_reader():
 )
 def test_what_is_no_message_is_refused(header):
     ours, theirs = socket.socketpair()
-    with ours, theirs, pytest.raises(ConnectionError, match="no message"):
+    with ours, theirs, pytest.raises(ConnectionError, match="malformed message"):
         theirs.sendall(len(header).to_bytes(4) + header + bytes(8))
         messages.receive(ours)
 

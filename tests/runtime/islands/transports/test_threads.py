@@ -28,7 +28,7 @@ def converse(until=3.0, **options):
             if said := transport.receive(0.05):
                 heard.append((transport.now(), said[0], "asks"))
                 transport.send(*said)
-            heard += [(transport.now(), *loss) for loss in transport.lost().items()]
+            heard += [(transport.now(), *loss) for loss in transport.pop_lost().items()]
     return heard, turns
 
 

@@ -1,0 +1,44 @@
+"""Assigns ranks to member processes.
+
+A member's *id* identifies its process and is never reused. Its *rank* is the index of
+the model replica that it trains, along the outermost mesh axis. When a member is lost,
+the coordinator removes it from the roster, and the next member admitted takes its rank.
+"""
+
+from collections.abc import Iterable
+
+
+class Roster(dict[int, int]):
+    """A mapping from member id to a unique rank in `range(num_ranks)`.
+
+    Example:
+        >>> roster = Roster(num_ranks=2)
+        >>> roster.admit([5, 6, 7])
+        [5, 6]
+        >>> del roster[5]
+        >>> roster.admit([6, 7]), roster
+        ([7], {6: 1, 7: 0})
+    """
+
+    def __init__(self, num_ranks: int) -> None:
+        self.num_ranks = num_ranks
+
+    def admit(self, candidates: Iterable[int]) -> list[int]:
+        """Gives the lowest free ranks to the first candidates that have no rank.
+
+        Returns:
+            The newly admitted members, in rank order.
+        """
+        free_ranks = sorted(set(range(self.num_ranks)) - set(self.values()))
+        admitted = [m for m in candidates if m not in self][: len(free_ranks)]
+        # Some ranks stay free if there are too few candidates.
+        self.update(zip(admitted, free_ranks, strict=False))
+        return admitted
+
+    def ranks_of(self, members: Iterable[int]) -> list[int]:
+        """Returns the rank of each member."""
+        return [self[member] for member in members]
+
+    def sort(self, members: Iterable[int]) -> list[int]:
+        """Returns `members` in rank order."""
+        return sorted(members, key=self.__getitem__)
