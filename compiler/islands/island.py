@@ -17,7 +17,7 @@ so that the next mean still compensates for s although the chunk boundaries move
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -199,10 +199,16 @@ class Island:
     def warm_up(self, batch: Batch, groups: Sequence[Group]) -> None:
         """Compiles every distinct step for `groups` by running it on a dummy state."""
         state = self.program.init(jax.random.key(0))
+        due_sets: dict[Hashable, Sequence[DueExchanges]] = {}
         for group in groups:
             loopback = partial(_loop_back, len(group))
             plan = self._get_variant(group).halves.context.plan
-            for due in distinct_due_exchanges(plan):
+            # Finding the distinct steps scans the whole run. Groups can share the scan
+            # unless their cycles of message patterns differ, as they may in gossip.
+            cycles = tuple((e.name, e.cycle) for e in plan.exchanges)
+            if cycles not in due_sets:
+                due_sets[cycles] = distinct_due_exchanges(plan)
+            for due in due_sets[cycles]:
                 pending = self._begin(state, batch, group[0], due)
                 if needs_sync(self._plan, due):
                     arrays, _ = self._finish(pending, due, group, loopback)

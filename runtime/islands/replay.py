@@ -63,7 +63,7 @@ def select_last_start(events: Events) -> Events:
     """
     launches: list[list[dict[str, Any]]] = []
     for event in events:
-        # The mesh engine's supervisor also logs "started", but without "members".
+        # Every launch in the same run directory appends to the same log.
         if event["event"] == "started" and "members" in event:
             launches.append([])
         if launches:

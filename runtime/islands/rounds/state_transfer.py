@@ -58,7 +58,7 @@ def _find_private_names(state: State, axis: str, with_residuals: bool) -> set[st
     """Returns the checkpoint names of the arrays that are private along `axis`."""
     fields = _DRIFT_FIELDS | _RESIDUAL_FIELDS if with_residuals else _DRIFT_FIELDS
 
-    def mark_private(path: jax.tree_util.KeyPath, node: Any) -> Any:
+    def mark_private(path: jax.tree_util.KeyPath[Any], node: Any) -> Any:
         # DGC's momentum also holds unsent gradients, so all its state is a residual.
         if isinstance(node, DgcState):
             return jax.tree.map(lambda _: with_residuals, node)
