@@ -1,1 +1,1 @@
-"""Passes: plan in, plan out; a file a pass."""
+"""Compiler passes that build a plan from a scheme, starting at `trace_task`."""

@@ -1,10 +1,15 @@
-"""Follows an optimizer's traced update, to find out what it does with each value.
+"""An abstract interpreter that decides whether a jaxpr acts elementwise.
 
-This is abstract interpretation of a jaxpr: nothing is computed. Of each array it is
-known how it is computed, as a number that equal computations share (its *expr_id*), and
-from which parameter, element by element. An array that also depends on other elements
-(a norm), on another parameter, or on the index of an element, has a *violation*,
-and so has all that is computed from it.
+An optimizer can be applied shard by shard only if the update of each element depends on
+that element alone. To check this for arbitrary optax transformations, the interpreter
+walks the traced update and tracks three facts per array:
+
+* an expression ID that is equal for equal computations (value numbering),
+* the parameter that the array is an elementwise function of, and
+* a violation, if the array mixes elements or parameters or depends on position.
+
+Violations propagate to all downstream arrays. The analysis is conservative: an unknown
+primitive applied to a parameter counts as a violation.
 """
 
 import math
@@ -19,11 +24,11 @@ from jax.extend import core
 from diamond.compiler.compat import scan_counts
 
 
-def _names(text: str) -> frozenset[str]:
+def _split_names(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-_ELEMENTWISE = _names("""
+_ELEMENTWISE = _split_names("""
     abs acos acosh add add_any and asin asinh atan atan2 atanh cbrt ceil clamp
     convert_element_type copy cos cosh digamma div eq erf erf_inv erfc exp exp2 expm1
     floor ge gt integer_pow is_finite le lgamma log log1p logistic lt max min mul name
@@ -31,15 +36,16 @@ _ELEMENTWISE = _names("""
     shift_right_arithmetic shift_right_logical sign sin sinh sqrt square stop_gradient
     sub tan tanh xor
 """)
-# Functions that only move elements, and so do nothing where the shape stays the same.
-_RESHAPING = _names("broadcast_in_dim reshape slice squeeze")
-_CALLS = _names("""
+# These primitives only rearrange elements, and are no-ops if the shape is unchanged.
+_RESHAPING = _split_names("broadcast_in_dim reshape slice squeeze")
+# Primitives that wrap a single inner jaxpr. Their names vary across JAX versions.
+_CALLS = _split_names("""
     call checkpoint closed_call custom_jvp_call custom_vjp_call jit pjit remat remat2
 """)
-_IDENTITIES = _names("device_put optimization_barrier sharding_constraint")
-_CONDITIONS = _names("reduce_and reduce_or")
+_IDENTITIES = _split_names("device_put optimization_barrier sharding_constraint")
+_BOOLEAN_REDUCTIONS = _split_names("reduce_and reduce_or")
 
-# Faults, as a message to the user says them.
+# Violations, worded for the error message, in which "it" is the optimizer.
 MIXES_PARAMETERS = "what becomes of one parameter depends on others"
 DEPENDS_ON_POSITION = "it has another number for each place, such as noise"
 BRANCHES_ON_ALL_VALUES = (
@@ -48,14 +54,15 @@ BRANCHES_ON_ALL_VALUES = (
 
 
 class AbstractValue(NamedTuple):
-    """What is known of an array.
+    """The facts that the analysis tracks about one array.
 
     Attributes:
-        expr_id: How it is computed; equal numbers are equal computations.
-        leaf: Index of the parameter that it is computed from, element by element; None
-            if it depends on none.
-        is_uniform: Whether all its elements are one number.
-        violation: Why it is not computed element by element; None if it is.
+        expr_id: Interned ID of the expression that computes the array. Elementwise
+            expressions get the same ID at any shape.
+        leaf: Pytree leaf index of the parameter that the array derives from, or None if
+            it depends on no parameter.
+        is_uniform: Whether all elements are known to be equal, e.g. a broadcast scalar.
+        violation: Reason why the computation is not elementwise, or None if it is.
     """
 
     expr_id: int
@@ -65,19 +72,30 @@ class AbstractValue(NamedTuple):
 
 
 class ElementwiseAnalyzer:
-    """Follows traced functions; only expr_ids of one analyzer may be compared."""
+    """Interprets jaxprs over `AbstractValue`s.
+
+    Expression IDs are only comparable if they come from the same analyzer.
+    """
 
     def __init__(self) -> None:
-        self._numbers: dict[Any, int] = defaultdict(count().__next__)
+        # Looking up an unseen expression assigns it the next free ID.
+        self._expr_ids: dict[Any, int] = defaultdict(count().__next__)
 
     def intern(self, *description: Any) -> int:
-        """Returns the number of a computation; equal descriptions have equal ones."""
-        return self._numbers[description]
+        """Returns the unique ID of a hashable description of an expression."""
+        return self._expr_ids[description]
 
     def interpret(
         self, function: Any, inputs: Sequence[AbstractValue]
     ) -> list[AbstractValue]:
-        """Returns the outputs of a traced function, given its inputs.
+        """Propagates abstract values through a traced function.
+
+        Args:
+            function: A `Jaxpr` or `ClosedJaxpr`.
+            inputs: One abstract value per flattened input.
+
+        Returns:
+            One abstract value per flattened output.
 
         Example:
             >>> import jax
@@ -90,40 +108,41 @@ class ElementwiseAnalyzer:
             [None, 'it takes `reduce_sum` over whole parameters, as norms do']
         """
         jaxpr = getattr(function, "jaxpr", function)
-        constants = map(self._constant, getattr(function, "consts", ()))
-        known = dict(zip(jaxpr.constvars, constants, strict=True))
-        known.update(zip(jaxpr.invars, inputs, strict=True))
+        constants = map(self._abstract_constant, getattr(function, "consts", ()))
+        env = dict(zip(jaxpr.constvars, constants, strict=True))
+        env.update(zip(jaxpr.invars, inputs, strict=True))
 
         def look_up(atom: Any) -> AbstractValue:
             is_literal = isinstance(atom, core.Literal)
-            return self._constant(atom.val) if is_literal else known[atom]
+            return self._abstract_constant(atom.val) if is_literal else env[atom]
 
         for equation in jaxpr.eqns:
             outputs = self._interpret_equation(
                 equation, [look_up(atom) for atom in equation.invars]
             )
-            known.update(zip(equation.outvars, outputs, strict=True))
+            env.update(zip(equation.outvars, outputs, strict=True))
         return [look_up(atom) for atom in jaxpr.outvars]
 
-    def _constant(self, value: Any) -> AbstractValue:
+    def _abstract_constant(self, value: Any) -> AbstractValue:
+        """Returns the abstract value of a constant, identified by dtype and bytes."""
         dtype = getattr(value, "dtype", type(value))
-        is_plain = isinstance(dtype, np.dtype | type)  # and not a random key's
-        text = np.asarray(value).tobytes() if is_plain else str(value)
+        is_numpy_dtype = isinstance(dtype, np.dtype | type)  # False for PRNG keys.
+        contents = np.asarray(value).tobytes() if is_numpy_dtype else str(value)
         return AbstractValue(
-            self.intern(str(dtype), text), is_uniform=np.size(value) == 1
+            self.intern(str(dtype), contents), is_uniform=np.size(value) == 1
         )
 
     def _combine(
         self, operation: Any, inputs: Sequence[AbstractValue]
     ) -> AbstractValue:
-        """Returns the result of an operation on elements with the same index."""
+        """Returns the abstract result of applying `operation` elementwise."""
         expr_id = self.intern(operation, *(value.expr_id for value in inputs))
         violation = next((value.violation for value in inputs if value.violation), None)
         leaves = {value.leaf for value in inputs if value.leaf is not None}
         if len(leaves) > 1:
             violation = violation or MIXES_PARAMETERS
-        # An array that no parameter went into, but with different elements, such as
-        # noise: a shard would be combined with others of them than the whole is.
+        # A non-uniform operand that derives from no parameter, such as noise, would
+        # line up differently with a shard than with the full array.
         elif leaves and any(v.leaf is None and not v.is_uniform for v in inputs):
             violation = violation or DEPENDS_ON_POSITION
         is_uniform = all(value.is_uniform for value in inputs)
@@ -132,9 +151,11 @@ class ElementwiseAnalyzer:
     def _interpret_equation(
         self, equation: Any, inputs: list[AbstractValue]
     ) -> list[AbstractValue]:
-        """Returns the outputs of an equation."""
+        """Returns the abstract outputs of a single jaxpr equation."""
         name, params = equation.primitive.name, equation.params
         if name == "cond":
+            # Treat `cond` like `select`: each output depends on the branch index, which
+            # is the first input, and on that output of every branch.
             branches = [self.interpret(b, inputs[1:]) for b in params["branches"]]
             return [
                 self._combine(name, [inputs[0], *outputs])
@@ -145,12 +166,14 @@ class ElementwiseAnalyzer:
         if name in _CALLS:
             inner = next(v for k, v in params.items() if k.endswith("jaxpr"))
             return self.interpret(inner, inputs)
-        if name in _IDENTITIES or _changes_nothing(equation, inputs):
+        if name in _IDENTITIES or _is_no_op(equation, inputs):
             return inputs
         outputs, is_elementwise = [], name in _ELEMENTWISE
         for index, var in enumerate(equation.outvars):
             value = self._combine((name, str(sorted(params.items())), index), inputs)
             if value.leaf is None:
+                # Any primitive is allowed on parameter-independent values, e.g. in a
+                # learning rate schedule. Only uniformity matters for them.
                 is_uniform = is_elementwise and value.is_uniform
                 value = value._replace(is_uniform=is_uniform or _has_one_element(var))
             elif not is_elementwise:
@@ -161,66 +184,67 @@ class ElementwiseAnalyzer:
     def _interpret_loop(
         self, equation: Any, inputs: list[AbstractValue]
     ) -> list[AbstractValue]:
-        """Returns the outputs of a `scan` or a `while`.
+        """Returns the abstract outputs of a `scan` or `while` equation.
 
-        The inputs are, in this order: constants of the condition of a `while`,
-            constants of
-        the body, what is carried, and what a `scan` reads row by row.
+        The inputs are laid out as `[*cond_consts, *body_consts, *carry,
+        *xs]`. Only `while` has `cond_consts`, and only `scan` has `xs`.
         """
         name, params = equation.primitive.name, equation.params
         if name == "scan":
-            num_tested, body = 0, params["jaxpr"]
-            num_constants, num_carried = scan_counts(params)
+            num_cond_consts, body = 0, params["jaxpr"]
+            num_consts, num_carry = scan_counts(params)
         else:
-            num_tested, body = params["cond_nconsts"], params["body_jaxpr"]
-            num_constants = params["body_nconsts"]
-            num_carried = len(inputs) - num_tested - num_constants
-        first = num_tested + num_constants
-        constants = inputs[num_tested:first]
-        rows = []
-        for value, var in list(zip(inputs, equation.invars, strict=True))[
-            first + num_carried :
-        ]:
+            num_cond_consts, body = params["cond_nconsts"], params["body_jaxpr"]
+            num_consts = params["body_nconsts"]
+            num_carry = len(inputs) - num_cond_consts - num_consts
+        carry_start = num_cond_consts + num_consts
+        constants = inputs[num_cond_consts:carry_start]
+        xs = []
+        xs_start = carry_start + num_carry
+        for value, var in zip(
+            inputs[xs_start:], equation.invars[xs_start:], strict=True
+        ):
             if value.leaf is None:
                 is_uniform = value.is_uniform or math.prod(var.aval.shape[1:]) == 1
-                rows.append(value._replace(is_uniform=is_uniform))
+                xs.append(value._replace(is_uniform=is_uniform))
             else:
-                rows.append(_mark_reduction(value, name))
+                # Scanning over a parameter lets each row affect the following rows.
+                xs.append(_mark_reduction(value, name))
 
-        # What is carried depends on what went into it in the iterations before. So the
-        # body is followed again until no more is added: dependencies only ever grow,
-        # and there are finitely many. Formulas would grow for ever, and are replaced by
-        # the position among what is carried.
-        carried, last_facts = inputs[first : first + num_carried], None
-        while (facts := [value[1:] for value in carried]) != last_facts:
+        # Iterate the body to a fixed point of all fields but `expr_id`. This terminates
+        # because dependencies only grow and are finite. Expression IDs would never
+        # converge, so each pass replaces them with a placeholder per carry slot.
+        carry, last_facts = inputs[carry_start:xs_start], None
+        while (facts := [value[1:] for value in carry]) != last_facts:
             last_facts = facts
-            state = [
+            carry_in = [
                 value._replace(expr_id=self.intern(name, index))
-                for index, value in enumerate(carried)
+                for index, value in enumerate(carry)
             ]
-            outputs = self.interpret(body, [*constants, *state, *rows])
-            pairs = zip(state, outputs[:num_carried], strict=True)
-            carried = [self._combine(name, pair) for pair in pairs]
+            outputs = self.interpret(body, [*constants, *carry_in, *xs])
+            pairs = zip(carry_in, outputs[:num_carry], strict=True)
+            carry = [self._combine(name, pair) for pair in pairs]
         if name == "while":
+            # The trip count, and hence every result, depends on the condition.
             condition = self.interpret(
-                params["cond_jaxpr"], [*inputs[:num_tested], *state]
+                params["cond_jaxpr"], [*inputs[:num_cond_consts], *carry_in]
             )
-            carried = [self._combine(name, [value, *condition]) for value in carried]
-        stacked = [
+            carry = [self._combine(name, [value, *condition]) for value in carry]
+        ys = [
             value if value.leaf is None else _mark_reduction(value, name)
-            for value in outputs[num_carried:]
+            for value in outputs[num_carry:]
         ]
 
-        # The expr_id of a result is the whole loop: all its inputs, and its body, which
-        # the expr_ids of the outputs stand for.
+        # A result's ID must identify the entire loop: its inputs and its body, which is
+        # represented by the IDs of the body's outputs.
         loop = params.get("length"), params.get("reverse")
         expr_ids = [value.expr_id for value in (*inputs, *outputs)]
         results = []
         for index, (value, var) in enumerate(
-            zip([*carried, *stacked], equation.outvars, strict=True)
+            zip([*carry, *ys], equation.outvars, strict=True)
         ):
             # The rows of a stacked output may differ, even if each is uniform.
-            is_uniform = index < num_carried or _has_one_element(var)
+            is_uniform = index < num_carry or _has_one_element(var)
             results.append(
                 value._replace(
                     expr_id=self.intern(name, loop, index, value.expr_id, *expr_ids),
@@ -230,15 +254,15 @@ class ElementwiseAnalyzer:
         return results
 
 
-def _mark_reduction(value: AbstractValue, name: str) -> AbstractValue:
-    """Gives an array the violation that it mixes the elements of a parameter."""
-    mixes = f"it takes `{name}` over whole parameters, as norms do"
-    reason = BRANCHES_ON_ALL_VALUES if name in _CONDITIONS else mixes
+def _mark_reduction(value: AbstractValue, primitive: str) -> AbstractValue:
+    """Records that `primitive` mixes elements, keeping any earlier violation."""
+    reduction = f"it takes `{primitive}` over whole parameters, as norms do"
+    reason = BRANCHES_ON_ALL_VALUES if primitive in _BOOLEAN_REDUCTIONS else reduction
     return value._replace(violation=value.violation or reason)
 
 
-def _changes_nothing(equation: Any, inputs: Sequence[AbstractValue]) -> bool:
-    """Whether an equation returns its first input, up to the shape of a uniform one."""
+def _is_no_op(equation: Any, inputs: Sequence[AbstractValue]) -> bool:
+    """Whether an equation is the identity or merely reshapes a uniform array."""
     name: str = equation.primitive.name
     if name in _RESHAPING:
         shapes = {var.aval.shape for var in (equation.invars[0], *equation.outvars)}

@@ -1,34 +1,40 @@
-"""Begin plan: what the scheme and the shapes say, before any pass decides anything."""
+"""Builds the initial plan that the compiler passes refine.
+
+The plan (Diamond's intermediate representation) starts as a direct transcription of two
+inputs: the scheme, which is the user's declaration of the training setup, and the
+shapes obtained by tracing the model and optimizer. Later passes add the replica
+synchronizations, the memory estimate and the equations.
+"""
 
 from typing import NamedTuple
 
-from diamond.compiler.plan import MeshAxis, Plan, StrategyTraffic, TensorSpec, is_tight
+from diamond.compiler.plan import MeshAxis, Plan, StrategyTraffic, TensorSpec
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.sites import find_site_axis
 from diamond.dsl.vocabulary import Coded, Ensemble, Quorum, Scheme
+from diamond.dsl.vocabulary.traits import is_loose
 
 
 class TaskShapes(NamedTuple):
-    """What the compiler learns from tracing a task, without running it.
+    """The results of abstractly tracing a task (model, loss and optimizer).
 
     Attributes:
-        tensors: The parameters, in the tree's order, with the axes they are sharded
-            over.
-        traffic: What the strategies of parallelism send.
-        has_own_optimizer: Whether the optimizer is the caller's, and not the scheme's.
-        optimizer_tensors: The arrays of a device's optimizer's state, in the tree's
-            order: a server's shard where there is one.
-        optimizer_bytes: Bytes of the optimizer's state on one device.
-        batch: Examples a step, over all members.
-        batch_bytes: Bytes of one device's share of a batch.
-        variables: What the model carries beside its parameters, such as batch
-            statistics.
-        site_examples: The number of examples of each site; empty without sites.
+        tensors: Parameters with their shardings, in pytree leaf order.
+        traffic: Collectives issued by parallelism strategies such as ZeRO.
+        has_user_optimizer: Whether an optax object replaces the declared optimizer.
+        optimizer_tensors: Arrays of one device's optimizer state, in leaf order. With a
+            parameter server, they cover only the shard that the device owns.
+        optimizer_bytes: Total size of those arrays.
+        batch: Global batch size.
+        batch_bytes: Size of one device's batch shard.
+        variables: Non-trainable model state, such as batch statistics.
+        site_examples: Dataset size of each site (index along the outermost replica
+            axis). Empty unless the data is partitioned.
     """
 
     tensors: tuple[TensorSpec, ...]
     traffic: tuple[StrategyTraffic, ...]
-    has_own_optimizer: bool
+    has_user_optimizer: bool
     optimizer_tensors: tuple[TensorSpec, ...]
     optimizer_bytes: int
     batch: int
@@ -38,9 +44,10 @@ class TaskShapes(NamedTuple):
 
 
 def begin_plan(scheme: Scheme, shapes: TaskShapes) -> Plan:
-    """Returns a plan that holds what the scheme and the shapes say, and no more."""
+    """Returns a plan whose `exchanges`, `memory` and `equations` are still empty."""
     order = [axis.name for axis in scheme.mesh]
     average = scheme.train.average
+    # Use mesh order, so that the plan is independent of the order of declarations.
     blocks = sorted(scheme.replicas, key=lambda block: order.index(block.axis))
     return Plan(
         name=scheme.name,
@@ -51,7 +58,7 @@ def begin_plan(scheme: Scheme, shapes: TaskShapes) -> Plan:
         remat=scheme.train.remat,
         clip=scheme.train.clip,
         average_decay=None if average is None else average.decay,
-        optimizer=None if shapes.has_own_optimizer else scheme.train.optimizer,
+        optimizer=None if shapes.has_user_optimizer else scheme.train.optimizer,
         optimizer_tensors=shapes.optimizer_tensors,
         optimizer_bytes=shapes.optimizer_bytes,
         batch_bytes=shapes.batch_bytes,
@@ -67,30 +74,50 @@ def begin_plan(scheme: Scheme, shapes: TaskShapes) -> Plan:
 def make_mesh_axes(
     scheme: Scheme, site_examples: tuple[int, ...] = ()
 ) -> tuple[MeshAxis, ...]:
-    """Returns the mesh of a scheme: sizes, strategies, links, and what is loose."""
+    """Collects the settings of each mesh axis from the blocks of a scheme.
+
+    Args:
+        scheme: A scheme that has passed the legality checks.
+        site_examples: Dataset size of each site, if the data is partitioned.
+
+    Returns:
+        The mesh axes, outermost first.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Axis, Local, Replicas
+        >>> local_sgd = Replicas("host", consistency=Local(every=8))
+        >>> scheme = Scheme("a", mesh=(Axis("host", 2),), replicas=(local_sgd,))
+        >>> make_mesh_axes(scheme)[0].is_loose
+        True
+    """
     site_axis = find_site_axis(scheme)
     links = {link.axis: link for link in scheme.hardware}
     strategies = {block.axis: block.strategy for block in scheme.parallelism}
+    # Gradient coding tolerates s stragglers by giving s + 1 replicas the same data.
     repeats = {
         block.axis: block.redundancy.stragglers + 1
         for block in scheme.replicas
         if isinstance(block.redundancy, Coded)
     }
-    loose = {
+    # An axis is loose if its replicas may diverge in any phase of the run, because the
+    # layout of the training state is fixed for the entire run.
+    loose_axes = {
         agreement.axis
         for block in scheme.replicas
         for agreement in merge_schedules(block)
-        if not is_tight(agreement)
+        if is_loose(agreement.centralization, agreement.consistency)
     }
-    # The members of an ensemble never agree at all.
-    loose |= {name for name, term in strategies.items() if isinstance(term, Ensemble)}
-    quorums = {b.axis for b in scheme.replicas if isinstance(b.redundancy, Quorum)}
+    # Ensemble members are never synchronized.
+    loose_axes |= {
+        name for name, term in strategies.items() if isinstance(term, Ensemble)
+    }
+    quorum_axes = {b.axis for b in scheme.replicas if isinstance(b.redundancy, Quorum)}
     return tuple(
         MeshAxis(
             name=axis.name,
             size=axis.size,
-            is_loose=axis.name in loose,
-            has_quorum=axis.name in quorums,
+            is_loose=axis.name in loose_axes,
+            has_quorum=axis.name in quorum_axes,
             bandwidth=links[axis.name].bandwidth if axis.name in links else None,
             latency=links[axis.name].latency if axis.name in links else None,
             strategy=strategies.get(axis.name),

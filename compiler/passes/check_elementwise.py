@@ -1,10 +1,12 @@
-"""Checks that an optimizer updates each value by itself, so that shards may be updated.
+"""Rejects user-defined optimizers that would give different results when sharded.
 
-Under `zero`, `tensor`, `pipeline` or a parameter server a device has a part of the
-parameters, and its optimizer sees nothing else. The language knows which of its own
-optimizers allow that. A caller's own is traced on the model's own tree and on a
-device's part: the update of a value must depend on no other value, and be the same in
-both.
+With ZeRO, tensor or pipeline parallelism, or a parameter server, each device runs the
+optimizer on its shard alone. That matches unsharded training for Adam, but silently
+changes anything that takes norms or masks by shape.
+
+Built-in optimizers are checked against a table in `dsl.legality`. An arbitrary optax
+transformation is instead traced on both the full and the sharded shapes. Both traces
+must be elementwise and compute the same expression.
 """
 
 import re
@@ -23,20 +25,21 @@ from diamond.compiler.passes.analyze_optimizer import (
     ElementwiseAnalyzer,
 )
 
-_LAYOUT = "its state is not laid out as the parameters are"
+_STATE_SHAPE_MISMATCH = "its state is not laid out as the parameters are"
 
 
 class NotElementwiseError(ValueError):
-    """An optimizer does not treat each value by itself; the message says why."""
+    """An optimizer is not elementwise. The message gives the reason."""
 
 
 class _StateArray(NamedTuple):
-    """An array of an optimizer's state.
+    """One leaf of an optimizer state.
 
     Attributes:
-        name: Its path in the state, without that of its parameter.
-        leaf: Index of the parameter that it is kept for; None if it is kept for none.
-        shape: Its shape.
+        name: Key path without the trailing parameter path, e.g. `[0].mu`.
+        leaf: Leaf index of the associated parameter, or None for global state such as
+            the step count.
+        shape: Array shape.
     """
 
     name: str
@@ -47,127 +50,139 @@ class _StateArray(NamedTuple):
 def check_elementwise(
     optimizer: optax.GradientTransformation,
     params: Any,
-    owned: Any,
-    where: str,
+    shards: Any,
+    strategy: str,
     *,
     is_stacked: bool = False,
 ) -> None:
-    """Refuses an optimizer that would update a device's part unlike the whole.
+    """Checks that updating shards separately equals updating the full parameters.
 
     Args:
-        optimizer: The optimizer, as it is meant for the model's own tree.
-        params: The parameters' shapes.
-        owned: The shapes of what a device updates: the same tree, or under a server a
-            list of one vector, a shard of all parameters end to end.
-        where: What shards the parameters, for the message.
-        is_stacked: Whether the parameters of the model's blocks are stacked.
+        optimizer: Transformation written for the unsharded, unstacked parameter tree.
+        params: Pytree of `ShapeDtypeStruct`s with the global parameter shapes.
+        shards: Shapes that one device updates. Has the structure of `params`, except
+            with a parameter server, for which it is a list of one flat vector.
+        strategy: Description of the sharding strategy, for error messages.
+        is_stacked: Whether the blocks' parameters are stacked along a leading dim, as
+            in a pipeline.
 
     Raises:
-        ValueError: If the update of a value depends on others, or would be different on
-            a device.
+        ValueError: If the optimizer is not elementwise, distinguishes parameters that
+            are stored in one array, or behaves differently on shards.
 
     Example:
-        >>> whole = {"w": jax.ShapeDtypeStruct((4, 4), jax.numpy.float32)}
-        >>> part = {"w": jax.ShapeDtypeStruct((2, 4), jax.numpy.float32)}
-        >>> check_elementwise(optax.adam(0.1), whole, part, "`zero`")
+        >>> full = {"w": jax.ShapeDtypeStruct((4, 4), jax.numpy.float32)}
+        >>> shard = {"w": jax.ShapeDtypeStruct((2, 4), jax.numpy.float32)}
+        >>> check_elementwise(optax.adam(0.1), full, shard, "`zero`")
     """
-    is_served, analyzer = isinstance(owned, list), ElementwiseAnalyzer()
+    has_server, analyzer = isinstance(shards, list), ElementwiseAnalyzer()
     if is_stacked:
-        num = jax.tree.leaves(params[BLOCKS])[0].shape[0]
-        params = unstack_blocks(params, num)
-        owned = owned if is_served else unstack_blocks(owned, num)
-    cause = f"{where} gives each device a part of the parameters to update"
+        num_blocks = jax.tree.leaves(params[BLOCKS])[0].shape[0]
+        params = unstack_blocks(params, num_blocks)
+        shards = shards if has_server else unstack_blocks(shards, num_blocks)
+    cause = f"{strategy} gives each device a part of the parameters to update"
     try:
-        functions = find_update_functions(optimizer, params, analyzer)
+        fingerprints = fingerprint_updates(optimizer, params, analyzer)
     except NotElementwiseError as reason:
-        clip = "or `optax.clip`" if is_served else "and `clip` of `train`"
+        clip = "or `optax.clip`" if has_server else "and `clip` of `train`"
         raise ValueError(
             f"{cause}, and this optimizer does not treat each value by itself: "
             f"{reason}; take one that does, such as `optax.adamw`, {clip} in place of "
             "a clip by norms"
         ) from None
 
-    # A server's one vector, and the stacked blocks of a pipeline, are updated by one
-    # function. So the optimizer must have the same for all parameters in them.
-    def group_of(name: str) -> str:
-        block = rf"^{BLOCKS}/\d+/" if is_stacked else "^$"
-        return "" if is_served else re.sub(block, f"{BLOCKS}/", name)
+    # A server concatenates all parameters, and a pipeline stacks the blocks. Parameters
+    # that end up in one array form a group and must have the same update rule.
+    def get_group(name: str) -> str:
+        if has_server:
+            return ""
+        return re.sub(rf"^{BLOCKS}/\d+/", f"{BLOCKS}/", name) if is_stacked else name
 
-    function_of: dict[str, int] = {}
-    first_names: dict[str, str] = {}
-    for name, function in functions.items():
-        first = first_names.setdefault(group_of(name), name)
-        if function != function_of.setdefault(group_of(name), function):
+    representatives: dict[str, str] = {}
+    for name, fingerprint in fingerprints.items():
+        first = representatives.setdefault(get_group(name), name)
+        if fingerprint != fingerprints[first]:
+            group = "all parameters" if has_server else "all blocks"
             raise ValueError(
-                f"{where} updates {'all parameters' if is_served else 'all blocks'} in "
+                f"{strategy} updates {group} in "
                 f"one way, and this optimizer treats `{first}` and `{name}` apart, by "
                 "a mask or by labels: treat them alike, or take "
-                f"{'`allreduce`' if is_served else '`zero`'}, which keeps them apart"
+                f"{'`allreduce`' if has_server else '`zero`'}, which keeps them apart"
             )
     try:
-        on_device = find_update_functions(optimizer, owned, analyzer)
-    except Exception:  # it may look for names that a device's part does not have
-        on_device = {}
-    if not on_device or any(
-        function != function_of[group_of(name)] for name, function in on_device.items()
+        # Even an elementwise optimizer may select its rule by name or shape.
+        shard_fingerprints = fingerprint_updates(optimizer, shards, analyzer)
+    except Exception:  # A user-defined mask may look up keys that a shard lacks.
+        shard_fingerprints = {}
+    if not shard_fingerprints or any(
+        fingerprint != fingerprints[representatives[get_group(name)]]
+        for name, fingerprint in shard_fingerprints.items()
     ):
-        basis = "names and dims" if is_served else "sizes"
+        basis = "names and dims" if has_server else "sizes"
         raise ValueError(
             f"{cause}, and this optimizer goes by the {basis} of whole parameters, by "
             "a mask or by labels, which parts do not have: "
-            + ("take `allreduce`" if is_served else "let it go by names or by `ndim`")
+            + ("take `allreduce`" if has_server else "let it go by names or by `ndim`")
         )
 
 
-def find_update_functions(
+def fingerprint_updates(
     optimizer: optax.GradientTransformation, params: Any, analyzer: ElementwiseAnalyzer
 ) -> dict[str, int]:
-    """Returns what an optimizer does with each parameter's values, as a number.
+    """Computes an ID for the update rule that each parameter receives.
 
     Args:
-        optimizer: The optimizer.
-        params: The parameters' shapes.
-        analyzer: For one analyzer, equal numbers mean equal functions.
+        optimizer: Transformation whose `init` and `update` are traced.
+        params: Pytree of parameter shapes.
+        analyzer: Source of the IDs. Reuse it to compare results across calls.
+
+    Returns:
+        A mapping from `/`-joined parameter path to ID. Equal IDs imply equal rules.
 
     Raises:
-        NotElementwiseError: If a value's update or state depends on others.
+        NotElementwiseError: If an update or a state array is not elementwise.
 
     Example:
         >>> shape = jax.ShapeDtypeStruct((4, 4), jax.numpy.float32)
         >>> decay = optax.add_decayed_weights(0.1, mask={"a": True, "b": False})
-        >>> functions = find_update_functions(
+        >>> functions = fingerprint_updates(
         ...     decay, {"a": shape, "b": shape}, ElementwiseAnalyzer()
         ... )
         >>> functions["a"] == functions["b"]
         False
     """
-    named = jax.tree_util.tree_flatten_with_path(params)[0]
+    leaves = jax.tree_util.tree_flatten_with_path(params)[0]
     init, state = jax.make_jaxpr(optimizer.init, return_shape=True)(params)
     arrays = _list_state_arrays(state, params)
-    # An optimizer may keep an array of another shape for a parameter, such as sums of
-    # rows. A device would make one of its own rows, which is no part of that.
-    if any(a.leaf is not None and a.shape != named[a.leaf][1].shape for a in arrays):
-        raise NotElementwiseError(_LAYOUT)
-    indices = range(len(named))
-    x, g = (
-        [AbstractValue(analyzer.intern(name), index) for index in indices]
-        for name in ("parameter", "gradient")
-    )
-    state_arrays = [
-        AbstractValue(analyzer.intern(a.name), a.leaf, a.leaf is None and a.shape == ())
+    # Factored state such as Adafactor's row statistics would be computed from the local
+    # shard only, which is not a shard of the global statistic.
+    if any(a.leaf is not None and a.shape != leaves[a.leaf][1].shape for a in arrays):
+        raise NotElementwiseError(_STATE_SHAPE_MISMATCH)
+    indices = range(len(leaves))
+    param_values = [AbstractValue(analyzer.intern("parameter"), i) for i in indices]
+    grad_values = [AbstractValue(analyzer.intern("gradient"), i) for i in indices]
+    state_values = [
+        AbstractValue(
+            analyzer.intern(a.name), a.leaf, is_uniform=a.leaf is None and a.shape == ()
+        )
         for a in arrays
     ]
     update = jax.make_jaxpr(optimizer.update)(params, state, params)
-    first = analyzer.interpret(init, x)
-    after = analyzer.interpret(update, [*g, *state_arrays, *x])
+    init_outputs = analyzer.interpret(init, param_values)
+    update_outputs = analyzer.interpret(
+        update, [*grad_values, *state_values, *param_values]
+    )
 
-    # What an optimizer does with a parameter is how it makes its update and the arrays
-    # that it keeps for it, and how it makes those that belong to no parameter.
+    # A parameter's fingerprint covers its update, its state arrays, and the global
+    # state, which is filed under the owner None.
     owners = [array.leaf for array in arrays]
     expr_ids: dict[int | None, list[Any]] = {index: [] for index in (None, *indices)}
     for array in arrays:
         expr_ids[array.leaf].append(array.name)
-    results = zip([*owners, *indices, *owners], [*first, *after], strict=True)
+    # The flattened outputs are: initial state, updates, new state.
+    results = zip(
+        [*owners, *indices, *owners], [*init_outputs, *update_outputs], strict=True
+    )
     for owner, value in results:
         if value.violation:
             raise NotElementwiseError(value.violation)
@@ -180,21 +195,21 @@ def find_update_functions(
         jax.tree_util.keystr(path, simple=True, separator="/"): analyzer.intern(
             *expr_ids[index], *expr_ids[None]
         )
-        for index, (path, _) in enumerate(named)
+        for index, (path, _) in enumerate(leaves)
     }
 
 
 def _list_state_arrays(state: Any, params: Any) -> list[_StateArray]:
-    """Lists the arrays of an optimizer's state, each with its parameter."""
+    """Flattens an optimizer state and matches each leaf to its parameter."""
     paths = [path for path, _ in jax.tree_util.tree_flatten_with_path(params)[0]]
     indices = jax.tree.unflatten(jax.tree.structure(params), range(len(paths)))
     owners = label_param_arrays(state, indices, -1)
     arrays = []
-    named = jax.tree_util.tree_flatten_with_path(state)[0]
-    for (path, array), index in zip(named, jax.tree.leaves(owners), strict=True):
-        # The path ends with that of the parameter, which is no part of the name: so the
-        # first moments of all parameters have one name.
-        suffix = len(paths[index]) if index >= 0 else 0
-        name = jax.tree_util.keystr(path[: len(path) - suffix])
+    leaves = jax.tree_util.tree_flatten_with_path(state)[0]
+    for (path, array), index in zip(leaves, jax.tree.leaves(owners), strict=True):
+        # Strip the parameter's path so that, for example, all first moments share one
+        # name. An index of -1 marks global state.
+        suffix_length = len(paths[index]) if index >= 0 else 0
+        name = jax.tree_util.keystr(path[: len(path) - suffix_length])
         arrays.append(_StateArray(name, index if index >= 0 else None, array.shape))
     return arrays

@@ -1,8 +1,12 @@
-"""Counts the collectives by which devices compute with one copy of the model.
+"""Counts the collectives in the forward and backward pass of one training step.
 
-One device's gradient is traced over an abstract mesh, and the collectives in its jaxpr
-are counted, those in a loop once for each iteration. In a pipeline they are counted
-stage by stage, since stages do different work.
+This predicts the traffic of parallelism strategies such as ZeRO or tensor parallelism
+for the plan, the compiler's intermediate representation. Synchronization between
+replicas is counted separately, in `route_exchanges`.
+
+The per-device gradient computation is traced under `shard_map` on an abstract mesh, so
+no devices are needed. Collectives are read from the jaxpr and multiplied by the trip
+counts of enclosing scans. Pipeline stages do different work and are counted separately.
 """
 
 import functools
@@ -33,7 +37,8 @@ from diamond.compiler.step.task import Task
 from diamond.compiler.step.xla_partition import find_partition
 from diamond.dsl.vocabulary import Train
 
-_KINDS: dict[str, CollectiveKind] = {
+# Maps each JAX primitive to the HLO collective that it lowers to.
+_HLO_NAMES: dict[str, CollectiveKind] = {
     "psum": "all-reduce",
     "psum_invariant": "all-reduce",
     "pmax": "all-reduce",
@@ -45,13 +50,14 @@ _KINDS: dict[str, CollectiveKind] = {
 
 
 class _Collective(NamedTuple):
-    """One collective of the traced step.
+    """One operand of a collective in the traced step.
 
     Attributes:
-        name: Name of the traffic that it belongs to.
-        axis: The mesh axis that it crosses; `a x b` where it crosses several.
-        message: The device's operand.
-        counts: How often a device runs it: one number, or one a pipeline stage.
+        name: Enclosing named scope, e.g. `host.zero`.
+        axis: Mesh axis name, or `a x b` for a collective over several axes.
+        message: Operation, dtype and size of the per-device operand.
+        counts: Executions per step, with one entry per pipeline stage, or a single
+            entry if all devices execute it equally often.
     """
 
     name: str
@@ -64,34 +70,40 @@ def count_collectives(
     axes: Sequence[MeshAxis],
     tensors: Sequence[TensorSpec],
     task: Task,
-    kept: Any,
+    param_shapes: Any,
     variables: Any,
-    share: Any,
+    batch_shapes: Any,
     train: Train,
 ) -> tuple[StrategyTraffic, ...]:
-    """Returns what the strategies of the axes send in a step.
+    """Traces one step and returns its collectives, grouped by axis and scope.
 
     Args:
-        axes: The mesh.
-        tensors: The parameters, with their cuts.
-        task: What is trained.
-        kept: Shapes of one device's parameters, as they are kept between steps.
-        variables: Shapes of the model's other variables.
-        share: Shapes of one device's share of a batch.
-        train: Microbatches, recomputation, precision, clipping and seed.
+        axes: Mesh axes, outermost first.
+        tensors: Global parameter specs with their shardings.
+        task: Model and loss as pure functions.
+        param_shapes: Pytree of one device's parameter shapes, as stored between steps.
+        variables: Shapes of non-trainable model state, such as batch statistics.
+        batch_shapes: Shapes of one device's batch shard.
+        train: Supplies accumulation, rematerialization, precision, clipping and seed.
+
+    Raises:
+        ValueError: If XLA partitions the model but the loss needs explicit collectives.
     """
-    sharing = [axis for axis in axes if axis.size > 1]
+    communicating_axes = [axis for axis in axes if axis.size > 1]
     is_local = task.weighted_loss is None and task.variables is None
     if is_local and not task.gathered:
-        # Else replicas add up the weight of the loss, take batch statistics, or compare
-        # their examples.
-        sharing = [axis for axis in sharing if not axis.holds_replicas]
-    if not sharing:
+        # Replicas only communicate inside the loss to sum loss weights, compute batch
+        # statistics or gather examples. This task does none of these.
+        communicating_axes = [
+            axis for axis in communicating_axes if not axis.holds_replicas
+        ]
+    if not communicating_axes:
         return ()
-    clipping = []
+    clip_collectives = []
+    # The global norm of sharded gradients needs an extra reduction.
     if train.clip is not None:
         sizes = {axis.name: axis.size for axis in axes}
-        owned = [
+        shard_shapes = [
             jax.ShapeDtypeStruct(local_tensor(tensor, sizes).shape, tensor.dtype)
             for tensor in tensors
         ]
@@ -100,25 +112,26 @@ def count_collectives(
             sharding_axes=find_sharded_parameters(axes, tensors),
             max_norm=train.clip,
         )
-        clipping = _trace_collectives(axes, clip, owned)
+        clip_collectives = _trace_collectives(axes, clip, shard_shapes)
     partition = find_partition(axes, tensors, task)
-    if partition is not None and task.weighted_loss is not None:
-        raise ValueError(
-            f"`tensor over {partition.axis}` leaves the loss of your own model to "
-            "XLA's partitioner, which adds up no weights of a `diamond.Mean`: return a "
-            "mean over examples, or use `zero`"
-        )
-    if partition is not None and task.gathered:
-        raise ValueError(
-            f"`tensor over {partition.axis}` leaves the loss of your own model to "
-            "XLA's partitioner, in which `diamond.gather_batch` cannot gather: use "
-            "`zero`"
-        )
     if partition is not None:
-        unknown = StrategyTraffic(
+        # XLA's SPMD partitioner inserts the collectives during compilation, so there is
+        # nothing to count here, and the loss cannot contain explicit collectives.
+        cause = f"`tensor over {partition.axis}` leaves the loss of your own model to"
+        if task.weighted_loss is not None:
+            raise ValueError(
+                f"{cause} XLA's partitioner, which adds up no weights of a "
+                "`diamond.Mean`: return a mean over examples, or use `zero`"
+            )
+        if task.gathered:
+            raise ValueError(
+                f"{cause} XLA's partitioner, in which `diamond.gather_batch` cannot "
+                "gather: use `zero`"
+            )
+        placeholder = StrategyTraffic(
             partition.name, partition.axis, (), by_partitioner=True
         )
-        return (unknown, *_group_traffic(axes, clipping))
+        return (placeholder, *_group_traffic(axes, clip_collectives))
     settings = (train.accumulate, train.remat, train.precision, train.seed)
     model = shard_model(axes, tensors, task, *settings)
 
@@ -128,25 +141,24 @@ def count_collectives(
         gradients, residuals = model.reduce_compressed(
             gradients, model.init_residuals(params)
         )
+        # The optimizer sends nothing and is skipped, but gathering the updated shards
+        # afterwards (ZeRO stages 1 and 2) must be counted.
         updated = model.to_stored(model.to_owned(params))
-        used = [
-            gradient
-            for gradient, tensor in zip(
-                jax.tree.leaves(gradients), tensors, strict=True
-            )
-            if tensor.needs_gradient
-        ]
+        # Omit unread gradients so that DCE removes their collectives, as XLA will.
+        pairs = zip(jax.tree.leaves(gradients), tensors, strict=True)
+        used = [gradient for gradient, tensor in pairs if tensor.needs_gradient]
         return loss, used, residuals, updated, variables
 
-    collectives = _trace_collectives(axes, step, kept, variables, share)
-    return _group_traffic(axes, collectives + clipping)
+    collectives = _trace_collectives(axes, step, param_shapes, variables, batch_shapes)
+    return _group_traffic(axes, collectives + clip_collectives)
 
 
 def _trace_collectives(
     axes: Sequence[MeshAxis], function: Callable[..., Any], *args: Any
 ) -> list[_Collective]:
-    """Traces what one device does, and returns its collectives."""
+    """Traces `function` on per-device shapes and returns its live collectives."""
     mesh = make_abstract_mesh({axis.name: axis.size for axis in axes})
+    # `args` already have per-device shapes, which replicated specs leave unchanged.
     mapped = jax.shard_map(
         function,
         mesh=mesh,
@@ -155,30 +167,33 @@ def _trace_collectives(
         check_vma=False,
     )
     traced = jax.make_jaxpr(mapped)(*args)
-    # XLA drops results that are not used, and their collectives; a jaxpr has them.
-    used, _ = dce_jaxpr(traced.jaxpr, [True] * len(traced.jaxpr.outvars))
-    return list(_find_collectives(used, "", 1))
+    # XLA eliminates collectives with unused results, so they must not be counted.
+    live_jaxpr, _ = dce_jaxpr(traced.jaxpr, [True] * len(traced.jaxpr.outvars))
+    return list(_find_collectives(live_jaxpr, "", 1))
 
 
 def _group_traffic(
     axes: Sequence[MeshAxis], collectives: list[_Collective]
 ) -> tuple[StrategyTraffic, ...]:
-    """Groups collectives by axis and name, and in a pipeline by equal stages."""
+    """Groups collectives by axis and scope name, outermost axis first."""
     traffic = []
     order = {axis.name: index for index, axis in enumerate(axes)}
     keys = dict.fromkeys((c.axis, c.name) for c in collectives)
     for axis, name in sorted(keys, key=lambda key: order[key[0].split(" x ")[0]]):
         group = [c for c in collectives if (c.axis, c.name) == (axis, name)]
-        everywhere = _repeat_messages(c for c in group if len(c.counts) == 1)
-        if everywhere:
-            traffic.append(StrategyTraffic(name, axis, everywhere))
+        common_messages = _repeat_messages(c for c in group if len(c.counts) == 1)
+        if common_messages:
+            traffic.append(StrategyTraffic(name, axis, common_messages))
+        # Pipeline stages with identical message lists share one entry.
         by_stage = [c for c in group if len(c.counts) > 1]
-        stages: dict[tuple[Message, ...], list[int]] = {}
+        stages_by_messages: dict[tuple[Message, ...], list[int]] = {}
         for stage in range(len(by_stage[0].counts) if by_stage else 0):
-            stages.setdefault(_repeat_messages(by_stage, stage), []).append(stage)
+            stages_by_messages.setdefault(_repeat_messages(by_stage, stage), []).append(
+                stage
+            )
         traffic += [
-            StrategyTraffic(name, axis, messages, tuple(alike))
-            for messages, alike in stages.items()
+            StrategyTraffic(name, axis, messages, tuple(stage_ids))
+            for messages, stage_ids in stages_by_messages.items()
             if messages
         ]
     return tuple(traffic)
@@ -187,17 +202,21 @@ def _group_traffic(
 def _repeat_messages(
     collectives: Iterable[_Collective], stage: int = 0
 ) -> tuple[Message, ...]:
+    """Lists each message once per execution on `stage`."""
     return tuple(c.message for c in collectives for _ in range(c.counts[stage]))
 
 
 def _find_collectives(
     jaxpr: core.Jaxpr, scope: str, count: int
 ) -> Iterator[_Collective]:
+    """Recursively yields the collectives of a jaxpr that runs `count` times a step."""
     for equation in jaxpr.eqns:
+        # Name stacks are relative to the enclosing jaxpr.
         path = f"{scope}/{equation.source_info.name_stack}"
-        kind = _KINDS.get(equation.primitive.name)
+        kind = _HLO_NAMES.get(equation.primitive.name)
         if kind is not None:
             yield from _read_collective(equation, kind, path, count)
+        # `length` is the trip count of a `scan`.
         inner_count = equation.params.get("length", 1) * count
         for inner in inner_jaxprs(equation):
             yield from _find_collectives(inner, path, inner_count)
@@ -206,6 +225,8 @@ def _find_collectives(
 def _read_collective(
     equation: Any, kind: CollectiveKind, scope: str, count: int
 ) -> Iterator[_Collective]:
+    """Yields one `_Collective` for each operand of a collective equation."""
+    # Reductions call this parameter `axes`, and other collectives `axis_name`.
     axis_names = equation.params.get("axes") or equation.params["axis_name"]
     axes = (axis_names,) if isinstance(axis_names, str) else tuple(axis_names)
     name = parse_innermost_scope(scope)
@@ -215,6 +236,8 @@ def _read_collective(
     for operand in equation.invars:
         aval = operand.aval
         message = Message(kind, hlo_dtype(aval.dtype), int(aval.size), pairs=pairs)
-        # Stages take a branch at different ticks, and thus not equally often.
-        by_stage = tuple(int(count * share) for share in parse_branch_fractions(scope))
+        # Inside a pipeline branch, the scope records how often each stage takes it.
+        by_stage = tuple(
+            int(count * fraction) for fraction in parse_branch_fractions(scope)
+        )
         yield _Collective(name, " x ".join(axes), message, by_stage or (count,))

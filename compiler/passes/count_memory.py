@@ -1,4 +1,13 @@
-"""Count memory: the bytes that a device holds, but for activations."""
+"""Compiler pass that adds a per-device memory breakdown to the plan.
+
+It covers parameters, gradients, optimizer state, the batch and the state of each
+*exchange* (a synchronization of replicas over one mesh axis). An exchange has two
+stateful parts: the *rule* decides when to sync and may keep reference parameters, and
+the *mixer* computes the mean and may keep compression residuals.
+
+Sizes come from `jax.eval_shape`, so nothing is allocated. Activations depend on XLA and
+are estimated separately, in `compiler.program.activation_memory`.
+"""
 
 import functools
 from collections.abc import Sequence
@@ -20,17 +29,22 @@ from diamond.dsl import vocabulary
 
 
 def count_memory(plan: Plan) -> Plan:
-    """Lists parameters, gradients, optimizer, exchange states and batch, in bytes.
+    """Returns `plan` with `memory` filled in. Must run after `place_exchanges`."""
+    # Master parameters and gradients stay in fp32 under bf16 mixed precision.
+    dtype = np.dtype("float64" if plan.precision == "fp64" else "float32")
 
-    Activations are no part of it, since XLA decides about them: `activation_memory.py`
-    estimates them.
-    """
+    def make_shapes(tensors: Sequence[TensorSpec]) -> list[jax.ShapeDtypeStruct]:
+        return [jax.ShapeDtypeStruct(tensor.shape, dtype) for tensor in tensors]
+
+    params = make_shapes(plan.local_tensors)
     sizes = {axis.name: axis.size for axis in plan.axes}
-    kept = [
+    # ZeRO stages 1 and 2 update a shard but store the gathered parameters.
+    stored_params = [
         local_tensor(drop_gathered_axes(tensor, plan.axes), sizes)
         for tensor in plan.tensors
     ]
-    # Gradients that are compressed on their way to shards are held whole until then.
+    # A compressed reduce-scatter encodes the full local gradient, so that axis does not
+    # reduce gradient memory.
     gradient_sizes = {a.name: 1 if is_compressed_zero(a) else a.size for a in plan.axes}
     gradients = [
         local_tensor(tensor, gradient_sizes)
@@ -38,56 +52,54 @@ def count_memory(plan: Plan) -> Plan:
         if tensor.needs_gradient
     ]
     items = [
-        MemoryItem("parameters", count_bytes(_make_shapes(plan, kept))),
-        MemoryItem("gradients", count_bytes(_make_shapes(plan, gradients))),
+        MemoryItem("parameters", count_bytes(make_shapes(stored_params))),
+        MemoryItem("gradients", count_bytes(make_shapes(gradients))),
         MemoryItem(_name_optimizer(plan), plan.optimizer_bytes),
     ]
     compressed = make_compressed_reduce_scatter(plan.axes, plan.tensors)
     if compressed is not None:
-        residuals = jax.eval_shape(lambda: compressed.init(_dtype(plan)))
+        residuals = jax.eval_shape(lambda: compressed.init(dtype))
         if size := count_bytes(residuals):
             items.append(MemoryItem(f"{compressed.key}: state of compression", size))
 
     if plan.average_decay is not None:
-        average = count_bytes(_make_shapes(plan, plan.local_tensors))
-        items.append(MemoryItem("average of parameters", average))
+        items.append(MemoryItem("average of parameters", count_bytes(params)))
     if plan.variables:
-        variables = [
-            jax.ShapeDtypeStruct(each.shape, np.dtype(each.dtype))
-            for each in plan.variables
-        ]
+        variables = [jax.ShapeDtypeStruct(v.shape, v.dtype) for v in plan.variables]
         items.append(MemoryItem("other variables", count_bytes(variables)))
 
-    params = _make_shapes(plan, plan.local_tensors)
-    counted: set[str] = set()
+    seen_keys: set[str] = set()
     for bound in bind_exchanges(plan, MessageRecorder().wire):
-        rule, mixer = jax.eval_shape(functools.partial(_init_states, bound), params)
+        rule_state, mixer_state = jax.eval_shape(
+            functools.partial(_init_states, bound), params
+        )
         rule_name = f"{bound.exchange.name}: state of consistency"
         for key, state, name in (
-            (f"rule {bound.rule_key}", rule, rule_name),
-            (f"mixer {bound.mixer_key}", mixer, name_mixer_state(bound)),
+            (f"rule {bound.rule_key}", rule_state, rule_name),
+            (f"mixer {bound.mixer_key}", mixer_state, name_mixer_state(bound)),
         ):
-            # Several exchanges may share a state.
-            if key not in counted and count_bytes(state):
+            # Consecutive phases of a schedule may share a state. Count it only once.
+            if key not in seen_keys and count_bytes(state):
                 items.append(MemoryItem(name, count_bytes(state)))
-            counted.add(key)
+            seen_keys.add(key)
     items.append(MemoryItem("batch", plan.batch_bytes))
     return replace(plan, memory=tuple(items))
 
 
 def name_mixer_state(bound: BoundExchange) -> str:
-    """Names a mixer's state by its clause: a gossip has its own, others a codec's."""
+    """Returns the label of a mixer's state in the memory breakdown.
+
+    The label names the setting responsible for the state: `centralization` for gossip,
+    and `compression` for all other mixers, whose state belongs to the codec.
+    """
     centralization = bound.exchange.agreement.centralization
-    clause = (
-        "centralization"
-        if isinstance(centralization, vocabulary.Gossip)
-        else "compression"
-    )
+    is_gossip = isinstance(centralization, vocabulary.Gossip)
+    clause = "centralization" if is_gossip else "compression"
     return f"{bound.exchange.name}: state of {clause}"
 
 
 def _name_optimizer(plan: Plan) -> str:
-    """Names the optimizer's state: all of it, or what a server's member owns."""
+    """Returns the label of the optimizer state, noting parameter server sharding."""
     for agreement in plan.agreements:
         centralization = agreement.centralization
         if isinstance(centralization, vocabulary.ParameterServer):
@@ -97,25 +109,16 @@ def _name_optimizer(plan: Plan) -> str:
 
 
 def _init_states(bound: BoundExchange, params: list[Any]) -> tuple[Any, Any]:
-    local = [params[index] for index in bound.exchange.leaves]
+    """Returns the initial `(rule state, mixer state)` of an exchange."""
+    leaves = [params[index] for index in bound.exchange.leaves]
     server = bound.mixer.server
-    mean = [server.local_shard(local)] if server else local
-    return bound.rule.init(local, mean), bound.mixer.init(local)
-
-
-def _make_shapes(
-    plan: Plan, tensors: Sequence[TensorSpec]
-) -> list[jax.ShapeDtypeStruct]:
-    dtype = _dtype(plan)
-    return [jax.ShapeDtypeStruct(tensor.shape, dtype) for tensor in tensors]
-
-
-def _dtype(plan: Plan) -> np.dtype[Any]:
-    return np.dtype("float64" if plan.precision == "fp64" else "float32")
+    # With a parameter server, a device only receives its flat shard of the mean.
+    mean = [server.local_shard(leaves)] if server else leaves
+    return bound.rule.init(leaves, mean), bound.mixer.init(leaves)
 
 
 def count_bytes(tree: Any) -> int:
-    """Returns the bytes of a tree's arrays, of real ones or of shapes; keys count too.
+    """Returns the total size of a pytree of arrays, PRNG keys or shape structs.
 
     Example:
         >>> count_bytes([jax.ShapeDtypeStruct((2, 3), jax.numpy.dtype("float32"))])

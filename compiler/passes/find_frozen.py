@@ -1,6 +1,9 @@
-"""Finds the parameters that an optimizer freezes, by tracing its update.
+"""Detects the parameters that a user-defined optimizer freezes.
 
-XLA leaves out gradients that nobody reads, so a plan that sent them would be wrong.
+With `optax.set_to_zero` on part of a model, XLA eliminates the unused gradients along
+with their collectives. Diamond predicts a step's communication before compiling, so it
+has to make the same deduction. It does so by analyzing the jaxpr of the optimizer's
+update, which needs no annotation from the user.
 """
 
 import re
@@ -26,19 +29,22 @@ def mark_frozen(
     *,
     is_stacked: bool = False,
 ) -> tuple[TensorSpec, ...]:
-    """Returns the parameters with what an optimizer does with each.
+    """Sets `needs_gradient` and `is_updated` on each parameter spec.
 
     Args:
-        tensors: The parameters.
-        optimizer: The optimizer, as it is meant for the model's own tree; clipping
-            included.
-        params: The parameters' shapes.
-        is_stacked: Whether the parameters of the model's blocks are stacked. The
-            optimizer has to treat all blocks alike, so the first one stands for all.
+        tensors: Parameter specs, whose paths match the leaves of `params`.
+        optimizer: Transformation for the unstacked parameter tree. It must include any
+            global-norm clipping, which reads the gradients of frozen parameters too.
+        params: Pytree of parameter arrays or shapes.
+        is_stacked: Whether the blocks' parameters are stacked along a leading dim, as
+            in a pipeline.
+
+    Returns:
+        Updated copies of `tensors`, in the same order.
 
     Example:
-        >>> kinds = {True: optax.sgd(0.1), False: optax.set_to_zero()}
-        >>> optimizer = optax.partition(kinds, {"body": False, "head": True})
+        >>> rules = {True: optax.sgd(0.1), False: optax.set_to_zero()}
+        >>> optimizer = optax.partition(rules, {"body": False, "head": True})
         >>> tensors = [TensorSpec(name, (2,), "float32") for name in ("body", "head")]
         >>> params = {name: jnp.ones(2) for name in ("body", "head")}
         >>> [tensor.is_frozen for tensor in mark_frozen(tensors, optimizer, params)]
@@ -49,26 +55,30 @@ def mark_frozen(
         params = unstack_blocks(params, num_blocks)
     state = jax.eval_shape(optimizer.init, params)
     update = jax.make_jaxpr(optimizer.update)(params, state, params)
+    # Gradients are the jaxpr's first inputs and updates its first outputs, so both can
+    # be indexed by parameter. A gradient is needed if it survives DCE.
     _, is_used = dce_jaxpr(update.jaxpr, [True] * len(update.jaxpr.outvars))
 
     analyzer = ElementwiseAnalyzer()
     inputs = [AbstractValue(analyzer.intern(var)) for var in update.jaxpr.invars]
     updates = analyzer.interpret(update, inputs)
-    facts = {}
+    flags_by_path = {}
     for index, (path, shape) in enumerate(
         jax.tree_util.tree_flatten_with_path(params)[0]
     ):
-        # An update is the constant 0 if it is computed as `jnp.zeros_like` does it.
+        # An update counts as zero if it is the same expression as `jnp.zeros_like`.
         zeros = jax.make_jaxpr(jnp.zeros_like)(shape)
         [zero] = analyzer.interpret(zeros, [inputs[index]])
         name = jax.tree_util.keystr(path, simple=True, separator="/")
-        facts[name] = is_used[index], updates[index].expr_id != zero.expr_id
+        flags_by_path[name] = is_used[index], updates[index].expr_id != zero.expr_id
+    # Block 0 represents the stack. `check_elementwise` rejects optimizers that treat
+    # blocks differently.
     first_block = f"{BLOCKS}/0/" if is_stacked else f"{BLOCKS}/"
-    marked = []
+    marked_tensors = []
     for tensor in tensors:
         name = re.sub(f"^{BLOCKS}/", first_block, tensor.path)
-        needs_gradient, is_updated = facts[name]
-        marked.append(
+        needs_gradient, is_updated = flags_by_path[name]
+        marked_tensors.append(
             replace(tensor, needs_gradient=needs_gradient, is_updated=is_updated)
         )
-    return tuple(marked)
+    return tuple(marked_tensors)

@@ -1,9 +1,9 @@
-"""Place exchanges: turn agreements into exchanges, in the order of the step.
+"""Compiler pass that schedules replica synchronization within the training step.
 
-A model may be exchanged in fragments, at different steps. The tensors of a layer stay
-together: those whose paths agree up to the first component with a digit in it (or,
-without one, in the first component). Layers are dealt out to the fragments in turn, so
-that each fragment has layers from the whole depth of the model.
+Each *agreement* (the sync settings of one mesh axis for a range of steps) becomes one
+or more *exchanges*, which fix the tensors to synchronize, the period and the offset.
+There are several if the model is split into *fragments* that sync at staggered steps to
+lower peak bandwidth, as in Streaming DiLoCo (Douillard et al., 2025).
 """
 
 from collections import Counter
@@ -18,7 +18,11 @@ from diamond.dsl.legality.models import get_layer_name
 
 
 def place_exchanges(plan: Plan) -> Plan:
-    """Orders exchanges: gradients inside out, then parameters inside out."""
+    """Returns `plan` with uniquely named `exchanges` in execution order.
+
+    Gradient exchanges run before the optimizer and parameter exchanges after it. Within
+    each group, inner mesh axes come first. `route_exchanges` adds the messages later.
+    """
     depth = {axis.name: index for index, axis in enumerate(plan.axes)}
     exchanges = [
         exchange
@@ -32,57 +36,64 @@ def place_exchanges(plan: Plan) -> Plan:
             exchange.agreement.start,
         )
     )
-    # Exchanges that would share a name are numbered.
+    # Names identify compiled collectives, so duplicates get a suffix: `.1`, `.2`, ...
     totals = Counter(exchange.name for exchange in exchanges)
-    numbers: Counter[str] = Counter()
-    named = []
+    occurrences: Counter[str] = Counter()
+    named_exchanges = []
     for exchange in exchanges:
         name = exchange.name
-        numbers[name] += 1
-        suffix = f".{numbers[name]}" if totals[name] > 1 else ""
-        named.append(replace(exchange, name=name + suffix))
-    return replace(plan, exchanges=tuple(named))
+        occurrences[name] += 1
+        suffix = f".{occurrences[name]}" if totals[name] > 1 else ""
+        named_exchanges.append(replace(exchange, name=name + suffix))
+    return replace(plan, exchanges=tuple(named_exchanges))
 
 
 def _split_exchange(plan: Plan, agreement: Agreement) -> list[Exchange]:
-    """Returns the exchanges of an agreement: one a fragment of the model."""
+    """Returns one exchange for each model fragment that has something to sync."""
+    # Only the rule's static properties are read, so a stub communicator suffices.
     wire = MessageRecorder().wire(agreement.axis, plan.axis(agreement.axis).size)
     rule = bind_rule(plan, agreement, ExchangeContext(wire, plan.local_tensors))
     num_fragments = count_fragments(agreement)
-    # Fragments are those of the whole model, so that they do not depend on what the
-    # optimizer freezes. That takes no part: gradients that nobody reads, and parameters
-    # that stay equal since they never change.
+    # Unread gradients and constant parameters need no sync. They are filtered after
+    # splitting, so that freezing a layer does not move others between fragments.
     is_exchanged = [
         tensor.needs_gradient if rule.subject == "gradients" else tensor.is_updated
         for tensor in plan.tensors
     ]
-    fragments = []
-    for fragment in split_into_fragments(plan.tensors, num_fragments):
-        leaves = tuple(index for index in fragment if is_exchanged[index])
-        # A meeting of copies takes place even if nothing in its fragment is trained:
-        # the variables of their layers may be averaged then.
-        is_meeting = rule.subject == "parameters"
-        fragments.append(leaves or (fragment if is_meeting else ()))
-    return [
-        Exchange(
+    exchanges = []
+    for index, fragment in enumerate(split_into_fragments(plan.tensors, num_fragments)):
+        leaves = tuple(leaf for leaf in fragment if is_exchanged[leaf])
+        if not leaves and rule.subject == "parameters":
+            # Keep the round even for a fully frozen fragment, because variables such as
+            # batch statistics may be averaged in it.
+            leaves = fragment
+        if not leaves:
+            continue
+        exchange = Exchange(
             name=f"{agreement.axis}.{rule.subject}",
             subject=rule.subject,
             every=rule.every,
-            offset=(number + 1) * rule.every // num_fragments - 1,
+            # Stagger the fragments evenly. The last syncs at the period's final step.
+            offset=(index + 1) * rule.every // num_fragments - 1,
             agreement=agreement,
-            fragment=number,
+            fragment=index,
             leaves=leaves,
             delay=rule.delay,
         )
-        for number, leaves in enumerate(fragments)
-        if leaves
-    ]
+        exchanges.append(exchange)
+    return exchanges
 
 
 def split_into_fragments(
-    tensors: Sequence[TensorSpec], fragments: int
+    tensors: Sequence[TensorSpec], num_fragments: int
 ) -> tuple[tuple[int, ...], ...]:
-    """Returns the indices of each fragment's tensors.
+    """Assigns the model's layers to fragments in round-robin order.
+
+    Tensors of one layer (see `get_layer_name`) stay together, and each fragment gets
+    layers from the entire depth of the model.
+
+    Returns:
+        For each fragment, the ascending indices of its tensors.
 
     Raises:
         ValueError: If there are fewer layers than fragments.
@@ -94,15 +105,15 @@ def split_into_fragments(
         ... )
         ((0, 3), (1, 2))
     """
-    if fragments == 1:
+    if num_fragments == 1:
         return (tuple(range(len(tensors))),)
     layers = list(dict.fromkeys(get_layer_name(tensor.path) for tensor in tensors))
-    if len(layers) < fragments:
+    if len(layers) < num_fragments:
         raise ValueError(
-            f"`fragments = {fragments}`, but the model has {len(layers)} layers to cut "
-            f"it at: {', '.join(layers)}"
+            f"`fragments = {num_fragments}`, but the model has {len(layers)} layers "
+            f"to split it at: {', '.join(layers)}"
         )
-    indices: list[list[int]] = [[] for _ in range(fragments)]
+    indices: list[list[int]] = [[] for _ in range(num_fragments)]
     for index, tensor in enumerate(tensors):
-        indices[layers.index(get_layer_name(tensor.path)) % fragments].append(index)
+        indices[layers.index(get_layer_name(tensor.path)) % num_fragments].append(index)
     return tuple(tuple(fragment) for fragment in indices)

@@ -1,8 +1,12 @@
-"""Route exchanges: choose how each mean is formed, and list its messages.
+"""Compiler pass that lists the collectives of each replica synchronization.
 
-The messages are recorded by tracing the same code that is compiled later.
+An *exchange* synchronizes replicas over one mesh axis. Its *mixer* implements the mean
+and chooses a *route* (all-reduce, gather, ring, ...) that suits the codec. Rather than
+predict the mixer's messages by formula, this pass traces the code that will later be
+compiled, with the collectives replaced by recording stubs.
 """
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -17,18 +21,22 @@ from diamond.compiler.step.model_variables import average_floats
 
 
 def route_exchanges(plan: Plan) -> Plan:
-    """Gives each exchange its route, the reason, its patterns and its messages."""
-    return replace(plan, exchanges=tuple(_route(plan, e) for e in plan.exchanges))
+    """Fills in `cycle`, `route`, `reason` and `messages` of every exchange.
+
+    Must run after `place_exchanges`. Uses only shapes and needs no devices.
+    """
+    return replace(
+        plan, exchanges=tuple(_route_exchange(plan, e) for e in plan.exchanges)
+    )
 
 
-def _route(plan: Plan, exchange: Exchange) -> Exchange:
+def _route_exchange(plan: Plan, exchange: Exchange) -> Exchange:
     mixer = bind_exchange(plan, exchange).mixer
     messages = []
+    # Rounds may cycle through communication patterns, e.g. one per gossip partner. Each
+    # distinct pattern is traced once.
     for pattern in dict.fromkeys(mixer.cycle):
-        for message in _record_messages(plan, exchange, pattern):
-            is_own = message.axis == exchange.agreement.axis
-            axis = "" if is_own else message.axis
-            messages.append(replace(message, turn=pattern, axis=axis))
+        messages += _record_messages(plan, exchange, pattern)
     return replace(
         exchange,
         cycle=mixer.cycle,
@@ -39,33 +47,40 @@ def _route(plan: Plan, exchange: Exchange) -> Exchange:
 
 
 def _record_messages(plan: Plan, exchange: Exchange, pattern: int) -> list[Message]:
-    """Traces an exchange over a wire that records its messages."""
+    """Returns the collectives of one round: values first, then optimizer state."""
     recorder = MessageRecorder()
     bound = bind_exchange(plan, exchange, recorder.wire)
     mixer, server = bound.mixer, bound.mixer.server
 
     def exchange_values(values: Leaves) -> Any:
         mean, _ = mixer.mean(values, mixer.init(values), pattern)
+        # With a parameter server, a round also gathers the updated shards.
         return mean, server.pull(mean[0], values) if server else None
 
-    jax.eval_shape(exchange_values, select_shapes(plan.local_tensors, exchange.leaves))
+    def average_state(state: Leaves) -> Any:
+        return average_floats(state, bound.wire)
+
+    # The results are discarded. Tracing fills `recorder.messages` as a side effect.
+    tensors = plan.local_tensors
+    jax.eval_shape(exchange_values, _to_shapes(tensors[i] for i in exchange.leaves))
     if bound.carries_variables:
-        variables = select_shapes(plan.variables, range(len(plan.variables)))
-        jax.eval_shape(lambda state: average_floats(state, bound.wire), variables)
-    value_messages = list(recorder.messages)
+        jax.eval_shape(average_state, _to_shapes(plan.variables))
+    state_start = len(recorder.messages)
     if bound.rule.optimizer_state == "average":
         floats = [t for t in plan.optimizer_tensors if t.dtype.startswith("float")]
-        state = select_shapes(tuple(floats), range(len(floats)))
-        jax.eval_shape(lambda s: average_floats(s, bound.wire), state)
-    # They are marked, since they are not sent at steps where an outer axis resets the
-    # state.
-    state_messages = recorder.messages[len(value_messages) :]
-    return value_messages + [
-        replace(message, is_optimizer_state=True) for message in state_messages
+        jax.eval_shape(average_state, _to_shapes(floats))
+    return [
+        replace(
+            message,
+            turn=pattern,
+            # The plan only spells out an axis that differs from the exchange's.
+            axis="" if message.axis == exchange.agreement.axis else message.axis,
+            # Flagged because they are skipped when an outer axis resets the state.
+            is_optimizer_state=index >= state_start,
+        )
+        for index, message in enumerate(recorder.messages)
     ]
 
 
-def select_shapes(tensors: tuple[TensorSpec, ...], indices: Any) -> Leaves:
-    """Returns the shapes and types of some tensors."""
-    selected = [tensors[index] for index in indices]
-    return [jax.ShapeDtypeStruct(t.shape, np.dtype(t.dtype)) for t in selected]
+def _to_shapes(tensors: Iterable[TensorSpec]) -> Leaves:
+    return [jax.ShapeDtypeStruct(t.shape, np.dtype(t.dtype)) for t in tensors]

@@ -1,4 +1,10 @@
-"""The pipeline: every pass in order, with the verifier after each."""
+"""Runs the pipeline of compiler passes.
+
+The input is a scheme (the user's declaration of a training setup) and the traced shapes
+of its model. The output is a plan, the intermediate representation that is lowered to
+JAX. Each pass is a pure `Plan -> Plan` function, and the plan is verified after each
+one. Most callers use `trace_task.plan_scheme`, which also does the tracing.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -14,6 +20,7 @@ from diamond.dsl.legality import LegalityError, check_tensors
 from diamond.dsl.legality.compression import check_zero_codec_coverage
 from diamond.dsl.vocabulary import Scheme
 
+# `place_exchanges` must come first: the other passes read `plan.exchanges`.
 PASSES: tuple[Callable[[Plan], Plan], ...] = (
     place_exchanges,
     route_exchanges,
@@ -23,31 +30,40 @@ PASSES: tuple[Callable[[Plan], Plan], ...] = (
 
 
 def run_passes(scheme: Scheme, shapes: TaskShapes) -> Plan:
-    """Runs every pass over a scheme.
+    """Builds the complete plan of a scheme.
+
+    Args:
+        scheme: A scheme that has passed `check_legality`.
+        shapes: Results of tracing the model and optimizer.
 
     Raises:
-        SchemeError: If the scheme speaks of tensors that the model does not have.
-        PlanError: If a pass broke the plan.
+        LegalityError: If the scheme does not match the model's tensors.
+        PlanError: If a pass produces an invalid plan, which is a compiler bug.
     """
+    # These legality rules need the model's tensors, so they could not run at load time.
     verify_tensors(scheme, shapes.tensors)
-    compressed = make_compressed_reduce_scatter(make_mesh_axes(scheme), shapes.tensors)
-    if compressed is not None:
-        num_tensors = sum(len(bucket.indices) for bucket in compressed.buckets)
+    reduce_scatter = make_compressed_reduce_scatter(
+        make_mesh_axes(scheme), shapes.tensors
+    )
+    if reduce_scatter is not None:
+        # Small and excluded tensors bypass ZeRO's codec. At least one must remain.
+        num_tensors = sum(len(bucket.indices) for bucket in reduce_scatter.buckets)
         if findings := tuple(check_zero_codec_coverage(scheme, num_tensors)):
             raise LegalityError(findings)
     plan = begin_plan(scheme, shapes)
     verify(plan, after="begin")
-    for step in PASSES:
-        plan = step(plan)
-        verify(plan, after=step.__name__)
+    for run_pass in PASSES:
+        plan = run_pass(plan)
+        verify(plan, after=run_pass.__name__)
     return plan
 
 
 def verify_tensors(scheme: Scheme, tensors: Sequence[TensorSpec]) -> None:
-    """Checks that a scheme fits the tensors of its model.
+    """Checks a scheme's `exclude` patterns and `fragments` against the model.
 
     Raises:
-        SchemeError: If it speaks of tensors or layers that are not there.
+        LegalityError: If a pattern matches no tensor, or if there are more fragments
+            than layers.
     """
     findings = tuple(check_tensors(scheme, [tensor.path for tensor in tensors]))
     if findings:

@@ -1,4 +1,13 @@
-"""Traces a task for what the passes need to know: tensors, collectives, FLOPs."""
+"""Entry point of planning: traces a task and runs the compiler passes.
+
+`plan_scheme` combines a *scheme* (the user's declaration of mesh, parallelism and
+synchronization) with a *task* (model, loss and optimizer as pure functions) to produce
+a *plan*, the compiler's intermediate representation. All tracing is abstract, so a plan
+for hundreds of devices can be built without them.
+
+A device *owns* the parameter shard that it updates, but may *store* more between steps.
+For example, ZeRO stage 1 stores full parameters and owns only a slice.
+"""
 
 import math
 from collections.abc import Sequence
@@ -38,24 +47,25 @@ from diamond.dsl.vocabulary import AllReduce, ParameterServer, Scheme, Tensor
 from diamond.dsl.vocabulary.tables import term_name
 
 
-def find_owned_shapes(
+def _find_owned_shapes(
     scheme: Scheme, tensors: tuple[TensorSpec, ...], params: Any
 ) -> Any:
-    """Returns the shapes of what a member's optimizer updates.
+    """Returns the shapes that one device passes to the optimizer.
 
     Args:
-        scheme: The scheme.
-        tensors: The parameters, in the tree's order.
-        params: Their shapes, as a tree.
+        scheme: Scheme that may declare a parameter server.
+        tensors: Per-device parameter specs, in leaf order.
+        params: The same shapes as a pytree.
 
     Returns:
-        `params`; or one shard of them, where there is a parameter server.
+        `params`, or with a parameter server, a list holding one flat shard.
     """
     for block in scheme.replicas:
         if isinstance(block.centralization, ParameterServer):
             size = next(a.size for a in scheme.mesh if a.name == block.axis)
             wire = MessageRecorder().wire(block.axis, size)
-            codecs = tuple(each.compression for each in merge_schedules(block))
+            # The shard layout is fixed for the run and must suit every scheduled codec.
+            codecs = tuple(phase.compression for phase in merge_schedules(block))
             context = ExchangeContext(wire, tensors, all_compressions=codecs)
             server = make_mixer(block.centralization, codecs[0], context).server
             assert server is not None
@@ -64,16 +74,18 @@ def find_owned_shapes(
 
 
 def assign_dim_names(scheme: Scheme, task: Task) -> Task:
-    """Returns a task whose dims are named by rules of the scheme, or by its module.
+    """Resolves the logical dim names of a user-defined model for tensor parallelism.
 
-    Args:
-        scheme: The scheme.
-        task: What is trained: a model of the caller's own.
+    The scheme's `shard` rules take precedence over the module's annotations.
+
+    Returns:
+        `task` with updated `dims`, or unchanged if no `tensor` axis is larger than 1.
 
     Raises:
-        SchemeError: If names and parameters do not fit, or the axis.
+        LegalityError: If the names do not match the parameters, or a sharded dim is not
+            divisible by the axis size.
     """
-    if not any(True for _ in active_strategies(scheme, Tensor)):
+    if not any(active_strategies(scheme, Tensor)):
         return task
     params = [
         NamedParameter(tensor.path, tensor.shape, tensor.dims)
@@ -88,43 +100,59 @@ def assign_dim_names(scheme: Scheme, task: Task) -> Task:
 
 
 def plan_scheme(scheme: Scheme, task: Task, batch_shapes: BatchShapes) -> Plan:
-    """Makes the plan of a scheme, without any device.
+    """Builds the plan for training `task` under `scheme`, without using any device.
+
+    Args:
+        scheme: A scheme that has passed `check_legality`.
+        task: Model, loss and optimizer to trace.
+        batch_shapes: Shape and dtype of each array of a global batch, by name. The
+            leading dim is the batch size.
 
     Raises:
-        SchemeError: If the scheme speaks of tensors that the model does not have.
-        ValueError: If the batch does not divide among the members.
+        LegalityError: If the scheme does not match the model.
+        ValueError: If the batch cannot be split evenly, or the task does not support
+            the requested parallelism.
     """
     axes = make_mesh_axes(scheme)
-    members = math.prod(axis.size for axis in axes if axis.splits_batch)
+    num_shards = math.prod(axis.size for axis in axes if axis.splits_batch)
     batch = next(iter(batch_shapes.values())).shape[0]
-    parts = members * scheme.train.accumulate * count_microbatches(axes)
-    if batch % parts:
-        times = f" x {parts // members} microbatches" if parts > members else ""
+    # The batch is split across devices, then accumulation steps, then pipeline
+    # microbatches.
+    divisor = num_shards * scheme.train.accumulate * count_microbatches(axes)
+    if batch % divisor:
+        suffix = (
+            f" x {divisor // num_shards} microbatches" if divisor > num_shards else ""
+        )
         raise ValueError(
-            f"a batch of {batch} does not divide by the {members} members of the "
-            f"mesh{times}: take {batch - batch % parts or parts} or "
-            f"{batch + parts - batch % parts}"
+            f"a batch of {batch} does not divide by the {num_shards} members of the "
+            f"mesh{suffix}: take {format_near_multiples(batch, divisor)}"
         )
     check_consolidation(axes, task, batch_shapes)
     _check_weights(scheme, task)
-    share = {
-        name: jax.ShapeDtypeStruct((batch // members, *shape.shape[1:]), shape.dtype)
+    batch_shard = {
+        name: jax.ShapeDtypeStruct((batch // num_shards, *shape.shape[1:]), shape.dtype)
         for name, shape in batch_shapes.items()
     }
-    shapes = _trace_shapes(scheme, axes, task, repeat_shapes(axes, share), batch)
+    # Gradient coding enlarges each shard, since replicas process redundant examples.
+    shapes = _trace_shapes(scheme, axes, task, repeat_shapes(axes, batch_shard), batch)
     _check_coded(axes, shapes)
     return run_passes(scheme, shapes)
 
 
 def _check_coded(axes: Sequence[MeshAxis], shapes: TaskShapes) -> None:
-    """Checks that only gradients cross an axis whose members may be late."""
+    """Rejects gradient coding if the model or loss communicates over the coded axis.
+
+    Coding recovers a straggler's gradient, but not its part of e.g. batch statistics.
+    """
     for axis in axes:
-        needed = [each.name for each in shapes.traffic if axis.name in each.axes]
-        if axis.repeats > 1 and needed:
+        scopes = [
+            traffic.name for traffic in shapes.traffic if axis.name in traffic.axes
+        ]
+        if axis.repeats > 1 and scopes:
             finding = Finding(
                 "D175",
                 f"`coded` does without the late members of `{axis.name}`, but this "
-                f"model or loss needs the {needed[0].rpartition('.')[2]} of all",
+                f"model or loss needs the {scopes[0].rpartition('.')[2]} of all",
                 ("replicas", axis.name, "redundancy"),
                 help="take a model without batch normalization and a loss that is a "
                 "plain mean over examples, or leave `redundancy` out",
@@ -133,7 +161,7 @@ def _check_coded(axes: Sequence[MeshAxis], shapes: TaskShapes) -> None:
 
 
 def _check_weights(scheme: Scheme, task: Task) -> None:
-    """Checks that the numbers of examples are known where they are weights."""
+    """Rejects `weights = examples` if the per-site dataset sizes are unknown."""
     for _, term in iter_phases(scheme, AllReduce):
         if term.weights == "examples" and not task.site_examples:
             raise ValueError(
@@ -142,32 +170,32 @@ def _check_weights(scheme: Scheme, task: Task) -> None:
             )
 
 
-def _shard_tokens(axes: Sequence[MeshAxis], share: BatchShapes) -> BatchShapes:
-    """Returns the shapes of a share whose tokens are cut over the devices of an axis.
+def _shard_tokens(axes: Sequence[MeshAxis], batch_shard: BatchShapes) -> BatchShapes:
+    """Divides dim 1 of `[examples, tokens, ...]` shapes for sequence parallelism.
 
     Raises:
-        ValueError: If an example has no row of tokens, or one that does not divide.
+        ValueError: If an array has no token dim, or the dim cannot be split evenly.
     """
-    shapes = dict(share)
+    shapes = dict(batch_shard)
     for axis in axes:
         if not isinstance(axis.strategy, vocabulary.Sequence) or axis.size == 1:
             continue
         chunks = count_token_chunks(axis.size, axis.strategy.method)
-        over = f"`sequence(method = {axis.strategy.method}) over {axis.name}`"
+        strategy = f"`sequence(method = {axis.strategy.method}) over {axis.name}`"
         for name, shape in shapes.items():
             if len(shape.shape) < 2:
                 raise ValueError(
-                    f"{over} cuts rows of tokens, and an example's `{name}` is a "
+                    f"{strategy} cuts rows of tokens, and an example's `{name}` is a "
                     "single value"
                 )
-            examples, tokens, *others = shape.shape
+            examples, tokens, *trailing_dims = shape.shape
             if tokens % chunks:
                 raise ValueError(
-                    f"{over} cuts {tokens} tokens into {chunks} equal chunks: take "
+                    f"{strategy} cuts {tokens} tokens into {chunks} equal chunks: take "
                     f"{format_near_multiples(tokens, chunks)} tokens an example"
                 )
-            local = (examples, tokens // axis.size, *others)
-            shapes[name] = jax.ShapeDtypeStruct(local, shape.dtype)
+            local_shape = (examples, tokens // axis.size, *trailing_dims)
+            shapes[name] = jax.ShapeDtypeStruct(local_shape, shape.dtype)
     return shapes
 
 
@@ -175,31 +203,37 @@ def _trace_shapes(
     scheme: Scheme,
     axes: tuple[MeshAxis, ...],
     task: Task,
-    share: BatchShapes,
-    batch: int,
+    batch_shard: BatchShapes,
+    batch_size: int,
 ) -> TaskShapes:
-    """Traces a task, given the shapes of one member's share of a batch."""
-    params = _param_shapes(task)
+    """Traces the per-device parameters, optimizer state and collectives of a task.
+
+    `batch_shard` is already split by examples, but not yet by tokens or columns.
+    `batch_size` is the global batch size.
+    """
+    params = _trace_param_shapes(task)
     tensors = _list_arrays(params, task.dims)
-    if task.user_optimizer is not None:  # those of the language freeze nothing
-        # What an adapter stands beside is constant for the loss, and adds no norm.
+    if task.user_optimizer is not None:  # Built-in optimizers freeze nothing.
+        # With adapters, the base weights are constants of the loss and do not
+        # contribute to the clipping norm.
         clip = None if scheme.train.adapt else scheme.train.clip
         optimizer = with_clipping(task.user_optimizer, clip, ())
         is_stacked = task.pipeline_parts is not None
         tensors = mark_frozen(tensors, optimizer, params, is_stacked=is_stacked)
+    # This must follow `mark_frozen`, because frozen parameters may shard differently.
     tensors = shard_tensors(tensors, axes)
     sizes = {axis.name: axis.size for axis in axes}
     local_tensors = tuple(local_tensor(tensor, sizes) for tensor in tensors)
-    kept_tensors = [
+    stored_tensors = [
         local_tensor(drop_gathered_axes(tensor, axes), sizes) for tensor in tensors
     ]
-    tokens = _shard_tokens(axes, share)
-    batch_share = shard_columns(axes, tokens)
-    owned = find_owned_shapes(
+    token_shard = _shard_tokens(axes, batch_shard)
+    device_batch = shard_columns(axes, token_shard)
+    owned_shapes = _find_owned_shapes(
         scheme, local_tensors, _with_shapes(params, local_tensors)
     )
-    _check_optimizer(scheme, task, params, owned)
-    optimizer = jax.eval_shape(task.optimizer.init, owned)
+    _check_optimizer(scheme, task, params, owned_shapes)
+    optimizer = jax.eval_shape(task.optimizer.init, owned_shapes)
     key = jax.eval_shape(lambda: jax.random.key(0))
     variables = jax.eval_shape(init_variables(task), key)
     return TaskShapes(
@@ -208,30 +242,23 @@ def _trace_shapes(
             axes,
             tensors,
             task,
-            _with_shapes(params, kept_tensors),
+            _with_shapes(params, stored_tensors),
             variables,
-            batch_share,
+            device_batch,
             scheme.train,
         ),
-        has_own_optimizer=not (task.user_optimizer is None or task.is_optimizer_named),
-        optimizer_tensors=_list_arrays(optimizer, {}),
+        has_user_optimizer=not (task.user_optimizer is None or task.is_optimizer_named),
+        optimizer_tensors=_list_arrays(optimizer),
         optimizer_bytes=count_bytes(optimizer),
-        batch=batch,
-        batch_bytes=count_bytes(batch_share),
-        variables=_list_arrays(variables, {}),
+        batch=batch_size,
+        batch_bytes=count_bytes(device_batch),
+        variables=_list_arrays(variables),
         site_examples=task.site_examples,
     )
 
 
-def _check_optimizer(scheme: Scheme, task: Task, params: Any, owned: Any) -> None:
-    """Checks that a caller's own optimizer may update shards of the parameters.
-
-    Args:
-        scheme: The scheme.
-        task: What is trained.
-        params: The shapes of its parameters.
-        owned: The shapes of what a device updates.
-    """
+def _check_optimizer(scheme: Scheme, task: Task, params: Any, shards: Any) -> None:
+    """Checks that a user-defined optimizer treats `shards` like the full `params`."""
     if task.user_optimizer is None:
         return
     causes = [
@@ -244,49 +271,46 @@ def _check_optimizer(scheme: Scheme, task: Task, params: Any, owned: Any) -> Non
         for block in scheme.parallelism
         if not isinstance(block.strategy, vocabulary.Ensemble)
     ]
-    # One check covers all that shard the parameters. The message names the one that
-    # asks most of the optimizer: a server flattens parameters, and a pipeline stacks
-    # them.
+    # One check covers all strategies. The error names the most restrictive one: a
+    # server, which flattens parameters, or otherwise a pipeline, which stacks them.
     causes += sorted(strategies, key=lambda text: "`pipeline" not in text)
     if causes:
         is_stacked = task.pipeline_parts is not None
         check_elementwise(
-            task.user_optimizer, params, owned, causes[0], is_stacked=is_stacked
+            task.user_optimizer, params, shards, causes[0], is_stacked=is_stacked
         )
 
 
 def _with_shapes(params: Any, tensors: Sequence[TensorSpec]) -> Any:
-    """Returns the parameters' tree, with the shapes of some tensors."""
+    """Returns a pytree like `params` whose leaves have the shapes of `tensors`."""
     leaves, tree = jax.tree.flatten(params)
-    return jax.tree.unflatten(
-        tree,
-        [
-            jax.ShapeDtypeStruct(tensor.shape, leaf.dtype)
-            for leaf, tensor in zip(leaves, tensors, strict=True)
-        ],
-    )
+    pairs = zip(tensors, leaves, strict=True)
+    shapes = [jax.ShapeDtypeStruct(tensor.shape, leaf.dtype) for tensor, leaf in pairs]
+    return jax.tree.unflatten(tree, shapes)
 
 
 def list_tensors(task: Task) -> tuple[TensorSpec, ...]:
-    """Returns the parameters of a task's model, in the tree's order."""
-    return _list_arrays(_param_shapes(task), task.dims)
+    """Returns unsharded specs of the model's parameters, in pytree leaf order."""
+    return _list_arrays(_trace_param_shapes(task), task.dims)
 
 
-def _param_shapes(task: Task) -> Any:
+def _trace_param_shapes(task: Task) -> Any:
+    """Returns the pytree of parameter shapes without allocating any array."""
     key = jax.eval_shape(lambda: jax.random.key(0))
     return jax.eval_shape(task.init, key)
 
 
-def _list_arrays(params: Any, dims: Any) -> tuple[TensorSpec, ...]:
-    named = jax.tree_util.tree_flatten_with_path(params)[0]
+def _list_arrays(tree: Any, dims: Any = None) -> tuple[TensorSpec, ...]:
+    """Flattens a pytree to specs. `dims` is an optional matching tree of dim names."""
+    leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
     dims_by_leaf = jax.tree.leaves(dims, is_leaf=lambda node: isinstance(node, tuple))
-    dims_by_leaf = dims_by_leaf if dims else [()] * len(named)
+    dims_by_leaf = dims_by_leaf if dims else [()] * len(leaves)
     return tuple(
         TensorSpec(
             jax.tree_util.keystr(path, simple=True, separator="/"),
             leaf.shape,
             str(leaf.dtype),
-            tuple(map(str, dim)),
+            tuple(map(str, names)),
         )
-        for (path, leaf), dim in zip(named, dims_by_leaf, strict=True)
+        for (path, leaf), names in zip(leaves, dims_by_leaf, strict=True)
     )

@@ -1,4 +1,12 @@
-"""Write equations: the step of this scheme in symbols."""
+"""Compiler pass that writes the training step as pseudocode for `diamondc explain`.
+
+The text is for display only. It follows the execution order of the step and uses `x`
+for the parameters, `g` for the gradient and `a` for the parameter EMA.
+
+Each *exchange* (a synchronization of replicas over one mesh axis) contributes the
+equations of its *rule*, such as local SGD, combined with the equations of its *mixer*,
+which computes the possibly compressed mean.
+"""
 
 import math
 from collections.abc import Iterator
@@ -17,15 +25,19 @@ from diamond.dsl.syntax.printer import format_term
 
 
 def write_equations(plan: Plan) -> Plan:
-    """Writes gradient, exchanges, optimizer and exchanges in the step's order."""
+    """Returns `plan` with `equations` filled in. Must run after `place_exchanges`."""
     exchanges = bind_exchanges(plan, MessageRecorder().wire)
-    terms = [axis.strategy for axis in plan.axes]
-    balance = sum(term.balance for term in terms if isinstance(term, vocabulary.Expert))
+    # Forward and backward pass.
+    strategies = [axis.strategy for axis in plan.axes]
+    balance = sum(
+        term.balance for term in strategies if isinstance(term, vocabulary.Expert)
+    )
     loss = f"the mean loss{f' + {balance:g} imbalance of experts' if balance else ''}"
-    lines = [f"g = gradient of {loss} at x over {_describe_share(plan)}"]
+    lines = [f"g = gradient of {loss} at x over {_describe_batch_shard(plan)}"]
     for axis in plan.axes:
         if isinstance(axis.strategy, vocabulary.Expert):
             lines += _describe_routing(plan, axis, axis.strategy)
+    # Gradient reduction: first within a replica, then between replicas.
     zero_axes = [a for a in plan.axes if isinstance(a.strategy, vocabulary.Zero)]
     compressed = make_compressed_reduce_scatter(plan.axes, plan.tensors)
     if compressed is not None:
@@ -38,6 +50,7 @@ def write_equations(plan: Plan) -> Plan:
     for bound in exchanges:
         if bound.exchange.subject == "gradients":
             lines += _write_exchange(bound)
+    # Optimizer update, followed by parameter synchronization.
     if plan.clip is not None:
         lines.append(f"g <- g min(1, {plan.clip:g}/|g|), |g| over all parameters")
     optimizer = format_term(plan.optimizer) if plan.optimizer else "your optimizer"
@@ -50,6 +63,7 @@ def write_equations(plan: Plan) -> Plan:
         for axis in zero_axes
         if is_gathered_after_update(axis)
     ]
+    # The remaining lines only affect evaluation.
     if plan.average_decay is not None:
         lines.append(
             f"a <- d a + (1 - d) x, d = min({plan.average_decay:g}, (1 + n)/(10 + n)) "
@@ -69,11 +83,12 @@ def write_equations(plan: Plan) -> Plan:
 def _describe_routing(
     plan: Plan, axis: MeshAxis, term: vocabulary.Expert
 ) -> Iterator[str]:
-    """Says which tokens are routed together, and how many an expert takes."""
+    """Yields lines on the routing group and expert capacity of an MoE layer."""
     microbatches = plan.accumulate * count_microbatches(plan.axes)
+    # Capacity applies to the tokens that one device processes in one microbatch.
     examples = plan.repeats * plan.batch // (plan.num_batch_shards * microbatches)
-    token_shares = math.prod(a.size for a in plan.axes if a.splits_tokens)
-    tokens = "T tokens" if token_shares == 1 else "the T tokens that a device has"
+    num_token_shards = math.prod(a.size for a in plan.axes if a.splits_tokens)
+    tokens = "T tokens" if num_token_shards == 1 else "the T tokens that a device has"
     yield (
         f"{tokens} of {examples} examples are routed together, each to {term.top_k} of "
         f"{term.experts} experts"
@@ -84,16 +99,16 @@ def _describe_routing(
         yield f"g <- mean over {axis.name} of g"
 
 
-def _describe_share(plan: Plan) -> str:
-    """Says which part of a batch one device computes with."""
+def _describe_batch_shard(plan: Plan) -> str:
+    """Describes one device's part of the batch, e.g. "64 of 256 examples"."""
     examples = plan.repeats * plan.batch // plan.num_batch_shards
     text = f"{examples} of {plan.batch} examples"
-    tokens = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
-    if tokens > 1:
-        text += f", 1/{tokens} of the tokens of each"
-    columns = find_features_axis(plan.axes)
-    if columns:
-        text += f", 1/{columns.size} of the columns of each"
+    num_token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
+    if num_token_shards > 1:
+        text += f", 1/{num_token_shards} of the tokens of each"
+    features_axis = find_features_axis(plan.axes)
+    if features_axis:
+        text += f", 1/{features_axis.size} of the columns of each"
     microbatches = plan.accumulate * count_microbatches(plan.axes)
     if microbatches > 1:
         text += f", in {microbatches} microbatches of {examples // microbatches}"
@@ -101,25 +116,27 @@ def _describe_share(plan: Plan) -> str:
 
 
 def _write_exchange(bound: BoundExchange) -> list[str]:
-    """Writes a rule's equations, with its mixer's in the place of `mean[...]`."""
+    """Returns a header with the timing of an exchange, then its indented equations."""
     exchange, agreement = bound.exchange, bound.exchange.agreement
-    when = "every step" if exchange.every == 1 else f"every {exchange.every} steps"
+    timing = "every step" if exchange.every == 1 else f"every {exchange.every} steps"
     if agreement.start:
-        when += f" from step {agreement.start}"
+        timing += f" from step {agreement.start}"
     if agreement.stop is not None:
-        when += f" until step {agreement.stop}"
-    lines = [f"{exchange.name}, {when}:"]
+        timing += f" until step {agreement.stop}"
+    lines = [f"{exchange.name}, {timing}:"]
     for equation in bound.rule.equations:
-        left, mean, right = equation.partition("mean[")
+        assignment, mean, remainder = equation.partition("mean[")
         if not mean:
             lines.append(f"  {equation}")
             continue
-        inner = right.removesuffix("]")
-        symbol = left.replace("<-", "").replace("=", "").strip()
-        argument = inner if len(inner) == 1 else f"({inner})"
+        # Expand `target <- mean[operand]` with the mixer's templates, in which `{x}` is
+        # the input and `{y}` the result. Compound operands need parentheses.
+        operand = remainder.removesuffix("]")
+        target = assignment.replace("<-", "").replace("=", "").strip()
+        argument = operand if len(operand) == 1 else f"({operand})"
         for line in bound.mixer.equations:
-            text = line.replace("{y} =", left.rstrip()).replace("{x}", argument)
-            lines.append("  " + text.replace("{y}", symbol))
+            text = line.replace("{y} =", assignment.rstrip()).replace("{x}", argument)
+            lines.append("  " + text.replace("{y}", target))
     changes = {"average": "its mean over", "reset": "begun afresh on"}
     if bound.rule.optimizer_state != "keep":
         change = changes[bound.rule.optimizer_state]

@@ -1,15 +1,15 @@
-"""The plan: the compiler's intermediate representation, whole.
+"""The plan, Diamond's intermediate representation of a training step.
 
-A plan says what one step of a scheme is: the mesh, the tensors, and the exchanges in
-the order in which they happen, with the messages that each one sends, the memory that
-a device needs and the equations. It prints to stable text and reads back
-(`text.py`). Passes fill it in, one after another.
+The passes in `compiler.passes` build a `Plan` from a scheme (the user's declaration),
+and `compiler.step` lowers the plan to JAX. Plans are immutable, contain no arrays, and
+round-trip through text (see `text.py`). The main nodes are:
 
-    plan       = axes tensors traffic agreements exchanges memory equations
-    traffic    = what the devices that share one copy send to compute with it
-    agreement  = how the copies over one axis agree, from one step to another
-    exchange   = an agreement as part of a step, with its route and its messages
-    message    = one collective of a device: kind, element type, elements
+    MeshAxis         an axis of the device mesh and its role
+    TensorSpec       the shape, dtype and sharding of a parameter
+    Agreement        the synchronization settings of one axis for a range of steps
+    Exchange         an agreement scheduled within the step, with its messages
+    StrategyTraffic  the collectives among the devices that share one replica
+    Message          a single collective: operation, dtype and element count
 """
 
 from diamond.compiler.plan.axes import LAYERS as LAYERS
@@ -22,7 +22,6 @@ from diamond.compiler.plan.exchanges import Agreement as Agreement
 from diamond.compiler.plan.exchanges import Exchange as Exchange
 from diamond.compiler.plan.exchanges import Route as Route
 from diamond.compiler.plan.exchanges import Subject as Subject
-from diamond.compiler.plan.exchanges import is_tight as is_tight
 from diamond.compiler.plan.messages import ITEM_BYTES as ITEM_BYTES
 from diamond.compiler.plan.messages import CollectiveKind as CollectiveKind
 from diamond.compiler.plan.messages import Message as Message

@@ -1,6 +1,12 @@
-"""The time line of an axis: its three schedules merged into agreements."""
+"""Flattens the schedules of a replica axis into a sequence of agreements.
 
-from collections.abc import Callable
+A `replicas` block has three clauses: centralization (the topology), consistency (the
+synchronization rule) and compression (the codec). Each clause can change during a run
+on an independent schedule, and some codecs add built-in warm-up stages.
+`merge_schedules` splits the run at every such change, so that later passes only see
+*agreements*: step ranges in which all three settings are constant.
+"""
+
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -9,19 +15,20 @@ from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import Phase, Replicas, phases_of
 from diamond.dsl.vocabulary.traits import exchanges_gradients
 
+# Fraction of values sent in each warm-up stage of Deep Gradient Compression (Lin et
+# al., 2018, arXiv:1712.01887).
 DGC_DENSITIES = (0.25, 0.0625, 0.015625, 0.00390625)
-
-Stages = list[tuple[Any, int | None]]
 
 
 class CodecPhase(NamedTuple):
-    """A codec at the steps `start <= step < stop`.
+    """A codec that is active for `start <= step < stop`.
 
     Attributes:
-        value: The codec.
-        start: First step.
-        stop: First step after the end, or None.
-        origin: Index of the phase of the schedule that it belongs to.
+        value: Codec configuration for these steps.
+        start: First step, inclusive.
+        stop: Last step, exclusive, or None for the rest of the run.
+        origin: Index of the phase in the user's schedule that this one was expanded
+            from. All warm-up stages of a codec have the same origin.
     """
 
     value: Any
@@ -31,15 +38,17 @@ class CodecPhase(NamedTuple):
 
 
 def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
-    """Merges the schedules of one axis's three choices into one time line.
+    """Merges the three clause schedules of a `replicas` block.
+
+    Returns:
+        Agreements in step order. They are contiguous, the first starts at step 0, and
+        the last is open-ended.
 
     Example:
-        >>> from diamond.dsl.vocabulary import Int8
-        >>> from diamond.dsl.vocabulary import NoCompression
-        >>> from diamond.dsl.vocabulary import Scheduled
+        >>> from diamond.dsl.vocabulary import Int8, NoCompression, Scheduled
         >>> codecs = Scheduled(((NoCompression(), 10), (Int8(), None)))
         >>> merged = merge_schedules(Replicas("host", compression=codecs))
-        >>> [(each.start, each.stop) for each in merged]
+        >>> [(agreement.start, agreement.stop) for agreement in merged]
         [(0, 10), (10, None)]
     """
     centralizations: tuple[Phase[Any], ...] = phases_of(block.centralization)
@@ -57,6 +66,8 @@ def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
         centralization = centralizations[_phase_at(centralizations, start)].value
         codec = codecs[_phase_at(codecs, start)]
         key = _codec_state_key(centralization, rule, codec)
+        # Codec state, such as the error-feedback residual, is reinitialized at a
+        # boundary unless the previous agreement's state is still meaningful.
         codec_index, codec_start = len(merged), start
         if key == last_key:
             codec_index, codec_start = merged[-1].codec_index, merged[-1].codec_start
@@ -79,7 +90,13 @@ def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
 
 
 def expand_codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
-    """Returns the phases of a compression clause, with its codecs' own warm-ups.
+    """Returns the phases of a compression clause with codec warm-ups made explicit.
+
+    For example, `powersgd(start = 100)` becomes 100 uncompressed steps followed by
+    PowerSGD. Stages of length zero are dropped.
+
+    Args:
+        compression: A single codec or a `Scheduled` sequence of codecs.
 
     Example:
         >>> [
@@ -90,10 +107,9 @@ def expand_codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
     """
     phases: list[CodecPhase] = []
     for origin, phase in enumerate(phases_of(compression)):
-        start, find_stages = phase.start, _WARM_UPS.get(type(phase.value))
-        stages = find_stages(phase.value) if find_stages else [(phase.value, None)]
-        for value, length in stages:
-            # A phase may end before its codec has warmed up.
+        start = phase.start
+        for value, length in _list_stages(phase.value):
+            # Truncate the stage if the user's phase ends during the warm-up.
             ends = [phase.stop, None if length is None else start + length]
             stop = min((end for end in ends if end is not None), default=None)
             if stop is None or stop > start:
@@ -102,47 +118,49 @@ def expand_codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
     return tuple(phases)
 
 
-def _powersgd(term: vocabulary.PowerSgd) -> Stages:
-    return [(vocabulary.NoCompression(), term.start), (replace(term, start=0), None)]
-
-
-def _onebit(term: vocabulary.OneBit) -> Stages:
-    return [(term, term.start), (replace(term, start=0), None)]
-
-
-def _dgc(term: vocabulary.Dgc) -> Stages:
-    stages: Stages = []
-    for index, density in enumerate(DGC_DENSITIES):
-        length = term.warmup * (index + 1) // 4 - term.warmup * index // 4
-        codec = replace(term, density=max(density, term.density), warmup=0)
-        stages.append((codec, length))
-    return [*stages, (replace(term, warmup=0), None)]
-
-
-_WARM_UPS: dict[type, Callable[[Any], Stages]] = {
-    vocabulary.PowerSgd: _powersgd,
-    vocabulary.OneBit: _onebit,
-    vocabulary.Dgc: _dgc,
-}
+def _list_stages(codec: Any) -> list[tuple[Any, int | None]]:
+    """Returns `(codec, num_steps)` per warm-up stage, then `(final codec, None)`."""
+    match codec:
+        case vocabulary.PowerSgd(start=start):
+            dense = vocabulary.NoCompression()
+            return [(dense, start), (replace(codec, start=0), None)]
+        case vocabulary.OneBit(start=start):
+            # Both stages are `OneBit`, so the momentum accumulated during the dense
+            # warm-up carries over (see `_codec_state_key`).
+            return [(codec, start), (replace(codec, start=0), None)]
+        case vocabulary.Dgc(warmup=warmup):
+            final = replace(codec, warmup=0)
+            stages = []
+            for index, density in enumerate(DGC_DENSITIES):
+                # Four nearly equal lengths that add up to exactly `warmup`.
+                length = warmup * (index + 1) // 4 - warmup * index // 4
+                stage = replace(final, density=max(density, codec.density))
+                stages.append((stage, length))
+            return [*stages, (final, None)]
+    return [(codec, None)]
 
 
 def _codec_state_key(
     centralization: Any, rule: Phase[Any], codec: CodecPhase
 ) -> tuple[Any, ...]:
-    """Returns what must stay the same for a codec to go on with its state.
+    """Returns a key that is equal for adjacent agreements that share codec state.
 
-    That is the phase of the schedule that the codec belongs to, and what it encodes.
-    Gradients are the same under every rule, while a displacement is measured from an
-    anchor of its rule. The route of the messages does not matter, as long as they form
-    the same mean.
+    The state stays valid while the same codec encodes the same quantity for the same
+    reduction. Gradients mean the same under every rule, whereas parameter deltas are
+    relative to a reference point that each rule phase resets. The all-reduce algorithm
+    (ring, tree) does not affect the mean and is not part of the key.
     """
     is_gradient = exchanges_gradients(centralization, rule.value)
-    kind = (getattr(centralization, name, None) for name in ("reduce", "weights"))
-    mean = type(centralization), *kind
-    values = None if is_gradient else rule.start
-    return values, mean, codec.origin, type(codec.value)
+    return (
+        codec.origin,
+        type(codec.value),
+        None if is_gradient else rule.start,
+        type(centralization),
+        getattr(centralization, "reduce", None),
+        getattr(centralization, "weights", None),
+    )
 
 
 def _phase_at(phases: tuple[Any, ...], step: int) -> int:
-    """Returns the index of the phase that holds at a step."""
+    """Returns the index of the phase that is active at `step`."""
     return max(index for index, phase in enumerate(phases) if phase.start <= step)

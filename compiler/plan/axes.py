@@ -1,4 +1,10 @@
-"""The axes of the mesh, and the tensors that are sharded over them."""
+"""Plan nodes for mesh axes and parameter tensors.
+
+*Axis* always refers to the device mesh and *dim* to a tensor. A mesh axis either holds
+replicas of the model or has a *strategy* (ZeRO, tensor, pipeline, ...) that splits one
+replica across its devices. A *member* is one index along an axis, together with all the
+devices of the inner axes at that index.
+"""
 
 import math
 from collections.abc import Mapping
@@ -6,26 +12,28 @@ from dataclasses import dataclass, replace
 
 from diamond.dsl import vocabulary
 
-# The logical name of a first dim that stacks layers.
+# Logical name of the leading dim of parameters that are stacked across layers.
 LAYERS = "layers"
 
 
 @dataclass(frozen=True, slots=True)
 class MeshAxis:
-    """An axis of the device mesh; a plan lists them from the outermost inwards.
+    """An axis of the device mesh and its role in training.
 
     Attributes:
-        name: The name in the scheme.
-        size: Devices along the axis.
-        is_loose: Whether the copies along the axis may differ between steps.
-        has_quorum: Whether members may bring their work to a later meeting.
-        bandwidth: Bits per second of a member's link, or None where not declared.
-        latency: Seconds of a message, or None where not declared.
-        strategy: How one copy of the model is sharded over the axis, or that its
-            members are an ensemble; None if they are replicas.
-        examples: The number of examples of each member, if members are sites with
-            examples of their own; else empty.
-        repeats: Members in a row that take the same examples: 1, except under `coded`.
+        name: Axis name, as declared by the user and passed to JAX collectives.
+        size: Number of members along the axis.
+        is_loose: Whether replicas may hold different parameters between steps, as in
+            local SGD or gossip.
+        bandwidth: Link speed per member in bits per second, or None if undeclared.
+        latency: Link latency per message in seconds, or None if undeclared.
+        strategy: Parallelism strategy over the axis, or None for plain replicas.
+        examples: Dataset size of each member if the data is partitioned over this axis,
+            otherwise empty.
+        repeats: Number of consecutive members that receive the same examples. Greater
+            than 1 only with gradient coding (`coded`).
+        has_quorum: Whether a sync round may proceed without late members, which then
+            contribute to a later round.
     """
 
     name: str
@@ -40,14 +48,17 @@ class MeshAxis:
 
     @property
     def holds_replicas(self) -> bool:
-        """Whether members have models of their own: replicas, or an ensemble."""
+        """Whether each member holds a full model, as a replica or in an ensemble."""
         return self.strategy is None or isinstance(self.strategy, vocabulary.Ensemble)
 
     @property
     def splits_batch(self) -> bool:
         """Whether the members along the axis get different examples."""
-        shared = isinstance(self.strategy, vocabulary.Zero | vocabulary.Expert)
-        return self.holds_replicas or shared
+        # ZeRO and expert parallelism shard the model but still split the batch.
+        is_data_parallel = isinstance(
+            self.strategy, vocabulary.Zero | vocabulary.Expert
+        )
+        return self.holds_replicas or is_data_parallel
 
     @property
     def splits_tokens(self) -> bool:
@@ -57,17 +68,18 @@ class MeshAxis:
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """A parameter of the model.
+    """Static description of a parameter or another array of the training state.
 
     Attributes:
-        path: Its keys, joined by `/`.
-        shape: Its shape, whole.
-        dtype: Its element type.
-        dims: A logical name for each dim, such as `("embed", "mlp")`, if known.
-        cuts: For each dim the mesh axes that it is sharded over, the outermost first;
-            empty if the tensor is whole. A device updates and exchanges one such shard.
-        needs_gradient: Whether the optimizer uses its gradient.
-        is_updated: Whether the optimizer may change it: its update is not always 0.
+        path: Pytree keys joined by `/`, e.g. `blocks/0/mlp/w`.
+        shape: Global (unsharded) shape.
+        dtype: NumPy dtype name, e.g. `float32`.
+        dims: Logical name of each dim, e.g. `("embed", "mlp")`. Empty if unknown.
+        cuts: For each dim, the mesh axes that shard it, outermost first, like a
+            `PartitionSpec`. Empty if unsharded. Each device updates and exchanges one
+            shard. The field name is fixed by the plan's text format.
+        needs_gradient: Whether the optimizer reads the gradient.
+        is_updated: False if the optimizer's update is identically zero.
     """
 
     path: str
@@ -80,27 +92,36 @@ class TensorSpec:
 
     @property
     def is_frozen(self) -> bool:
-        """Whether it never changes, and takes no part in what else is trained."""
+        """Whether the parameter is never updated and its gradient is never read."""
+        # The flags can differ: global-norm clipping reads the gradient even of a
+        # parameter whose update is zero.
         return not (self.needs_gradient or self.is_updated)
 
     @property
     def axes(self) -> tuple[str, ...]:
-        """The mesh axes that any dim is sharded over."""
+        """Names of all mesh axes that shard the tensor."""
         return tuple(axis for axes in self.cuts for axis in axes)
 
     @property
     def is_stacked(self) -> bool:
-        """Whether its first dim stacks the parameters of several layers."""
+        """Whether the leading dim indexes layers."""
         return self.dims[:1] == (LAYERS,)
 
     @property
     def elements(self) -> int:
-        """Number of elements."""
+        """Total number of elements across all shards."""
         return math.prod(self.shape)
 
 
 def local_tensor(tensor: TensorSpec, sizes: Mapping[str, int]) -> TensorSpec:
-    """Returns the spec of one device's shard of a tensor, as a whole tensor.
+    """Returns the spec of the shard that a single device holds.
+
+    Args:
+        tensor: Global spec. Each sharded dim must be divisible by its shard count.
+        sizes: Size of each mesh axis, by name.
+
+    Returns:
+        A spec with the per-device shape and no sharding.
 
     Example:
         >>> tensor = TensorSpec("w", (8, 6), "float32", cuts=((), ("chip",)))
@@ -109,6 +130,6 @@ def local_tensor(tensor: TensorSpec, sizes: Mapping[str, int]) -> TensorSpec:
     """
     if not tensor.cuts:
         return tensor
-    parts = [math.prod(sizes[axis] for axis in axes) for axes in tensor.cuts]
-    shape = tuple(size // num for size, num in zip(tensor.shape, parts, strict=True))
+    num_shards = [math.prod(sizes[axis] for axis in axes) for axes in tensor.cuts]
+    shape = tuple(size // n for size, n in zip(tensor.shape, num_shards, strict=True))
     return replace(tensor, shape=shape, cuts=())

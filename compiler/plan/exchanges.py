@@ -1,4 +1,13 @@
-"""Exchanges: what the copies over an axis agree on, and when and how it crosses."""
+"""Plan nodes that describe when and how replicas synchronize.
+
+An `Agreement` holds the user's synchronization settings for one mesh axis and one range
+of steps. The compiler passes turn it into one `Exchange` per model fragment, which adds
+the timing and the collectives. One execution of an exchange is a *round*.
+
+Rounds may cycle through several communication *patterns*, e.g. one per gossip partner.
+The pattern depends only on the step number, so the host selects a compiled program for
+each step and no collective has to run under `lax.cond`.
+"""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -6,35 +15,33 @@ from typing import Literal
 from diamond.compiler.plan.messages import Message
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import scheme as families
-from diamond.dsl.vocabulary.traits import is_loose
 
 Subject = Literal["gradients", "parameters"]
 Route = Literal["sum", "gather", "two_phase", "ring", "tree", "server", "neighbours"]
 
-# The pattern at which a mean that was formed earlier is applied; nothing is sent then.
-APPLY_PENDING = -1
-# The pattern of the steps between two exchanges at which copies correct their drift;
-# nothing is sent then either.
-CORRECT_DRIFT = -2
+# Real patterns are indices >= 0. The two negative pseudo-patterns mark steps at which
+# an exchange does local work but sends nothing.
+APPLY_PENDING = -1  # Apply the delayed result of an earlier round.
+CORRECT_DRIFT = -2  # Apply a drift correction, such as SCAFFOLD, between two rounds.
 
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """How the copies over an axis agree at the steps `start <= step < stop`.
+    """The synchronization settings of one axis for `start <= step < stop`.
 
     Attributes:
-        axis: The mesh axis.
-        start: First step.
-        stop: First step after the end, or None.
-        rule_index: Index of the consistency clause; agreements with the same clause
-            share the rule's state.
-        rule_start: First step of that clause.
-        codec_index: Index of the agreement, among those of this axis, in which the
-            codec's state began; agreements with the same index share the state.
+        axis: Name of the mesh axis.
+        start: First step, inclusive.
+        stop: Last step, exclusive, or None for the rest of the run.
+        rule_index: Index of the active phase of the consistency schedule. Agreements
+            with the same index share the rule's state.
+        rule_start: First step of that phase, from which sync periods are counted.
+        codec_index: Index, within this axis, of the agreement that initialized the
+            codec state. Agreements with the same index share that state.
         codec_start: First step of that agreement.
-        centralization: Who talks to whom.
-        consistency: What is exchanged, and when.
-        compression: In what form.
+        centralization: Topology, e.g. all-reduce, parameter server or gossip.
+        consistency: Synchronization rule, e.g. synchronous or local SGD.
+        compression: Codec applied to the communicated values.
     """
 
     axis: str
@@ -51,25 +58,25 @@ class Agreement:
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """An agreement as part of a step: what is exchanged when, and with which messages.
+    """A periodic synchronization of gradients or parameters over one mesh axis.
 
     Attributes:
-        name: Unique: `axis.subject`, with a number where there are several; the
-            compiled collectives carry it.
-        subject: What is exchanged.
-        every: Steps from one exchange to the next.
-        offset: Steps from the clause's start to its first exchange.
-        agreement: The agreement.
-        fragment: Number of the fragment of the model that it exchanges.
-        leaves: Indices of the tensors that it exchanges, in order.
-        delay: Steps from forming a mean to applying it.
-        cycle: The patterns of successive exchanges; after the last the first follows.
-        route: How the mean is formed: `sum` adds on the way, `gather` sends all to
-            all, `two_phase` averages chunks and gathers them, `ring` and `tree` add
-            hop by hop, `server` sends shards to their owners and back, `neighbours` is
-            a gossip.
-        reason: Why this route.
-        messages: The collectives of one exchange, on one device.
+        name: Unique label `axis.subject`, with a numeric suffix if needed. It is also
+            the named scope of the compiled collectives.
+        subject: Whether gradients or parameters are synchronized.
+        every: Number of steps between rounds.
+        offset: Number of steps from `agreement.rule_start` to the first round.
+        agreement: Settings and step range that the exchange implements.
+        fragment: Index of the model fragment, if layers sync in staggered groups.
+        leaves: Ascending indices into `Plan.tensors` of the synchronized tensors.
+        delay: Number of steps between computing a mean and applying it.
+        cycle: Pattern index of successive rounds, repeated cyclically.
+        route: Reduction algorithm. `sum` is a native all-reduce, `gather` sends every
+            payload to every member, `two_phase` averages chunks and then gathers them,
+            `ring` and `tree` add hop by hop, `server` sends shards to their owners and
+            back, and `neighbours` is gossip.
+        reason: Human-readable justification of `route`, for `diamondc explain`.
+        messages: Collectives of one device, for all patterns.
     """
 
     name: str
@@ -86,43 +93,44 @@ class Exchange:
     messages: tuple[Message, ...] = ()
 
     def pattern_at(self, step: int) -> int | None:
-        """Returns the pattern of the exchange at a step, counted from 0.
+        """Returns the action of the exchange at a zero-based step.
 
-        `APPLY_PENDING` if a mean that was formed earlier is applied, `CORRECT_DRIFT` if
-        copies
-        only correct their drift, and None if nothing happens.
+        Returns:
+            The pattern index if a round is due, `APPLY_PENDING` or `CORRECT_DRIFT` if
+            there is only local work, and None if the exchange is idle.
         """
         agreement = self.agreement
         if step < agreement.start:
             return None
         if agreement.stop is not None and step >= agreement.stop:
             return None
-        since = step - agreement.rule_start - self.offset
-        if since >= 0 and since % self.every == 0:
-            num_before = self._count_means(agreement.codec_start, step)
-            return self.cycle[num_before % len(self.cycle)]
-        if self.delay and since >= self.delay:
-            return APPLY_PENDING if (since - self.delay) % self.every == 0 else None
+        elapsed = step - agreement.rule_start - self.offset
+        if elapsed >= 0 and elapsed % self.every == 0:
+            # The cycle restarts with the codec state, not with each agreement.
+            round_index = self._count_rounds(agreement.codec_start, step)
+            return self.cycle[round_index % len(self.cycle)]
+        if self.delay and elapsed >= self.delay:
+            return APPLY_PENDING if (elapsed - self.delay) % self.every == 0 else None
         return CORRECT_DRIFT if self.corrects_drift else None
 
     @property
     def first_due(self) -> int | None:
-        """The first step at which a mean is formed, or None where there is none."""
+        """The step of the first round, or None if the agreement ends before it."""
         agreement = self.agreement
         first = agreement.rule_start + self.offset
-        # The period counts from the start of the rule, which other agreements share.
-        first += max(0, -(-(agreement.start - first) // self.every)) * self.every
+        # The rule may predate this agreement. Skip the rounds that already happened.
+        first += len(range(first, agreement.start, self.every)) * self.every
         is_over = agreement.stop is not None and first >= agreement.stop
         return None if is_over else first
 
     def due_steps(self, steps: int) -> range:
-        """The steps, of the first `steps` ones, at which a mean is formed."""
+        """Returns the steps at which a round is due in a run of length `steps`."""
         first, stop = self.first_due, self.agreement.stop
         stop = steps if stop is None else min(stop, steps)
         return range(stop if first is None else first, stop, self.every)
 
     def num_due(self, steps: int) -> int:
-        """How often a mean is formed in the first `steps` steps."""
+        """Returns the number of rounds in a run of length `steps`."""
         return len(self.due_steps(steps))
 
     @property
@@ -133,40 +141,35 @@ class Exchange:
 
     @property
     def corrects_drift(self) -> bool:
-        """Whether copies correct their drift at each step between two exchanges."""
+        """Whether replicas apply a drift correction at the steps between rounds."""
         rule = self.agreement.consistency
         return isinstance(rule, vocabulary.Local) and rule.correction is not None
 
     def messages_of(self, pattern: int) -> tuple[Message, ...]:
-        """Returns the messages of a pattern."""
+        """Returns the messages sent with `pattern`. Pseudo-patterns send none."""
         return tuple(message for message in self.messages if message.turn == pattern)
 
     def message_rates(self, steps: int) -> tuple[tuple[Message, float], ...]:
-        """Returns each message with how often a step sends it, over `steps` steps."""
-        agreement, length = self.agreement, len(self.cycle)
-        num_cycles, num_left = divmod(self.num_due(steps), length)
-        # The codec may have begun in an earlier agreement, in the middle of whose cycle
-        # this one goes on.
-        first = self._count_means(agreement.codec_start, agreement.start) % length
-        last_patterns = (self.cycle * 2)[first : first + num_left]
+        """Returns `(message, mean sends per step)` for a run of length `steps`."""
+        agreement, cycle_length = self.agreement, len(self.cycle)
+        num_cycles, remainder = divmod(self.num_due(steps), cycle_length)
+        # An agreement that inherits codec state resumes in the middle of the cycle.
+        # Doubling the cycle lets the slice wrap around.
+        first = (
+            self._count_rounds(agreement.codec_start, agreement.start) % cycle_length
+        )
+        partial_cycle = (self.cycle * 2)[first : first + remainder]
         counts = {
             pattern: num_cycles * self.cycle.count(pattern)
-            + last_patterns.count(pattern)
+            + partial_cycle.count(pattern)
             for pattern in set(self.cycle)
         }
         return tuple(
             (message, counts[message.turn] / steps) for message in self.messages
         )
 
-    def _count_means(self, start: int, stop: int) -> int:
-        """Counts the means that are formed at the steps `start <= step < stop`."""
+    def _count_rounds(self, start: int, stop: int) -> int:
+        """Counts the rounds due at `start <= step < stop`."""
         first = self.agreement.rule_start + self.offset
-        before_start, before_stop = (
-            -(-(step - first) // self.every) for step in (start, stop)
-        )
-        return before_stop - before_start
-
-
-def is_tight(agreement: Agreement) -> bool:
-    """Whether the copies are equal after each step under an agreement."""
-    return not is_loose(agreement.centralization, agreement.consistency)
+        # Each quotient is the index of the last round before that step.
+        return (stop - 1 - first) // self.every - (start - 1 - first) // self.every

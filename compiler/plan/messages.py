@@ -1,4 +1,10 @@
-"""Messages: the collectives of exchanges, and those of strategies of parallelism."""
+"""Plan nodes for individual collectives, and their cost model.
+
+A plan lists every collective of a training step as a `Message`. Messages that
+synchronize replicas belong to an `Exchange`. Messages within one replica, sent by a
+parallelism strategy such as ZeRO, belong to a `StrategyTraffic`. Both use HLO's names
+for operations and dtypes so that they can be compared with the compiled program.
+"""
 
 import functools
 from collections.abc import Sequence
@@ -8,30 +14,37 @@ from typing import Literal
 CollectiveKind = Literal[
     "all-reduce", "all-gather", "reduce-scatter", "all-to-all", "collective-permute"
 ]
+# `(source, destination)` ranks, like the `perm` argument of `jax.lax.ppermute`.
 Pairs = tuple[tuple[int, int], ...]
 
-ITEM_BYTES = {"f64": 8, "f32": 4, "s32": 4, "u32": 4, "u16": 2, "s16": 2} | {
-    "u8": 1,
-    "s8": 1,
+# Bytes per element, keyed by the dtype's name in HLO.
+ITEM_BYTES = {
+    **dict.fromkeys(("f64", "s64", "u64"), 8),
+    **dict.fromkeys(("f32", "s32", "u32"), 4),
+    **dict.fromkeys(("f16", "bf16", "s16", "u16"), 2),
+    **dict.fromkeys(("s8", "u8", "pred"), 1),
 }
-# Element types that only a caller's own model may have.
-ITEM_BYTES |= {"s64": 8, "u64": 8, "f16": 2, "bf16": 2, "pred": 1}
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One collective as a device sees it.
+    """One collective operation, from the point of view of a single device.
 
     Attributes:
-        kind: The collective's name in HLO.
-        dtype: The element type's name in HLO.
-        elements: Elements of the device's operand.
-        turn: Index of the exchange's communication pattern that sends the message.
-            The field name is part of the plan's text format.
-        pairs: Of a collective-permute, the ranks of senders and receivers, in order.
-        is_optimizer_state: Whether it averages the optimizer's state; it is left out at
-            steps where an outer axis resets that.
-        axis: The mesh axis that it crosses; empty: that of its exchange or traffic.
+        kind: HLO name of the collective.
+        dtype: HLO name of the element type, e.g. `f32`.
+        elements: Number of elements in the device's operand.
+        turn: Index of the exchange's communication pattern that sends the message. The
+            field name is fixed by the plan's text format.
+        pairs: Sorted `(source, destination)` ranks of a collective-permute.
+        is_optimizer_state: Whether the message averages optimizer state. It is skipped
+            at steps at which an outer axis resets that state.
+        axis: Mesh axis of the collective. Empty means the axis of the parent node.
+
+    Example:
+        >>> message = Message("all-reduce", "f32", elements=100)
+        >>> message.operand_bytes, message.wire_bytes(4), message.hops(4)
+        (400, 600.0, 6)
     """
 
     kind: CollectiveKind
@@ -48,22 +61,24 @@ class Message:
         return self.elements * ITEM_BYTES[self.dtype]
 
     def wire_bytes(self, size: int) -> float:
-        """Bytes that one member of a group of `size` sends, by the best algorithm.
+        """Returns the bytes that each of `size` devices sends.
 
-        An all-reduce sends `2 (N-1)/N`, an all-gather `N-1`, an all-to-all `(N-1)/N`
-        a reduce-scatter `(N-1)/N` too, and a collective-permute all of its operand.
+        Assumes bandwidth-optimal algorithms, such as the ring all-reduce of Patarasuk
+        and Yuan (2009).
         """
-        share = {
+        factors = {
+            # A reduce-scatter followed by an all-gather of the reduced chunks.
             "all-reduce": 2 * (size - 1) / size,
             "reduce-scatter": (size - 1) / size,
+            # The operand is one shard, and a ring forwards all shards but one.
             "all-gather": size - 1,
             "all-to-all": (size - 1) / size,
             "collective-permute": 1,
         }
-        return self.operand_bytes * share[self.kind]
+        return self.operand_bytes * factors[self.kind]
 
     def hops(self, size: int) -> int:
-        """Number of messages in sequence, in a ring of `size` members."""
+        """Returns the number of sequential transfers on a ring of `size` devices."""
         if self.kind == "collective-permute":
             return 1
         return (size - 1) * (2 if self.kind == "all-reduce" else 1)
@@ -71,15 +86,15 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class StrategyTraffic:
-    """The collectives by which devices compute with one copy, in every step.
+    """The collectives that a parallelism strategy issues in every step.
 
     Attributes:
-        name: `axis.strategy`; the compiled collectives carry it.
-        axis: The mesh axis; `a x b` where one sum goes over the devices of several.
-        messages: The collectives of one step, on one device.
-        stages: The stages of a pipeline whose devices send them; empty where all do.
-        by_partitioner: Whether XLA's partitioner chooses what is sent, which is known
-            after compiling only; then no messages are listed.
+        name: Named scope of the collectives, e.g. `host.zero`.
+        axis: Mesh axis name, or `a x b` for a reduction over several axes.
+        messages: Collectives of one device in one step.
+        stages: Pipeline stages that send these messages. Empty means all devices.
+        by_partitioner: Whether XLA's SPMD partitioner inserts the collectives. They are
+            then unknown until compilation, and `messages` is empty.
     """
 
     name: str
@@ -90,21 +105,22 @@ class StrategyTraffic:
 
     @property
     def axes(self) -> tuple[str, ...]:
-        """The mesh axes that the collectives cross."""
+        """The individual mesh axis names in `axis`."""
         return tuple(self.axis.split(" x "))
 
     @property
     def stage_suffix(self) -> str:
-        """The stages in words; "" if all devices send alike."""
+        """A label suffix such as " at stage 0, 1", or "" if all devices send."""
         return f" at stage {', '.join(map(str, self.stages))}" if self.stages else ""
 
 
 def select_busiest_traffic(
     traffic: Sequence[StrategyTraffic],
 ) -> tuple[StrategyTraffic, ...]:
-    """Returns the traffic of the stage that sends most over each axis.
+    """Selects the traffic of the busiest pipeline stage, separately for each axis.
 
-    Traffic that is the same at all stages is returned too.
+    Stages send different amounts, and cost estimates use the worst case by operand
+    bytes. Traffic that is common to all devices is always included.
     """
 
     def sent_bytes(axis: str, stage: int) -> int:

@@ -1,4 +1,12 @@
-"""The whole plan, and the sets of exchanges that happen in one step."""
+"""The root node of the intermediate representation, and queries on it.
+
+A `Plan` describes a training step without holding any arrays. The compiler lowers it to
+JAX, and `diamondc explain` derives communication and memory costs from it.
+
+An *exchange* is a periodic synchronization of replicas over one mesh axis, and its
+*pattern* selects the messages of a given round. Not every exchange is due at every
+step, so one plan may compile to several programs (see `distinct_due_exchanges`).
+"""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -13,16 +21,15 @@ from diamond.compiler.plan.messages import (
 )
 from diamond.dsl.vocabulary import Call
 
+# Names of the two `MemoryItem`s that are not persistent device state: the first is only
+# live during a step, and the second is offloaded to the host.
 TEMPORARIES = "activations and temporaries, an estimate"
 ON_HOST = "inputs of blocks, in host memory (a CPU's own)"
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryItem:
-    """Bytes that a device holds between steps.
-
-    `TEMPORARIES` are held within a step, and `ON_HOST` in the memory of the host.
-    """
+    """One labelled row of the per-device memory estimate."""
 
     name: str
     bytes: int
@@ -30,34 +37,40 @@ class MemoryItem:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A scheme as the compiler carries it out.
+    """A static description of a distributed training step.
 
     Attributes:
-        name: The scheme's name.
-        steps: Steps to train.
-        batch: Examples a step, over all members.
-        precision: `fp32`, `fp64`, or `bf16`, whose parameters are fp32.
-        accumulate: Microbatches that a device takes its share of the batch in.
-        remat: What the backward pass computes again, as in `Train`.
-        average_decay: The decay of the average of parameters, or None.
-        clip: The global norm to which gradients are clipped, or None.
-        optimizer: The scheme's optimizer; None where it is the caller's own.
-        batch_bytes: Bytes of one device's share of a batch.
-        flops: Floating-point operations of the loss and gradient of one share, where
-            they were counted; see `add_flops`.
-        axes: The mesh, outermost first.
-        tensors: The parameters, in the tree's order.
-        optimizer_tensors: The arrays of the optimizer's state, in the tree's order.
-        optimizer_bytes: Bytes of the optimizer's state on one device.
-        variables: What the model carries beside its parameters, such as batch
-            statistics; equally large on all devices.
-        traffic: What the strategies of parallelism send.
-        agreements: What replicas agree on over each axis, and when.
-        exchanges: In the order of the step: gradients from the innermost axis
-            outwards, then parameters from the innermost axis outwards.
-        memory: What a device holds.
-        equations: The step in symbols.
-        seed: Seed of all random numbers of the exchanges.
+        name: Name of the scheme (the user's declaration) that was compiled.
+        steps: Total number of training steps.
+        batch: Global batch size.
+        precision: `fp32`, `fp64` or `bf16`. With `bf16`, parameters stay in fp32.
+        optimizer: The declared optimizer, or None if the user passed an optax object.
+        accumulate: Number of gradient accumulation microbatches per step.
+        remat: Rematerialization policy, as in `Train.remat`.
+        clip: Maximum global gradient norm, or None for no clipping.
+        average_decay: Decay of the parameter EMA, or None if there is no EMA.
+        batch_bytes: Size of one device's batch shard.
+        flops: FLOPs of the forward and backward pass on one batch shard, or None until
+            they have been counted.
+        axes: Mesh axes, outermost first.
+        tensors: Parameters, in pytree leaf order.
+        optimizer_tensors: Arrays of one device's optimizer state, in leaf order.
+        optimizer_bytes: Size of one device's optimizer state.
+        variables: Non-trainable model state such as batch statistics, which has the
+            same size on every device.
+        traffic: Collectives issued by parallelism strategies within a replica.
+        agreements: Synchronization settings for each replica axis and step range.
+        exchanges: Exchanges in execution order: gradients, then parameters, each from
+            the innermost axis outwards.
+        memory: Per-device memory breakdown.
+        equations: Lines of pseudocode for the step.
+        seed: Seed for randomness in exchanges, such as stochastic rounding.
+
+    Example:
+        >>> axes = (MeshAxis("site", 2, is_loose=True), MeshAxis("host", 4))
+        >>> plan = Plan("tiny", steps=10, batch=64, precision="fp32", axes=axes)
+        >>> plan.num_devices, plan.loose_axes
+        (8, ('site',))
     """
 
     name: str
@@ -90,27 +103,27 @@ class Plan:
 
     @property
     def num_members(self) -> int:
-        """Number of copies of the model: replicas, and members of an ensemble."""
+        """Number of complete models, counting replicas and ensemble members."""
         return math.prod(axis.size for axis in self.axes if axis.holds_replicas)
 
     @property
     def num_batch_shards(self) -> int:
-        """Number of equal shares that a batch is cut into."""
+        """Number of equal shards that the global batch is split into."""
         return math.prod(axis.size for axis in self.axes if axis.splits_batch)
 
     @property
     def repeats(self) -> int:
-        """Number of members that compute each share: 1, except under `coded`."""
+        """Number of replicas that process each example: 1 without gradient coding."""
         return math.prod(axis.repeats for axis in self.axes)
 
     @property
     def shard_axes(self) -> tuple[str, ...]:
-        """Names of the axes that one copy is sharded over, outermost first."""
+        """Names of the axes that split a single replica, outermost first."""
         return tuple(axis.name for axis in self.axes if not axis.holds_replicas)
 
     @property
     def replica_axes(self) -> tuple[str, ...]:
-        """Names of the axes whose members have a copy each, outermost first."""
+        """Names of the axes with one complete model per index, outermost first."""
         return tuple(axis.name for axis in self.axes if axis.holds_replicas)
 
     @property
@@ -121,22 +134,22 @@ class Plan:
 
     @property
     def loose_axes(self) -> tuple[str, ...]:
-        """Names of the axes along which copies may differ, outermost first."""
+        """Names of the axes whose replicas may diverge, outermost first."""
         return tuple(axis.name for axis in self.axes if axis.is_loose)
 
     @property
     def num_parameters(self) -> int:
-        """Number of parameters of one copy."""
+        """Number of scalar parameters in one replica."""
         return sum(tensor.elements for tensor in self.tensors)
 
     def axis(self, name: str) -> MeshAxis:
-        """Returns an axis by its name."""
+        """Returns the mesh axis called `name`, which must exist."""
         return next(axis for axis in self.axes if axis.name == name)
 
     def wire_bytes(self) -> dict[str, float]:
-        """Returns the bytes that a device sends over each axis, mean a step.
+        """Returns the mean bytes per step that a device sends, by axis name.
 
-        Where members send unequal amounts, the most that one sends or receives.
+        If the load is uneven, the figure is the most that any device sends or receives.
         """
         total = {axis.name: 0.0 for axis in self.axes}
         for axis, message, rate in self._all_message_rates():
@@ -144,42 +157,48 @@ class Plan:
         return total
 
     def wire_seconds(self) -> dict[str, float]:
-        """Returns the time that each axis with a link is busy, mean a step.
+        """Returns the mean communication time per step, by axis name.
 
-        Bytes over bandwidth plus latency times hops: what the exchange costs where
-        nothing hides it.
+        The estimate assumes no overlap with computation. Axes without a declared
+        bandwidth are omitted.
         """
-        busy = {axis.name: 0.0 for axis in self.axes if axis.bandwidth}
+        seconds = {axis.name: 0.0 for axis in self.axes if axis.bandwidth}
         for axis, message, rate in self._all_message_rates():
             if axis.bandwidth:
-                busy[axis.name] += _seconds(axis, message) * rate
-        return busy
+                seconds[axis.name] += _transfer_seconds(axis, message) * rate
+        return seconds
 
     def exchange_seconds(self, exchange: Exchange) -> float | None:
-        """Returns the time that one exchange takes on its axis's link, mean a step.
+        """Returns the mean time per step that `exchange` occupies the link of its axis.
 
-        None where nothing is known of the link.
+        Returns None if the axis has no declared bandwidth.
         """
         axis = self.axis(exchange.agreement.axis)
         if not axis.bandwidth:
             return None
         rates = self._message_rates(self.exchanges.index(exchange))
         return sum(
-            _seconds(axis, message) * rate
+            _transfer_seconds(axis, message) * rate
             for message, rate in rates
+            # A message that names an axis uses a different link.
             if not message.axis
         )
 
     def messages_at(
         self, due: Mapping[str, int]
     ) -> Iterator[tuple[Exchange, tuple[Message, ...]]]:
-        """Yields what each exchange sends in a step.
+        """Yields every exchange with the messages that it sends in one step.
 
         Args:
-            due: The names of the exchanges that happen in it, with their patterns.
+            due: Pattern of each active exchange, by name. Other exchanges are yielded
+                with no messages.
         """
         for index, exchange in enumerate(self.exchanges):
+            # `APPLY_PENDING` is negative and has no messages, so it also serves as the
+            # default for idle exchanges.
             messages = exchange.messages_of(due.get(exchange.name, APPLY_PENDING))
+            # Averaging optimizer state is pointless if an outer axis resets that state
+            # later in the same step.
             outer = self.exchanges[index + 1 :]
             if any(
                 e.resets_optimizer and due.get(e.name, APPLY_PENDING) >= 0
@@ -189,10 +208,10 @@ class Plan:
             yield exchange, messages
 
     def _message_rates(self, index: int) -> Iterator[tuple[Message, float]]:
-        """Yields what an exchange sends, with how often a step does, on average."""
+        """Yields `(message, mean sends per step)` for `self.exchanges[index]`."""
         exchange = self.exchanges[index]
         due = exchange.due_steps(self.steps)
-        # At these steps `messages_at` leaves the optimizer's state out.
+        # Discount the rounds in which `messages_at` skips the optimizer state.
         resets = {
             step
             for other in self.exchanges[index + 1 :]
@@ -206,32 +225,34 @@ class Plan:
             yield message, rate
 
     def _all_message_rates(self) -> list[tuple[MeshAxis, Message, float]]:
-        """Returns all messages of the busiest devices, with axis and rate a step."""
-        of_strategies = [
+        """Lists `(axis, message, mean sends per step)` for the busiest devices."""
+        strategy_rates = [
             (self.axis(name), message, 1.0)
             for traffic in select_busiest_traffic(self.traffic)
             for name in traffic.axes
             for message in traffic.messages
         ]
-        return of_strategies + [
+        return strategy_rates + [
             (self.axis(message.axis or exchange.agreement.axis), message, rate)
             for index, exchange in enumerate(self.exchanges)
             for message, rate in self._message_rates(index)
         ]
 
 
-def _seconds(axis: MeshAxis, message: Message) -> float:
+def _transfer_seconds(axis: MeshAxis, message: Message) -> float:
+    """Estimates a message's duration as `bits / bandwidth + hops * latency`."""
     assert axis.bandwidth
-    moving = message.wire_bytes(axis.size) * 8 / axis.bandwidth
-    return moving + message.hops(axis.size) * (axis.latency or 0.0)
+    transmission = message.wire_bytes(axis.size) * 8 / axis.bandwidth
+    return transmission + message.hops(axis.size) * (axis.latency or 0.0)
 
 
+# The `(name, pattern)` of every exchange that is active at one step. It is hashable
+# because it keys the cache of compiled step functions.
 DueExchanges = frozenset[tuple[str, int]]
-"""The exchanges that happen at a step: name and pattern of each."""
 
 
 def due_exchanges(plan: Plan, step: int) -> DueExchanges:
-    """Returns names and patterns of the exchanges that happen at a step.
+    """Returns the `(name, pattern)` of every exchange that is active at `step`.
 
     Example:
         >>> due_exchanges(Plan("tiny", 10, 8, "fp32"), 0)
@@ -246,12 +267,15 @@ def due_exchanges(plan: Plan, step: int) -> DueExchanges:
 
 
 def distinct_due_exchanges(plan: Plan) -> tuple[DueExchanges, ...]:
-    """Returns the distinct sets of exchanges of all steps: each needs a program."""
+    """Returns the distinct `due_exchanges` of a run, one per program to compile."""
     return tuple(dict.fromkeys(due_exchanges(plan, step) for step in range(plan.steps)))
 
 
 def find_starting_exchanges(plan: Plan, step: int) -> frozenset[str]:
-    """Returns the exchanges whose agreements begin at a step other than the first."""
+    """Returns the names of the exchanges that a schedule switches to at `step`.
+
+    Step 0 is initialization rather than a switch, so its result is empty.
+    """
     if step == 0:
         return frozenset()
     return frozenset(

@@ -1,12 +1,13 @@
-"""The names that collectives carry from the plan into compiled programs.
+"""Named scopes that link compiled collectives back to the plan.
 
-diamond:NAME        the exchange or the strategy that a collective belongs to
-turns:A,BofN        it stands in a branch, which stage 0 of a pipeline takes in A of the
-                    N iterations of a loop, and stage 1 in B of them
+Collectives are traced under `jax.named_scope`, and the scope survives in jaxpr and HLO
+metadata. This lets the compiler attribute each collective to a node of the plan (its
+intermediate representation) and verify the predicted traffic. There are two forms:
 
-They are metadata, which JAX's compilation cache ignores: it would return a program with
-the names of another. So the module's own name, which the cache does compare, is made of
-the names of all its exchanges and strategies.
+    diamond:NAME    The collective belongs to the replica synchronization (exchange)
+                    or parallelism strategy called NAME.
+    turns:A,BofN    The collective is in a branch of an N-tick pipeline loop. Stage 0
+                    takes the branch A times, stage 1 takes it B times, and so on.
 """
 
 import hashlib
@@ -21,19 +22,19 @@ from diamond.dsl.vocabulary.tables import term_name
 
 SCOPE = "diamond:"
 F = TypeVar("F", bound=Callable[..., Any])
-_TURNS = "turns:"
-_MAX_LENGTH = 60
-_NAME = re.compile(SCOPE + r"([\w.]+)")
-_TAKEN = re.compile(_TURNS + r"([0-9,]+)of([0-9]+)")
+_BRANCH_PREFIX = "turns:"
+_MAX_READABLE_CHARS = 60
+_SCOPE_PATTERN = re.compile(SCOPE + r"([\w.]+)")
+_BRANCH_PATTERN = re.compile(_BRANCH_PREFIX + r"([0-9,]+)of([0-9]+)")
 
 
 def strategy_scope(axis: MeshAxis) -> str:
-    """Names what a strategy sends: `axis.strategy`."""
+    """Returns the name that labels a strategy's collectives, e.g. `host.zero`."""
     return f"{axis.name}.{term_name(axis.strategy)}"
 
 
-def parse_innermost_scope(text: str) -> str | None:
-    """Returns the innermost name in the metadata of an operation, if there is one.
+def parse_innermost_scope(name_stack: str) -> str | None:
+    """Returns the innermost `diamond:` scope in an op's name stack, or None.
 
     Example:
         >>> parse_innermost_scope(
@@ -41,57 +42,67 @@ def parse_innermost_scope(text: str) -> str | None:
         ... )
         'host.zero'
     """
-    names = _NAME.findall(text)
+    names = _SCOPE_PATTERN.findall(name_stack)
     return names[-1] if names else None
 
 
-def branch_scope(counts: Sequence[int], turns: int) -> str:
-    """Names a branch by how often each stage takes it.
+def branch_scope(counts: Sequence[int], num_ticks: int) -> str:
+    """Returns a scope that records how often each pipeline stage takes a branch.
 
     Args:
-        counts: For each stage, the iterations in which it takes the branch.
-        turns: Iterations of the loop.
+        counts: For each stage, the number of ticks at which it takes the branch.
+        num_ticks: Total number of iterations of the pipeline loop.
 
     Example:
         >>> parse_branch_fractions("jit(body)/" + branch_scope([4, 2], 8) + "/psum")
         (Fraction(1, 2), Fraction(1, 4))
     """
-    return f"{_TURNS}{','.join(map(str, counts))}of{turns}"
+    return f"{_BRANCH_PREFIX}{','.join(map(str, counts))}of{num_ticks}"
 
 
-def parse_branch_fractions(text: str) -> tuple[Fraction, ...]:
-    """Returns the share of a loop's iterations in which each stage runs an operation.
+def parse_branch_fractions(name_stack: str) -> tuple[Fraction, ...]:
+    """Returns, per pipeline stage, the fraction of ticks at which an op runs.
 
-    It is that of the innermost branch; empty outside of branches, where all devices run
-    it every time.
+    Decodes the innermost `branch_scope`. The result is empty outside of any branch,
+    meaning that every device runs the op at every tick.
     """
-    branches = _TAKEN.findall(text)
+    branches = _BRANCH_PATTERN.findall(name_stack)
     if not branches:
         return ()
-    counts, turns = branches[-1]
-    return tuple(Fraction(int(count), int(turns)) for count in counts.split(","))
+    counts, num_ticks = branches[-1]
+    # Exact fractions give whole counts when callers multiply by the trip count.
+    return tuple(Fraction(int(count), int(num_ticks)) for count in counts.split(","))
 
 
-def name_program(run: F, plan: Plan, due: DueExchanges) -> F:
-    """Renames a function after what it sends; its compiled module gets the same name.
+def name_program(step_fn: F, plan: Plan, due: DueExchanges) -> F:
+    """Names a step function, and hence its XLA module, after the scopes it contains.
+
+    JAX's compilation cache ignores metadata, so it could return an otherwise identical
+    executable with another program's scopes. The module name is part of the cache key
+    and prevents that.
 
     Args:
-        run: The function; it is changed, and returned.
-        plan: The plan.
-        due: The exchanges that it carries out, with their turns.
+        step_fn: Function about to be jitted. Its `__name__` is modified in place.
+        plan: Plan that the function implements.
+        due: `(name, pattern)` of the exchanges that the function runs.
+
+    Returns:
+        `step_fn` itself.
     """
     exchanges = [e.name for e in plan.exchanges if e.name in dict(due)]
-    run.__name__ = module_name([*exchanges, *(item.name for item in plan.traffic)])
-    return run
+    step_fn.__name__ = _make_module_name(
+        [*exchanges, *(item.name for item in plan.traffic)]
+    )
+    return step_fn
 
 
-def module_name(names: Sequence[str]) -> str:
-    """Returns an identifier for some names: the first ones, and a hash of all.
+def _make_module_name(names: Sequence[str]) -> str:
+    """Builds an identifier from a readable prefix of `names` and a hash of them all.
 
     Example:
-        >>> module_name(["chip.gradients", "host.zero"])
+        >>> _make_module_name(["chip.gradients", "host.zero"])
         'step_chip_gradients_host_zero_a52ba806'
     """
     text = " ".join(names)
     digest = hashlib.sha256(text.encode()).hexdigest()[:8]
-    return "_".join(["step", *re.findall(r"\w+", text[:_MAX_LENGTH]), digest])
+    return "_".join(["step", *re.findall(r"\w+", text[:_MAX_READABLE_CHARS]), digest])

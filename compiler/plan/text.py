@@ -1,12 +1,15 @@
-"""A plan as stable text, or as JSON, and back.
+"""Serializes plans, the compiler's intermediate representation, to text and JSON.
 
-A node is one line, `word field=value ...` with values in JSON, and the nodes that it
-holds stand indented below it:
+The text is printed by `diamondc compile` and compared in golden tests, so it must be
+deterministic. Each node is one line of the form `keyword field=value ...` with JSON
+values, and child nodes are indented by two spaces:
 
     plan name="tiny" steps=10 batch=8
       axis name="host" size=2 is_loose=false
       exchange name="host.gradients" subject="gradients" every=1 agreement=0
         message kind="all-reduce" dtype="f32" elements=10
+
+Both directions go through the plain dicts and lists of `plan_to_data`.
 """
 
 import dataclasses
@@ -18,8 +21,8 @@ from diamond.compiler.plan import Agreement, Exchange, Plan
 from diamond.dsl.emit import parse_term
 from diamond.dsl.syntax.printer import format_term
 
-# A field that holds several nodes -> the word that begins the line of each.
-_WORDS = {
+# Maps each field that holds child nodes to the keyword that starts a child's line.
+_KEYWORD_BY_FIELD = {
     "axes": "axis",
     "tensors": "tensor",
     "optimizer_tensors": "optimizer_tensor",
@@ -31,99 +34,112 @@ _WORDS = {
     "memory": "memory",
     "equations": "equation",
 }
-_FIELDS = {word: field for field, word in _WORDS.items()}
-# A word -> the fields of its node that hold others; they are empty if none follow.
-_NODE_FIELDS = {
-    "plan": [field for field in _WORDS if field != "messages"],
+_FIELD_BY_KEYWORD = {keyword: field for field, keyword in _KEYWORD_BY_FIELD.items()}
+# An empty child list leaves no trace in the text, so the parser creates these up front.
+_CHILD_FIELDS = {
+    "plan": [field for field in _KEYWORD_BY_FIELD if field != "messages"],
     "traffic": ["messages"],
     "exchange": ["messages"],
 }
-_TERMS = ("centralization", "consistency", "compression", "strategy", "optimizer")
+# Fields that are serialized in Diamond source syntax, e.g. "local(every = 8)".
+_TERM_FIELDS = ("centralization", "consistency", "compression", "strategy", "optimizer")
 
 
 def format_plan(plan: Plan) -> str:
-    """Returns a plan's text; equal plans have equal texts.
+    """Formats a plan as text. Equal plans give identical text.
 
     Example:
         >>> print(format_plan(Plan("tiny", 10, 8, "fp32")))
         plan name="tiny" steps=10 batch=8 precision="fp32" ...
     """
-    return "\n".join(_lines("plan", plan_to_data(plan), 0)) + "\n"
+    return "\n".join(_format_node("plan", plan_to_data(plan), 0)) + "\n"
 
 
 def parse_plan(text: str) -> Plan:
-    """Reads a plan back from its text.
+    """Parses the output of `format_plan`.
 
     Raises:
-        ValueError: If the text is not a plan's, with the number of the line.
+        ValueError: If the text is malformed. Syntax errors include the line number.
+
+    Example:
+        >>> plan = Plan("tiny", 10, 8, "fp32")
+        >>> parse_plan(format_plan(plan)) == plan
+        True
     """
     root: dict[str, Any] = {}
-    stack: list[tuple[int, dict[str, Any]]] = []
-    for number, line in enumerate(text.splitlines(), start=1):
+    stack: list[dict[str, Any]] = []
+    for line_number, line in enumerate(text.splitlines(), start=1):
         if not line.strip():
             continue
         depth = (len(line) - len(line.lstrip())) // 2
-        word, data = _read_line(line.strip(), number)
+        keyword, data = _parse_line(line.strip(), line_number)
+        # Keep only the ancestors of this line, leaving its parent on top.
         del stack[depth:]
-        if not stack and word == "plan":
+        if not stack and keyword == "plan":
             root = data
-        elif len(stack) == depth > 0 and word in _FIELDS:
-            item = data["text"] if word == "equation" else data
-            stack[-1][1][_FIELDS[word]].append(item)
+        elif len(stack) == depth > 0 and keyword in _FIELD_BY_KEYWORD:
+            item = data["text"] if keyword == "equation" else data
+            stack[-1][_FIELD_BY_KEYWORD[keyword]].append(item)
         else:
-            raise ValueError(f"line {number}: `{word}` cannot stand here")
-        stack.append((depth, data))
+            raise ValueError(f"line {line_number}: `{keyword}` cannot stand here")
+        stack.append(data)
     return plan_from_data(root)
 
 
-def _lines(word: str, data: dict[str, Any], depth: int) -> list[str]:
-    scalars = {name: item for name, item in data.items() if name not in _WORDS}
+def _format_node(keyword: str, data: dict[str, Any], depth: int) -> list[str]:
+    """Returns the line of a node followed by the lines of its descendants."""
+    scalars = {
+        name: item for name, item in data.items() if name not in _KEYWORD_BY_FIELD
+    }
     fields = [f"{name}={json.dumps(item)}" for name, item in scalars.items()]
-    lines = ["  " * depth + " ".join([word, *fields])]
-    for name in (name for name in data if name in _WORDS):
+    lines = ["  " * depth + " ".join([keyword, *fields])]
+    for name in (name for name in data if name in _KEYWORD_BY_FIELD):
         for item in data[name]:
+            # Equations are bare strings and need a field name to fit the line format.
             node = item if isinstance(item, dict) else {"text": item}
-            lines += _lines(_WORDS[name], node, depth + 1)
+            lines += _format_node(_KEYWORD_BY_FIELD[name], node, depth + 1)
     return lines
 
 
-def _read_line(line: str, number: int) -> tuple[str, dict[str, Any]]:
-    word, _, fields = line.partition(" ")
-    data: dict[str, Any] = {field: [] for field in _NODE_FIELDS.get(word, ())}
+def _parse_line(line: str, line_number: int) -> tuple[str, dict[str, Any]]:
+    """Splits an unindented line into its keyword and its decoded fields."""
+    keyword, _, fields = line.partition(" ")
+    data: dict[str, Any] = {field: [] for field in _CHILD_FIELDS.get(keyword, ())}
     decoder = json.JSONDecoder()
     while fields:
         name, _, fields = fields.partition("=")
         try:
+            # Values may contain spaces, so the JSON decoder has to find their end.
             data[name], end = decoder.raw_decode(fields)
         except json.JSONDecodeError as error:
-            raise ValueError(f"line {number}: `{name}` has no value") from error
+            raise ValueError(f"line {line_number}: `{name}` has no value") from error
         fields = fields[end:].lstrip()
-    return word, data
+    return keyword, data
 
 
 def plan_to_data(plan: Plan) -> dict[str, Any]:
-    """Returns a plan as dicts, lists and scalars, ready for `json.dumps`.
+    """Converts a plan to dicts, lists and scalars that `json.dumps` accepts.
 
-    Terms of the language are record as the language writes them; an exchange names
-    its agreement by its index.
+    To avoid repetition, an exchange refers to its agreement (its synchronization
+    settings) by index into `plan.agreements`.
     """
-    data = _to_data(plan)
+    data: dict[str, Any] = _to_data(plan)
     for exchange, record in zip(plan.exchanges, data["exchanges"], strict=True):
         record["agreement"] = plan.agreements.index(exchange.agreement)
-    return typing.cast(dict[str, Any], data)
+    return data
 
 
 def plan_from_data(data: dict[str, Any]) -> Plan:
-    """Reads a plan back from `plan_to_data`'s data.
+    """Reconstructs a plan from the output of `plan_to_data`.
 
     Raises:
-        ValueError: If a field is missing, unknown or of the wrong kind.
+        ValueError: If a field is missing, unknown or has the wrong structure.
     """
     try:
-        agreements = tuple(_make_node(Agreement, each) for each in data["agreements"])
+        agreements = tuple(_make_node(Agreement, node) for node in data["agreements"])
         exchanges = tuple(
-            _make_node(Exchange, {**each, "agreement": agreements[each["agreement"]]})
-            for each in data["exchanges"]
+            _make_node(Exchange, {**node, "agreement": agreements[node["agreement"]]})
+            for node in data["exchanges"]
         )
         nodes = {"agreements": agreements, "exchanges": exchanges}
         return typing.cast(Plan, _make_node(Plan, {**data, **nodes}))
@@ -132,33 +148,38 @@ def plan_from_data(data: dict[str, Any]) -> Plan:
 
 
 def _to_data(value: Any) -> Any:
+    """Recursively converts dataclasses to dicts and tuples to lists."""
     if isinstance(value, tuple):
         return [_to_data(item) for item in value]
     if not dataclasses.is_dataclass(value):
         return value
     fields = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
     return {
-        name: format_term(item) if name in _TERMS and item else _to_data(item)
+        name: format_term(item) if name in _TERM_FIELDS and item else _to_data(item)
         for name, item in fields.items()
     }
 
 
-def _make_node(kind: type, data: dict[str, Any]) -> Any:
-    hints = typing.get_type_hints(kind)
+def _make_node(cls: type, data: dict[str, Any]) -> Any:
+    """Instantiates the dataclass `cls`, decoding each field by its type hint."""
+    hints = typing.get_type_hints(cls)
     unknown = set(data) - set(hints)
     if unknown:
-        raise ValueError(f"{kind.__name__} has no field {sorted(unknown)[0]}")
-    return kind(**{name: _read_value(name, hints[name], v) for name, v in data.items()})
+        raise ValueError(f"{cls.__name__} has no field {sorted(unknown)[0]}")
+    return cls(
+        **{name: _decode_field(name, hints[name], v) for name, v in data.items()}
+    )
 
 
-def _read_value(name: str, hint: Any, value: Any) -> Any:
-    if name in _TERMS:
+def _decode_field(name: str, hint: Any, value: Any) -> Any:
+    """Inverts `_to_data` for the field `name`, which is annotated as `hint`."""
+    if name in _TERM_FIELDS:
         return value and parse_term(name, value)
     if typing.get_origin(hint) is not tuple:
         return value
-    kind: Any = typing.get_args(hint)[0]
+    item_cls: Any = typing.get_args(hint)[0]
     items = (tuple(item) if isinstance(item, list) else item for item in value)
-    # Items of nodes are dicts, but agreements and exchanges are nodes already.
+    # Agreements and exchanges arrive already decoded from `plan_from_data`.
     return tuple(
-        _make_node(kind, item) if isinstance(item, dict) else item for item in items
+        _make_node(item_cls, item) if isinstance(item, dict) else item for item in items
     )

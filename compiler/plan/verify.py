@@ -1,86 +1,68 @@
-"""The verifier: invariants of every plan, checked after each pass."""
+"""Checks the structural invariants of a plan, the compiler's IR.
+
+`run_passes` calls `verify` after every pass, so a compiler bug is reported at the pass
+that introduced it. User errors are rejected earlier, by `dsl.legality`.
+
+Most invariants concern *agreements* (the synchronization settings of a mesh axis for a
+range of steps) and the *exchanges* that implement them within a training step.
+"""
 
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.text import format_plan
 
 
 class PlanError(Exception):
-    """A pass made an invalid plan: an error of the compiler, not of the scheme."""
+    """A pass produced an invalid plan. This indicates a compiler bug."""
 
 
 def verify(plan: Plan, *, after: str) -> None:
-    """Checks a plan.
+    """Raises an error if `plan` breaks an invariant.
 
     Args:
-        plan: The plan.
-        after: Name of the pass that made it.
+        plan: A complete or partially built plan.
+        after: Name of the pass that produced the plan, for the error message.
 
     Raises:
-        PlanError: With what is wrong and the plan's text.
+        PlanError: With the first violation and a dump of the plan.
+
+    Example:
+        >>> verify(Plan("tiny", steps=10, batch=8, precision="fp32"), after="begin")
     """
-    problem = next(filter(None, (check(plan) for check in _CHECKS)), None)
+    problem = _find_violation(plan)
     if problem:
         raise PlanError(f"after {after}: {problem}\n\n{format_plan(plan)}")
 
 
-def _axes_are_distinct(plan: Plan) -> str | None:
-    names = [axis.name for axis in plan.axes]
-    return None if len(set(names)) == len(names) else f"axes repeat in {names}"
+def _find_violation(plan: Plan) -> str | None:
+    """Describes the first broken invariant, or returns None if the plan is valid."""
+    axes = [axis.name for axis in plan.axes]
+    if len(set(axes)) < len(axes):
+        return f"duplicate axes in {axes}"
+    if plan.batch % plan.num_batch_shards:
+        return f"batch size {plan.batch} is not divisible by {plan.num_batch_shards}"
 
-
-def _agreements_name_axes(plan: Plan) -> str | None:
-    names = {axis.name for axis in plan.axes}
-    unknown = [
-        agreement.axis for agreement in plan.agreements if agreement.axis not in names
-    ]
-    return f"agreements over unknown axes {unknown}" if unknown else None
-
-
-def _agreements_tile_time(plan: Plan) -> str | None:
-    for axis in {agreement.axis for agreement in plan.agreements}:
-        agreements = [
-            agreement for agreement in plan.agreements if agreement.axis == axis
-        ]
+    for axis in dict.fromkeys(agreement.axis for agreement in plan.agreements):
+        if axis not in axes:
+            return f"agreement over unknown axis {axis}"
+        # The step ranges must tile the run: the first starts at 0, each later one
+        # starts where its predecessor stops, and the last is open-ended.
+        agreements = [a for a in plan.agreements if a.axis == axis]
         stops = [0, *(agreement.stop for agreement in agreements)]
         starts = [*(agreement.start for agreement in agreements), None]
         if stops != starts:
-            return f"agreements over {axis} leave steps out: {starts} against {stops}"
-    return None
+            return f"agreements over {axis} are not contiguous: {starts} vs. {stops}"
 
-
-def _batch_divides(plan: Plan) -> str | None:
-    if plan.batch % plan.num_batch_shards:
-        return (
-            f"a batch of {plan.batch} does not divide by {plan.num_batch_shards} shares"
-        )
-    return None
-
-
-def _exchanges_carry_agreements(plan: Plan) -> str | None:
-    if not plan.exchanges:
+    if not plan.exchanges:  # The plan has none until `place_exchanges` has run.
         return None
-    known = {(e.agreement.axis, e.agreement.start) for e in plan.exchanges}
-    missing = [a for a in plan.agreements if (a.axis, a.start) not in known]
-    return f"no exchange carries {missing}" if missing else None
-
-
-def _exchanges_are_ordered(plan: Plan) -> str | None:
-    depth = {axis.name: index for index, axis in enumerate(plan.axes)}
-    keys = [(e.subject, -depth[e.agreement.axis]) for e in plan.exchanges]
-    return None if keys == sorted(keys) else "exchanges are not inside out"
-
-
-def _names_are_unique(plan: Plan) -> str | None:
-    names = [each.name for each in plan.exchanges]
-    return None if len(set(names)) == len(names) else f"names repeat in {names}"
-
-
-_CHECKS = (
-    _axes_are_distinct,
-    _agreements_name_axes,
-    _agreements_tile_time,
-    _batch_divides,
-    _exchanges_carry_agreements,
-    _exchanges_are_ordered,
-    _names_are_unique,
-)
+    covered = {(e.agreement.axis, e.agreement.start) for e in plan.exchanges}
+    if missing := [a for a in plan.agreements if (a.axis, a.start) not in covered]:
+        return f"no exchange implements {missing}"
+    # "gradients" sorts before "parameters", which is also the execution order.
+    keys = [(e.subject, -axes.index(e.agreement.axis)) for e in plan.exchanges]
+    if keys != sorted(keys):
+        return "exchanges are not ordered from the innermost axis outwards"
+    # Compiled collectives are matched to their exchange by name.
+    names = [exchange.name for exchange in plan.exchanges]
+    if len(set(names)) < len(names):
+        return f"duplicate exchange names in {names}"
+    return None
