@@ -1,4 +1,4 @@
-"""Legality: rules about which clauses can be combined, for text and Python."""
+"""Semantic checks on a scheme, whether parsed from text or built in Python."""
 
 from diamond.dsl.legality.finding import Finding as Finding
 from diamond.dsl.legality.finding import LegalityError as LegalityError

@@ -1,12 +1,21 @@
-"""Rules about centralization: supported consistency rules and axis sizes."""
+"""Legality rules for the communication topology of a replica axis.
+
+The `centralization` clause of a scheme selects all-reduce, a parameter server or
+gossip. Each topology supports only some consistency rules (`synchronous`, `local`, ...)
+and some numbers of *members*, the replicas along the axis.
+
+The checks are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
+violation. Clauses can change during a run, so checks iterate over *segments*: step
+ranges in which the relevant clauses are constant.
+"""
 
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.legality.phases import SYNC_CLAUSES
 from diamond.dsl.legality.timeline import (
+    SYNC_CLAUSES,
     iter_phases,
     iter_segments,
     overlapping_segments,
@@ -26,8 +35,8 @@ from diamond.dsl.vocabulary.traits import (
     is_power_of_two,
 )
 
-# Arguments of `local` that need the mean of all copies, which gossip does not compute:
-# with gossip, they must have these values.
+# Values that the arguments of `local` must have under gossip. Any other value requires
+# the global mean, which gossip never computes.
 GOSSIP_LOCAL_ARGUMENTS = {
     "outer": Average(),
     "state": "keep",
@@ -40,12 +49,12 @@ GOSSIP_LOCAL_ARGUMENTS = {
 
 
 class Support(NamedTuple):
-    """The rules or codecs that a centralization works with.
+    """A topology's restriction on the consistency rules or codecs that it accepts.
 
     Attributes:
-        terms: Their types.
-        choice: The centralization, or its argument that excludes the others.
-        reason: The reason.
+        terms: Classes of the accepted rules or codecs.
+        choice: Source text of the restricting setting, e.g. `reduce = adasum`.
+        reason: Explanation of the restriction, for the error message.
     """
 
     terms: Terms
@@ -54,29 +63,30 @@ class Support(NamedTuple):
 
 
 def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a centralization supports its axis's consistency rule."""
+    """Rejects consistency rules, or arguments of `local`, that a topology lacks."""
     for segment in iter_segments(scheme, *SYNC_CLAUSES):
-        center, rule = segment.phases
-        support = _find_supported_rules(center.term)
+        topology, rule = segment.phases
+        support = _find_supported_rules(topology.term)
         if isinstance(rule.term, Auto) or support is None:
             continue
-        path = center.path
-        if isinstance(center.term, AllReduce):
+        path = topology.path
+        if isinstance(topology.term, AllReduce):
+            # Plain all-reduce supports every rule, so point at the argument.
             path = (*path, "reduce")
         if not isinstance(rule.term, support.terms):
-            word = term_name(rule.term)
+            rule_name = term_name(rule.term)
             yield Finding(
                 "D054",
-                f"`{word}` over `{rule.axis}` cannot be combined with "
+                f"`{rule_name}` over `{rule.axis}` cannot be combined with "
                 f"`{support.choice}`: {support.reason}",
                 rule.path,
                 expected=join_words(
                     row.name for row in CONSISTENCY if row.term in support.terms
                 ),
-                help=f"change one of the two: `allreduce` supports `{word}`",
+                help=f"change one of the two: `allreduce` supports `{rule_name}`",
                 labels=((path, f"`{support.choice}` here"),),
             )
-        elif isinstance(center.term, Gossip) and isinstance(rule.term, Local):
+        elif isinstance(topology.term, Gossip) and isinstance(rule.term, Local):
             for argument, value in GOSSIP_LOCAL_ARGUMENTS.items():
                 if getattr(rule.term, argument) != value:
                     yield Finding(
@@ -91,9 +101,9 @@ def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
                     )
 
 
-def _find_supported_rules(center: object) -> Support | None:
-    """Returns the rules that a centralization supports; None if it supports all."""
-    match center:
+def _find_supported_rules(topology: object) -> Support | None:
+    """Returns a topology's restriction on rules, or None if it accepts them all."""
+    match topology:
         case ParameterServer():
             return Support(
                 SERVER_RULES,
@@ -102,11 +112,8 @@ def _find_supported_rules(center: object) -> Support | None:
                 "model",
             )
         case Gossip():
-            return Support(
-                GOSSIP_RULES,
-                "gossip",
-                "neighbours average parameters, not gradients",
-            )
+            reason = "neighbours average parameters, not gradients"
+            return Support(GOSSIP_RULES, "gossip", reason)
         case AllReduce(reduce="adasum"):
             return Support(
                 ADASUM_RULES,
@@ -115,62 +122,57 @@ def _find_supported_rules(center: object) -> Support | None:
                 "exchange",
             )
         case AllReduce(reduce="majority"):
-            return Support(
-                MAJORITY_RULES,
-                "reduce = majority",
-                "members vote on the gradients of one step",
-            )
+            reason = "members vote on the gradients of one step"
+            return Support(MAJORITY_RULES, "reduce = majority", reason)
     return None
 
 
-POWER = "a power of two"
-# Values of arguments that only support some numbers of members: the argument, its
-# value, the numbers and the reason.
-SIZES = (
-    (
-        "reduce",
-        "adasum",
-        POWER,
+POWER_OF_TWO, EVEN = "a power of two", "an even number"
+# Maps `(argument, value)` to the axis sizes that it requires, and the reason.
+SIZE_CONSTRAINTS = {
+    ("reduce", "adasum"): (
+        POWER_OF_TWO,
         "adasum combines members in pairs, then pairs of pairs",
     ),
-    ("algorithm", "tree", POWER, "the distance between partners doubles at each level"),
-    ("topology", "hypercube", POWER, "each member has one neighbour per dimension"),
-    (
-        "topology",
-        "pairs",
-        "an even number",
-        "every member needs a partner in each round",
+    ("algorithm", "tree"): (
+        POWER_OF_TWO,
+        "the distance between partners doubles at each level",
     ),
-)
+    ("topology", "hypercube"): (
+        POWER_OF_TWO,
+        "each member has one neighbour per dimension",
+    ),
+    ("topology", "pairs"): (EVEN, "every member needs a partner in each round"),
+}
 
 
 def check_member_counts(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a centralization works for its number of members."""
+    """Checks the axis size against pairing patterns and server shard/backup counts."""
     sizes = {axis.name: axis.size for axis in scheme.mesh}
     for phase, term in iter_phases(scheme, AllReduce, Gossip, ParameterServer):
         axis, size = phase.axis, sizes[phase.axis]
-        members = ((("mesh", axis), f"{size} members"),)
-        for name, value, sizes_that_fit, reason in SIZES:
-            needs_power = sizes_that_fit == POWER
-            # One member, a power of two, needs no partner.
+        labels = ((("mesh", axis), f"{size} members"),)
+        for (name, value), (requirement, reason) in SIZE_CONSTRAINTS.items():
+            needs_power = requirement == POWER_OF_TWO
+            # Size 1 passes both constraints, because a lone member needs no partner.
             fits = is_power_of_two(size) or (not needs_power and size % 2 == 0)
             if getattr(term, name, None) == value and not fits:
-                next_fit = 1 << size.bit_length() if needs_power else size + 1
+                next_size = 1 << size.bit_length() if needs_power else size + 1
                 yield Finding(
                     "D057",
                     f"`{name} = {value}` over `{axis}` does not work for {size} "
                     f"members: {reason}",
                     (*phase.path, name),
-                    expected=f"{sizes_that_fit}, such as {next_fit} members",
+                    expected=f"{requirement}, such as {next_size} members",
                     help=f"change the size of `{axis}`, or use another `{name}`",
-                    labels=members,
+                    labels=labels,
                 )
         if isinstance(term, ParameterServer):
-            shards = "a member owns at most one shard"
-            backup = "at least one member must be on time"
+            shards_reason = "a member owns at most one shard"
+            backup_reason = "at least one member must be on time"
             for name, count, limit, reason in (
-                ("shards", term.shards or 1, size, shards),
-                ("backup", term.backup, size - 1, backup),
+                ("shards", term.shards or 1, size, shards_reason),
+                ("backup", term.backup, size - 1, backup_reason),
             ):
                 if count > limit:
                     yield Finding(
@@ -180,23 +182,26 @@ def check_member_counts(scheme: Scheme) -> Iterator[Finding]:
                         (*phase.path, name),
                         expected=f"at most {limit}",
                         help=reason,
-                        labels=members,
+                        labels=labels,
                     )
 
 
 def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that no axis outside a parameter server exchanges gradients."""
+    """Rejects gradient averaging on an axis outside a parameter server.
+
+    Gradients are reduced from the innermost axis outwards, and the server consumes them
+    in its optimizer update before an outer axis could average them.
+    """
     for outer, inner in overlapping_segments(scheme, *SYNC_CLAUSES):
-        server = inner.phases[0]
-        if exchanges_gradients(*outer.terms) and isinstance(
-            server.term, ParameterServer
-        ):
+        server, _ = inner.phases
+        has_server = isinstance(server.term, ParameterServer)
+        if has_server and exchanges_gradients(*outer.terms):
             yield Finding(
                 "D081",
                 f"`{outer.axis}` exchanges gradients, but the inner axis "
                 f"`{inner.axis}` has a parameter server, which applies them "
                 "immediately",
-                outer.phases[1].path,
+                outer.rule.path,
                 expected=f"`{outer.axis}` to exchange parameters, as `local` does",
                 help="swap the two axes in `mesh`, or use `allreduce` inside",
                 labels=((server.path, f"`{server.axis}` has a server here"),),

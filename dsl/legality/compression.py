@@ -1,4 +1,13 @@
-"""Rules about codecs: what each can be combined with."""
+"""Legality rules for gradient and parameter compression.
+
+A *codec* such as `int8` or `topk` compresses the values that replicas exchange, or the
+gradients that ZeRO reduce-scatters. Compatibility mostly follows from two traits:
+*blockwise* codecs encode each block of values independently, and *additive* codecs
+produce payloads that can be summed without decoding. "Feedback" is error feedback,
+which adds the previous compression error to the next message.
+
+Each check yields one `Finding` (a diagnostic) per violation. See `rules.py`.
+"""
 
 from collections.abc import Iterator
 
@@ -30,7 +39,7 @@ from diamond.dsl.vocabulary.traits import (
     Terms,
 )
 
-# Why a codec, or its feedback, cannot be combined with gossip.
+# Explanations for rejecting a codec, or its error feedback, under gossip.
 NEEDS_FEEDBACK = (
     "a biased codec needs feedback, which under gossip requires a copy of each "
     "neighbour's parameters on every member (CHOCO-SGD); Diamond does not store these"
@@ -38,17 +47,17 @@ NEEDS_FEEDBACK = (
 NEEDS_ALL_MEMBERS = (
     "its encoding must be shared by all members, but neighbours only receive from some"
 )
-LOSES_NOTHING = "parameters are sent, and the sender still has the exact ones"
+FEEDBACK_IS_REDUNDANT = "parameters are sent, and the sender still has the exact ones"
 
 
 def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a centralization can combine a codec's messages."""
+    """Rejects codecs, or error feedback, that the axis's topology cannot reduce."""
     for segment in iter_segments(scheme, "centralization", "compression"):
-        center, codec = segment.phases
+        topology, codec = segment.phases
         if isinstance(codec.term, Auto):
             continue
-        word, path = term_name(codec.term), center.path
-        support = _find_supported_codecs(center.term, codec.term)
+        name, path = term_name(codec.term), topology.path
+        support = _find_supported_codecs(topology.term, codec.term)
         if support and not isinstance(codec.term, support.terms):
             choice = support.choice
             expected = join_words(
@@ -57,46 +66,48 @@ def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
             advice = "change one of the two"
             if choice == "reduce = majority":
                 expected = "`compression = sign(feedback = false)`"
-            if isinstance(center.term, AllReduce):
+            if isinstance(topology.term, AllReduce):
+                # `choice` has the form "argument = value". Point at that argument.
                 path = (*path, choice.partition(" ")[0])
-            if isinstance(center.term, Gossip):
-                advice = "use `qsgd`, which is unbiased, or "
-                advice += "`int8(feedback = false)`"
+            if isinstance(topology.term, Gossip):
+                advice = "use `qsgd`, which is unbiased, or `int8(feedback = false)`"
             yield Finding(
                 "D055",
-                f"`{word}` over `{codec.axis}` cannot be combined with `{choice}`: "
+                f"`{name}` over `{codec.axis}` cannot be combined with `{choice}`: "
                 f"{support.reason}",
                 codec.path,
                 expected=expected,
-                help=f"{advice}: plain `allreduce` supports `{word}`",
+                help=f"{advice}: plain `allreduce` supports `{name}`",
                 labels=((path, f"`{choice}` here"),),
             )
-        elif getattr(codec.term, "feedback", False) and _forbids_feedback(center.term):
+        elif getattr(codec.term, "feedback", False) and _forbids_feedback(
+            topology.term
+        ):
             choice, reason = "reduce = majority", "the error of a vote has no magnitude"
-            if isinstance(center.term, Gossip):
-                choice, reason = "gossip", LOSES_NOTHING
+            if isinstance(topology.term, Gossip):
+                choice, reason = "gossip", FEEDBACK_IS_REDUNDANT
             yield Finding(
                 "D084",
-                f"`{word}` over `{codec.axis}` cannot have feedback with `{choice}`: "
+                f"`{name}` over `{codec.axis}` cannot have feedback with `{choice}`: "
                 f"{reason}",
                 (*codec.path, "feedback"),
                 expected="`feedback = false`",
-                help=f"write `{word}(feedback = false)`",
+                help=f"write `{name}(feedback = false)`",
                 labels=((path, f"`{choice}` here"),),
             )
 
 
-def _forbids_feedback(center: object) -> bool:
-    """Whether a codec cannot have error feedback under a centralization."""
-    return isinstance(center, Gossip) or getattr(center, "reduce", "") == "majority"
+def _forbids_feedback(topology: object) -> bool:
+    """Whether the topology is gossip or a majority vote, which rule out feedback."""
+    return isinstance(topology, Gossip) or getattr(topology, "reduce", "") == "majority"
 
 
-def _find_supported_codecs(center: object, codec: object) -> Support | None:
-    """Returns the codecs that a centralization supports; None if it supports all.
+def _find_supported_codecs(topology: object, codec: object) -> Support | None:
+    """Returns a topology's restriction on codecs, or None if it accepts them all.
 
-    The reason is the one that excludes `codec`.
+    `codec` only selects the wording of the explanation.
     """
-    match center:
+    match topology:
         case ParameterServer():
             return Support(
                 (NoCompression, *BLOCKWISE_CODECS),
@@ -121,7 +132,10 @@ def _find_supported_codecs(center: object, codec: object) -> Support | None:
 
 
 def check_gradient_codecs(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that codecs for gradients are only used for gradients."""
+    """Rejects momentum-based codecs under rules that do not exchange gradients.
+
+    1-bit Adam is stricter still and requires fully synchronous training.
+    """
     for segment in iter_segments(scheme, "consistency", "compression"):
         rule, codec = segment.phases
         if isinstance(rule.term, Auto):
@@ -136,42 +150,40 @@ def check_gradient_codecs(scheme: Scheme) -> Iterator[Finding]:
             reason = "it applies momentum to gradients, not to displacements"
         else:
             continue
-        word, other = term_name(codec.term), term_name(rule.term)
+        name, rule_name = term_name(codec.term), term_name(rule.term)
         yield Finding(
             "D056",
-            f"`{word}` over `{codec.axis}` cannot be combined with `{other}`: {reason}",
+            f"`{name}` over `{codec.axis}` cannot be combined with `{rule_name}`: "
+            f"{reason}",
             codec.path,
             expected=expected,
-            help=f"use `sign` or another codec that supports `{other}`",
-            labels=((rule.path, f"`{other}` here"),),
+            help=f"use `sign` or another codec that supports `{rule_name}`",
+            labels=((rule.path, f"`{rule_name}` here"),),
         )
 
 
 def check_feedback(scheme: Scheme) -> Iterator[Finding]:
-    """Warns if a codec that needs error feedback has it disabled.
+    """Warns if error feedback is disabled on a biased codec.
 
-    There is no warning for `randomk`, which is unbiased without feedback, nor under
-    gossip and votes, which do not support feedback.
+    `randomk` is exempt because it is unbiased without feedback. Gossip and majority
+    votes are exempt because they require feedback to be off.
     """
-    codecs = [
-        segment.phases[1]
-        for segment in iter_segments(scheme, "centralization", "compression")
-        if not _forbids_feedback(segment.phases[0].term)
-    ]
+    codecs = []
+    for segment in iter_segments(scheme, "centralization", "compression"):
+        topology, codec = segment.phases
+        if not _forbids_feedback(topology.term):
+            codecs.append(codec)
     codecs += [
         codec
         for _, codec in iter_zero_codecs(scheme)
         if isinstance(codec.term, BLOCKWISE_CODECS)
     ]
     for codec in codecs:
-        # A codec needs feedback if that is its default.
+        # The vocabulary marks a codec as biased by defaulting `feedback` to true.
         field = field_of(type(codec.term), "feedback")
         is_biased = field is not None and field.default is True
-        if (
-            not is_biased
-            or isinstance(codec.term, RandomK)
-            or getattr(codec.term, "feedback", True)
-        ):
+        has_feedback = getattr(codec.term, "feedback", True)
+        if has_feedback or not is_biased or isinstance(codec.term, RandomK):
             continue
         yield Finding(
             "D061",
@@ -184,12 +196,9 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-# Why a codec cannot encode each piece of a gradient separately, for its owner.
+# Explanations for rejecting a codec under ZeRO. If several match, the last one is used.
 NEEDS_FULL_GRADIENT: tuple[tuple[Terms, str], ...] = (
-    (
-        ADDITIVE_CODECS,
-        "all members must share its encoding, to sum whole tensors",
-    ),
+    (ADDITIVE_CODECS, "all members must share its encoding, to sum whole tensors"),
     ((TopK, Dgc), "it selects the largest values of whole tensors"),
     ((Ternary,), "all members must share its scale"),
     ((OneBit,), "it compresses Adam's momentum, of which each member only has a shard"),
@@ -197,24 +206,28 @@ NEEDS_FULL_GRADIENT: tuple[tuple[Terms, str], ...] = (
 
 
 def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a codec under `zero` can encode pieces of a gradient separately."""
+    """Requires a blockwise codec under ZeRO.
+
+    A reduce-scatter sends a different slice of the gradient to each device, so every
+    slice must be decodable in isolation.
+    """
     expected = join_words(r.name for r in COMPRESSION if r.term in BLOCKWISE_CODECS)
     for axis, codec in iter_zero_codecs(scheme):
         if isinstance(codec.term, BLOCKWISE_CODECS):
             continue
-        word = term_name(codec.term)
+        name = term_name(codec.term)
         reason = "it encodes whole tensors"
         for codecs, special_reason in NEEDS_FULL_GRADIENT:
             if isinstance(codec.term, codecs):
                 reason = special_reason
         yield Finding(
             "D120",
-            f"`{word}` cannot be combined with `zero` over `{axis.name}`: each member "
+            f"`{name}` cannot be combined with `zero` over `{axis.name}`: each member "
             f"sends a piece of its gradient to each owner, but {reason}",
             codec.path,
             expected=expected,
             help="use one of these, which encode each block of values separately, or "
-            f"`{word}` over an axis of replicas",
+            f"`{name}` over an axis of replicas",
             labels=(
                 (("parallelism", axis.name), "gradients are scattered over this axis"),
             ),
@@ -235,18 +248,20 @@ def check_unused_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_zero_codec_coverage(scheme: Scheme, num_encoded: int) -> Iterator[Finding]:
-    """Checks that a codec under `zero` encodes at least one tensor.
+    """Rejects a ZeRO codec that would compress no tensor of the model.
+
+    The compiler calls this check once the parameter shapes are known.
 
     Args:
-        scheme: The scheme.
-        num_encoded: How many tensors of its model are large enough for the codec.
+        scheme: Scheme whose `zero` strategy may have a codec.
+        num_encoded: Number of tensors that are neither excluded nor too small.
     """
     for axis, codec in iter_zero_codecs(scheme):
         if num_encoded == 0 and axis.size > 1:
-            word = term_name(codec.term)
+            name = term_name(codec.term)
             yield Finding(
                 "D122",
-                f"`{word}` of `zero` over `{axis.name}` compresses no tensor of the "
+                f"`{name}` of `zero` over `{axis.name}` compresses no tensor of the "
                 "model: each is excluded, or too small for a block on each of "
                 f"{axis.size} devices",
                 codec.path,

@@ -1,4 +1,10 @@
-"""Rules about the names of data files, which need not exist yet."""
+"""Legality rules for the `data` block of a scheme.
+
+These rules look only at file names and settings and never open a file, so a scheme can
+be checked on a machine that does not have the data. The `check_*` functions are run by
+`rules.check_legality` and yield one `Finding` (a diagnostic) per violation. The runtime
+reuses the `find_*` functions when it opens the files.
+"""
 
 from collections.abc import Iterator
 from pathlib import PurePath
@@ -11,27 +17,28 @@ from diamond.dsl.vocabulary.tables import term_name
 
 
 def check_file_names(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that data files have a supported type and are in the scheme's folder."""
+    """Rejects unsupported file types and paths outside the scheme's directory."""
     for argument, message, help in find_file_name_problems(scheme.data):
         yield Finding("D141", message, ("data", argument), help=help)
 
 
 def check_held_out(scheme: Scheme) -> Iterator[Finding]:
-    """Warns of columns that should decide which rows are held out, but cannot."""
-    term = scheme.data
-    if not isinstance(term, Table):
+    """Warns if a table's `group` or `time` column cannot affect the held-out split."""
+    table = scheme.data
+    if not isinstance(table, Table):
         return
-    if term.group and term.time:
+    if table.group and table.time:
         yield warn_no_effect(
             "`time` has no effect beside `group`, which decides what is held out",
             ("data", "time"),
             "one of the two",
             ((("data", "group"), "`group` here"),),
         )
-    has_share = isinstance(term.held_out, float | int) and term.held_out > 0
+    # Rows are only split off if `held_out` is a positive fraction, not a file name.
+    has_fraction = isinstance(table.held_out, float | int) and table.held_out > 0
     for name in ("group", "time"):
-        if getattr(term, name) and not has_share:
-            held_out = "files are" if isinstance(term.held_out, str) else "nothing is"
+        if getattr(table, name) and not has_fraction:
+            held_out = "files are" if isinstance(table.held_out, str) else "nothing is"
             yield warn_no_effect(
                 f"`{name}` has no effect: {held_out} held out",
                 ("data", name),
@@ -41,12 +48,16 @@ def check_held_out(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_separator(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the scheme supports tokens that only attend to their own document."""
-    term = scheme.data
-    if not isinstance(term, Text) or term.separator is None:
+    """Checks the prerequisites of document masking.
+
+    With a `separator` token, attention stays within each document. This requires a
+    tokenizer and is not implemented for expert, pipeline or sequence parallelism.
+    """
+    text = scheme.data
+    if not isinstance(text, Text) or text.separator is None:
         return
     path = ("data", "separator")
-    if term.tokenizer is None:
+    if text.tokenizer is None:
         yield Finding(
             "D149",
             "`separator` is a token of a tokenizer, but this `text` has none",
@@ -55,68 +66,64 @@ def check_separator(scheme: Scheme) -> Iterator[Finding]:
         )
     for parallel in scheme.parallelism:
         if isinstance(parallel.strategy, Expert | Pipeline | Sequence):
-            word = term_name(parallel.strategy)
+            name = term_name(parallel.strategy)
             yield Finding(
                 "D149",
-                f"`separator` cannot be combined with `{word} over {parallel.axis}`, "
+                f"`separator` cannot be combined with `{name} over {parallel.axis}`, "
                 "whose attention knows no documents",
                 path,
                 help="leave `separator` out, or use `tensor` or `zero` over "
                 f"`{parallel.axis}`",
-                labels=((("parallelism", parallel.axis), f"`{word}` here"),),
+                labels=((("parallelism", parallel.axis), f"`{name}` here"),),
             )
 
 
 def find_file_name_problems(term: Data | None) -> Iterator[tuple[str, str, str]]:
-    """Yields each argument with an unsupported file name, the reason, and the fix.
+    """Yields `(argument, message, fix)` for each invalid path of a data source.
 
     Example:
         >>> next(find_file_name_problems(Arrays(file="table.csv")))[1]
         '`table.csv` is neither a .npz nor a .npy file'
     """
-    if isinstance(term, Text | Table | Images) and term.files is not None:
-        yield from _check_folder("files", term.files)
-    if isinstance(term, Text) and term.tokenizer is not None:
-        yield from _check_folder("tokenizer", term.tokenizer)
-    if isinstance(term, Table) and isinstance(term.held_out, str):
-        yield from _check_folder("held_out", term.held_out)
-    if not isinstance(term, Arrays):
-        return
-    kind, targets = PurePath(term.file).suffix, PurePath(term.targets).suffix
-    if kind not in (".npz", ".npy"):
-        message = f"`{term.file}` is neither a .npz nor a .npy file"
-        yield (
-            "file",
-            message,
-            "use `data table` for columns, or save arrays with `numpy.savez`",
-        )
-    elif kind == ".npy" and targets != ".npy":
-        help = "name the .npy file of the targets with `targets = "
-        help += f'"FILE.npy"`, not "{term.targets}"'
-        yield "targets", f"`{term.file}` only holds the inputs", help
-    elif isinstance(term.held_out, str) and {kind, PurePath(term.held_out).suffix} != {
-        ".npz"
-    }:
-        message = f"`{term.held_out}` cannot be held out of `{term.file}`"
-        yield "held_out", message, "use two .npz files, or a share such as 10 %"
-    else:
-        yield from _check_folder("file", term.file)
-        if isinstance(term.held_out, str):
-            yield from _check_folder("held_out", term.held_out)
-        if kind == ".npy":
-            yield from _check_folder("targets", term.targets)
+    path_arguments: tuple[str, ...] = ()
+    if isinstance(term, Text | Table | Images):
+        path_arguments = ("files", "tokenizer", "held_out")
+    elif isinstance(term, Arrays):
+        if problem := _find_suffix_problem(term):
+            yield problem
+            return
+        # `targets` is a second file next to a .npy file, but a key within a .npz file.
+        is_npy = PurePath(term.file).suffix == ".npy"
+        path_arguments = ("file", "targets" if is_npy else "held_out")
+    for argument in path_arguments:
+        # Not every source has every argument, and `held_out` may be a fraction.
+        name = getattr(term, argument, None)
+        if isinstance(name, str) and (reason := find_path_problem(name)):
+            yield argument, f"`{name}` {reason}", "use files in the scheme's folder"
 
 
-def _check_folder(argument: str, name: str) -> Iterator[tuple[str, str, str]]:
-    reason = find_path_problem(name)
-    if reason:
-        yield argument, f"`{name}` {reason}", "use files in the scheme's folder"
+def _find_suffix_problem(term: Arrays) -> tuple[str, str, str] | None:
+    """Returns `(argument, message, fix)` if the NumPy file types do not match."""
+    suffix = PurePath(term.file).suffix
+    if suffix not in (".npz", ".npy"):
+        fix = "use `data table` for columns, or save arrays with `numpy.savez`"
+        return "file", f"`{term.file}` is neither a .npz nor a .npy file", fix
+    if suffix == ".npy" and PurePath(term.targets).suffix != ".npy":
+        fix = 'name the .npy file of the targets with `targets = "FILE.npy"`'
+        message = f"`{term.file}` only holds the inputs"
+        return "targets", message, f'{fix}, not "{term.targets}"'
+    held_out = term.held_out
+    if isinstance(held_out, str) and {suffix, PurePath(held_out).suffix} != {".npz"}:
+        message = f"`{held_out}` cannot be held out of `{term.file}`"
+        return "held_out", message, "use two .npz files, or a share such as 10 %"
+    return None
 
 
 def find_path_problem(name: str) -> str | None:
-    """Returns why a name is not that of a file in the scheme's folder, or None.
+    """Returns the reason why a scheme may not read `name`, or None if it may.
 
-    A scheme may come from somebody else, so it cannot read files elsewhere.
+    Schemes can come from untrusted sources, so they are confined to their directory.
+    The test is purely lexical and does not resolve symbolic links.
 
     Example:
         >>> find_path_problem("../corpus.txt"), find_path_problem("corpus/*.txt")

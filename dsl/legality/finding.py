@@ -1,4 +1,10 @@
-"""A finding about a scheme, and where in the scheme it is."""
+"""The result type of legality rules, and helpers for wording their messages.
+
+Rules inspect a `Scheme` (the parsed training configuration), which may have been built
+in Python and have no source text. They therefore report a `Finding`, which identifies
+the offending setting by path. If there is a source file, the loader later converts the
+paths to spans and the finding to a `Diagnostic`.
+"""
 
 import difflib
 from collections.abc import Iterable, Sequence
@@ -8,34 +14,31 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label, SchemeError
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.phases import Scheduled
-from diamond.dsl.vocabulary.scheme import Replicas
 
-# DimNames from the outermost part of a scheme to an inner one, such as
+# Keys from the root of a scheme to a setting, e.g.
 # `("replicas", "site", "consistency")`.
 SchemePath: TypeAlias = tuple[str, ...]
-# Another part of the scheme that a diagnostic points at, with a message.
+# A secondary location of a finding, with the caption to show there.
 PartLabel: TypeAlias = tuple[SchemePath, str]
+RUN_LENGTH_LABEL: PartLabel = (("train", "steps"), "the run's length")
+# The clauses of a `replicas` block: topology, synchronization rule and codec.
 CLAUSES = ("centralization", "consistency", "compression")
 
 
 @record
 class Finding:
-    """One broken rule, and the part of the scheme that breaks it.
-
-    The scheme may have been built in Python, so parts are identified by paths. The
-    checker converts paths to places in the text.
+    """A violation of a legality rule.
 
     Attributes:
-        code: A section of `diagnostics/codes.md`.
-        message: What is wrong, with the numbers.
-        path: The part of the scheme that is wrong.
-        expected: What would be accepted.
-        help: What to do about it.
-        labels: Other parts that the diagnostic points at.
-        depends_on: Other parts that the rule depends on. The checker drops the finding
-            if one of them could not be read.
-        severity: Errors stop the compiler, warnings do not.
+        code: Diagnostic code such as `D055`, documented in `diagnostics/codes.md`.
+        message: Description of the problem, including the offending values.
+        path: Primary location in the scheme.
+        expected: Description of an acceptable value.
+        help: Suggested fix.
+        labels: Related locations, each with a caption.
+        depends_on: Further settings that the rule read. If one of them was invalid, the
+            finding is suppressed as a follow-on error.
+        severity: Errors stop compilation, whereas warnings do not.
     """
 
     code: str
@@ -50,7 +53,7 @@ class Finding:
     def to_diagnostic(
         self, span: Span | None = None, labels: tuple[Label, ...] = ()
     ) -> Diagnostic:
-        """Returns the finding as a diagnostic, with places in a text, if given."""
+        """Converts the finding to a `Diagnostic` with the given source locations."""
         return Diagnostic(
             self.code,
             self.message,
@@ -63,9 +66,11 @@ class Finding:
 
 
 class LegalityError(SchemeError):
-    """A scheme breaks legality rules, whose findings have paths but no places.
+    """Raised when a rule fails after loading, e.g. one that needs the built model.
 
-    It contains the findings, so that the loader of the text can add places.
+    Attributes:
+        findings: The violations. A caller that has the source text can catch the error
+            and attach locations to them.
     """
 
     def __init__(self, findings: tuple[Finding, ...]) -> None:
@@ -81,16 +86,19 @@ class LegalityError(SchemeError):
         )
 
     def __reduce__(self) -> tuple[type["LegalityError"], tuple[tuple[Finding, ...]]]:
+        # Unpickling must call the constructor with findings, not with `self.args`.
         return LegalityError, (self.findings,)
 
 
 def raise_errors(findings: Iterable[Finding], prefix: str = "") -> None:
-    """Raises a `ValueError` with all errors among the findings; ignores warnings.
+    """Raises if any finding is an error, for Python APIs that have no source text.
 
-    For Python functions, whose callers have no source text.
+    Args:
+        findings: Results of legality rules. Warnings are ignored.
+        prefix: Text to put at the start of the exception message.
 
     Raises:
-        ValueError: With the prefix, then each error's code, reason and fix on a line.
+        ValueError: With the code, message and fix of each error on a separate line.
 
     Example:
         >>> raise_errors(
@@ -109,29 +117,19 @@ def raise_errors(findings: Iterable[Finding], prefix: str = "") -> None:
         raise ValueError(prefix + "\n".join(lines))
 
 
-def phase_path(replicas: Replicas, clause: str, index: int) -> SchemePath:
-    """Returns the path of a phase of a clause.
-
-    A clause without a schedule has one phase, with the path of the clause.
-    """
-    path = ("replicas", replicas.axis, clause)
-    scheduled = isinstance(getattr(replicas, clause), Scheduled)
-    return (*path, str(index)) if scheduled else path
-
-
 def format_near_multiples(number: int, divisor: int) -> str:
-    """Formats the nearest multiples of a divisor below and above a number.
+    """Formats the two positive multiples of `divisor` that are closest to `number`.
 
     Example:
         >>> format_near_multiples(50, 12), format_near_multiples(3, 8)
         ('48 or 60', '8 or 16')
     """
-    below = max(number - number % divisor, divisor)  # 0 would be no useful advice
+    below = max(number - number % divisor, divisor)  # Never suggest 0.
     return f"{below} or {below + divisor}"
 
 
 def suggest_multiple(number: int, divisor: int) -> str:
-    """Describes the required multiples of a divisor, with the nearest ones.
+    """Returns the `expected` text for a `number` that `divisor` does not divide.
 
     Example:
         >>> suggest_multiple(50, 12)
@@ -143,20 +141,22 @@ def suggest_multiple(number: int, divisor: int) -> str:
 def warn_no_effect(
     message: str, path: SchemePath, expected: str, labels: tuple[PartLabel, ...] = ()
 ) -> Finding:
-    """Returns the warning about a legal setting without effect."""
+    """Builds warning D066, for a setting that is legal but has no effect."""
     return Finding(
         "D066", message, path, expected=expected, labels=labels, severity="warning"
     )
 
 
 def format_names(names: Sequence[str], limit: int = 5, *, similar_to: str = "") -> str:
-    """Lists a few of many names, those most similar to a given one first.
+    """Formats up to `limit` names, starting with the best matches for `similar_to`.
 
     Example:
         >>> format_names(["embed/w", "head/w", "norm/w"], 2, similar_to="hed/w")
         '`head/w` and `embed/w`, 1 more'
     """
     similar = difflib.get_close_matches(similar_to, names, n=limit, cutoff=0.5)
-    listed = tuple(dict.fromkeys([*similar, *names]))[:limit]
-    rest = len(names) - len(listed)
-    return join_words(listed, last="and") + (f", {rest} more" if rest > 0 else "")
+    shown = tuple(dict.fromkeys([*similar, *names]))[:limit]
+    num_omitted = len(names) - len(shown)
+    return join_words(shown, last="and") + (
+        f", {num_omitted} more" if num_omitted > 0 else ""
+    )

@@ -1,44 +1,54 @@
-"""Rules about the mesh and its axes, and about unimplemented terms.
+"""Legality rules for the device mesh, size limits and unimplemented features.
 
-For text, the checker finds most of this itself, with more precise places. Schemes from
-Python only have these rules.
+Every mesh axis larger than 1 needs exactly one *role*: it either holds replicas or has
+a parallelism strategy. It may also have a *link*, which declares its network speed.
+
+The checks are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
+violation. For source files, `dsl.check` reports most of these problems earlier and with
+more precise locations. Schemes built in Python rely on these rules alone.
 """
 
 from collections import Counter
 from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
-from diamond.dsl.legality.finding import CLAUSES, Finding, SchemePath, phase_path
+from diamond.dsl.legality.finding import CLAUSES, Finding, SchemePath
+from diamond.dsl.legality.timeline import clause_phases
 from diamond.dsl.vocabulary.arguments import fields_of
 from diamond.dsl.vocabulary.parallelism import Ensemble
 from diamond.dsl.vocabulary.phases import Auto, phases_of
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import FAMILIES
 
+MAX_AXES = 16
+MAX_PHASES = 100
+NOT_IMPLEMENTED = "is part of the language, but this release does not implement it"
+
 
 def check_duplicate_axes(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that no axis, and no role of an axis, is declared twice."""
-    groups = {
+    """Rejects an axis that appears twice in the same type of block."""
+    axes_by_block = {
         "mesh": [axis.name for axis in scheme.mesh],
         "replicas": [replicas.axis for replicas in scheme.replicas],
         "parallelism": [parallel.axis for parallel in scheme.parallelism],
         "hardware": [link.axis for link in scheme.hardware],
     }
-    for block, names in groups.items():
+    for block, names in axes_by_block.items():
         for name in [name for name, count in Counter(names).items() if count > 1]:
             message = f"axis `{name}` is declared twice in `{block}`"
             yield Finding("D026", message, (block, name), help="keep one of the two")
 
 
 def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that every axis that a block refers to is in the mesh."""
+    """Reports references to axes that the mesh does not declare."""
     names = [axis.name for axis in scheme.mesh]
-    roles = [
+    references = [
         *_list_roles(scheme),
         *(("hardware", link.axis) for link in scheme.hardware),
     ]
-    for block, axis in roles:
+    for block, axis in references:
         if axis not in names:
+            # A stray link cannot change the computation, so it is only a warning.
             is_link = block == "hardware"
             yield Finding(
                 "D043" if is_link else "D040",
@@ -53,17 +63,17 @@ def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
 
 
 def _list_roles(scheme: Scheme) -> list[tuple[str, str]]:
-    """Returns the blocks that give an axis a role, each with the axis."""
+    """Returns `(block type, axis name)` for each declared role."""
     return [("replicas", replicas.axis) for replicas in scheme.replicas] + [
         ("parallelism", parallel.axis) for parallel in scheme.parallelism
     ]
 
 
 def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that no axis holds replicas and shards, or members, at once."""
-    copied = {replicas.axis for replicas in scheme.replicas}
+    """Rejects an axis that has both replicas and a parallelism strategy."""
+    replica_axes = {replicas.axis for replicas in scheme.replicas}
     for parallel in scheme.parallelism:
-        if parallel.axis in copied:
+        if parallel.axis in replica_axes:
             is_ensemble = isinstance(parallel.strategy, Ensemble)
             role = "members of an ensemble" if is_ensemble else "shards"
             yield Finding(
@@ -76,15 +86,13 @@ def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_unused_axes(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that every axis of more than one member has a role.
-
-    If an unknown axis has a role, nothing is reported here, since that is most likely a
-    misspelling of this axis.
-    """
+    """Requires a role for every axis larger than 1."""
     names = {axis.name for axis in scheme.mesh}
-    roles = {axis for _, axis in _list_roles(scheme)}
+    used_axes = {axis for _, axis in _list_roles(scheme)}
     for axis in scheme.mesh:
-        if roles <= names and axis.size > 1 and axis.name not in roles:
+        # A role on an unknown axis is probably a typo for this one, and
+        # `check_unknown_axes` already reports it.
+        if used_axes <= names and axis.size > 1 and axis.name not in used_axes:
             yield Finding(
                 "D042",
                 f"axis `{axis.name}` of size {axis.size} has no role",
@@ -112,23 +120,18 @@ def check_unused_links(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-MAX_AXES = 16
-MAX_PHASES = 100
-NOT_IMPLEMENTED = "is part of the language, but this release does not implement it"
-
-
 def check_size_limits(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a mesh has few axes and a schedule few phases.
+    """Limits the number of axes and of phases per schedule.
 
-    The other rules compare axes and phases pairwise, which would take too long.
+    Other rules compare axes and phases pairwise and would be too slow without a bound.
     """
     for block in ("mesh", "replicas", "parallelism"):
-        parts = getattr(scheme, block)
-        if len(parts) > MAX_AXES:
-            extra = parts[MAX_AXES]
+        entries = getattr(scheme, block)
+        if len(entries) > MAX_AXES:
+            extra = entries[MAX_AXES]
             yield Finding(
                 "D037",
-                f"too many: {len(parts)} axes in `{block}`",
+                f"too many: {len(entries)} axes in `{block}`",
                 (block, extra.name if block == "mesh" else extra.axis),
                 expected=f"at most {MAX_AXES}",
             )
@@ -145,7 +148,7 @@ def check_size_limits(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_unimplemented_terms(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that every term, and every argument of a term, is implemented."""
+    """Rejects algorithms and arguments that the language reserves but cannot run."""
     for parallel in scheme.parallelism:
         path: SchemePath = ("parallelism", parallel.axis)
         yield from _find_unimplemented(parallel.strategy, "strategy", path)
@@ -154,14 +157,14 @@ def check_unimplemented_terms(scheme: Scheme) -> Iterator[Finding]:
             path = ("replicas", replicas.axis, "redundancy")
             yield from _find_unimplemented(replicas.redundancy, "redundancy", path)
         for clause in CLAUSES:
-            for index, phase in enumerate(phases_of(getattr(replicas, clause))):
-                path = phase_path(replicas, clause, index)
-                yield from _find_unimplemented(phase.value, clause, path)
+            for phase in clause_phases(replicas, clause):
+                yield from _find_unimplemented(phase.term, clause, phase.path)
 
 
 def _find_unimplemented(
     term: object, family: str, path: SchemePath
 ) -> Iterator[Finding]:
+    """Checks one term, such as `local(every = 8)`, of the given vocabulary family."""
     implemented = [row.name for row in FAMILIES[family] if row.is_implemented]
     if isinstance(term, Auto):
         message = f"`{path[-1]}` is `auto`, but this release has no planner"
@@ -177,6 +180,7 @@ def _find_unimplemented(
         )
     for field in fields_of(type(term)):
         value = getattr(term, field.name)
+        # An argument can itself be a term, e.g. the outer optimizer of `local`.
         if field.spec.family and value is not None:
             yield from _find_unimplemented(
                 value, field.spec.family, (*path, field.name)

@@ -1,4 +1,10 @@
-"""Rules about the metrics of `train`: which losses and models they support."""
+"""Legality rule for the evaluation metrics listed in `train.metrics`.
+
+The loss determines whether a model's outputs are class logits or regression values, and
+therefore which metrics apply. `check_metrics` is run by `rules.check_legality` and
+yields one `Finding` (a diagnostic) per mismatch. The runtime calls `supports_loss`
+again for models that are only supplied from Python.
+"""
 
 from collections.abc import Iterator
 
@@ -25,20 +31,19 @@ from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import METRICS, term_name
 
-CLASSES, NUMBERS = (CrossEntropy,), (MeanSquaredError, Huber)
 LOSSES_BY_METRIC: dict[type, tuple[type, ...]] = {
-    Accuracy: (*CLASSES, BinaryCrossEntropy),
-    TopKAccuracy: CLASSES,
-    F1: (*CLASSES, BinaryCrossEntropy),
-    Auroc: (*CLASSES, BinaryCrossEntropy),
-    Perplexity: CLASSES,
-    MeanAbsoluteError: NUMBERS,
-    R2: NUMBERS,
+    Accuracy: (CrossEntropy, BinaryCrossEntropy),
+    TopKAccuracy: (CrossEntropy,),
+    F1: (CrossEntropy, BinaryCrossEntropy),
+    Auroc: (CrossEntropy, BinaryCrossEntropy),
+    Perplexity: (CrossEntropy,),
+    MeanAbsoluteError: (MeanSquaredError, Huber),
+    R2: (MeanSquaredError, Huber),
 }
 
 
 def supports_loss(metric: type, loss: Loss) -> bool:
-    """Whether a metric can be computed from the outputs of a model with this loss.
+    """Whether a metric class applies to the outputs of a model trained with `loss`.
 
     Example:
         >>> supports_loss(F1, CrossEntropy()), supports_loss(R2, CrossEntropy())
@@ -48,23 +53,24 @@ def supports_loss(metric: type, loss: Loss) -> bool:
 
 
 def check_metrics(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that metrics support the loss, unless Python code may replace it."""
+    """Rejects metrics that the loss or the built-in model does not support."""
     loss, model = scheme.train.loss, scheme.model
+    # A caller who supplies the model from Python may replace the loss as well.
     if model is None or isinstance(loss, PluginLoss):
         return
-    names = [row.name for row in METRICS if supports_loss(row.term, loss)]
+    supported_names = [row.name for row in METRICS if supports_loss(row.term, loss)]
     subject = f"`{term_name(loss)}`"
     label: PartLabel = (("train", "loss"), "the loss")
     if isinstance(model, Transformer):
         # The logits of all held-out tokens would not fit into the host's memory.
-        names, subject = ["perplexity"], "`transformer`"
+        supported_names, subject = ["perplexity"], "`transformer`"
         label = (("model",), "the model")
     for index, metric in enumerate(scheme.train.metrics):
-        if term_name(metric) not in names:
+        if term_name(metric) not in supported_names:
             yield Finding(
                 "D143",
                 f"`{term_name(metric)}` cannot be combined with {subject}",
                 ("train", "metrics", str(index)),
-                expected=join_words(names),
+                expected=join_words(supported_names),
                 labels=(label,),
             )

@@ -1,4 +1,10 @@
-"""Rules between model, data and loss, and about a model's layers."""
+"""Legality rules for built-in models and their fit with the data and the loss.
+
+The checks are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
+violation. They work from the declared hyperparameters and never build the model.
+`scheme.model` or `scheme.data` is None if the user supplies it from Python or a plugin,
+in which case the rules that need it are skipped.
+"""
 
 from collections.abc import Iterator
 
@@ -11,7 +17,14 @@ from diamond.dsl.legality.finding import (
 )
 from diamond.dsl.vocabulary.data import Digits, Images, Table, Text
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
-from diamond.dsl.vocabulary.models import ConvNet, Mlp, Model, ResNet, Transformer
+from diamond.dsl.vocabulary.models import (
+    ConvNet,
+    Llama3Scaling,
+    Mlp,
+    Model,
+    ResNet,
+    Transformer,
+)
 from diamond.dsl.vocabulary.parallelism import (
     Ensemble,
     Expert,
@@ -25,10 +38,11 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import MODELS, term_name
 from diamond.dsl.vocabulary.traits import has_numeric_targets
 
-DIGITS_SIDE = 8  # pixels
+DIGITS_SIDE = 8  # Side length in pixels of the images in the `digits` dataset.
 
 
-# What data consist of, and the models for it. `arrays` may be for any.
+# Maps a data source to its modality and the models that accept it. `arrays` is absent
+# because it can hold anything.
 MODELS_BY_DATA: dict[type, tuple[str, tuple[type, ...]]] = {
     Digits: ("images", (Mlp, ConvNet, ResNet)),
     Text: ("tokens", (Transformer,)),
@@ -38,25 +52,25 @@ MODELS_BY_DATA: dict[type, tuple[str, tuple[type, ...]]] = {
 
 
 def check_model_input(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the model supports what the data consist of."""
+    """Rejects a model that cannot consume the data, such as a convnet on text."""
     model, data = scheme.model, scheme.data
     if model is None or type(data) not in MODELS_BY_DATA:
         return
-    content, models = MODELS_BY_DATA[type(data)]
+    modality, models = MODELS_BY_DATA[type(data)]
     if not isinstance(model, models):
-        words = join_words(row.name for row in MODELS if row.term in models)
+        model_names = join_words(row.name for row in MODELS if row.term in models)
         yield Finding(
             "D050",
             f"model `{term_name(model)}` cannot be used with data "
-            f"`{term_name(data)}`, which consists of {content}",
+            f"`{term_name(data)}`, which consists of {modality}",
             ("model",),
-            expected=f"{words} for `{term_name(data)}`",
+            expected=f"{model_names} for `{term_name(data)}`",
             labels=((("data",), "the data"),),
         )
 
 
 def check_loss(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the loss for classes and tokens is a cross entropy."""
+    """Rejects regression and binary losses on data whose targets are class labels."""
     data, loss = scheme.data, scheme.train.loss
     if isinstance(data, Digits | Text | Images) and has_numeric_targets(loss):
         is_binary = isinstance(loss, BinaryCrossEntropy)
@@ -72,7 +86,11 @@ def check_loss(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that class weights and ignored targets are supported by the scheme."""
+    """Checks the `weights` and `ignore` arguments of cross entropy.
+
+    Both turn the loss into a weighted mean, which conflicts with the unweighted
+    auxiliary losses of mixtures of experts and of distillation.
+    """
     loss = scheme.train.loss
     if not isinstance(loss, CrossEntropy) or not loss.has_weight:
         return
@@ -111,63 +129,70 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-def check_model_dims(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the sizes of a model's layers are divisible as needed."""
+def check_head_sizes(scheme: Scheme) -> Iterator[Finding]:
+    """Checks that a transformer's width and heads divide evenly."""
     model = scheme.model
-    if isinstance(model, Transformer):
-        width, heads, kv_heads = model.width, model.heads, model.kv_heads
-        labels = ((("model", "heads"), f"{heads} heads"),)
-        message, divisor = "", heads
-        size = model.head_dim or width // heads
-        if model.head_dim is None and width % heads:
-            message = f"`width = {width}` cannot be split into {heads} equal heads"
-        elif model.positions == "rope" and model.head_dim and size % 2:
-            yield Finding(
-                "D052",
-                f"`head_dim = {size}` is odd, but `positions = rope` rotates pairs",
-                ("model", "head_dim"),
-                "an even number",
-            )
-        elif model.positions == "rope" and size % 2:
-            message = (
-                f"`width = {width}` over {heads} heads gives {width // heads} per "
-            )
-            message += "head, but `positions = rope` rotates pairs"
-            divisor = 2 * heads
-        if message:
-            expected = suggest_multiple(width, divisor)
-            yield Finding("D052", message, ("model", "width"), expected, labels=labels)
-        # Each head of keys and values is shared by the same number of query heads.
-        if kv_heads is not None and heads % kv_heads:
-            yield Finding(
-                "D121",
-                f"{heads} attention heads cannot share {kv_heads} heads of keys and "
-                "values evenly",
-                ("model", "kv_heads"),
-                expected=f"a number that divides {heads}",
-                help="change `kv_heads`, or `heads` to a multiple of it, such as "
-                f"{format_near_multiples(heads, kv_heads)}",
-                labels=labels,
-            )
-    elif isinstance(model, ConvNet) and isinstance(scheme.data, Digits | Images):
-        height = width = DIGITS_SIDE
-        if isinstance(scheme.data, Images):
-            height, width = scheme.data.size
-        side = min(height, width)
-        if side >> model.stages:
-            return
+    if not isinstance(model, Transformer):
+        return
+    width, heads, kv_heads = model.width, model.heads, model.kv_heads
+    labels = ((("model", "heads"), f"{heads} heads"),)
+    head_dim = model.head_dim or width // heads
+    breaks_rope = model.positions == "rope" and head_dim % 2 == 1
+    # Blame `head_dim` if it is explicit, and `width` if `head_dim` is derived from it.
+    if model.head_dim is None and width % heads:
+        message = f"`width = {width}` cannot be split into {heads} equal heads"
+        expected = suggest_multiple(width, heads)
+        yield Finding("D052", message, ("model", "width"), expected, labels=labels)
+    elif breaks_rope and model.head_dim:
+        yield Finding(
+            "D052",
+            f"`head_dim = {head_dim}` is odd, but `positions = rope` rotates pairs",
+            ("model", "head_dim"),
+            expected="an even number",
+        )
+    elif breaks_rope:
+        yield Finding(
+            "D052",
+            f"`width = {width}` over {heads} heads gives {head_dim} per head, but "
+            "`positions = rope` rotates pairs",
+            ("model", "width"),
+            expected=suggest_multiple(width, 2 * heads),
+            labels=labels,
+        )
+    # Grouped-query attention needs the same number of query heads per key/value head.
+    if kv_heads is not None and heads % kv_heads:
+        yield Finding(
+            "D121",
+            f"{heads} attention heads cannot share {kv_heads} heads of keys and "
+            "values evenly",
+            ("model", "kv_heads"),
+            expected=f"a number that divides {heads}",
+            help="change `kv_heads`, or `heads` to a multiple of it, such as "
+            f"{format_near_multiples(heads, kv_heads)}",
+            labels=labels,
+        )
+
+
+def check_image_size(scheme: Scheme) -> Iterator[Finding]:
+    """Checks that a pixel remains after each convnet stage has halved the image."""
+    model, data = scheme.model, scheme.data
+    if not (isinstance(model, ConvNet) and isinstance(data, Digits | Images)):
+        return
+    height, width = data.size if isinstance(data, Images) else (DIGITS_SIDE,) * 2
+    max_stages = min(height, width).bit_length() - 1  # floor(log2(shorter side))
+    if model.stages > max_stages:
         yield Finding(
             "D052",
             f"`stages = {model.stages}` halves images of {height} x {width} down to "
             "nothing",
             ("model", "stages"),
-            expected=f"at most {side.bit_length() - 1}",
+            expected=f"at most {max_stages}",
             labels=((("data",), "the images"),),
         )
 
 
 def check_remat(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that `remat` is used with a model with blocks, which it recomputes."""
+    """Restricts rematerialization to transformers, whose blocks it recomputes."""
     remat, model = scheme.train.remat, scheme.model
     if remat != "none" and model is not None and not isinstance(model, Transformer):
         yield Finding(
@@ -181,23 +206,26 @@ def check_remat(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_training_layers(scheme: Scheme) -> Iterator[Finding]:
-    """Refuses dropout and batch norm with strategies that split what they need.
+    """Rejects dropout and batch norm under strategies that split the activations.
 
-    Random numbers depend on an example's index in the batch, and statistics on whole
-    channels of the model, which a device with a part of it does not have.
+    Dropout masks are keyed by an example's index in the batch, and batch statistics
+    cover complete channels. A device with partial activations cannot reproduce either.
     """
-    setting = _find_training_setting(scheme.model)
+    setting = _find_train_mode_setting(scheme.model)
     if scheme.model is None or setting is None:
         return
     value = getattr(scheme.model, setting)
     for parallel in scheme.parallelism:
         term = parallel.strategy
-        is_whole = isinstance(term, Zero | Ensemble | Features)
+        is_supported = isinstance(term, Zero | Ensemble | Features)
         if isinstance(scheme.model, Transformer):
-            # The devices of a tensor axis apply dropout to sums that all of them have.
-            is_whole |= isinstance(term, Tensor)
-            is_whole |= isinstance(term, Pipeline) and term.schedule != "zero_bubble"
-        if is_whole:
+            # Dropout follows the tensor-parallel all-reduce, so its input is
+            # replicated.
+            is_supported |= isinstance(term, Tensor)
+            is_supported |= (
+                isinstance(term, Pipeline) and term.schedule != "zero_bubble"
+            )
+        if is_supported:
             continue
         yield Finding(
             "D126",
@@ -212,12 +240,11 @@ def check_training_layers(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_statistics(scheme: Scheme) -> Iterator[Finding]:
-    """Warns of `statistics` with a model without batch statistics."""
+    """Warns if `train.statistics` is set for a model without batch normalization."""
     model = scheme.model
-    is_known = model is not None and not isinstance(model, PluginModel)
-    if not is_known or scheme.train.statistics == "batch":
+    if model is None or scheme.train.statistics == "batch":
         return
-    if _find_training_setting(model) != "norm":
+    if _find_train_mode_setting(model) != "norm":
         yield warn_no_effect(
             f"`statistics = {scheme.train.statistics}` has no effect: "
             f"`{term_name(model)}` has no batch normalization",
@@ -227,28 +254,29 @@ def check_statistics(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_student_layers(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the student of `distill` has neither dropout nor batch norm."""
+    """Rejects dropout and batch norm in the student model of distillation."""
     if scheme.distill is None:
         return
-    is_own = scheme.distill.model is not None
-    student = scheme.distill.model if is_own else scheme.model
-    setting = _find_training_setting(student)
+    # The student defaults to the architecture of the ensemble's members.
+    is_explicit = scheme.distill.model is not None
+    student = scheme.distill.model if is_explicit else scheme.model
+    setting = _find_train_mode_setting(student)
     if setting is not None:
-        written = f"{setting} = {getattr(student, setting)}"
+        argument = f"{setting} = {getattr(student, setting)}"
         yield Finding(
             "D126",
             "a student is trained without dropout and batch statistics, so its "
-            f"`{written}` would have no effect",
-            ("distill", "model") if is_own else ("distill",),
-            expected=f"a student without `{written}`",
+            f"`{argument}` would have no effect",
+            ("distill", "model") if is_explicit else ("distill",),
+            expected=f"a student without `{argument}`",
             help="set the student's `model` in `distill`",
         )
 
 
-def _find_training_setting(model: Model | None) -> str | None:
-    """Returns the setting that makes a model behave differently in training.
+def _find_train_mode_setting(model: Model | None) -> str | None:
+    """Returns "norm" or "dropout" if that setting makes training and eval differ.
 
-    For a plugin's model, only the compiler can know.
+    Returns None otherwise, and for plugin models, whose layers are not yet known.
     """
     if isinstance(model, PluginModel):
         return None
@@ -257,11 +285,33 @@ def _find_training_setting(model: Model | None) -> str | None:
     return "dropout" if getattr(model, "dropout", 0) else None
 
 
-def get_layer_name(path: str) -> str:
-    """Returns the layer that a tensor belongs to, given its path.
+def check_rope(scheme: Scheme) -> Iterator[Finding]:
+    """Checks that `rope_scaling` is used with RoPE and has ordered frequency bounds."""
+    model = scheme.model
+    if not isinstance(model, Transformer) or model.rope_scaling is None:
+        return
+    path, scaling = ("model", "rope_scaling"), model.rope_scaling
+    if model.positions != "rope":
+        yield warn_no_effect(
+            f"`rope_scaling` has no effect with `positions = {model.positions}`",
+            path,
+            "`positions = rope`",
+        )
+    if isinstance(scaling, Llama3Scaling) and scaling.high <= scaling.low:
+        yield Finding(
+            "D152",
+            f"`high = {scaling.high:g}` of `llama3` is not above `low = "
+            f"{scaling.low:g}`",
+            (*path, "high"),
+            expected=f"more than {scaling.low:g}",
+        )
 
-    Repeated layers have a number in their paths (`blocks/0`, `block_3`), so the layer
-    is the path up to the first name with a digit, or else the first name.
+
+def get_layer_name(path: str) -> str:
+    """Returns the layer that a `/`-separated parameter path belongs to.
+
+    Repeated layers are numbered (`blocks/0`, `block_3`), so the layer is the prefix up
+    to the first component with a digit. Without a digit, it is the first component.
 
     Example:
         >>> get_layer_name("blocks/0/mlp/w"), get_layer_name("head/w")
@@ -272,35 +322,3 @@ def get_layer_name(path: str) -> str:
         if any(letter.isdigit() for letter in name):
             return "/".join(names[:depth])
     return names[0]
-
-
-def count_layers(model: Model) -> tuple[str, int, str]:
-    """Counts the layers of a built-in model from its arguments.
-
-    Returns:
-        The argument that changes their number, the number, and the layers in words.
-
-    Example:
-        >>> count_layers(Mlp(layers=3))
-        ('layers', 4, '3 hidden layers and the head')
-    """
-    if isinstance(model, Mlp):
-        if model.norm != "none":
-            layers = f"{model.layers} hidden layers, their norms and the head"
-            return "layers", 2 * model.layers + 1, layers
-        return "layers", model.layers + 1, f"{model.layers} hidden layers and the head"
-    if isinstance(model, ConvNet):
-        if model.norm != "none":
-            layers = f"{model.stages} stages, their norms, the dense layer and the head"
-            return "stages", 2 * model.stages + 2, layers
-        layers = f"{model.stages} stages, the dense layer and the head"
-        return "stages", model.stages + 2, layers
-    if isinstance(model, ResNet):
-        blocks = model.stages * model.blocks
-        return "blocks", blocks + 2, f"{blocks} blocks, the first layer and the head"
-    assert not isinstance(model, PluginModel)
-    if model.positions == "learned":
-        layers = f"{model.layers} blocks, embedding, places, norm and head"
-        return "layers", model.layers + 4, layers
-    layers = f"{model.layers} blocks, embedding, norm and head"
-    return "layers", model.layers + 3, layers

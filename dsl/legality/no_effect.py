@@ -1,8 +1,19 @@
-"""Warnings about legal arguments that have no effect, or a harmful one."""
+"""Warnings about settings that are legal but ineffective or counterproductive.
+
+Examples are asynchronous training with zero staleness, or a *codec* (a compression
+method) that sends more bytes than it saves. The checks are run by
+`rules.check_legality`, and each `Finding` that they yield is a warning. A *phase* is
+the range of steps for which one setting of a mesh axis is active.
+"""
 
 from collections.abc import Iterator
 
-from diamond.dsl.legality.finding import Finding, SchemePath, warn_no_effect
+from diamond.dsl.legality.finding import (
+    RUN_LENGTH_LABEL,
+    Finding,
+    SchemePath,
+    warn_no_effect,
+)
 from diamond.dsl.legality.timeline import iter_phases, iter_segments
 from diamond.dsl.vocabulary.arguments import format_number
 from diamond.dsl.vocabulary.centralization import AllReduce
@@ -19,7 +30,7 @@ from diamond.dsl.vocabulary.tables import term_name
 
 
 def check_staleness(scheme: Scheme) -> Iterator[Finding]:
-    """Warns of rules for stale gradients without stale gradients."""
+    """Warns about a staleness bound of zero and about unused delay compensation."""
     for phase, term in iter_phases(scheme, StaleSynchronous, Asynchronous, Hogwild):
         axis, path = phase.axis, phase.path
         name = "bound" if isinstance(term, StaleSynchronous) else "max_staleness"
@@ -32,6 +43,7 @@ def check_staleness(scheme: Scheme) -> Iterator[Finding]:
             )
         elif not isinstance(term, Asynchronous):
             continue
+        # `dc` is the delay compensation of DC-ASGD, scaled by `strength`.
         elif term.compensation == "dc" and term.strength == 0:
             yield warn_no_effect(
                 f"`compensation = dc` over `{axis}` has no effect: its strength is 0",
@@ -49,15 +61,15 @@ def check_staleness(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_delays(scheme: Scheme) -> Iterator[Finding]:
-    """Warns of a distribution of delays that never delays anything."""
+    """Warns if every sample of a simulated delay distribution rounds to zero steps."""
     for phase, term in iter_phases(scheme, object):
         delays = getattr(term, "delays", None)
         if not isinstance(delays, Delays):
             continue
-        # Delays are rounded to whole steps, halves to even, so 0.5 becomes 0. Geometric
-        # delays are whole already, and any mean above 0 gives some.
-        longest = 2 * delays.mean if delays.distribution == "uniform" else delays.mean
-        if longest <= (0 if delays.distribution == "geometric" else 0.5):
+        # Delays are rounded half to even, so 0.5 becomes 0. Geometric delays are
+        # already integers, and any positive mean produces some that are nonzero.
+        max_delay = 2 * delays.mean if delays.distribution == "uniform" else delays.mean
+        if max_delay <= (0 if delays.distribution == "geometric" else 0.5):
             yield warn_no_effect(
                 f"the distribution of delays over `{phase.axis}` never delays "
                 f"anything: `mean = {format_number(delays.mean)}`",
@@ -67,7 +79,7 @@ def check_delays(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_merge(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that copies are merged with their mean."""
+    """Warns about `local(merge = 1)`, with which replicas ignore the mean entirely."""
     for phase, rule in iter_phases(scheme, Local):
         if rule.merge == 1:
             yield Finding(
@@ -82,53 +94,55 @@ def check_merge(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
-    """Warns of `two_phase` with a codec that always gathers."""
+    """Warns about a two-phase all-reduce with sparse codecs, which always gather."""
+    # One all-reduce phase can span several codec phases. Warn about it only once.
     reported: set[SchemePath] = set()
     for segment in iter_segments(scheme, "centralization", "compression"):
-        center, codec = segment.phases
-        path = (*center.path, "algorithm")
+        topology, codec = segment.phases
+        path = (*topology.path, "algorithm")
         if (
-            isinstance(center.term, AllReduce)
-            and center.term.algorithm == "two_phase"
+            isinstance(topology.term, AllReduce)
+            and topology.term.algorithm == "two_phase"
             and isinstance(codec.term, TopK | Dgc)
             and path not in reported
         ):
             reported.add(path)
-            word = term_name(codec.term)
+            name = term_name(codec.term)
             yield warn_no_effect(
                 f"`algorithm = two_phase` over `{segment.axis}` has no effect on "
-                f"`{word}`, whose values are always gathered",
+                f"`{name}`, whose values are always gathered",
                 path,
                 "`auto`, the default",
-                ((codec.path, f"`{word}` here"),),
+                ((codec.path, f"`{name}` here"),),
             )
 
 
 def check_codec_starts(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the warm-up of a codec ends before its phase."""
+    """Warns if a codec's warm-up lasts until the end of its phase or of the run."""
     steps = scheme.train.steps
     for phase, term in iter_phases(scheme, OneBit, PowerSgd, Dgc):
         name = "warmup" if isinstance(term, Dgc) else "start"
-        dense_steps = getattr(term, name)
+        warmup_steps = getattr(term, name)
         stop = steps if phase.stop is None else min(phase.stop, steps)
-        if dense_steps and phase.start < steps and phase.start + dense_steps >= stop:
+        # Phases that never start are reported by `check_unreached_phases`.
+        if warmup_steps and phase.start < steps and phase.start + warmup_steps >= stop:
             ends_with_run = phase.stop is None or phase.stop > steps
-            run_length = ((("train", "steps"), "the run's length"),)
+
             yield Finding(
                 "D065",
                 f"`{term_name(term)}` over `{phase.axis}` never leaves its warm-up: "
-                f"`{name} = {dense_steps}`, but its phase lasts {stop - phase.start} "
+                f"`{name} = {warmup_steps}`, but its phase lasts {stop - phase.start} "
                 "steps",
                 (*phase.path, name),
                 expected=f"less than {stop - phase.start}",
                 help=f"lower `{name}`",
-                labels=run_length if ends_with_run else (),
+                labels=(RUN_LENGTH_LABEL,) if ends_with_run else (),
                 severity="warning",
             )
 
 
 def check_codec_savings(scheme: Scheme) -> Iterator[Finding]:
-    """Warns of a codec that does not reduce the bytes sent."""
+    """Warns if a codec sends at least as many bytes as no compression."""
     sizes = {axis.name: axis.size for axis in scheme.mesh}
     for phase, term in iter_phases(scheme, TopK, Dgc, Gradiveq):
         axis, size = phase.axis, sizes[phase.axis]
@@ -143,6 +157,8 @@ def check_codec_savings(scheme: Scheme) -> Iterator[Finding]:
                     help="lower `keep`",
                     severity="warning",
                 )
+        # Gathering a value and an index costs 2 (N - 1) density words per element,
+        # against 2 (N - 1) / N for a dense all-reduce. They break even at 1 / N.
         elif isinstance(term, TopK | Dgc) and size > 1 and term.density * size >= 1:
             yield Finding(
                 "D068",

@@ -1,7 +1,9 @@
-"""Rules about 1-bit Adam, which freezes Adam's second moment and divides by it.
+"""Legality rules for 1-bit Adam (Tang et al., 2021, arXiv:2102.02888).
 
-If the second moment of a value is zero at that step, each later update of the value is
-its momentum divided by `eps`, which is huge.
+The `onebit` codec runs plain Adam for `start` steps, then freezes the second moment and
+communicates sign-compressed momentum instead of gradients. This couples it to the
+optimizer and to the history of the run. The checks are run by `rules.check_legality`
+and yield one `Finding` (a diagnostic) per violation.
 """
 
 from collections.abc import Iterator
@@ -17,7 +19,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 
 ADAM_OPTIMIZERS = ("adam", "adamw")
-# Arguments of Adam with which its momentum is not the one that `onebit` sends.
+# Adam arguments that change how the momentum is stored or used, with the explanation.
 UNSUPPORTED_ADAM_ARGUMENTS = {
     "nesterov": "its update also needs the gradient, but `onebit` only sends momenta",
     "mu_dtype": "`onebit` sends Adam's momentum, in the type of the parameters",
@@ -25,9 +27,9 @@ UNSUPPORTED_ADAM_ARGUMENTS = {
 
 
 def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that 1-bit Adam is used with plain Adam, whose momentum it sends."""
+    """Requires Adam or AdamW, without Nesterov momentum or a custom `mu_dtype`."""
     call = scheme.train.optimizer
-    if find_signature(call.name) is None:  # it is reported as unknown
+    if find_signature(call.name) is None:  # Reported by `check_optimizer_call`.
         return
     for codec, _ in iter_phases(scheme, OneBit):
         labels = ((codec.path, "`onebit` here"),)
@@ -57,7 +59,7 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_phases_before_onebit(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that 1-bit Adam is the first codec of its schedule."""
+    """Requires `onebit` to be active from step 0, so that it can track the momentum."""
     for codec, _ in iter_phases(scheme, OneBit):
         if codec.start > 0:
             yield Finding(
@@ -72,10 +74,15 @@ def check_phases_before_onebit(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_onebit_warmup(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that every value has a second moment when 1-bit Adam freezes it."""
+    """Rejects settings that can leave a zero in the frozen second moment.
+
+    Every later update of such an element would be its momentum divided by `eps`.
+    """
     for codec, onebit in iter_phases(scheme, OneBit):
         freeze_step = codec.start + onebit.start
-        unsettled = [
+        # Each hazard is `(path, reason, alternative)`. An optimizer reset after the
+        # freeze zeroes the second moment permanently.
+        hazards = [
             (
                 (*phase.path, "state"),
                 f"`state = reset` over `{phase.axis}` resets it to zero",
@@ -85,7 +92,8 @@ def check_onebit_warmup(scheme: Scheme) -> Iterator[Finding]:
             if rule.state == "reset"
             and (phase.stop is None or phase.stop > freeze_step)
         ]
-        unsettled += [
+        # Sparsification before the freeze can leave an element with no gradient at all.
+        hazards += [
             (
                 phase.path,
                 f"`{term_name(term)}` over `{phase.axis}` does not send all values, "
@@ -95,7 +103,7 @@ def check_onebit_warmup(scheme: Scheme) -> Iterator[Finding]:
             for phase, term in iter_phases(scheme, TopK, RandomK, Dgc)
             if phase.start < freeze_step
         ]
-        for path, reason, alternative in unsettled:
+        for path, reason, alternative in hazards:
             yield Finding(
                 "D098",
                 f"`onebit` over `{codec.axis}` freezes Adam's second moment and "

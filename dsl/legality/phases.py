@@ -1,12 +1,24 @@
-"""Rules about schedules: which terms can be active together, or after each other."""
+"""Legality rules for combining synchronization modes across axes and over time.
+
+Each setting of a replica axis can follow a schedule of *phases*. An axis is *loose* in
+a phase if its replicas may hold different parameters, as in local SGD or gossip. Most
+rules here enforce that gradient averaging and phase changes start from equal replicas.
+
+The checks are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
+violation.
+"""
 
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import pairwise, product
 
-from diamond.dsl.legality.finding import CLAUSES, Finding, SchemePath, phase_path
+from diamond.dsl.legality.finding import (
+    CLAUSES,
+    RUN_LENGTH_LABEL,
+    Finding,
+)
 from diamond.dsl.legality.timeline import (
+    SYNC_CLAUSES,
     ClausePhase,
-    Segment,
     clause_phases,
     iter_phases,
     overlapping_segments,
@@ -14,85 +26,74 @@ from diamond.dsl.legality.timeline import (
 )
 from diamond.dsl.vocabulary.centralization import Gossip, ParameterServer
 from diamond.dsl.vocabulary.consistency import Local, StaleSynchronous
-from diamond.dsl.vocabulary.phases import phases_of
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import (
     DIVERGING_RULES,
     GRADIENT_RULES,
     VERSIONED_RULES,
-    exchange_kind,
     exchanges_gradients,
     is_loose,
     is_streaming,
 )
 
-# The clauses that decide whether an axis is tight or loose.
-SYNC_CLAUSES = ("centralization", "consistency")
 
+def check_axis_nesting(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects gradient averaging on an axis that encloses a loose axis.
 
-def check_gradients_outside_loose(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that no axis outside a loose one exchanges gradients.
-
-    The copies over the loose axis have different parameters, so the average of their
-    gradients is not the gradient of any copy.
+    The inner replicas hold different parameters, so the mean of their gradients is not
+    the gradient at any replica.
     """
-    for tight, loose in overlapping_segments(scheme, *SYNC_CLAUSES):
-        if not (exchanges_gradients(*tight.terms) and is_loose(*loose.terms)):
+    for outer, inner in overlapping_segments(scheme, *SYNC_CLAUSES):
+        if not (exchanges_gradients(*outer.terms) and is_loose(*inner.terms)):
             continue
-        outside, inside = exchange_kind(*tight.terms), exchange_kind(*loose.terms)
+
         yield Finding(
             "D045",
-            f"`{tight.axis}` is `{outside}` {tight.format_steps()} while the inner "
-            f"axis `{loose.axis}` is `{inside}` {loose.format_steps()}",
-            locate_exchange_kind(tight),
-            expected=f"`{tight.axis}` to exchange parameters wherever `{loose.axis}` "
+            f"`{outer.axis}` is `{outer.mode}` {outer.format_steps()} while the inner "
+            f"axis `{inner.axis}` is `{inner.mode}` {inner.format_steps()}",
+            outer.mode_path,
+            expected=f"`{outer.axis}` to exchange parameters wherever `{inner.axis}` "
             "is loose: the average gradient of different copies is meaningless",
-            help=f"swap the two axes in `mesh`, or make `{loose.axis}` synchronous",
-            labels=(
-                (locate_exchange_kind(loose), f"`{loose.axis}` is `{inside}` here"),
-            ),
+            help=f"swap the two axes in `mesh`, or make `{inner.axis}` synchronous",
+            labels=((inner.mode_path, f"`{inner.axis}` is `{inner.mode}` here"),),
         )
 
 
-def locate_exchange_kind(segment: Segment) -> SchemePath:
-    """Returns the path of the term that makes an axis loose or tight.
-
-    Under gossip copies always differ, with any consistency rule.
-    """
-    center, rule = segment.phases
-    return center.path if isinstance(center.term, Gossip) else rule.path
-
-
 def check_gradients_after_local(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that optimizer states are averaged before gradients are exchanged again.
+    """Rejects a switch from `local(state = keep)` to gradient averaging.
 
-    `local` makes the parameters of the copies equal, but not their optimizer states, so
-    equal gradients would make the copies differ again.
+    The last sync equalizes the parameters but not the optimizer states, so the replicas
+    would diverge again even with identical gradients.
     """
     for replicas in replicas_outermost_first(scheme):
         for before, after in pairwise(clause_phases(replicas, "consistency")):
-            keeps = isinstance(before.term, Local) and before.term.state == "keep"
-            is_tight = isinstance(after.term, GRADIENT_RULES)
-            if not keeps or not is_tight or isinstance(after.term, StaleSynchronous):
+            keeps_state = isinstance(before.term, Local) and before.term.state == "keep"
+            uses_gradients = isinstance(after.term, GRADIENT_RULES)
+            # `stale_synchronous` is itself loose and tolerates diverging replicas.
+            if (
+                not keeps_state
+                or not uses_gradients
+                or isinstance(after.term, StaleSynchronous)
+            ):
                 continue
-            word = term_name(after.term)
+            name = term_name(after.term)
             yield Finding(
                 "D049",
-                f"`{after.axis}` becomes `{word}` at step {after.start}, after "
+                f"`{after.axis}` becomes `{name}` at step {after.start}, after "
                 "`local`: the optimizer states of its copies differ, so averaged "
                 "gradients would not keep the copies equal",
                 after.path,
                 expected="`local` before it with `state = average` or `state = reset`, "
                 "or `local` here",
-                help=f"write `local(..., state = average)` before it, or make `{word}` "
+                help=f"write `local(..., state = average)` before it, or make `{name}` "
                 "the first phase",
                 labels=((before.path, f"`{before.axis}` is local here"),),
             )
 
 
 def check_versioned_axes(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that at most one axis computes gradients at older parameters."""
+    """Allows at most one axis to compute gradients at stale parameter versions."""
     first: ClausePhase | None = None
     for replicas in replicas_outermost_first(scheme):
         rules = clause_phases(replicas, "consistency")
@@ -112,38 +113,37 @@ def check_versioned_axes(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_unreached_phases(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that every phase of a schedule begins before the run ends."""
+    """Warns about phases that would start after the run has ended."""
     steps = scheme.train.steps
-    for replicas in scheme.replicas:
-        for clause in CLAUSES:
-            for index, phase in enumerate(phases_of(getattr(replicas, clause))):
-                if phase.start >= steps:
-                    yield Finding(
-                        "D065",
-                        f"this phase would begin at step {phase.start}, but the run "
-                        f"has {steps} steps",
-                        phase_path(replicas, clause, index),
-                        expected=f"a phase that begins before step {steps}",
-                        help="shorten the phases before it, or raise `steps` of "
-                        "`train`",
-                        labels=((("train", "steps"), "the run's length"),),
-                        severity="warning",
-                    )
+    for replicas, clause in product(scheme.replicas, CLAUSES):
+        for phase in clause_phases(replicas, clause):
+            if phase.start >= steps:
+                yield Finding(
+                    "D065",
+                    f"this phase would begin at step {phase.start}, but the run has "
+                    f"{steps} steps",
+                    phase.path,
+                    expected=f"a phase that begins before step {steps}",
+                    help="shorten the phases before it, or raise `steps` of `train`",
+                    labels=(RUN_LENGTH_LABEL,),
+                    severity="warning",
+                )
 
 
 def check_changes_after_gossip(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that no clause of an axis changes after its copies start to gossip."""
-    first: dict[str, ClausePhase] = {}
+    """Rejects any change of settings on an axis once it has started to gossip."""
+    first_gossip: dict[str, ClausePhase] = {}
     for phase, _ in iter_phases(scheme, Gossip):
-        first.setdefault(phase.axis, phase)
-    for axis, gossip in first.items():
-        later = [
+        first_gossip.setdefault(phase.axis, phase)
+    for axis, gossip in first_gossip.items():
+        # Changes of the rule or the codec count too, not only changes of topology.
+        later_phases = [
             phase
             for phase, _ in iter_phases(scheme, object)
             if phase.axis == axis and phase.start > gossip.start
         ]
-        if later:
-            change = min(later, key=lambda phase: phase.start)
+        if later_phases:
+            change = min(later_phases, key=lambda phase: phase.start)
             yield Finding(
                 "D059",
                 f"`gossip` over `{axis}` is followed by another phase at step "
@@ -157,10 +157,10 @@ def check_changes_after_gossip(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_final_rules(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that no phase follows a rule that never makes the copies equal."""
+def check_changes_after_divergence(scheme: Scheme) -> Iterator[Finding]:
+    """Requires a rule that never equalizes the replicas to be the final phase."""
     for replicas in replicas_outermost_first(scheme):
-        for rule, following in pairwise(clause_phases(replicas, "consistency")):
+        for rule, next_phase in pairwise(clause_phases(replicas, "consistency")):
             if isinstance(rule.term, DIVERGING_RULES):
                 reason = (
                     "its copies never become equal again, so that no other phase could "
@@ -172,20 +172,23 @@ def check_final_rules(scheme: Scheme) -> Iterator[Finding]:
                 )
             else:
                 continue
-            word = term_name(rule.term)
+            name = term_name(rule.term)
             yield Finding(
                 "D059",
-                f"`{word}` over `{rule.axis}` is followed by another phase at step "
-                f"{following.start}: {reason}",
+                f"`{name}` over `{rule.axis}` is followed by another phase at step "
+                f"{next_phase.start}: {reason}",
                 rule.path,
-                expected=f"`{word}` as the last phase of its schedule",
+                expected=f"`{name}` as the last phase of its schedule",
                 help="put the other phases before it",
-                labels=((following.path, "the phase that follows"),),
+                labels=((next_phase.path, "the phase that follows"),),
             )
 
 
 def check_server_changes(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a parameter server is used for the whole run."""
+    """Rejects switching to or from a parameter server during a run.
+
+    The server shards the optimizer state, and the state's layout is fixed for the run.
+    """
     for replicas in replicas_outermost_first(scheme):
         for before, after in pairwise(clause_phases(replicas, "centralization")):
             if ParameterServer in (type(after.term), type(before.term)):

@@ -1,9 +1,15 @@
-"""The rule that a scheme keeps to the policy of a site."""
+"""Checks a scheme against a site's data-sharing policy.
+
+In federated training, a *site* is an organization with private data. Its `policy` block
+limits outgoing updates: the minimum number of steps and examples between two syncs, and
+the permitted compression codecs. Each violation is yielded as a `Finding` (a
+diagnostic). Byte budgets depend on the model's size and are enforced by the runtime.
+"""
 
 from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.legality.finding import Finding, PartLabel, SchemePath
+from diamond.dsl.legality.finding import CLAUSES, Finding, PartLabel, SchemePath
 from diamond.dsl.legality.timeline import Segment, iter_segments
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
@@ -12,7 +18,7 @@ from diamond.dsl.vocabulary.traits import exchange_period
 
 
 def find_inter_site_axis(scheme: Scheme) -> Axis | None:
-    """Returns the axis between sites: the outermost one with several members.
+    """Returns the outermost mesh axis larger than 1, or None on a single device.
 
     Example:
         >>> find_inter_site_axis(Scheme("a", mesh=(Axis("a", 1), Axis("b", 2)))).name
@@ -22,13 +28,12 @@ def find_inter_site_axis(scheme: Scheme) -> Axis | None:
 
 
 def check_policy(scheme: Scheme) -> Iterator[Finding]:
-    """Checks what crosses the axis between sites, in each phase of the run.
-
-    The bytes of a run are only known when the model is planned.
-    """
+    """Checks inter-site communication against `scheme.policy`, if there is one."""
     axis = find_inter_site_axis(scheme)
     if scheme.policy is None or axis is None:
         return
+    # A policy only covers syncs between replicas, so no parallelism strategy may span
+    # the sites.
     for parallel in scheme.parallelism:
         if parallel.axis == axis.name:
             yield _report_violation(
@@ -38,9 +43,7 @@ def check_policy(scheme: Scheme) -> Iterator[Finding]:
                 f"`replicas over {axis.name}`",
                 "every",
             )
-    for segment in iter_segments(
-        scheme, "centralization", "consistency", "compression"
-    ):
+    for segment in iter_segments(scheme, *CLAUSES):
         if segment.axis == axis.name:
             yield from _check_segment(scheme, segment, scheme.policy, axis.size)
 
@@ -48,8 +51,10 @@ def check_policy(scheme: Scheme) -> Iterator[Finding]:
 def _check_segment(
     scheme: Scheme, segment: Segment, policy: Policy, num_sites: int
 ) -> Iterator[Finding]:
-    center, rule, codec = segment.phases
-    period = exchange_period(center.term, rule.term) or 1
+    """Checks one range of steps with a constant topology, sync rule and codec."""
+    topology, rule, codec = segment.phases
+    # A period of None means that gradients are exchanged, which happens at every step.
+    period = exchange_period(topology.term, rule.term) or 1
     path = (*rule.path, "every") if hasattr(rule.term, "every") else rule.path
     if period < policy.every:
         yield _report_violation(
@@ -60,7 +65,8 @@ def _check_segment(
             "every",
         )
     for name in ("evaluate", "checkpoint"):
-        # Both take the parameters of every site as they are, exchanged or not.
+        # Both expose each site's current parameters, so they must coincide with a sync.
+        # An interval in epochs is not a plain int and cannot be shown to align.
         steps = getattr(scheme.train, name)
         is_aligned = steps is None or (type(steps) is int and steps % period == 0)
         if not is_aligned and max(policy.every, policy.examples) > 1:
@@ -71,6 +77,7 @@ def _check_segment(
                 f"a multiple of {period} steps",
                 "every" if policy.every > 1 else "examples",
             )
+    # User-supplied data has no declared batch size, which counts as a violation.
     batch = getattr(scheme.data, "batch", None)
     examples = None if batch is None else batch // num_sites * period
     if policy.examples > 1 and (examples is None or examples < policy.examples):
@@ -82,6 +89,7 @@ def _check_segment(
             "a longer period, or a larger `batch`",
             "examples",
         )
+    # Codecs match by type, regardless of arguments. An empty list permits all codecs.
     allowed = {type(term): term_name(term) for term in policy.compression}
     if allowed and type(codec.term) not in allowed:
         yield _report_violation(
@@ -96,5 +104,6 @@ def _check_segment(
 def _report_violation(
     message: str, path: SchemePath, expected: str, setting: str
 ) -> Finding:
+    """Builds an error at `path` that also points at the policy's `setting`."""
     label: PartLabel = (("policy", setting), "the policy")
     return Finding("D147", message, path, expected, labels=(label,))

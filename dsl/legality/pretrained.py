@@ -1,4 +1,10 @@
-"""Rules about the weights that a training starts from."""
+"""Legality rules for fine-tuning.
+
+`train.pretrained` names the weights to start from, and `train.adapt` freezes the base
+model and trains low-rank adapters (LoRA) instead. The weights are not opened here. The
+checks are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
+violation.
+"""
 
 from collections.abc import Iterator
 
@@ -12,8 +18,8 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 
 
-def check_weights(scheme: Scheme) -> Iterator[Finding]:
-    """Checks the name of the weights, and that one model starts from them."""
+def check_pretrained_weights(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects weights outside the scheme's directory, and pretrained ensembles."""
     name, path = scheme.train.pretrained, ("train", "pretrained")
     if name is None:
         return
@@ -22,6 +28,7 @@ def check_weights(scheme: Scheme) -> Iterator[Finding]:
         help = "use weights in the scheme's folder"
         yield Finding("D150", f"`{name}` {reason}", path, help=help)
     for parallel in scheme.parallelism:
+        # An ensemble relies on different random initializations for its diversity.
         if isinstance(parallel.strategy, Ensemble):
             yield Finding(
                 "D150",
@@ -34,8 +41,12 @@ def check_weights(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_adapters(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a model has linear maps to adapt, and weights that are worth it."""
+    """Checks that the model, parallelism and compression support adapters.
+
+    Also warns if there are no pretrained weights, so that the frozen base is random.
+    """
     model, path = scheme.model, ("train", "adapt")
+    # `model` is None for a user-defined model, whose layers are not yet known.
     if scheme.train.adapt is None or model is None:
         return
     if not isinstance(model, Transformer | Mlp):

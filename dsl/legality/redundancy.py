@@ -1,4 +1,11 @@
-"""What a quorum and gradient coding need of their axis."""
+"""Legality rules for straggler tolerance, set by the `redundancy` clause.
+
+A *member* is one replica along a mesh axis. With `quorum`, a sync round proceeds once
+enough members have arrived. With `coded` (gradient coding), groups of `stragglers + 1`
+members process the same examples, so that any one of them can supply the group's
+gradient. The checks are run by `rules.check_legality` and yield one `Finding` (a
+diagnostic) per violation.
+"""
 
 from collections.abc import Iterator
 
@@ -15,7 +22,8 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import SHARED_STATE_CODECS
 
-# A clause -> the term that `coded` needs, as a type and in words, and why.
+# Maps each clause to the `(class, description, reason)` of the value that `coded`
+# needs.
 _CODED_CLAUSES = {
     "centralization": (
         AllReduce,
@@ -36,13 +44,14 @@ _CODED_CLAUSES = {
 
 
 def check_quorum(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a quorum is of the members that can be late, and possible."""
+    """Checks that a quorum is reachable and that members may miss a round."""
     sizes = {axis.name: axis.size for axis in scheme.mesh}
     for block in scheme.replicas:
         quorum, axis = block.redundancy, block.axis
         if not isinstance(quorum, Quorum) or axis not in sizes:
             continue
         path = ("replicas", axis, "redundancy")
+        # Only members of the outermost axis can run as independent processes.
         outermost = scheme.mesh[0].name
         if axis != outermost:
             yield Finding(
@@ -69,6 +78,8 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
                 help="leave it out: `backup` of `parameter_server` and the stale rules "
                 "say who is waited for",
             )
+        # SCAFFOLD and codecs with shared state assume that every member sees every
+        # round.
         for phase in clause_phases(block, "consistency"):
             if isinstance(getattr(phase.term, "correction", None), Scaffold):
                 yield Finding(
@@ -92,18 +103,22 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_coded(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that members form groups in which each can stand in for the others."""
+    """Checks the prerequisites of gradient coding.
+
+    The axis must split into equal groups that can read the same data, and gradients
+    must be averaged by a synchronous, uncompressed all-reduce.
+    """
     axes = {axis.name: axis for axis in scheme.mesh}
     for block in scheme.replicas:
         coded, axis = block.redundancy, axes.get(block.axis)
         if not isinstance(coded, Coded) or axis is None:
             continue
-        path, group = ("replicas", axis.name, "redundancy"), coded.stragglers + 1
-        if axis.size % group:
+        path, group_size = ("replicas", axis.name, "redundancy"), coded.stragglers + 1
+        if axis.size % group_size:
             yield Finding(
                 "D175",
-                f"`coded(stragglers = {coded.stragglers})` needs groups of {group}, "
-                f"but `{axis.name}` has size {axis.size}",
+                f"`coded(stragglers = {coded.stragglers})` needs groups of "
+                f"{group_size}, but `{axis.name}` has size {axis.size}",
                 (*path, "stragglers"),
                 help="make the size of the axis a multiple of `stragglers` + 1",
                 labels=((("mesh", axis.name), "its size"),),
@@ -117,10 +132,11 @@ def check_coded(scheme: Scheme) -> Iterator[Finding]:
                 help="leave one of the two out",
                 labels=((("data", "partition"), "the partition"),),
             )
-        for clause, (kind, expected, reason) in _CODED_CLAUSES.items():
+        for clause, (cls, expected, reason) in _CODED_CLAUSES.items():
             for phase in clause_phases(block, clause):
+                # Adasum and majority votes are `AllReduce`s too, but are not linear.
                 is_mean = getattr(phase.term, "reduce", "mean") == "mean"
-                if not (isinstance(phase.term, kind) and is_mean):
+                if not (isinstance(phase.term, cls) and is_mean):
                     yield Finding(
                         "D175",
                         f"`coded` does not work with `{format_term(phase.term)}`: "

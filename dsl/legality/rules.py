@@ -1,8 +1,18 @@
-"""The tables of all legality rules, and the functions that apply them to a scheme."""
+"""Registry and driver of the legality rules.
+
+A *scheme* is the user's declaration of a training setup, made of *terms* such as
+`local(every = 8)`. Legality rules catch terms that are valid individually but conflict
+with each other. They run whenever a scheme is loaded from text or passed in from
+Python, and they do not import JAX.
+
+A rule is a generator that takes a scheme and yields a `Finding` for each violation. To
+add one, list it in `GENERAL_RULES` or `COMBINATION_RULES`.
+"""
 
 from collections.abc import Callable, Iterator
 
 from diamond.dsl.legality import (
+    arguments,
     centralization,
     compression,
     consistency,
@@ -19,7 +29,6 @@ from diamond.dsl.legality import (
     sites,
     streaming,
     training,
-    transformer,
 )
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.parallelism import (
@@ -35,6 +44,8 @@ from diamond.dsl.vocabulary.scheme import Scheme, drop_plugins, has_epochs
 
 Rule = Callable[[Scheme], Iterator[Finding]]
 
+# Rules about the mesh, training settings, data and model. Their findings are
+# unfiltered.
 GENERAL_RULES: tuple[Rule, ...] = (
     mesh.check_duplicate_axes,
     mesh.check_unknown_axes,
@@ -51,7 +62,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     training.check_evaluations,
     data.check_file_names,
     sites.check_partition,
-    sites.check_column,
+    sites.check_partition_column,
     sites.check_site_files,
     data.check_held_out,
     data.check_separator,
@@ -59,23 +70,25 @@ GENERAL_RULES: tuple[Rule, ...] = (
     models.check_loss,
     models.check_weighted_loss,
     metrics.check_metrics,
-    models.check_model_dims,
+    models.check_head_sizes,
+    models.check_image_size,
     models.check_remat,
     models.check_training_layers,
     models.check_student_layers,
     models.check_statistics,
-    pretrained.check_weights,
+    pretrained.check_pretrained_weights,
     pretrained.check_adapters,
-    transformer.check_window,
-    transformer.check_rope,
+    sequence.check_window,
+    models.check_rope,
 )
-# Their findings about unimplemented terms are dropped, since the user cannot fix them.
+# Rules about synchronization and parallelism. Findings that involve an unimplemented
+# term are dropped, because that term has to be replaced anyway.
 COMBINATION_RULES: tuple[Rule, ...] = (
-    consistency.check_arguments,
+    arguments.check_arguments,
     centralization.check_supported_rules,
     centralization.check_member_counts,
     centralization.check_axes_outside_servers,
-    sites.check_weights,
+    sites.check_example_weights,
     sites.check_corrections,
     policy.check_policy,
     redundancy.check_quorum,
@@ -89,14 +102,14 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     training.check_doubled_momentum,
     onebit.check_onebit_warmup,
     phases.check_unreached_phases,
-    phases.check_gradients_outside_loose,
+    phases.check_axis_nesting,
     phases.check_gradients_after_local,
     phases.check_versioned_axes,
     phases.check_changes_after_gossip,
-    phases.check_final_rules,
+    phases.check_changes_after_divergence,
     onebit.check_phases_before_onebit,
     phases.check_server_changes,
-    consistency.check_streaming_conflicts,
+    streaming.check_streaming_conflicts,
     streaming.check_fragment_counts,
     streaming.check_last_fragments,
     consistency.check_nested_periods,
@@ -141,7 +154,8 @@ COMBINATION_RULES: tuple[Rule, ...] = (
 )
 
 
-# These compare something with the length of the run, which is unknown in epochs.
+# These rules are skipped if the scheme counts in epochs, because the number of steps is
+# unknown until the data is opened.
 RUN_LENGTH_RULES: tuple[Rule, ...] = (
     training.check_schedule_lengths,
     training.check_unused_settings,
@@ -153,7 +167,7 @@ RUN_LENGTH_RULES: tuple[Rule, ...] = (
 
 
 def check_legality(scheme: Scheme) -> tuple[Finding, ...]:
-    """Returns all conflicts between the clauses of a scheme.
+    """Runs all legality rules and returns their errors and warnings, in rule order.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis
@@ -165,32 +179,32 @@ def check_legality(scheme: Scheme) -> tuple[Finding, ...]:
 
 
 def iter_findings(scheme: Scheme) -> Iterator[Finding]:
-    """Yields the findings of every rule, as they are found.
-
-    A scheme over the size limits only gets that finding, since the other rules compare
-    phases pairwise and would take too long.
-    """
+    """Lazy version of `check_legality`, for callers that may stop early."""
+    # Plugins are opaque here, so treat them like parts supplied from Python.
     scheme = drop_plugins(scheme)
-    too_large = list(mesh.check_size_limits(scheme))
-    yield from too_large
-    if too_large:
+    # The other rules compare axes and phases pairwise and would be too slow.
+    if too_large := list(mesh.check_size_limits(scheme)):
+        yield from too_large
         return
     skipped = RUN_LENGTH_RULES if has_epochs(scheme) else ()
     for rule in GENERAL_RULES:
         if rule not in skipped:
             yield from rule(scheme)
     unimplemented = {finding.path for finding in mesh.check_unimplemented_terms(scheme)}
-    # Rules about segments find the same problem in every segment of a phase.
-    yielded: set[Finding] = set()
+    # A rule that iterates over step ranges may find the same problem in several of
+    # them.
+    seen: set[Finding] = set()
     for rule in COMBINATION_RULES:
         for finding in () if rule in skipped else rule(scheme):
-            if finding not in yielded and not _points_into(finding, unimplemented):
-                yielded.add(finding)
+            if finding not in seen and not _points_into(finding, unimplemented):
+                seen.add(finding)
                 yield finding
     yield from ensemble.check_student(scheme, iter_findings)
 
 
-def _points_into(finding: Finding, parts: set[SchemePath]) -> bool:
-    """Whether a finding points at one of these parts, or at something inside one."""
+def _points_into(finding: Finding, prefixes: set[SchemePath]) -> bool:
+    """Whether the path or a label of `finding` starts with one of `prefixes`."""
     paths = (finding.path, *(path for path, _ in finding.labels))
-    return any(path[:size] in parts for path in paths for size in range(len(path) + 1))
+    return any(
+        path[:size] in prefixes for path in paths for size in range(len(path) + 1)
+    )

@@ -1,4 +1,12 @@
-"""Rules about sites with examples of their own, and about what makes up for them."""
+"""Legality rules for federated training on partitioned data.
+
+A *site* is one index along the outermost replica axis of the mesh. The `partition`
+setting gives each site a separate dataset. Sites may then be weighted by dataset size,
+and a drift *correction* (SCAFFOLD or FedProx) can compensate for non-IID data.
+
+The `check_*` functions are run by `rules.check_legality` and yield one `Finding` (a
+diagnostic) per violation.
+"""
 
 from collections.abc import Iterator
 
@@ -14,13 +22,14 @@ from diamond.dsl.vocabulary.partition import ByColumn, Files
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
 
-SITE = "{site}"  # in the name of a file: the number of the site that has it
+SITE = "{site}"  # Placeholder in file names, replaced by the site index.
 
 
 def find_site_axis(scheme: Scheme) -> Axis | None:
-    """Returns the axis whose members are sites: the outermost one with replicas.
+    """Returns the outermost replica axis.
 
-    It is None without replicas, and for an ensemble, whose members never meet.
+    Returns None if there are no replicas, or if the scheme trains an ensemble, whose
+    models never synchronize.
 
     Example:
         >>> from diamond.dsl.vocabulary import Replicas
@@ -36,16 +45,16 @@ def find_site_axis(scheme: Scheme) -> Axis | None:
 
 
 def count_sites(scheme: Scheme) -> int:
-    """Returns the number of sites: 1 where there is no axis for them."""
+    """Returns the number of sites, which is 1 if there is no site axis."""
     axis = find_site_axis(scheme)
     return axis.size if axis else 1
 
 
 def check_partition(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that there are sites to divide the examples among."""
+    """Rejects a `partition` if there is no site axis."""
     partition = getattr(scheme.data, "partition", None)
     if partition is not None and find_site_axis(scheme) is None:
-        is_ensemble = bool(scheme.parallelism) and not scheme.replicas
+        has_only_strategies = bool(scheme.parallelism) and not scheme.replicas
         yield Finding(
             "D144",
             f"`partition = {term_name(partition)}` has no sites to divide the examples "
@@ -53,14 +62,17 @@ def check_partition(scheme: Scheme) -> Iterator[Finding]:
             ("data", "partition"),
             expected="`replicas over` an axis, whose members are the sites",
             help="leave `partition` out"
-            if is_ensemble
+            if has_only_strategies
             else "add `mesh { site = 4 }` and `replicas over site { }`",
             depends_on=(("mesh",), ("replicas",)),
         )
 
 
-def check_column(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a column can divide the examples, and leaves each site some."""
+def check_partition_column(scheme: Scheme) -> Iterator[Finding]:
+    """Checks a partition by column: it needs a table and must differ from `group`.
+
+    Rows are held out by `group`, so using the same column would hold out entire sites.
+    """
     term, partition = scheme.data, getattr(scheme.data, "partition", None)
     if not isinstance(partition, ByColumn):
         return
@@ -84,15 +96,18 @@ def check_column(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_site_files(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that sites with their own files have a name for them, and others none."""
-    names = {
+    """Requires `partition = files` and the `{site}` placeholder to appear together."""
+    # Data sources name their path arguments differently, so search all strings.
+    string_arguments = {
         field.name: value
         for field in (fields_of(type(scheme.data)) if scheme.data else ())
         if isinstance(value := getattr(scheme.data, field.name), str)
     }
     has_files = isinstance(getattr(scheme.data, "partition", None), Files)
-    numbered = [name for name, value in names.items() if SITE in value]
-    if has_files and not numbered:
+    per_site_arguments = [
+        name for name, value in string_arguments.items() if SITE in value
+    ]
+    if has_files and not per_site_arguments:
         example = (
             f'files = "site{SITE}/*.parquet"'
             if isinstance(scheme.data, Table)
@@ -104,10 +119,12 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
             ("data", "partition"),
             expected=f"`{SITE}` in a name, such as `{example}`",
             help="use `data table` or `data arrays`, whose files have names"
-            if not names
+            if not string_arguments
             else None,
         )
-    for name in [] if has_files else numbered:
+    if has_files:
+        return
+    for name in per_site_arguments:
         yield Finding(
             "D148",
             f"`{SITE}` in `{name}` stands for the number of a site, but all sites draw "
@@ -118,8 +135,8 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-def check_weights(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that members that are weighted by their examples have their own."""
+def check_example_weights(scheme: Scheme) -> Iterator[Finding]:
+    """Restricts `weights = examples` to the site axis of partitioned data."""
     site_axis = find_site_axis(scheme)
     for phase, term in iter_phases(scheme, AllReduce):
         if term.weights != "examples" or site_axis is None:
@@ -128,9 +145,8 @@ def check_weights(scheme: Scheme) -> Iterator[Finding]:
             reason = f"only the members of `{site_axis.name}`, the outermost axis with "
             reason += "replicas, have examples of their own"
             fix = f"leave `weights` out, or move it to `{site_axis.name}`"
-        elif (
-            scheme.data is not None and getattr(scheme.data, "partition", None) is None
-        ):
+        # Data supplied from Python is None here and is checked by the compiler.
+        elif scheme.data is not None and not getattr(scheme.data, "partition", None):
             reason = "all of them draw from all examples"
             fix = "add a `partition` to `data`, or leave `weights` out"
         else:
@@ -146,11 +162,11 @@ def check_weights(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_corrections(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that corrections get the gradients and the means that they need."""
+    """Checks that SCAFFOLD gets a true mean and FedProx gets per-replica gradients."""
     for segment in iter_segments(scheme, "centralization", "consistency"):
-        center, rule = segment.phases
+        topology, rule = segment.phases
         correction = getattr(rule.term, "correction", None)
-        reduce = getattr(center.term, "reduce", "mean")
+        reduce = getattr(topology.term, "reduce", "mean")
         if isinstance(correction, Scaffold) and reduce != "mean":
             yield Finding(
                 "D146",
@@ -159,18 +175,20 @@ def check_corrections(scheme: Scheme) -> Iterator[Finding]:
                 (*rule.path, "correction"),
                 expected="`correction = proximal`, or `reduce = mean`",
                 help="change one of the two",
-                labels=(((*center.path, "reduce"), "here"),),
+                labels=(((*topology.path, "reduce"), "here"),),
             )
         if not isinstance(correction, Proximal):
             continue
+        # The proximal term is added to the gradient. On any axis, a server leaves only
+        # a shard of the gradient, and 1-bit Adam exchanges momentum instead.
         for phase, term in iter_phases(scheme, ParameterServer, OneBit):
-            word = term_name(term)
+            name = term_name(term)
             yield Finding(
                 "D146",
                 f"`correction = proximal` over `{segment.axis}` needs the gradient of "
-                f"each copy, which `{word}` over `{phase.axis}` does not form",
+                f"each copy, which `{name}` over `{phase.axis}` does not form",
                 (*rule.path, "correction"),
                 expected="`correction = scaffold`",
-                help=f"use it, or another choice than `{word}`",
-                labels=((phase.path, f"`{word}` here"),),
+                help=f"use it, or another choice than `{name}`",
+                labels=((phase.path, f"`{name}` here"),),
             )

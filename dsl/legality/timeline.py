@@ -1,25 +1,46 @@
-"""Which terms are active over an axis at which steps, and the strategies of axes."""
+"""Iterators over the settings of a scheme, shared by the legality rules.
+
+A replica axis has three *clauses*: centralization, consistency and compression. The
+value of a clause is a *term*, such as `local(every = 8)`, or a schedule of terms. A
+*phase* is the step range of one term. A *segment* is a step range in which none of
+several clauses changes, which lets a rule compare terms that are active together:
+
+    consistency   | synchronous | local             |
+    compression   | none                | int8      |
+    segments      | 0           | 1     | 2         |
+
+Axes that the mesh does not declare are skipped. `check_unknown_axes` reports them.
+"""
 
 import math
 from collections.abc import Iterator
 from itertools import combinations
 from typing import TypeVar
 
-from diamond.dsl.legality.finding import CLAUSES, SchemePath, phase_path
+from diamond.dsl.legality.finding import CLAUSES, SchemePath
 from diamond.dsl.records import record
+from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.parallelism import Zero
-from diamond.dsl.vocabulary.phases import phases_of
+from diamond.dsl.vocabulary.phases import Scheduled, phases_of
 from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
+from diamond.dsl.vocabulary.traits import exchange_kind
 
 TermT = TypeVar("TermT")
+# The two clauses that determine what an axis synchronizes and how often.
+SYNC_CLAUSES = ("centralization", "consistency")
 
 
 @record
 class ClausePhase:
-    """A term of one clause, with its path and the steps `start <= step < stop`.
+    """One term of a clause, active for `start <= step < stop`.
 
-    `stop` is None if the term is active until the end of the run.
+    Attributes:
+        axis: Name of the mesh axis.
+        path: Location of the term in the scheme, for diagnostics.
+        term: Vocabulary object, e.g. a `Local` or an `Int8`.
+        start: First step, inclusive.
+        stop: Last step, exclusive, or None for the rest of the run.
     """
 
     axis: str
@@ -28,17 +49,18 @@ class ClausePhase:
     start: int
     stop: int | None
 
-    @property
-    def index(self) -> int:
-        """The number of the phase in its clause's schedule, counted from 0."""
-        return int(self.path[-1]) if self.path[-1].isdigit() else 0
-
 
 @record
 class Segment:
-    """A range of steps in which none of the selected clauses of an axis changes.
+    """A step range in which the selected clauses of one axis are constant.
 
-    `phases` has the active phase of each clause, in the order of the clauses.
+    `rule`, `mode` and `mode_path` require that the selection is `SYNC_CLAUSES`.
+
+    Attributes:
+        axis: Name of the mesh axis.
+        start: First step, inclusive.
+        stop: Last step, exclusive, or None for the rest of the run.
+        phases: Active phase of each selected clause, in the order of selection.
     """
 
     axis: str
@@ -51,6 +73,26 @@ class Segment:
         """The term of each clause."""
         return tuple(phase.term for phase in self.phases)
 
+    @property
+    def rule(self) -> ClausePhase:
+        """The active phase of the consistency clause."""
+        return self.phases[1]
+
+    @property
+    def mode(self) -> str:
+        """The name of the synchronization mode: `gossip`, or otherwise the rule."""
+        return exchange_kind(*self.terms)
+
+    @property
+    def mode_path(self) -> SchemePath:
+        """The path of the term that `mode` names."""
+        topology, rule = self.phases
+        return topology.path if isinstance(topology.term, Gossip) else rule.path
+
+    def outlasts(self, steps: int) -> bool:
+        """Whether the segment starts in a run of `steps` and extends past its end."""
+        return self.start < steps and (self.stop is None or self.stop > steps)
+
     def format_steps(self) -> str:
         """Describes the range of steps, for messages."""
         if self.stop is None:
@@ -59,35 +101,31 @@ class Segment:
 
 
 def replicas_outermost_first(scheme: Scheme) -> list[Replicas]:
-    """Returns the replica axes in the order of the mesh.
-
-    Skips axes that are not in the mesh, which another rule reports.
-    """
+    """Returns the scheme's `replicas` blocks in mesh order."""
     order = {axis.name: index for index, axis in enumerate(scheme.mesh)}
-    known = [replicas for replicas in scheme.replicas if replicas.axis in order]
-    return sorted(known, key=lambda replicas: order[replicas.axis])
+    blocks = [replicas for replicas in scheme.replicas if replicas.axis in order]
+    return sorted(blocks, key=lambda replicas: order[replicas.axis])
 
 
 def clause_phases(replicas: Replicas, clause: str) -> list[ClausePhase]:
-    """Returns the phases of a clause with their paths."""
-    return [
-        ClausePhase(
-            replicas.axis,
-            phase_path(replicas, clause, index),
-            phase.value,
-            phase.start,
-            phase.stop,
-        )
-        for index, phase in enumerate(phases_of(getattr(replicas, clause)))
-    ]
+    """Returns the phases of one clause, such as "consistency", in step order."""
+    axis, schedule = replicas.axis, getattr(replicas, clause)
+    phases = []
+    for index, phase in enumerate(phases_of(schedule)):
+        path: SchemePath = ("replicas", axis, clause)
+        # A constant clause has a single phase, whose path carries no index.
+        if isinstance(schedule, Scheduled):
+            path = (*path, str(index))
+        phases.append(ClausePhase(axis, path, phase.value, phase.start, phase.stop))
+    return phases
 
 
 def iter_phases(
-    scheme: Scheme, *kinds: type[TermT]
+    scheme: Scheme, *classes: type[TermT]
 ) -> Iterator[tuple[ClausePhase, TermT]]:
-    """Yields the phases of all replica axes whose term has one of the given types.
+    """Yields `(phase, term)` for every term that is an instance of `classes`.
 
-    Also yields the term itself, whose type is then known to type checkers.
+    The term is `phase.term` with its static type narrowed. Pass `object` for all terms.
 
     Example:
         >>> from diamond.dsl.vocabulary import Int8
@@ -99,7 +137,7 @@ def iter_phases(
     for replicas in replicas_outermost_first(scheme):
         for clause in CLAUSES:
             for phase in clause_phases(replicas, clause):
-                if isinstance(phase.term, kinds):
+                if isinstance(phase.term, classes):
                     yield phase, phase.term
 
 
@@ -107,9 +145,7 @@ def segments(replicas: Replicas, *clauses: str) -> list[Segment]:
     """Splits the steps of an axis wherever one of the given clauses changes.
 
     Example:
-        >>> from diamond.dsl.vocabulary import Int8
-        >>> from diamond.dsl.vocabulary import NoCompression
-        >>> from diamond.dsl.vocabulary import Scheduled
+        >>> from diamond.dsl.vocabulary import Int8, NoCompression, Scheduled
         >>> codec = Scheduled(((NoCompression(), 5), (Int8(), None)))
         >>> site = Replicas("site", compression=codec)
         >>> parts = segments(site, "consistency", "compression")
@@ -121,11 +157,11 @@ def segments(replicas: Replicas, *clauses: str) -> list[Segment]:
     result = []
     for start, stop in zip(starts, [*starts[1:], None], strict=True):
         # Phases are in order: the last one that has begun is active.
-        current = tuple(
+        active_phases = tuple(
             [phase for phase in phases if phase.start <= start][-1]
             for phases in by_clause
         )
-        result.append(Segment(replicas.axis, start, stop, current))
+        result.append(Segment(replicas.axis, start, stop, active_phases))
     return result
 
 
@@ -138,11 +174,11 @@ def iter_segments(scheme: Scheme, *clauses: str) -> Iterator[Segment]:
 def overlapping_segments(
     scheme: Scheme, *clauses: str
 ) -> Iterator[tuple[Segment, Segment]]:
-    """Yields the pairs of overlapping segments, outer axis first."""
+    """Yields `(outer, inner)` segments of different axes that share a step."""
     axes = [segments(r, *clauses) for r in replicas_outermost_first(scheme)]
     for outer, inner in combinations(axes, 2):
-        # Both lists are in the order of steps, so one pass over the two finds every
-        # pair in linear time, advancing the segment that ends first.
+        # Both lists tile the run in step order, so advancing whichever segment ends
+        # first visits every overlapping pair in linear time.
         i, j = 0, 0
         while i < len(outer) and j < len(inner):
             yield outer[i], inner[j]
@@ -154,36 +190,28 @@ def overlapping_segments(
                 j += 1
 
 
-def all_strategies(scheme: Scheme) -> Iterator[tuple[Axis, object]]:
-    """Yields every strategy, each after its axis."""
-    return iter_strategies(scheme, object)
-
-
-def iter_strategies(scheme: Scheme, kind: type[TermT]) -> Iterator[tuple[Axis, TermT]]:
-    """Yields the strategies of one type, each after its axis."""
+def iter_strategies(scheme: Scheme, cls: type[TermT]) -> Iterator[tuple[Axis, TermT]]:
+    """Yields `(axis, strategy)` for each parallelism strategy of type `cls`."""
     axes = {axis.name: axis for axis in scheme.mesh}
     for parallel in scheme.parallelism:
-        if isinstance(parallel.strategy, kind) and parallel.axis in axes:
+        if isinstance(parallel.strategy, cls) and parallel.axis in axes:
             yield axes[parallel.axis], parallel.strategy
 
 
-def active_strategies(
-    scheme: Scheme, kind: type[TermT]
-) -> Iterator[tuple[Axis, TermT]]:
-    """Yields the strategies of one type over more than one device."""
-    return (pair for pair in iter_strategies(scheme, kind) if pair[0].size > 1)
+def active_strategies(scheme: Scheme, cls: type[TermT]) -> Iterator[tuple[Axis, TermT]]:
+    """Like `iter_strategies`, but skips axes of size 1."""
+    return (pair for pair in iter_strategies(scheme, cls) if pair[0].size > 1)
 
 
 def iter_zero_codecs(scheme: Scheme) -> Iterator[tuple[Axis, ClausePhase]]:
-    """Yields the axes of `zero` with compressed gradients, each with its codec.
+    """Yields `(axis, codec phase)` for each ZeRO axis that compresses gradients.
 
-    The codec is an argument of the strategy, so there is one phase for the whole run.
+    ZeRO's codec cannot be scheduled, so its single phase spans the entire run.
 
     Example:
-        >>> from diamond.dsl.vocabulary import Int8
-        >>> from diamond.dsl.vocabulary import Parallel
-        >>> laid = (Parallel(Zero(compression=Int8()), "host"),)
-        >>> scheme = Scheme("a", mesh=(Axis("host", 2),), parallelism=laid)
+        >>> from diamond.dsl.vocabulary import Int8, Parallel
+        >>> zero = (Parallel(Zero(compression=Int8()), "host"),)
+        >>> scheme = Scheme("a", mesh=(Axis("host", 2),), parallelism=zero)
         >>> [codec.path for _, codec in iter_zero_codecs(scheme)]
         [('parallelism', 'host', 'compression')]
     """

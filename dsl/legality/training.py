@@ -1,16 +1,22 @@
-"""Rules about `train`: optimizer, batch, clipping, and settings without effect."""
+"""Legality rules for the `train` block: optimizer, schedules, batch and clipping.
+
+The optimizer is stored as a `Call`, the name and arguments of an optax function, and is
+checked against recorded signatures without importing optax. The checks are run by
+`rules.check_legality` and yield one `Finding` (a diagnostic) per violation. A *codec*
+is a compression method for the values that replicas exchange.
+"""
 
 import math
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import (
+    RUN_LENGTH_LABEL,
     Finding,
     PartLabel,
     suggest_multiple,
     warn_no_effect,
 )
-from diamond.dsl.legality.phases import SYNC_CLAUSES
-from diamond.dsl.legality.timeline import iter_phases, iter_segments
+from diamond.dsl.legality.timeline import SYNC_CLAUSES, iter_phases, iter_segments
 from diamond.dsl.vocabulary.centralization import ParameterServer
 from diamond.dsl.vocabulary.compression import Dgc, OneBit
 from diamond.dsl.vocabulary.data import Arrays
@@ -25,7 +31,7 @@ from diamond.dsl.vocabulary.traits import exchanges_gradients
 
 
 def check_optimizer_call(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the optimizer is one of optax, with valid arguments."""
+    """Checks the optimizer's name and arguments against optax's signatures."""
     for path, diagnostic in check_call(scheme.train.optimizer):
         full_path = ("train", "optimizer", *path)
         yield Finding(
@@ -37,8 +43,8 @@ def check_optimizer_call(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-# Arguments for the step at which a part of a schedule ends, and the minimum number of
-# steps after it: a warm-up needs at least one.
+# Maps each schedule argument that marks the end of a stage to the number of steps that
+# must follow it. For example, a warm-up is pointless without one further step.
 MIN_STEPS_AFTER = {
     "warmup": 1,
     "warmup_steps": 1,
@@ -51,10 +57,10 @@ UNBOUNDED_SCHEDULES = ("exponential_decay", "warmup_exponential_decay_schedule")
 
 
 def check_schedule_lengths(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that schedules end before the run, and warm-up before decay.
+    """Checks that hyperparameter schedules fit the run and outlast their warm-up.
 
-    A schedule that outlasts the run is only a warning, since a run can be continued
-    with more steps.
+    A schedule that is too long is only a warning, because the run can be resumed with
+    more steps.
     """
     steps = scheme.train.steps
     for argument, schedule in scheme.train.optimizer.arguments:
@@ -65,11 +71,12 @@ def check_schedule_lengths(scheme: Scheme) -> Iterator[Finding]:
         if schedule.name in UNBOUNDED_SCHEDULES:
             ends.pop("transition_steps", None)
         elif "transition_steps" in ends:
+            # Convert the duration to an absolute step.
             ends["transition_steps"] += ends.get("transition_begin", 0)
         late_arguments = [
             name
-            for name, rest in MIN_STEPS_AFTER.items()
-            if ends.get(name, 0) + rest > steps
+            for name, margin in MIN_STEPS_AFTER.items()
+            if ends.get(name, 0) + margin > steps
         ]
         if late_arguments:
             name = late_arguments[0]
@@ -80,9 +87,10 @@ def check_schedule_lengths(scheme: Scheme) -> Iterator[Finding]:
                 (*path, name),
                 expected=f"at most {steps - MIN_STEPS_AFTER[name]} steps",
                 help="shorten it, unless you will continue the run with more `steps`",
-                labels=((("train", "steps"), "the run's length"),),
+                labels=(RUN_LENGTH_LABEL,),
                 severity="warning",
             )
+        # In optax, `decay_steps` includes the warm-up.
         warmup, decay = ends.get("warmup_steps"), ends.get("decay_steps")
         if warmup is not None and decay is not None and warmup >= decay > 0:
             yield Finding(
@@ -97,36 +105,38 @@ def check_schedule_lengths(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_batch_size(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the batch is divisible by the devices that split it."""
-    splitting = [axis for axis in scheme.mesh if splits_batch(scheme, axis.name)]
+    """Requires the batch to split evenly over devices and accumulation steps."""
+    batch_axes = [axis for axis in scheme.mesh if splits_batch(scheme, axis.name)]
     accumulate = scheme.train.accumulate
-    members = math.prod(axis.size for axis in splitting) * accumulate
-    batch = getattr(scheme.data, "batch", members)
-    if batch % members:
-        sizes = " x ".join(f"{axis.name} {axis.size}" for axis in splitting)
+    divisor = math.prod(axis.size for axis in batch_axes) * accumulate
+    # User-supplied data has no declared batch size and is checked by the compiler.
+    batch = getattr(scheme.data, "batch", divisor)
+    if batch % divisor:
+        sizes = " x ".join(f"{axis.name} {axis.size}" for axis in batch_axes)
         if accumulate > 1:
             sizes = f"{sizes} x accumulate {accumulate}".removeprefix(" x ")
         labels: list[PartLabel] = [
             (("mesh", axis.name), f"{axis.size} members")
-            for axis in splitting
+            for axis in batch_axes
             if axis.size > 1
         ]
         if accumulate > 1:
             labels.append((("train", "accumulate"), "microbatches"))
         yield Finding(
             "D044",
-            f"a batch of {batch} cannot be split into {members} equal shards ({sizes})",
+            f"a batch of {batch} cannot be split into {divisor} equal shards ({sizes})",
             ("data", "batch"),
-            expected=suggest_multiple(batch, members),
+            expected=suggest_multiple(batch, divisor),
             labels=tuple(labels),
             depends_on=(("mesh",),),
         )
 
 
 def splits_batch(scheme: Scheme, axis: str) -> bool:
-    """Whether the devices along an axis get different examples.
+    """Whether the devices along `axis` receive different examples.
 
-    Replicas do. Most strategies share the work on the same examples.
+    True for replicas, ensembles, ZeRO and expert parallelism. Under the other
+    strategies, devices cooperate on the same examples.
     """
     return not any(
         parallel.axis == axis
@@ -136,7 +146,7 @@ def splits_batch(scheme: Scheme, axis: str) -> bool:
 
 
 def check_unused_settings(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the run is long enough for evaluations and checkpoints."""
+    """Warns if the evaluation or checkpoint interval is longer than the run."""
     steps = scheme.train.steps
     for name in ("evaluate", "checkpoint"):
         every = getattr(scheme.train, name)
@@ -146,12 +156,12 @@ def check_unused_settings(scheme: Scheme) -> Iterator[Finding]:
                 f"{steps} steps",
                 ("train", name),
                 f"at most {steps}, or no `{name}` for the end only",
-                ((("train", "steps"), "the run's length"),),
+                (RUN_LENGTH_LABEL,),
             )
 
 
 def check_unused_inputs(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a name of inputs has an effect."""
+    """Warns if `inputs` selects an array by name from a single-array .npy file."""
     data = scheme.data
     if isinstance(data, Arrays) and data.file.endswith(".npy") and data.inputs != "x":
         yield warn_no_effect(
@@ -162,7 +172,7 @@ def check_unused_inputs(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_evaluations(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that there are evaluations to choose a checkpoint by, or to stop after."""
+    """Warns about best-checkpoint tracking or early stopping without `evaluate`."""
     train = scheme.train
     if train.evaluate is not None:
         return
@@ -177,7 +187,7 @@ def check_evaluations(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_empty_scheme(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the scheme declares something."""
+    """Warns if the scheme declares nothing."""
     if scheme == Scheme(scheme.name):
         yield Finding(
             "D067",
@@ -188,51 +198,50 @@ def check_empty_scheme(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-# Terms that cannot be combined with `clip`: the reason, and what to use instead.
 _BACKLOG = (
     "it sends the accumulated gradients of many steps at once, which clipping would "
     "mostly discard",
     "int8",
 )
 ACCUMULATING_CODECS = tuple(row.term for row in COMPRESSION if row.defers_gradients)
+# Maps each algorithm that conflicts with `clip` to `(reason, suggested alternative)`.
 UNCLIPPABLE: dict[type, tuple[str, str]] = {
-    ParameterServer: (
-        "each member only has the gradient of its shard",
-        "allreduce",
-    ),
+    ParameterServer: ("each member only has the gradient of its shard", "allreduce"),
     OneBit: ("it exchanges Adam's momentum, not gradients", "sign"),
     **dict.fromkeys(ACCUMULATING_CODECS, _BACKLOG),
 }
 
 
 def check_gradient_clip(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that `clip` gets whole gradients, whose norm it needs."""
+    """Rejects global-norm clipping if the full gradient of a step is unavailable."""
     if scheme.train.clip is None:
         return
-    phases = [phase for phase, _ in iter_phases(scheme, ParameterServer, OneBit)]
+    conflicts = [phase for phase, _ in iter_phases(scheme, ParameterServer, OneBit)]
     for segment in iter_segments(scheme, *SYNC_CLAUSES, "compression"):
-        center, rule, codec = segment.phases
-        # Sparse codecs only accumulate gradients with feedback.
-        sends_late = isinstance(codec.term, ACCUMULATING_CODECS) and getattr(
-            codec.term, "feedback", True
-        )
-        if sends_late and exchanges_gradients(center.term, rule.term):
-            phases.append(codec)
-    for phase in phases:
-        word = term_name(phase.term)
+        topology, rule, codec = segment.phases
+        # A sparse codec accumulates unsent gradients in its error-feedback residual.
+        has_feedback = getattr(codec.term, "feedback", True)
+        accumulates = has_feedback and isinstance(codec.term, ACCUMULATING_CODECS)
+        if accumulates and exchanges_gradients(topology.term, rule.term):
+            conflicts.append(codec)
+    for phase in conflicts:
+        name = term_name(phase.term)
         reason, alternative = UNCLIPPABLE[type(phase.term)]
         yield Finding(
             "D140",
-            f"`clip` cannot be combined with `{word}` over `{phase.axis}`: {reason}",
+            f"`clip` cannot be combined with `{name}` over `{phase.axis}`: {reason}",
             ("train", "clip"),
             expected=f"`{alternative}` over `{phase.axis}`",
             help=f"leave `clip` out, or use `{alternative}`",
-            labels=((phase.path, f"`{word}` here"),),
+            labels=((phase.path, f"`{name}` here"),),
         )
 
 
 def check_server_optimizer(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that each owner of a server's shard can apply the optimizer to it."""
+    """Requires an elementwise, unmasked optimizer with a parameter server.
+
+    Each server shard is a slice of the flattened parameters, without names or shapes.
+    """
     call = scheme.train.optimizer
     reason = NOT_ELEMENTWISE.get(call.name)
     if "mask" in dict(call.arguments):
@@ -252,10 +261,12 @@ def check_server_optimizer(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_doubled_momentum(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that DGC is not combined with an optimizer with momentum."""
+    """Warns if both Deep Gradient Compression and the optimizer apply momentum."""
     call = scheme.train.optimizer
     signature = find_signature(call.name, OPTIMIZERS)
     parameter = signature.parameter("momentum") if signature else None
+    # Optimizers like SGD have an explicit `momentum` argument. Others, like Adam, are
+    # assumed to have momentum unless they are listed as exceptions.
     has_momentum = signature is not None and call.name not in WITHOUT_MOMENTUM
     if parameter:
         has_momentum = bool(dict(call.arguments).get("momentum", parameter.default))

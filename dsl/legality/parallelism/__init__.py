@@ -1,1 +1,1 @@
-"""Legality of strategies, one file per strategy."""
+"""Legality rules for parallelism strategies: tensor, pipeline, ZeRO and others."""

@@ -1,7 +1,12 @@
-"""Rules about the logical names of dims, which decide what a tensor axis shards.
+"""Legality rules for the logical dim names that drive tensor parallelism.
 
-In a user's model, the dims of a parameter are named by the first `shard` rule that
-matches its path, or else by the module itself. A parameter without names is replicated.
+A `tensor` mesh axis shards the parameter dims whose names are in `SHARDED_DIMS`, such
+as `mlp`. In a user-defined model, names come from the first `shard` rule whose glob
+matches the parameter's path, or otherwise from the module's annotations. Parameters
+without names are replicated.
+
+Each check yields one `Finding` (a diagnostic) per violation. `check_parameters` runs in
+the compiler once the model is built. The others run when the scheme is loaded.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,12 +31,12 @@ DimNames = tuple[str, ...]
 
 
 class NamedParameter(NamedTuple):
-    """A parameter of a model, with the logical names of its dims in the module.
+    """A model parameter with the dim names that its module annotates.
 
     Attributes:
-        path: Its keys, joined by `/`.
-        shape: Its shape.
-        names: A name for each dim; empty if the module has none.
+        path: Pytree keys joined by `/`.
+        shape: Global shape.
+        names: One logical name per dim, or empty if the module has no annotation.
     """
 
     path: str
@@ -40,7 +45,7 @@ class NamedParameter(NamedTuple):
 
 
 def find_shard_rule(scheme: Scheme, path: str) -> int | None:
-    """Returns the index of the first `shard` rule that matches a parameter's path.
+    """Returns the index of the first `shard` rule that matches `path`, or None.
 
     Example:
         >>> from diamond.dsl.vocabulary import Shard
@@ -56,26 +61,26 @@ def find_shard_rule(scheme: Scheme, path: str) -> int | None:
 
 
 def resolve_dim_names(scheme: Scheme, tensor: NamedParameter) -> DimNames:
-    """Returns the logical names of a parameter's dims."""
+    """Returns a parameter's dim names, preferring `shard` rules over annotations."""
     index = find_shard_rule(scheme, tensor.path)
     return tensor.names if index is None else scheme.shards[index].dims
 
 
 def check_unknown_dims(scheme: Scheme) -> Iterator[Finding]:
     """Checks that shard rules name known dims, and shard at most one per tensor."""
-    known = (*SHARDED_DIMS, *UNSHARDED_DIMS)
+    valid_names = (*SHARDED_DIMS, *UNSHARDED_DIMS)
     labels = _tensor_labels(scheme)
     for index, rule in enumerate(scheme.shards):
         path = ("shards", str(index))
         for dim, name in enumerate(rule.dims):
-            if name not in known:
+            if name not in valid_names:
                 yield Finding(
                     "D106",
                     f"`{name}` is not a logical name of a dim",
                     (*path, str(dim)),
                     expected=f"{join_words(SHARDED_DIMS)}, which a tensor axis "
                     f"shards, or {join_words(UNSHARDED_DIMS)}, which it does not",
-                    help=did_you_mean(name, known),
+                    help=did_you_mean(name, valid_names),
                     labels=labels,
                 )
         yield from _check_single_sharded_dim(
@@ -94,12 +99,12 @@ def _check_single_sharded_dim(
     names: DimNames, parameter: str, path: SchemePath, labels: tuple[PartLabel, ...]
 ) -> Iterator[Finding]:
     """Checks that a tensor axis shards at most one dim of a parameter."""
-    cut = [name for name in names if name in SHARDED_DIMS]
-    if len(cut) > 1:
+    sharded = [name for name in names if name in SHARDED_DIMS]
+    if len(sharded) > 1:
         yield Finding(
             "D108",
-            f"{parameter} would be sharded along two of its dims, `{cut[0]}` and "
-            f"`{cut[1]}`",
+            f"{parameter} would be sharded along two of its dims, `{sharded[0]}` and "
+            f"`{sharded[1]}`",
             path,
             expected="one dim that a tensor axis shards",
             help="name one of them `_`, in a rule `shard` for it",
@@ -108,7 +113,7 @@ def _check_single_sharded_dim(
 
 
 def check_unused_shard_rules(scheme: Scheme) -> Iterator[Finding]:
-    """Warns of shard rules that no tensor axis or model uses."""
+    """Warns about `shard` rules without a `tensor` axis or with a built-in model."""
     if scheme.shards and not any(iter_strategies(scheme, Tensor)):
         yield warn_no_effect(
             "`shard` has no effect: there is no `tensor` axis",
@@ -128,11 +133,14 @@ def check_unused_shard_rules(scheme: Scheme) -> Iterator[Finding]:
 def check_parameters(
     scheme: Scheme, tensors: Sequence[NamedParameter]
 ) -> Iterator[Finding]:
-    """Checks the names of a model's dims, when its parameters are known.
+    """Checks the `shard` rules and annotations against a model's actual parameters.
+
+    Every rule must apply to some parameter, names must match the number of dims,
+    sharded dims must be divisible by the axis size, and at least one dim must be
+    sharded.
 
     Example:
-        >>> from diamond.dsl.vocabulary import Parallel
-        >>> from diamond.dsl.vocabulary import Shard
+        >>> from diamond.dsl.vocabulary import Parallel, Shard
         >>> scheme = Scheme(
         ...     "a",
         ...     mesh=(Axis("chip", 4),),
@@ -150,12 +158,13 @@ def check_parameters(
         for index, rule in enumerate(scheme.shards):
             if index in used_rules:
                 continue
+            # An unused rule that does match must have lost to an earlier rule.
             is_shadowed = any(fnmatchcase(path, rule.pattern) for path in paths)
-            which = "that earlier rules do not match" if is_shadowed else "of the model"
+            scope = "that earlier rules do not match" if is_shadowed else "of the model"
             findings.append(
                 Finding(
                     "D107",
-                    f'`shard`: "{rule.pattern}" matches no parameter {which}',
+                    f'`shard`: "{rule.pattern}" matches no parameter {scope}',
                     ("shards", str(index)),
                     expected="a pattern of parameters' paths, such as `*/kernel`",
                     help=f"paths are {format_names(paths, similar_to=rule.pattern)}",
@@ -165,13 +174,15 @@ def check_parameters(
         for tensor in tensors:
             findings += _check_parameter(scheme, tensor, axis)
         yield from findings
-        is_cut = any(
+        is_sharded = any(
             set(resolve_dim_names(scheme, t)) & {*SHARDED_DIMS} for t in tensors
         )
-        if is_cut or findings:
+        # After another error, "shards nothing" is probably just a consequence.
+        if is_sharded or findings:
             continue
+        # Suggest a rule for a weight matrix rather than for a bias.
         example = max(tensors, key=lambda tensor: len(tensor.shape)).path
-        rules = ((("shards", "0"), "it names no dim that is sharded"),)
+        rule_labels = ((("shards", "0"), "it names no dim that is sharded"),)
         yield Finding(
             "D107",
             f"`tensor over {axis.name}` shards nothing: no dim of the model's "
@@ -180,19 +191,20 @@ def check_parameters(
             expected=f'rules such as `shard "{example}" (embed, mlp)`',
             help="add rules, or name the dims in the module with "
             "`nnx.with_partitioning`",
-            labels=(*_size_label(axis), *(rules if scheme.shards else ())),
+            labels=(*_size_label(axis), *(rule_labels if scheme.shards else ())),
         )
 
 
 def _check_parameter(
     scheme: Scheme, tensor: NamedParameter, axis: Axis
 ) -> Iterator[Finding]:
-    """Checks that all dims of a parameter have names, and the sharded one's size."""
+    """Checks the number of a parameter's dim names and the sharded dim's size."""
     index, names = (
         find_shard_rule(scheme, tensor.path),
         resolve_dim_names(scheme, tensor),
     )
     path: SchemePath = ("parallelism", axis.name)
+    # `check_unknown_dims` has already checked names that come from a rule.
     if index is not None:
         path = ("shards", str(index))
     else:

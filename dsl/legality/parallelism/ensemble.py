@@ -1,4 +1,10 @@
-"""Rules about ensembles, and about the model that is distilled from them."""
+"""Legality rules for ensembles and distillation.
+
+`ensemble over AXIS` trains one independent model, a *member*, per index of a mesh axis
+and combines their predictions by averaging or voting. A `distill` block then trains a
+single *student* model on these predictions. The checks are run by
+`rules.check_legality` and yield one `Finding` (a diagnostic) per violation.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -9,12 +15,18 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Ensemble
 from diamond.dsl.vocabulary.scheme import Scheme, student_of
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.training import Distill
 from diamond.dsl.vocabulary.traits import has_numeric_targets
+
+# D053 (a schedule outlasts the run) is the only warning that is repeated for the
+# student, whose step count differs. The rest were reported for the ensemble.
+STUDENT_WARNINGS = ("D053",)
+STUDENT_NOTE = (
+    "this is about the student of `distill`, which all devices train as replicas"
+)
 
 
 def check_axes_outside_ensembles(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that an ensemble is the outermost axis."""
+    """Requires the ensemble axis to be the outermost axis of the mesh."""
     order = [axis.name for axis in scheme.mesh]
     for name, _ in _list_ensembles(scheme):
         if name in order[1:]:
@@ -32,26 +44,20 @@ def check_axes_outside_ensembles(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_votes(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that members predict one class per example, which a vote can count."""
-    obstacle: tuple[str, SchemePath, str] | None = None
+    """Restricts majority voting to classifiers that predict one class per example."""
+    path: SchemePath = ("train", "loss")
+    # Binary cross entropy also counts as numeric, so it has to be tested first.
     if isinstance(scheme.train.loss, BinaryCrossEntropy):
-        obstacle = (
-            "a vote needs one class per example",
-            ("train", "loss"),
-            "its targets are 0 or 1",
-        )
+        reason, label = "a vote needs one class per example", "its targets are 0 or 1"
     elif has_numeric_targets(scheme.train.loss):
-        obstacle = (
-            "there is no majority of numbers",
-            ("train", "loss"),
-            "its targets are numbers",
-        )
+        reason, label = "there is no majority of numbers", "its targets are numbers"
     elif isinstance(scheme.model, Transformer):
-        reason = "tokens are evaluated by their likelihood"
-        obstacle = reason, ("model",), "it predicts tokens"
+        reason, label = "tokens are evaluated by their likelihood", "it predicts tokens"
+        path = ("model",)
+    else:
+        return
     for name, term in _list_ensembles(scheme):
-        if term.consolidation == "vote" and obstacle:
-            reason, path, label = obstacle
+        if term.consolidation == "vote":
             yield Finding(
                 "D118",
                 f"`consolidation = vote` of `ensemble` over `{name}` is not possible: "
@@ -64,6 +70,7 @@ def check_votes(scheme: Scheme) -> Iterator[Finding]:
 
 
 def _list_ensembles(scheme: Scheme) -> list[tuple[str, Ensemble]]:
+    """Returns `(axis name, strategy)` pairs, including any with an undeclared axis."""
     return [
         (parallel.axis, parallel.strategy)
         for parallel in scheme.parallelism
@@ -72,7 +79,7 @@ def _list_ensembles(scheme: Scheme) -> list[tuple[str, Ensemble]]:
 
 
 def check_teachers(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that there is an ensemble to distil from."""
+    """Rejects `distill` if there is no ensemble to act as the teacher."""
     if scheme.distill is not None and not _list_ensembles(scheme):
         yield Finding(
             "D119",
@@ -86,7 +93,7 @@ def check_teachers(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_probabilities(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that members predict classes or tokens, which have probabilities."""
+    """Rejects `distill` unless the model predicts a distribution over classes."""
     loss = scheme.train.loss
     if scheme.distill is not None and has_numeric_targets(loss):
         yield Finding(
@@ -101,48 +108,39 @@ def check_probabilities(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_student(
-    scheme: Scheme, findings: Callable[[Scheme], Iterator[Finding]]
+    scheme: Scheme, run_rules: Callable[[Scheme], Iterator[Finding]]
 ) -> Iterator[Finding]:
-    """Checks the scheme that trains the student, on all devices.
+    """Applies all legality rules to the derived scheme that trains the student.
 
     Args:
-        scheme: The scheme with `distill`.
-        findings: Function that yields the findings of all rules in a scheme.
+        scheme: The ensemble's scheme. Nothing is checked unless it has `distill`.
+        run_rules: `rules.iter_findings`, passed in to avoid a circular import.
+
+    Yields:
+        Findings specific to the student, with paths that refer to `scheme`.
     """
     if scheme.distill is None or not _list_ensembles(scheme):
         return
-    # Findings that also apply to the members' training are only reported there.
-    known = {(f.code, f.message) for f in findings(replace(scheme, distill=None))}
-    for finding in findings(student_of(scheme)):
+    has_student_model = scheme.distill.model is not None
+
+    def relocate(path: SchemePath) -> SchemePath:
+        # Only the step count and, optionally, the model are declared in `distill`. The
+        # student inherits all other settings.
+        if path[:2] == ("train", "steps"):
+            return ("distill", *path[1:])
+        if path[:1] == ("model",) and has_student_model:
+            return ("distill", *path)
+        return path
+
+    # Do not repeat problems that the student shares with the ensemble.
+    reported = {(f.code, f.message) for f in run_rules(replace(scheme, distill=None))}
+    for finding in run_rules(student_of(scheme)):
         applies = finding.severity == "error" or finding.code in STUDENT_WARNINGS
-        if applies and (finding.code, finding.message) not in known:
+        if applies and (finding.code, finding.message) not in reported:
             yield replace(
                 finding,
-                path=_to_parent_path(finding.path, scheme.distill),
-                labels=tuple(
-                    (_to_parent_path(path, scheme.distill), text)
-                    for path, text in finding.labels
-                ),
-                depends_on=tuple(
-                    _to_parent_path(path, scheme.distill) for path in finding.depends_on
-                ),
+                path=relocate(finding.path),
+                labels=tuple((relocate(path), text) for path, text in finding.labels),
+                depends_on=tuple(map(relocate, finding.depends_on)),
                 help="; ".join(filter(None, [finding.help, STUDENT_NOTE])),
             )
-
-
-# The only warning that is needed is about schedules that outlast the run, since the
-# student has its own number of steps. The others were reported for the members.
-STUDENT_WARNINGS = ("D053",)
-STUDENT_NOTE = (
-    "this is about the student of `distill`, which all devices train as replicas"
-)
-
-
-def _to_parent_path(path: SchemePath, distill: Distill) -> SchemePath:
-    """Returns the path in the whole scheme of a part of the student's scheme."""
-    if path[:2] == ("train", "steps"):
-        return ("distill", *path[1:])
-    # A student without its own model uses that of the ensemble.
-    if path[:1] == ("model",) and distill.model is not None:
-        return ("distill", *path)
-    return path

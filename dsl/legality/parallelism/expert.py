@@ -1,4 +1,10 @@
-"""Rules about mixtures of experts: their number and their capacity."""
+"""Legality rules for expert parallelism in mixture-of-experts models.
+
+The `expert` strategy distributes `experts` feed-forward networks over a mesh axis and
+routes each token to `top_k` of them. Given T tokens, an expert accepts at most
+`ceil(capacity * top_k * T / experts)`. The checks are run by `rules.check_legality` and
+yield one `Finding` (a diagnostic) per violation.
+"""
 
 import math
 from collections.abc import Iterator
@@ -11,7 +17,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 
 
 def check_expert_count(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that every device has the same number of experts."""
+    """Requires the number of experts to be divisible by the axis size."""
     for axis, term in iter_strategies(scheme, Expert):
         if term.experts % axis.size:
             yield Finding(
@@ -26,7 +32,7 @@ def check_expert_count(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_expert_choices(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a token does not choose more experts than there are."""
+    """Requires `top_k <= experts`."""
     for axis, term in iter_strategies(scheme, Expert):
         if term.top_k > term.experts:
             yield Finding(
@@ -43,16 +49,19 @@ def check_expert_choices(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_unused_capacity(scheme: Scheme) -> Iterator[Finding]:
-    """Warns of experts with capacity for more tokens than there are."""
+    """Warns about a capacity factor beyond the point at which no token is dropped."""
     for axis, term in iter_strategies(scheme, Expert):
-        largest_used = math.ceil(100 * term.experts / term.top_k) / 100
-        if term.capacity > largest_used >= 1:
+        # At `experts / top_k`, one expert can take every token. Round up to two
+        # decimals so that the suggested value is short and still sufficient.
+        max_useful = math.ceil(100 * term.experts / term.top_k) / 100
+        # A bound below 1 means `top_k > experts`, which is reported as an error above.
+        if term.capacity > max_useful >= 1:
             yield Finding(
                 "D114",
                 f"`capacity = {format_number(term.capacity)}` is more than needed: at "
-                f"{format_number(largest_used)}, which is {term.experts} / "
+                f"{format_number(max_useful)}, which is {term.experts} / "
                 f"{term.top_k}, an expert has room for all tokens",
                 ("parallelism", axis.name, "capacity"),
-                expected=f"at most {format_number(largest_used)}",
+                expected=f"at most {format_number(max_useful)}",
                 severity="warning",
             )

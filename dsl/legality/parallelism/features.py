@@ -1,4 +1,10 @@
-"""Rules about the strategy `features`, which splits the columns of the data."""
+"""Legality rules for feature parallelism (vertical federated learning).
+
+`features over AXIS` gives each device along a mesh axis, called a *party*, a subset of
+the input columns of every example. Parties may read separate tables, whose rows are
+joined on a `key` column. The `check_*` functions are run by `rules.check_legality` and
+yield one `Finding` (a diagnostic) per violation.
+"""
 
 from collections.abc import Iterator
 
@@ -12,13 +18,13 @@ from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
 
-# Strategies for models of tokens, which have no columns.
+# Strategies for token models, whose inputs have no columns to split.
 TOKEN_STRATEGIES = (Expert, Pipeline, Sequence)
-PARTY = "{party}"  # in the name of a file: the number of the party that has it
+PARTY = "{party}"  # Placeholder in file names, replaced by the party index.
 
 
 def find_party_axis(scheme: Scheme) -> Axis | None:
-    """Returns the axis whose members hold columns of the data, if there is one.
+    """Returns the mesh axis with the `features` strategy, or None.
 
     Example:
         >>> from diamond.dsl.vocabulary import Parallel
@@ -31,20 +37,24 @@ def find_party_axis(scheme: Scheme) -> Axis | None:
 
 
 def list_shared_columns(term: Table) -> dict[str, str]:
-    """Returns the columns that all parties need, by their use.
+    """Returns the columns that every party must have, as `{role: column name}`.
 
-    Each party computes the loss, and holds out the same rows.
+    Each party computes the loss and has to select the same held-out rows.
 
     Example:
         >>> list_shared_columns(Table(files="party{party}.csv", target="sick"))
         {'target': 'sick'}
     """
-    uses = ("target", "weight", "group", "time")
-    return {use: name for use in uses if (name := getattr(term, use)) is not None}
+    roles = ("target", "weight", "group", "time")
+    return {role: name for role in roles if (name := getattr(term, role)) is not None}
 
 
 def check_parties(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that tables of several parties can be joined, and that there are some."""
+    """Checks the settings of per-party tables.
+
+    A `{party}` placeholder in `files` and a join `key` require each other, and both
+    require a `features` axis.
+    """
     term = scheme.data
     if not isinstance(term, Table) or (term.key is None and PARTY not in term.files):
         return
@@ -76,6 +86,8 @@ def check_parties(scheme: Scheme) -> Iterator[Finding]:
         )
     if term.key is None:
         return
+    # Joined rows support neither a partition nor separate held-out files. A fractional
+    # `held_out` is allowed.
     for name, help in (
         ("partition", "leave it out: each party has columns of all examples"),
         ("held_out", "use a share, such as 10 %"),
@@ -91,32 +103,32 @@ def check_parties(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_strategy_conflicts(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that `features` is not combined with strategies for tokens.
-
-    This matters for users' models. No built-in model supports both, so
-    `check_supported_models` refuses one of the two.
-    """
+    """Rejects `features` together with expert, pipeline or sequence parallelism."""
+    # No built-in model supports both, so `check_supported_models` reports that case.
     if scheme.model is not None:
         return
     for axis, _ in active_strategies(scheme, Features):
         for other in scheme.parallelism:
             if not isinstance(other.strategy, TOKEN_STRATEGIES):
                 continue
-            word = term_name(other.strategy)
+            name = term_name(other.strategy)
             yield Finding(
                 "D115",
                 f"`features over {axis.name}` cannot be combined with "
-                f"`{word} over {other.axis}`: one needs an `mlp`, the other a "
+                f"`{name} over {other.axis}`: one needs an `mlp`, the other a "
                 "`transformer`",
                 ("parallelism", axis.name),
                 expected="`features` with `zero`, `tensor` and replicas",
                 help=f"use `zero` or replicas over `{other.axis}`",
-                labels=((("parallelism", other.axis), f"`{word}` here"),),
+                labels=((("parallelism", other.axis), f"`{name}` here"),),
             )
 
 
 def check_column_count(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that all devices get the same number of columns."""
+    """Requires the pixel rows of `digits` to split evenly among the parties.
+
+    The width of other datasets is unknown until they are opened.
+    """
     if not isinstance(scheme.data, Digits) or not isinstance(scheme.model, Mlp):
         return
     for axis, _ in active_strategies(scheme, Features):

@@ -1,7 +1,12 @@
-"""Rules about pipelines: blocks, chunks, microbatches, and users' modules.
+"""Legality rules for pipeline parallelism.
 
-A pipeline splits a user's module by the names of its parts: `embed`, a list `blocks`,
-and `head`. The rules about them run when the module exists.
+A pipeline distributes a model's blocks over *stages*, one per index of a mesh axis.
+With the interleaved schedule, each stage holds several *chunks* of consecutive blocks.
+Each check yields one `Finding` (a diagnostic) per violation.
+
+The rules in the first half need only the scheme and are run by `rules.check_legality`.
+The second half is called by the runtime once a user-defined module is built. Such a
+module must consist of `embed`, a list of identical `blocks`, and `head`.
 """
 
 import math
@@ -23,7 +28,7 @@ from diamond.dsl.vocabulary.tables import term_name
 
 
 def check_block_count(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that all chunks of all stages have the same number of blocks."""
+    """Requires a built-in transformer's depth to be divisible by stages x chunks."""
     model = scheme.model
     for axis, term in active_strategies(scheme, Pipeline):
         num_chunks = axis.size * term.chunks
@@ -38,10 +43,10 @@ def _report_uneven_blocks(
 ) -> Finding:
     """Returns the error about stages with different numbers of blocks."""
     num_chunks = axis.size * term.chunks
-    times = f" of {term.chunks} chunks each" if term.chunks > 1 else ""
+    suffix = f" of {term.chunks} chunks each" if term.chunks > 1 else ""
     return Finding(
         "D101",
-        f"{num_blocks} blocks cannot be spread over {axis.size} equal stages{times}",
+        f"{num_blocks} blocks cannot be spread over {axis.size} equal stages{suffix}",
         ("parallelism", axis.name),
         expected=suggest_multiple(num_blocks, num_chunks),
         help=advice,
@@ -50,7 +55,7 @@ def _report_uneven_blocks(
 
 
 def check_chunks(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that stages have several chunks only with `interleaved` schedules."""
+    """Requires `chunks > 1` if and only if the schedule is `interleaved`."""
     for axis, term in active_strategies(scheme, Pipeline):
         is_interleaved = term.schedule == "interleaved"
         if is_interleaved == (term.chunks > 1):
@@ -69,7 +74,7 @@ def check_chunks(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_microbatch_groups(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the microbatches of `interleaved` are a multiple of its stages."""
+    """Requires `microbatches` to be a multiple of the stage count if interleaved."""
     for axis, term in active_strategies(scheme, Pipeline):
         if term.schedule == "interleaved" and term.microbatches % axis.size:
             yield Finding(
@@ -84,31 +89,35 @@ def check_microbatch_groups(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_microbatch_size(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a pipeline's shard of the batch is divisible by its microbatches."""
+    """Requires the local batch of one accumulation step to split into microbatches."""
+    # User-supplied data has no declared batch size, and 0 passes the check.
     batch = getattr(scheme.data, "batch", 0)
     sizes = [axis.size for axis in scheme.mesh if splits_batch(scheme, axis.name)]
-    share, rest = divmod(batch, math.prod(sizes) * scheme.train.accumulate)
+    local_batch, remainder = divmod(batch, math.prod(sizes) * scheme.train.accumulate)
     for axis, term in active_strategies(scheme, Pipeline):
-        if rest == 0 and share % term.microbatches:
+        # A nonzero remainder is reported by `check_batch_size`.
+        if remainder == 0 and local_batch % term.microbatches:
             yield Finding(
                 "D104",
-                f"a pipeline processes {share} of {batch} examples at once, which "
-                f"cannot be split into {term.microbatches} equal microbatches",
+                f"a pipeline processes {local_batch} of {batch} examples at once, "
+                f"which cannot be split into {term.microbatches} equal microbatches",
                 ("parallelism", axis.name, "microbatches"),
-                expected=f"a number that divides {share}",
+                expected=f"a number that divides {local_batch}",
                 help="change `microbatches`, or `batch` of the data",
                 labels=((("data", "batch"), "the batch"),),
             )
 
 
 def check_stage_conflicts(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that other settings work inside the stages of a pipeline."""
+    """Rejects ring attention and `remat` policies that cannot run inside a stage."""
     for axis, term in active_strategies(scheme, Pipeline):
-        for beside, tokens in active_strategies(scheme, Sequence):
-            if tokens.method == "ring":
+        for sequence_axis, sequence in active_strategies(scheme, Sequence):
+            # Stages run different branches at each tick, but XLA's collective-permute
+            # waits for the devices of all stages.
+            if sequence.method == "ring":
                 yield _report_stage_conflict(
                     axis,
-                    ("parallelism", beside.name),
+                    ("parallelism", sequence_axis.name),
                     "`sequence(method = ring)`",
                     "stages do different work at a time, but passing arrays from "
                     "device to device needs the devices of all stages",
@@ -158,14 +167,15 @@ USE_ZERO = "use `zero`, which shards the parameters of any model"
 
 
 class ModuleParts(NamedTuple):
-    """The properties of a user's module that the rules need.
+    """A JAX-free summary of a user-defined module's structure.
 
     Attributes:
-        name: The name of its class.
-        missing_parts: Descriptions of missing or wrong parts.
-        blocks: For each block, the names and types of its parameters.
-        shared: Pairs of paths to the same parameter, shared with a block.
-        outside: Paths of parameters that are in none of the three parts.
+        name: Class name of the module.
+        missing_parts: Problems with `embed`, `blocks` or `head`, as phrases.
+        blocks: For each block, the `(path, array type)` of each parameter.
+        shared: Pairs of paths that alias one parameter, at least one of them in a
+            block.
+        outside: Paths of parameters that belong to none of the three parts.
     """
 
     name: str
@@ -176,7 +186,7 @@ class ModuleParts(NamedTuple):
 
 
 def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
-    """Checks that a module can be split over the stages.
+    """Checks that a user-defined module can be split into pipeline stages.
 
     Example:
         >>> from diamond.dsl.vocabulary import Parallel
@@ -200,11 +210,12 @@ def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
 
 
 def _check_other_strategies(scheme: Scheme, axis: Axis) -> Iterator[Finding]:
-    for kind in (Tensor, Sequence, Features):
-        for beside, term in active_strategies(scheme, kind):
+    """Rejects strategies that need the sharding-aware layers of built-in models."""
+    for other_axis, term in active_strategies(scheme, object):
+        if isinstance(term, Tensor | Sequence | Features):
             yield _report_stage_conflict(
                 axis,
-                ("parallelism", beside.name),
+                ("parallelism", other_axis.name),
                 f"`{term_name(term)}`",
                 "the layers of your model do not support sharding",
                 "`zero` or replicas",
@@ -212,28 +223,30 @@ def _check_other_strategies(scheme: Scheme, axis: Axis) -> Iterator[Finding]:
 
 
 def _check_parts(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
-    over, name = f"`pipeline over {axis.name}`", parts.name
+    """Requires all three parts, with no stray parameters and none tied to a block."""
+    strategy, name = f"`pipeline over {axis.name}`", parts.name
     if parts.missing_parts:
         yield _report_bad_module(
             axis,
-            f"{over} splits your model into `embed`, `blocks` and `head`, but "
+            f"{strategy} splits your model into `embed`, `blocks` and `head`, but "
             f"{'; '.join(parts.missing_parts)}",
             f"a list `blocks` of equal modules between `embed` and `head`, and the "
             f"call `{EXPECTED_CALL}`",
             f"give the parts of `{name}` these names, or {USE_ZERO}",
         )
-    for first, second in parts.shared[:1]:
+    if parts.shared:
+        first, second = parts.shared[0]
         yield _report_bad_module(
             axis,
-            f"`{first}` and `{second}` of `{name}` are the same parameter, but {over} "
-            "would put it on several stages",
+            f"`{first}` and `{second}` of `{name}` are the same parameter, but "
+            f"{strategy} would put it on several stages",
             "blocks that share no parameters",
             f"share parameters only between `embed` and `head`, or {USE_ZERO}",
         )
     if parts.outside:
         yield _report_bad_module(
             axis,
-            f"`{parts.outside[0]}` of `{name}` is in none of the parts that {over} "
+            f"`{parts.outside[0]}` of `{name}` is in none of the parts that {strategy} "
             "splits",
             "all parameters in `embed`, `blocks` or `head`",
             f"move it into one of them, or {USE_ZERO}",
@@ -241,9 +254,9 @@ def _check_parts(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
 
 
 def _check_equal_blocks(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
-    """Checks that the parameters of all blocks have the same names and types.
+    """Reports the first block whose parameter names or types differ from block 0.
 
-    One program runs the blocks of every stage, with different parameters.
+    Blocks are stacked into one array per parameter and run by the same traced code.
     """
     for index, block in enumerate(parts.blocks):
         differences = sorted(set(block) ^ set(parts.blocks[0]))
@@ -282,11 +295,11 @@ def report_call_mismatch(axis: Axis, name: str, reason: str) -> Finding:
 
 
 def report_unsupported_loss(axis: Axis, action: str) -> Finding:
-    """Returns the error about a loss that does more than call the model.
+    """Returns the error about a loss that needs more than the model's output.
 
     Args:
-        axis: The axis of the stages.
-        action: What the loss does, such as "reads `head` of the model".
+        axis: Mesh axis of the pipeline.
+        action: Verb phrase for the offending use, e.g. "reads `head` of the model".
     """
     return Finding(
         "D125",

@@ -1,10 +1,15 @@
-"""Rules about the strategy `sequence`, which splits rows of tokens over an axis."""
+"""Legality rules for sequence parallelism.
+
+`sequence over AXIS` splits the tokens of each example across a mesh axis. Attention
+then either passes keys and values around a ring (`method = ring`) or reshards from
+tokens to heads and back (`method = all_to_all`). The checks are run by
+`rules.check_legality` and yield one `Finding` (a diagnostic) per violation.
+"""
 
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import (
     Finding,
-    SchemePath,
     format_near_multiples,
     suggest_multiple,
 )
@@ -17,38 +22,38 @@ from diamond.dsl.vocabulary.tables import term_name
 
 
 def check_token_data(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that model and data use tokens."""
-    for mesh_axis, _ in active_strategies(scheme, Sequence):
-        axis, model, data = mesh_axis.name, scheme.model, scheme.data
-        obstacle: tuple[SchemePath, object] | None = None
-        if model is not None and not isinstance(model, Transformer):
-            obstacle = ("model",), model
-        elif isinstance(data, Digits):
-            obstacle = ("data",), data
-        if obstacle is not None:
-            [part], term = obstacle
-            yield Finding(
-                "D097",
-                f"`sequence over {axis}` splits rows of tokens, but {part} "
-                f"`{term_name(term)}` has none",
-                ("parallelism", axis),
-                expected="model `transformer`, and data of tokens such as `text`",
-                help=f"use `zero` or replicas over `{axis}`, which split the batch",
-                labels=(((part,), f"no tokens in this {part}"),),
-            )
+    """Rejects a built-in model or dataset that has no token dim to split."""
+    if scheme.model is not None and not isinstance(scheme.model, Transformer):
+        block, name = "model", term_name(scheme.model)
+    elif isinstance(scheme.data, Digits):
+        block, name = "data", term_name(scheme.data)
+    else:
+        return
+    for axis, _ in active_strategies(scheme, Sequence):
+        yield Finding(
+            "D097",
+            f"`sequence over {axis.name}` splits rows of tokens, but {block} "
+            f"`{name}` has none",
+            ("parallelism", axis.name),
+            expected="model `transformer`, and data of tokens such as `text`",
+            help=f"use `zero` or replicas over `{axis.name}`, which split the batch",
+            labels=(((block,), f"no tokens in this {block}"),),
+        )
 
 
 def check_token_count(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that rows of tokens can be split into equal chunks.
+    """Requires the context length to split into equal chunks.
 
-    This covers `text`, whose rows are as long as the model's context. The length of
-    other rows is only known when the data is read, and is checked by the compiler.
+    Only `text` data is covered, because its sequence length is the model's `context`.
+    The compiler checks other data once its shapes are known.
     """
     model = scheme.model
     if not isinstance(model, Transformer) or not isinstance(scheme.data, Text):
         return
     for mesh_axis, term in active_strategies(scheme, Sequence):
         axis, size, method = mesh_axis.name, mesh_axis.size, term.method
+        # The ring gives each device an early and a late chunk, which balances the work
+        # under a causal mask.
         chunks = 2 * size if method == "ring" else size
         if model.context % chunks:
             per_device = "two on each" if method == "ring" else "one on each"
@@ -68,38 +73,55 @@ def check_token_count(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_head_count(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that an all-to-all gives each device the same number of heads."""
+    """Requires query and key/value heads to split evenly under `all_to_all`."""
     model = scheme.model
     if not isinstance(model, Transformer):
         return
     # A tensor axis shards the heads first, and the all-to-all splits the rest.
-    num_tensor, per_device = 1, ""
+    tensor_size, per_device = 1, ""
     for tensor_axis, _ in iter_strategies(scheme, Tensor):
-        num_tensor = tensor_axis.size
-        per_device = f" per device of `{tensor_axis.name}`" if num_tensor > 1 else ""
-    kinds_of_heads = [("heads", "heads", model.heads)]
+        tensor_size = tensor_axis.size
+        per_device = f" per device of `{tensor_axis.name}`" if tensor_size > 1 else ""
+    head_counts = [("heads", "heads", model.heads)]
     if model.kv_heads is not None and model.kv_heads != model.heads:
-        kinds_of_heads.append(("kv_heads", "heads of keys and values", model.kv_heads))
+        head_counts.append(("kv_heads", "heads of keys and values", model.kv_heads))
     for mesh_axis, term in active_strategies(scheme, Sequence):
         if term.method != "all_to_all":
             continue
         axis, size = mesh_axis.name, mesh_axis.size
-        for argument, kind, num_heads in kinds_of_heads:
-            device_heads, rest = divmod(num_heads, num_tensor)
-            if rest or device_heads % size == 0:  # `tensor` reports a remainder
+        for argument, noun, num_heads in head_counts:
+            device_heads, remainder = divmod(num_heads, tensor_size)
+            # A nonzero remainder is reported by `check_tensor_divisibility`.
+            if remainder or device_heads % size == 0:
                 continue
             yield Finding(
                 "D096",
                 f"`sequence(method = all_to_all)` over `{axis}` gives each of {size} "
-                f"devices the same number of {kind}, but there are "
+                f"devices the same number of {noun}, but there are "
                 f"{device_heads}{per_device}",
                 ("parallelism", axis),
-                expected=f"a multiple of {size * num_tensor} {kind}, such as "
-                f"{format_near_multiples(num_heads, size * num_tensor)}",
+                expected=f"a multiple of {size * tensor_size} {noun}, such as "
+                f"{format_near_multiples(num_heads, size * tensor_size)}",
                 help=f"change `{argument}` of the model, or use `method = ring`, "
                 "which does not split heads",
                 labels=(
-                    (("model", argument), f"{num_heads} {kind}"),
+                    (("model", argument), f"{num_heads} {noun}"),
                     (("mesh", axis), f"{size} devices"),
                 ),
+            )
+
+
+def check_window(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects sliding-window attention with `method = ring`, which lacks it."""
+    model = scheme.model
+    if not isinstance(model, Transformer) or model.window is None:
+        return
+    for axis, term in active_strategies(scheme, Sequence):
+        if term.method == "ring":
+            yield Finding(
+                "D151",
+                f"`sequence(method = ring)` over `{axis.name}` has no `window`",
+                ("model", "window"),
+                help="use `method = all_to_all`",
+                labels=((("parallelism", axis.name), "the ring"),),
             )

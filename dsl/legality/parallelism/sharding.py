@@ -1,11 +1,16 @@
-"""Rules about axes over which one copy of the model is sharded."""
+"""Legality rules shared by the strategies that shard a model replica.
+
+A *strategy* (`zero`, `tensor`, `pipeline`, ...) splits one replica across the devices
+of a mesh axis. These rules cover the position of such axes in the mesh and their
+compatibility with the model, the optimizer and asynchronous training. They are run by
+`rules.check_legality` and yield one `Finding` (a diagnostic) per violation.
+"""
 
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from diamond.dsl.legality.finding import Finding, suggest_multiple
 from diamond.dsl.legality.timeline import (
-    all_strategies,
     iter_phases,
     iter_strategies,
     replicas_outermost_first,
@@ -28,30 +33,30 @@ from diamond.dsl.vocabulary.traits import VERSIONED_RULES
 def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:
     """Checks that no strategy is used over two axes."""
     first_axes: dict[str, str] = {}
-    for axis, strategy in all_strategies(scheme):
-        word = term_name(strategy)
-        other = first_axes.setdefault(word, axis.name)
-        if other != axis.name:
+    for axis, strategy in iter_strategies(scheme, object):
+        name = term_name(strategy)
+        first_axis = first_axes.setdefault(name, axis.name)
+        if first_axis != axis.name:
             yield Finding(
                 "D090",
-                f"`{word}` is used over two axes, `{other}` and `{axis.name}`",
+                f"`{name}` is used over two axes, `{first_axis}` and `{axis.name}`",
                 ("parallelism", axis.name),
-                expected=f"`{word}` over one axis",
+                expected=f"`{name}` over one axis",
                 help="merge them to one axis of `mesh`, or use another strategy for "
                 "one",
-                labels=((("parallelism", other), "the other one"),),
+                labels=((("parallelism", first_axis), "the other one"),),
             )
 
 
 def _iter_sharding_strategies(scheme: Scheme) -> Iterator[tuple[Axis, object]]:
-    """Yields the strategies that shard one copy, with their axes."""
-    for axis, strategy in all_strategies(scheme):
+    """Yields `(axis, strategy)` except for ensembles, which hold complete models."""
+    for axis, strategy in iter_strategies(scheme, object):
         if not isinstance(strategy, Ensemble):
             yield axis, strategy
 
 
 def check_shards_outside_replicas(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that axes that shard a copy are inside those of replicas."""
+    """Requires all replica axes to precede all sharding axes in the mesh."""
     order = [axis.name for axis in scheme.mesh]
     for axis, strategy in _iter_sharding_strategies(scheme):
         inner_axes = [
@@ -74,20 +79,20 @@ def check_shards_outside_replicas(scheme: Scheme) -> Iterator[Finding]:
 
 
 class SupportedModels(NamedTuple):
-    """The built-in models that a strategy supports.
+    """The built-in models that a strategy supports, and the error for all others.
 
     Attributes:
-        strategy: The strategy.
-        models: The models.
-        code: The code of the error for any other model.
-        reason: The message after the strategy; `{}` is the model's name.
-        expected: What would be accepted.
-        advice: What to do about it; `{}` is the axis.
-        applies_at_size_one: Whether other models are also refused over a single device,
-            since the strategy changes the model itself.
+        strategy: Class of the strategy.
+        models: Classes of the supported models.
+        code: Diagnostic code of the error.
+        reason: Message template, in which `{}` is the model's name.
+        expected: Description of the supported models.
+        advice: Template for the suggested fix, in which `{}` is the axis name.
+        applies_at_size_one: Whether the restriction also holds on an axis of size 1,
+            because the strategy changes the model's layers.
     """
 
-    strategy: type
+    strategy: type[object]
     models: tuple[type, ...]
     code: str
     reason: str
@@ -99,52 +104,52 @@ class SupportedModels(NamedTuple):
 USE_ZERO = "use `zero`, which shards the parameters of any model"
 SUPPORTED_MODELS = (
     SupportedModels(
-        Tensor,
-        (Transformer, Mlp),
-        "D092",
-        "shards layers, which `{}` does not support",
-        "model `transformer` or `mlp`",
-        USE_ZERO,
+        strategy=Tensor,
+        models=(Transformer, Mlp),
+        code="D092",
+        reason="shards layers, which `{}` does not support",
+        expected="model `transformer` or `mlp`",
+        advice=USE_ZERO,
         applies_at_size_one=True,
     ),
     SupportedModels(
-        Pipeline,
-        (Transformer,),
-        "D100",
-        "splits a model into blocks, but `{}` has none",
-        "model `transformer`",
-        USE_ZERO,
+        strategy=Pipeline,
+        models=(Transformer,),
+        code="D100",
+        reason="splits a model into blocks, but `{}` has none",
+        expected="model `transformer`",
+        advice=USE_ZERO,
     ),
     SupportedModels(
-        Expert,
-        (Transformer,),
-        "D112",
-        "replaces the feed-forward layers of blocks, but `{}` has none",
-        "model `transformer`",
-        "use `zero` or replicas over `{}`, which support any model",
+        strategy=Expert,
+        models=(Transformer,),
+        code="D112",
+        reason="replaces the feed-forward layers of blocks, but `{}` has none",
+        expected="model `transformer`",
+        advice="use `zero` or replicas over `{}`, which support any model",
         applies_at_size_one=True,
     ),
     SupportedModels(
-        Features,
-        (Mlp,),
-        "D115",
-        "splits the columns of the data, which `{}` does not support",
-        "model `mlp`, whose first layer takes all columns of an example",
-        "use `zero` or replicas over `{}`, which split the batch",
+        strategy=Features,
+        models=(Mlp,),
+        code="D115",
+        reason="splits the columns of the data, which `{}` does not support",
+        expected="model `mlp`, whose first layer takes all columns of an example",
+        advice="use `zero` or replicas over `{}`, which split the batch",
     ),
 )
 
 
 def check_supported_models(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the model supports the strategies."""
+    """Rejects built-in models that lack an implementation of a requested strategy."""
+    # User-defined models are checked once they are built.
     if scheme.model is None:
         return
     for row in SUPPORTED_MODELS:
-        for axis, strategy in all_strategies(scheme):
-            has_effect = axis.size > 1 or row.applies_at_size_one
-            if not (isinstance(strategy, row.strategy) and has_effect):
-                continue
-            if isinstance(scheme.model, row.models):
+        if isinstance(scheme.model, row.models):
+            continue
+        for axis, strategy in iter_strategies(scheme, row.strategy):
+            if axis.size == 1 and not row.applies_at_size_one:
                 continue
             reason = row.reason.format(term_name(scheme.model))
             yield Finding(
@@ -158,19 +163,15 @@ def check_supported_models(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_tensor_divisibility(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the layers' sizes are divisible by that of a tensor axis."""
+    """Requires head counts and hidden widths to be divisible by the `tensor` axis."""
     model = scheme.model
+    # Each entry is `(model argument to blame, size, description)`.
     sizes: list[tuple[str, int, str]] = []
     if isinstance(model, Transformer):
         hidden = max(1, round(model.width * model.expansion))
-        sizes = [
-            ("heads", model.heads, f"the {model.heads} attention heads"),
-            (
-                "expansion",
-                hidden,
-                f"the {hidden} hidden units of a feed-forward layer",
-            ),
-        ]
+        units = f"the {hidden} hidden units of a feed-forward layer"
+        sizes.append(("heads", model.heads, f"the {model.heads} attention heads"))
+        sizes.append(("expansion", hidden, units))
         if model.kv_heads not in (None, model.heads):
             shared = f"the {model.kv_heads} heads of keys and values"
             sizes.append(("kv_heads", model.kv_heads, shared))
@@ -194,26 +195,30 @@ def check_tensor_divisibility(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the optimizer is elementwise if parameters are sharded."""
+    """Requires an elementwise optimizer if the parameters are sharded.
+
+    Each device updates its shard in isolation, so per-tensor norms would be wrong.
+    """
     call = scheme.train.optimizer
     reason = NOT_ELEMENTWISE.get(call.name)
     for axis, strategy in _iter_sharding_strategies(scheme):
         if reason and axis.size > 1:
-            word = term_name(strategy)
+            name = term_name(strategy)
             yield Finding(
                 "D080",
-                f"`{call.name}` cannot be combined with `{word}` over `{axis.name}`: "
+                f"`{call.name}` cannot be combined with `{name}` over `{axis.name}`: "
                 f"each device updates its own shards, but {reason}",
                 ("train", "optimizer"),
                 expected="an elementwise optimizer, such as `adamw`",
                 help="use another optimizer, or replicas instead of shards",
-                labels=((("parallelism", axis.name), f"`{word}` here"),),
+                labels=((("parallelism", axis.name), f"`{name}` here"),),
             )
 
 
 def check_zero_with_staleness(scheme: Scheme) -> Iterator[Finding]:
-    """Refuses `zero` below stage 3 with rules that read older parameters."""
+    """Rejects ZeRO stages 1 and 2 if gradients are taken at stale parameters."""
     for axis, zero in iter_strategies(scheme, Zero):
+        # Stage 3 gathers parameters before each use anyway, whatever their version.
         if axis.size == 1 or zero.stage == 3:
             continue
         alternative = f"`zero(stage = 3) over {axis.name}`"
