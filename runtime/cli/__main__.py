@@ -1,4 +1,4 @@
-"""`python -m diamond.runtime.cli` is `diamondc`."""
+"""Runs `diamondc` as `python -m diamond.runtime.cli`, as `launch` does for workers."""
 
 from diamond.runtime.cli.start import main
 

@@ -1,4 +1,9 @@
-"""`diamondc check`."""
+"""`diamondc check`: validates `.diamond` files (schemes) without running them.
+
+The command parses each file, applies the legality rules and prints all diagnostics. It
+is meant to be fast enough for editors and hooks, so it must not import JAX itself. The
+exit code is 0 for no errors, 1 for an invalid scheme and 2 for an unreadable file.
+"""
 
 import click
 
@@ -31,14 +36,16 @@ def check(
 ) -> int:
     """Check schemes without running anything.
 
-    Reports every error of every file, with its place and how to fix it.
+    Reports every error in every file, with its location and a suggested fix.
     """
+    # Deferred because `diamondc --help` imports every subcommand's module.
     with freeze_imports():
         from diamond.dsl.diagnostics.render import to_json
         from diamond.dsl.load import load_source
         from diamond.dsl.syntax.source_file import read_source
 
     site_policy = load_policy(policy)
+    # Collect `(diagnostics, source)` per file. One bad file must not hide the others.
     results = []
     for file in files:
         try:
@@ -50,18 +57,14 @@ def check(
             violations = find_policy_violations(scheme, places, site_policy)
             results.append((warnings + violations, text))
     exit_code = max(get_exit_code(diagnostics) for diagnostics, _ in results)
+    # JSON is the command's result and goes to stdout. Text diagnostics go to stderr.
     if output_format == "json":
         print_json(
-            [
-                to_json(diagnostic, source)
-                for diagnostics, source in results
-                for diagnostic in diagnostics
-            ]
+            [to_json(d, source) for diagnostics, source in results for d in diagnostics]
         )
         return exit_code
     for diagnostics, source in results:
         print_diagnostics(diagnostics, source)
     if exit_code == 0:
-        count = len(results)
-        click.echo(f"{format_count(count, 'scheme')} checked, no errors")
+        click.echo(f"{format_count(len(files), 'scheme')} checked, no errors")
     return exit_code

@@ -1,4 +1,8 @@
-"""`diamondc cite`."""
+"""`diamondc cite`: prints BibTeX for the algorithms that a `.diamond` file uses.
+
+`diamond.dsl.cite` selects the entries from the bundled `references.bib`. Only the
+entries are written to stdout, so the output can be appended to a bibliography.
+"""
 
 import click
 
@@ -18,20 +22,20 @@ from diamond.runtime.cli.scheme import load_scheme
 @options.overrides
 @plugins
 @options.output_format
-def cite(file: str, overrides: tuple[str, ...], output_format: str) -> int:
+def cite(file: str, overrides: tuple[str, ...], output_format: str) -> None:
     """Cite the papers of the algorithms that a scheme uses.
 
-    Prints BibTeX entries for the centralization, consistency and compression of its
-    axes, but not for model, data and optimizer.
+    Prints BibTeX entries for the synchronization, compression and parallelism methods,
+    but not for the model, data or optimizer.
     """
+    # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.dsl.cite import citations
 
     scheme, _ = load_scheme(file, overrides)
-    papers = citations(scheme)
+    entries = citations(scheme)
     if output_format == "json":
-        print_json([{"key": key, "bibtex": entry} for key, entry in papers.items()])
-    elif papers:
-        click.echo("\n\n".join(papers.values()))
+        print_json([{"key": key, "bibtex": entry} for key, entry in entries.items()])
+    elif entries:
+        click.echo("\n\n".join(entries.values()))
     else:
         print_note("nothing to cite: no axis has replicas")
-    return 0

@@ -1,4 +1,10 @@
-"""The command `diamondc`, which imports each subcommand when it is called."""
+"""The top-level `diamondc` command group and its exit handling.
+
+Subcommands are imported on demand, so that quick ones such as `check` do not pay for
+the imports of the others. A subcommand returns its exit code, or None for success, and
+`guard.run_guarded` converts exceptions to messages and exit codes. The console script
+enters through `start.main`, which sets up SIGINT and then calls `main` below.
+"""
 
 import sys
 from importlib import import_module
@@ -13,6 +19,7 @@ from diamond.runtime.failures import PeerLostError
 
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 88}
 
+# A line containing only `\b` stops click from rewrapping the next paragraph.
 EPILOG = """\b
 Examples:
   diamondc check examples/digits.diamond
@@ -41,7 +48,7 @@ Completion in the shell, for bash, zsh or fish:
 
 
 class LazyGroup(click.Group):
-    """The subcommands, each a function in a module with the same name."""
+    """A click group that loads subcommand `x` from function `x` in `cli/x.py`."""
 
     NAMES = (
         "check",
@@ -59,17 +66,15 @@ class LazyGroup(click.Group):
         "sample",
         "status",
     )
-    INTERNAL = (
-        "member",
-        "script",
-    )  # started by other subcommands, and not shown in the help
+    # Worker commands that `launch` starts. They are hidden from the help.
+    INTERNAL = ("member", "script")
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Returns the names for the help."""
+        """Returns the subcommands shown in the help and in shell completion."""
         return list(self.NAMES)
 
     def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
-        """Imports a subcommand; returns None if it does not exist."""
+        """Imports and returns a subcommand, or returns None for an unknown name."""
         if name not in self.NAMES + self.INTERNAL:
             return None
         with freeze_imports():
@@ -90,19 +95,23 @@ def diamondc() -> None:
 
 
 def main() -> None:
-    """Runs the command and exits with its exit code."""
-    if sys.stderr:  # None if it was closed before the start
+    """Runs `diamondc` on `sys.argv` and exits the process."""
+    if sys.stderr:  # None if the process was started with stderr closed.
         sys.stderr = ignore_write_errors(sys.stderr)
     tracebacks = capture_tracebacks()
     code = run_guarded(diamondc, sys.argv[1:], tracebacks)
-    if tracebacks and not code:  # with other codes, the error is already reported
+    if tracebacks and not code:  # A failure has already been reported.
         print_note("".join(tracebacks))
-    # The module is only imported if there are several processes.
+    # Only multi-process runs import `join`. If such a run fails, a normal exit would
+    # block in JAX's shutdown, waiting for the other processes.
     if code and "diamond.runtime.processes.join" in sys.modules:
+        from diamond.runtime.processes.join import leave_cluster
         from diamond.runtime.processes.peer_failure import report_native_log
 
         report_native_log(code, print_note)
+        # Let the peers print their errors before the coordinator exits, unless one of
+        # them is already known to be dead.
         if code != PeerLostError.exit_code:
-            sys.modules["diamond.runtime.processes.join"].leave_cluster(code)
+            leave_cluster(code)
         exit_now(code)
     sys.exit(code)

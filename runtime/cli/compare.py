@@ -1,14 +1,22 @@
-"""`diamondc compare`."""
+"""`diamondc compare`: ranks training configurations by communication cost.
+
+Each `.diamond` file (a *scheme*), and each `--try` variant of it, is compiled as far as
+its *plan*, the intermediate representation that lists all collectives. Costs are read
+from the plan, so nothing is trained and the devices need not exist. The comparison
+focuses on the outermost replica axis, which usually has the slowest network.
+"""
 
 import itertools
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import click
 
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.vocabulary import Link, Scheme
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import (
     print_diagnostics,
@@ -18,29 +26,25 @@ from diamond.runtime.cli.output import (
 )
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme
-
-if TYPE_CHECKING:
-    from diamond.dsl.vocabulary import Link, Scheme
-
-AS_WRITTEN = "as written"
+from diamond.runtime.failures import InvalidSchemeError
 
 
-class Row(NamedTuple):
-    """A scheme and what its plan costs.
+class CostRow(NamedTuple):
+    """The estimated costs of one scheme variant. Field names are the JSON keys.
+
+    Traffic and time are per device and averaged over the steps of the run.
 
     Attributes:
-        file: The scheme's file.
-        tried: The values that `--try` has set, such as `train.remat=blocks`.
-        axis: The outermost mesh axis with replicas, or else the outermost one; None
-            on one device.
-        sent_bytes: What a device sends over this axis, mean a step; None where only the
-            compiled program shows it.
-        dense_bytes: What an uncompressed all-reduce at each step would send there.
-        wire_seconds: How long the links are busy, mean a step, over all axes whose link
-            is known; None where that of `axis` is not.
-        latency: Seconds of a message over `axis`; None where its link is not known.
-        memory_bytes: What a device holds, with an estimate of the activations.
-        wire_bytes_per_step: What a device sends over each axis, mean a step.
+        file: Path of the scheme.
+        tried: Overrides from `--try`, e.g. `train.remat=block`.
+        axis: Mesh axis being compared (see `_find_axis`), or None without a mesh.
+        sent_bytes: Bytes sent over `axis`, or None if XLA's partitioner decides.
+        dense_bytes: Baseline: bytes of an uncompressed all-reduce at every step.
+        wire_seconds: Communication time summed over all axes with a declared link, or
+            None if `axis` has no declared link.
+        latency: Latency of `axis` in seconds, or None if it has no declared link.
+        memory_bytes: Device memory, including estimated activations.
+        wire_bytes_per_step: Bytes sent over each axis, by name.
     """
 
     file: str
@@ -53,11 +57,15 @@ class Row(NamedTuple):
     memory_bytes: int
     wire_bytes_per_step: dict[str, float]
 
+    def get_cost(self, unit: str) -> float | None:
+        """Returns the cost per step in seconds ("s") or bytes ("B"), if known."""
+        return self.wire_seconds if unit == "s" else self.sent_bytes
 
-def _read_tries(
+
+def _parse_tries(
     context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]
 ) -> list[list[str]]:
-    """Returns the overrides of each `--try`."""
+    """Click callback that expands each `--try a=1,2` to `["a=1", "a=2"]`."""
     tries = []
     for text in texts:
         path, has_values, values = text.partition("=")
@@ -83,7 +91,7 @@ def _read_tries(
     "tries",
     metavar="PATH=VALUE,..",
     multiple=True,
-    callback=_read_tries,
+    callback=_parse_tries,
     help="Also compare each scheme with these values in place of its own. If repeated, "
     "all combinations are compared.",
 )
@@ -96,7 +104,7 @@ def _read_tries(
     "--plot",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Also draw what decides the order: .png, .pdf or .svg.",
+    help="Also plot the costs as a bar chart: .png, .pdf or .svg.",
 )
 @options.overrides
 @plugins
@@ -111,63 +119,65 @@ def compare(
 ) -> int:
     """Rank schemes by what they send, without training.
 
-    All figures are those of the plan, as `explain` has them: the bytes that a device
-    sends a step over the outermost axis with replicas, their share of an uncompressed
-    all-reduce at every step, the time on the links of all axes, and the memory of a
-    device. The least time comes first, or the fewest bytes where a link is unknown.
+    Shows the same estimates as `explain`: the bytes that a device sends per step over
+    the outermost replica axis, their ratio to an uncompressed all-reduce at every step,
+    the communication time over all axes, and the memory per device. Rows are sorted by
+    time, or by bytes if a link is unknown.
 
-    A scheme that is refused is left out, with its errors on stderr and the exit code 1.
+    Invalid schemes are skipped. Their errors go to stderr, and the exit code is 1.
     """
-    from diamond.dsl.diagnostics.diagnostic import SchemeError
-    from diamond.runtime.failures import InvalidSchemeError
-
-    network = None if link is None else _read_link(link)
+    network = None if link is None else _parse_link(link)
+    # The empty combination is the scheme as written, which serves as the baseline.
     combinations = [(), *itertools.product(*tries)] if tries else [()]
     rows, exit_code = [], 0
     for file, tried in itertools.product(files, combinations):
         try:
-            rows.append(_plan_row(file, tried, overrides, network))
+            rows.append(_estimate_costs(file, tried, overrides, network))
         except SchemeError as error:
             print_diagnostics(error.diagnostics, error.source)
             exit_code = 1
         except InvalidSchemeError as error:
             print_error(f"{' '.join((file, *tried))}: {error}")
             exit_code = 1
-    rows = _rank(rows)
+    # Times are only comparable if every row has one. Unknown costs sort last.
+    unit = "B" if any(row.wire_seconds is None for row in rows) else "s"
+    rows.sort(key=lambda row: (row.get_cost(unit) is None, row.get_cost(unit) or 0))
     if any(row.latency == 0 for row in rows):
         print_note(
-            f"the link of {_name_axis(rows)} counts with a latency of 0, which favours "
-            'many small messages: add its own, as in --link "50 Mbit/s, 20 ms"'
+            f"the link of {_label_axis(rows)} counts with a latency of 0, which "
+            "favours many small messages: add its own, as in "
+            '--link "50 Mbit/s, 20 ms"'
         )
     if rows and output_format == "json":
         print_json([row._asdict() for row in rows])
     elif rows:
         click.echo("\n".join(_format_rows(rows)))
     if rows and plot:
-        _draw_rows(rows, plot, link)
+        _plot_costs(rows, unit, plot, link)
     return exit_code
 
 
 def split_values(text: str) -> Iterator[str]:
-    """Yields the values of a list, whose commas stand outside of brackets and quotes.
+    """Splits `text` at the commas that are outside of brackets and quotes.
 
     Example:
         >>> list(split_values("int8, local(every = 2, delay = 1),none"))
         ['int8', 'local(every = 2, delay = 1)', 'none']
     """
     depth, value = 0, ""
-    for part in re.findall(r'"[^"]*"|.', text, re.DOTALL):
-        depth += (part in "([") - (part in ")]")
-        if part == "," and depth == 0:
+    # A token is either an entire quoted string or a single character.
+    for token in re.findall(r'"[^"]*"|.', text, re.DOTALL):
+        depth += (token in "([") - (token in ")]")
+        if token == "," and depth == 0:
             yield value.strip()
             value = ""
         else:
-            value += part
+            value += token
     yield value.strip()
 
 
-def _read_link(text: str) -> "Link":
-    """Reads a link as `hardware` has it."""
+def _parse_link(text: str) -> Link:
+    """Parses `--link` by embedding it in the `hardware` block of a dummy scheme."""
     from diamond.dsl.load import load_text
 
     scheme, _ = load_text(
@@ -178,10 +188,11 @@ def _read_link(text: str) -> "Link":
     return scheme.hardware[0]
 
 
-def _plan_row(
-    file: str, tried: tuple[str, ...], overrides: tuple[str, ...], link: "Link | None"
-) -> Row:
-    # Before JAX is imported, so that errors of the file come at once.
+def _estimate_costs(
+    file: str, tried: tuple[str, ...], overrides: tuple[str, ...], link: Link | None
+) -> CostRow:
+    """Plans one variant of a scheme. `link` replaces the compared axis's network."""
+    # Load before the slow JAX import so that errors in the file appear immediately.
     scheme, source_map = load_scheme(file, (*overrides, *tried), quiet=bool(tried))
 
     import jax
@@ -191,97 +202,83 @@ def _plan_row(
 
     axis = _find_axis(scheme)
     if link is not None and axis is not None:
-        others = tuple(each for each in scheme.hardware if each.axis != axis)
+        others = tuple(other for other in scheme.hardware if other.axis != axis)
         scheme = replace(scheme, hardware=(replace(link, axis=axis), *others))
-    # An earlier scheme may have switched 64-bit types on.
+    # The flag is global, and a previously planned scheme may have enabled it.
     jax.config.update("jax_enable_x64", scheme.train.precision == "fp64")
     session = open_session(scheme, Path(file).parent, engine=None)
     with source_map.locate_errors():
         plan = session.estimate_activations()
-    sent, busy = plan.wire_bytes(), plan.wire_seconds()
-    unknown = {name for t in plan.traffic if t.by_partitioner for name in t.axes}
-    seconds = sum(busy.values()) if axis in busy else None
-    return Row(
+    bytes_by_axis, seconds_by_axis = plan.wire_bytes(), plan.wire_seconds()
+    opaque_axes = {name for t in plan.traffic if t.by_partitioner for name in t.axes}
+    seconds = sum(seconds_by_axis.values()) if axis in seconds_by_axis else None
+    return CostRow(
         file,
         tried,
         axis,
-        sent_bytes=None if axis in unknown else sent.get(axis or "", 0.0),
+        sent_bytes=None if axis in opaque_axes else bytes_by_axis.get(axis or "", 0.0),
         dense_bytes=count_dense_bytes(plan, plan.axis(axis)) if axis else 0.0,
-        wire_seconds=seconds if any(sent.values()) or unknown else 0.0,
+        # A scheme that sends nothing takes no time, even without a declared link.
+        wire_seconds=seconds if any(bytes_by_axis.values()) or opaque_axes else 0.0,
         latency=plan.axis(axis).latency if axis else None,
         memory_bytes=sum(item.bytes for item in plan.memory),
-        wire_bytes_per_step=sent,
+        wire_bytes_per_step=bytes_by_axis,
     )
 
 
-def _find_axis(scheme: "Scheme") -> str | None:
-    """Returns the outermost axis with replicas, or else the outermost one."""
+def _find_axis(scheme: Scheme) -> str | None:
+    """Returns the outermost replica axis, falling back to the outermost axis."""
     replicated = {block.axis for block in scheme.replicas}
     names = [axis.name for axis in scheme.mesh]
     return next((name for name in names if name in replicated), next(iter(names), None))
 
 
-def _rank(rows: Sequence[Row]) -> list[Row]:
-    """Sorts rows by their costs; unknown ones come last."""
-    _, costs = _read_costs(rows)
-    order = sorted(range(len(rows)), key=lambda i: (costs[i] is None, costs[i] or 0))
-    return [rows[i] for i in order]
-
-
-def _read_costs(rows: Sequence[Row]) -> tuple[str, list[float | None]]:
-    """Returns the unit of the costs and each one: times if all are known, or bytes."""
-    seconds = [row.wire_seconds for row in rows]
-    return (
-        ("B", [row.sent_bytes for row in rows]) if None in seconds else ("s", seconds)
-    )
-
-
-def _draw_rows(rows: Sequence[Row], to: Path, link: str | None) -> None:
+def _plot_costs(
+    rows: Sequence[CostRow], unit: str, path: Path, link: str | None
+) -> None:
+    """Saves a bar chart of the rows whose cost in `unit` is known."""
     from diamond.runtime.cli.plot import require_matplotlib
 
     with require_matplotlib():
         from diamond.runtime.training.plot import plot_bars
-    unit, costs = _read_costs(rows)
-    axis = _name_axis(rows)
+    costs = [row.get_cost(unit) for row in rows]
+    axis = _label_axis(rows)
     links = f"link of {axis}: {link}" if link else "links: `hardware` of each scheme"
     labels = {
         "s": f"time on the wire, mean of a step\n{links}",
         "B": f"sent over {axis}, mean of a step",
     }
-    pairs = zip(_name_rows(rows), costs, strict=True)
-    known = {name: cost for name, cost in pairs if cost is not None}
-    plot_bars(known, labels[unit], unit, to)
+    pairs = zip(_label_rows(rows), costs, strict=True)
+    bars = {name: cost for name, cost in pairs if cost is not None}
+    plot_bars(bars, labels[unit], unit, path)
 
 
-def _name_axis(rows: Sequence[Row]) -> str:
+def _label_axis(rows: Sequence[CostRow]) -> str:
+    """Returns the name of the compared axis, or a generic label if rows disagree."""
     axes = {row.axis for row in rows if row.axis}
     return axes.pop() if len(axes) == 1 else "outermost axis"
 
 
-def _name_rows(rows: Sequence[Row]) -> list[str]:
-    """Returns what tells the schemes apart: their files, or the values tried."""
+def _label_rows(rows: Sequence[CostRow]) -> list[str]:
+    """Labels each row by its file, its `--try` values, or both if both vary."""
     has_files = len({row.file for row in rows}) > 1
     has_tries = any(row.tried for row in rows)
     names = []
     for row in rows:
-        tried = " ".join(row.tried) or (AS_WRITTEN if has_tries else "")
+        tried = " ".join(row.tried) or ("as written" if has_tries else "")
         file = row.file if has_files or not has_tries else ""
         names.append(" ".join(filter(None, (file, tried))))
     return names
 
 
-def _format_rows(rows: Sequence[Row]) -> list[str]:
+def _format_rows(rows: Sequence[CostRow]) -> list[str]:
+    """Returns the lines of the text table."""
     from diamond.compiler.program.explain import format_quantity, format_ratio
     from diamond.dsl.diagnostics.wording import format_table
 
-    titles = [
-        f"sent over {_name_axis(rows)}",
-        "of a dense all-reduce",
-        "on the wire",
-        "memory",
-    ]
-    table = [["", *titles]]
-    for name, row in zip(_name_rows(rows), rows, strict=True):
+    sent_header = f"sent over {_label_axis(rows)}"
+    table = [["", sent_header, "of a dense all-reduce", "on the wire", "memory"]]
+    for name, row in zip(_label_rows(rows), rows, strict=True):
         sent, seconds = row.sent_bytes, row.wire_seconds
         table.append(
             [

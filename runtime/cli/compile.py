@@ -1,4 +1,10 @@
-"""`diamondc compile`."""
+"""`diamondc compile`: prints an intermediate stage of the compiler.
+
+A `.diamond` file is parsed to a syntax tree, checked to give a *scheme*, turned into a
+*plan* (Diamond's IR), traced to a jaxpr, lowered to StableHLO and optimized by XLA. The
+command stops at the requested stage and imports only the modules needed so far, so
+`--emit ast` and `--emit scheme` never load JAX.
+"""
 
 import dataclasses
 import json
@@ -19,7 +25,6 @@ REPRESENTATIONS = ("ast", "scheme", "plan", "jaxpr", "stablehlo", "hlo")
 
 
 @click.command(
-    "compile",
     epilog=options.format_examples(
         "diamondc compile my.diamond --emit scheme --set train.steps=100",
         "diamondc compile my.diamond --emit hlo > my.hlo",
@@ -38,7 +43,7 @@ REPRESENTATIONS = ("ast", "scheme", "plan", "jaxpr", "stablehlo", "hlo")
 @plugins
 def compile(
     file: str, emit: str, devices: int | None, overrides: tuple[str, ...]
-) -> int:
+) -> None:
     """Print one of the compiler's representations of a scheme.
 
     A scheme whose exchanges are not due at every step has several programs; each is
@@ -47,13 +52,13 @@ def compile(
     """
     if emit == "ast":
         click.echo(_format_syntax_tree(file))
-        return 0
+        return
     scheme, source_map = load_scheme(file, overrides)
     if emit == "scheme":
         from diamond.dsl.emit import emit as emit_scheme
 
         click.echo(emit_scheme(scheme, with_defaults=True), nl=False)
-        return 0
+        return
 
     with freeze_imports():
         from diamond.runtime.training.session import open_session
@@ -61,6 +66,7 @@ def compile(
     session = open_session(
         scheme,
         Path(file).parent,
+        # Planning uses only shapes. The later stages need a device mesh.
         engine=None if emit == "plan" else "mesh",
         num_devices=devices,
     )
@@ -72,10 +78,10 @@ def compile(
         else:
             text = _format_steps(session.program, emit)
     click.echo(text, nl=False)
-    return 0
 
 
 def _format_syntax_tree(file: str) -> str:
+    """Parses a file, without checks or overrides, and returns its tree as JSON."""
     from diamond.dsl.diagnostics.diagnostic import SchemeError
     from diamond.dsl.syntax.parser import parse
     from diamond.dsl.syntax.source_file import read_source
@@ -88,6 +94,7 @@ def _format_syntax_tree(file: str) -> str:
 
 
 def _node_to_data(node: Any) -> Any:
+    """Like `dataclasses.asdict`, but records each node's class under "node"."""
     if isinstance(node, tuple):
         return [_node_to_data(child) for child in node]
     if not dataclasses.is_dataclass(node):
@@ -98,23 +105,31 @@ def _node_to_data(node: Any) -> Any:
     return data
 
 
-def _format_steps(program: "Program", form: str) -> str:
-    """Returns the text of each distinct step, below the names of its exchanges."""
+def _format_steps(program: "Program", representation: str) -> str:
+    """Returns the jaxpr, StableHLO or HLO of every distinct step function.
+
+    There is one function per combination of exchanges (replica synchronizations) that
+    can be due at a step. A header comment names the combination.
+    """
     from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT
     from diamond.compiler.plan.plan import distinct_due_exchanges
 
-    notes = {APPLY_PENDING: ", landing", CORRECT_DRIFT: ", correcting", 0: ""}
+    # An exchange's pattern is a special action or an index, e.g. of a gossip partner.
+    # Most exchanges only have pattern 0, which needs no mention.
+    suffixes = {APPLY_PENDING: ", landing", CORRECT_DRIFT: ", correcting", 0: ""}
     steps = []
     for due in distinct_due_exchanges(program.plan):
         names = [
-            name + notes.get(pattern, f", turn {pattern}")
+            name + suffixes.get(pattern, f", turn {pattern}")
             for name, pattern in sorted(due)
         ]
-        if form == "hlo":
+        if representation == "hlo":
             text = program.executables.compile_step(due).as_text()
         else:
             traced = program.executables.trace_step(due)
-            text = traced.jaxpr if form == "jaxpr" else traced.lower().as_text()
+            text = (
+                traced.jaxpr if representation == "jaxpr" else traced.lower().as_text()
+            )
         header = f"// a step with {', '.join(names) or 'no exchange'}"
         steps.append(f"{header}\n{str(text).strip()}\n")
     return "\n".join(steps)

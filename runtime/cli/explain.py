@@ -1,4 +1,9 @@
-"""`diamondc explain`."""
+"""`diamondc explain`: describes a `.diamond` file or a diagnostic code.
+
+For a file (a *scheme*), the report is derived from its *plan*, the compiler's
+intermediate representation, and needs no devices. `--certify` also compiles the step
+and prints a *certificate*, which compares the collectives in the HLO with the plan.
+"""
 
 import re
 from pathlib import Path
@@ -44,21 +49,23 @@ def explain(
     devices: int | None,
     overrides: tuple[str, ...],
     output_format: str,
-) -> int:
+) -> None:
     """Explain what a scheme does.
 
-    Shows the mesh, what each axis does, the equations of a step, the bytes sent over
-    each axis, the memory of a device, parameters and operations. With `interruptions`
-    in `hardware`, also what a lost host costs.
+    Shows the mesh and the role of each axis, the equations of a step, the bytes sent
+    over each axis, the memory per device, and parameter and operation counts. If
+    `hardware` declares `interruptions`, also shows the cost of losing a host.
 
-    For the code of a diagnostic, such as D021, shows its meaning and how to fix it.
+    Given a diagnostic code such as D021, shows its meaning and how to fix it.
     """
     if re.fullmatch(r"D\d{3}", file):
         if certify or devices or overrides:
             raise click.UsageError(f"`explain {file}` takes no option except --format")
-        return _explain_code(file, output_format)
+        _explain_code(file, output_format)
+        return
     scheme, source_map = load_scheme(file, overrides)
 
+    # Import JAX only after the scheme has loaded, so that errors appear immediately.
     with freeze_imports():
         from diamond.compiler.plan.text import plan_to_data
         from diamond.compiler.program.interruptions import interruptions_to_data
@@ -68,16 +75,19 @@ def explain(
 
     certify = certify or devices is not None
     with wrap_value_errors():
-        present = open_present_sites(scheme, Path(file).parent)
+        # In federated training, this machine may have the files of only some sites.
+        local_data = open_present_sites(scheme, Path(file).parent)
     session = open_session(
         scheme,
         Path(file).parent,
         engine="mesh" if certify else None,
         num_devices=devices,
         are_virtual=devices is not None,
-        own_data=present,
+        own_data=local_data,
     )
     with source_map.locate_errors():
+        # The plan is built on first access and can still reject the scheme. Force it
+        # here, where errors get source locations.
         certificate = session.certify() if certify else None
         plan = session.plan
     if output_format == "text":
@@ -86,24 +96,24 @@ def explain(
             click.echo(f"\n{certificate}")
         if session.student:
             click.echo(f"\n{session.student.explain()}")
-        return 0
-    data: dict[str, Any] = {"plan": plan_to_data(plan)}
-    data["wire_bytes_per_step"] = plan.wire_bytes()
+        return
+    report: dict[str, Any] = {"plan": plan_to_data(plan)}
+    report["wire_bytes_per_step"] = plan.wire_bytes()
     if scheme.interruptions is not None:
-        data["interruptions"] = interruptions_to_data(session.scheme)
+        report["interruptions"] = interruptions_to_data(session.scheme)
     if isinstance(session.data, SiteDataset):
-        data["sites"] = [
+        report["sites"] = [
             None if index in session.data.absent else site._asdict()
             for index, site in enumerate(session.data.counts)
         ]
     if certificate:
-        data["certificate"] = [row._asdict() for row in certificate.rows]
-        data["certificate_left_out"] = list(certificate.left_out)
-    print_json(data)
-    return 0
+        report["certificate"] = [row._asdict() for row in certificate.rows]
+        report["certificate_left_out"] = list(certificate.left_out)
+    print_json(report)
 
 
-def _explain_code(code: str, output_format: str) -> int:
+def _explain_code(code: str, output_format: str) -> None:
+    """Prints the section of `diagnostics/codes.md` that documents `code`."""
     from diamond.dsl.diagnostics.codes import read_sections
 
     section = read_sections().get(code)
@@ -113,4 +123,3 @@ def _explain_code(code: str, output_format: str) -> int:
         print_json({"code": code, "explanation": section})
     else:
         click.echo(section)
-    return 0

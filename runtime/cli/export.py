@@ -1,4 +1,9 @@
-"""`diamondc export`."""
+"""`diamondc export`: converts a run's checkpoint to portable weights.
+
+The output is a single safetensors file, or a directory that Hugging Face `transformers`
+or `peft` can load. This module only defines the command line. The conversion is
+implemented in `runtime.inference.export`.
+"""
 
 from pathlib import Path
 
@@ -26,26 +31,26 @@ from diamond.runtime.cli.plugin import plugins
 @click.option(
     "--adapter",
     is_flag=True,
-    help="Write what train.adapt has trained alone; a folder is for the library peft.",
+    help="Export only the adapters of train.adapt; a folder gets peft's format.",
 )
 @click.option(
     "--dtype",
     type=click.Choice(["fp32", "bf16", "fp16"]),
-    help="Round the weights to this type. By default they keep that of the run's "
-    "parameters, whatever train.pretrained had.",
+    help="Cast the weights to this dtype; by default, the dtype used in training, "
+    "regardless of the dtype of train.pretrained.",
 )
 @plugins
 @options.output_format
 def export(
     run: Path, to: Path, adapter: bool, dtype: str | None, output_format: str
-) -> int:
+) -> None:
     """Write the weights of a run to a file.
 
-    They are the best ones if train.keep keeps these, and else the newest. Where copies
-    of the model differ, their mean is written. Neither the data nor the devices of the
-    run are needed. To start another training from the file, name it as
-    train.pretrained.
+    Uses the best checkpoint if train.keep tracks one, and the latest otherwise.
+    Replicas that differ are averaged. The run's data and devices are not needed. To
+    start another run from the file, set train.pretrained to its path.
     """
+    # Deferred so that `diamondc --help` does not import JAX.
     from diamond.runtime.inference.export import export_weights
 
     step = export_weights(run, to, adapter=adapter, dtype=dtype)
@@ -53,4 +58,3 @@ def export(
         print_json({"step": step, "file": str(to)})
     else:
         click.echo(f"wrote the weights of step {step:,} to {to}")
-    return 0

@@ -1,4 +1,9 @@
-"""`diamondc fmt`."""
+"""`diamondc fmt`: formats `.diamond` files (schemes) in the canonical style.
+
+The layout rules are in `dsl.syntax.formatter`. This module handles files, stdin and the
+dry-run modes. The exit code is 1 for a syntax error or if a dry run finds changes, and
+2 for an unreadable file.
+"""
 
 import difflib
 import os
@@ -35,6 +40,7 @@ def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
     from diamond.dsl.syntax.formatter import format_text
     from diamond.dsl.syntax.source_file import read_source
 
+    is_dry_run = check or diff
     exit_code, formatted = 0, []
     for file in files:
         try:
@@ -48,48 +54,53 @@ def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
             exit_code = max(exit_code, get_exit_code(error.diagnostics))
 
     # Files are only written after all have been read.
-    num_changed = num_same = 0
+    num_changed = num_unchanged = 0
     for source, text, is_stdin in formatted:
         is_changed = text != source.text
         if diff and is_changed:
-            click.echo(_diff(source, text), nl=False)
+            click.echo(_format_diff(source, text), nl=False)
         elif check and is_changed:
             click.echo(f"would reformat {source.name}")
-        elif is_stdin and not (check or diff):
+        elif is_stdin and not is_dry_run:
+            # As a filter, print the text even if unchanged, and omit the summary.
             click.echo(text, nl=False)
             continue
         elif is_changed:
-            _replace(Path(source.name).resolve(), text)
+            # Resolve symlinks so that the rename replaces the target, not the link.
+            _write_atomically(Path(source.name).resolve(), text)
         num_changed += is_changed
-        num_same += not is_changed
-    counts = []
+        num_unchanged += not is_changed
+    summary = []
     if num_changed:
-        verb = "would be reformatted" if check or diff else "reformatted"
-        counts.append(f"{format_count(num_changed, 'file')} {verb}")
-    if num_same:
-        counts.append(f"{format_count(num_same, 'file')} unchanged")
-    if counts or check or diff:
-        print_note(", ".join(counts) or "no files")
-    return max(exit_code, int(num_changed > 0 and (check or diff)))
+        verb = "would be reformatted" if is_dry_run else "reformatted"
+        summary.append(f"{format_count(num_changed, 'file')} {verb}")
+    if num_unchanged:
+        summary.append(f"{format_count(num_unchanged, 'file')} unchanged")
+    if summary or is_dry_run:
+        print_note(", ".join(summary) or "no files")
+    return max(exit_code, int(num_changed > 0 and is_dry_run))
 
 
-def _diff(source: Source, text: str) -> str:
+def _format_diff(source: Source, text: str) -> str:
+    """Returns a unified diff from the original source to the formatted `text`."""
     lines = difflib.unified_diff(
         source.text.splitlines(keepends=True),
         text.splitlines(keepends=True),
         source.name,
         source.name,
     )
+    # `difflib` omits this marker, which `patch` needs after an unterminated last line.
     no_newline = "\n\\ No newline at end of file\n"
-    return "".join(x if x.endswith("\n") else x + no_newline for x in lines)
+    return "".join(line if line.endswith("\n") else line + no_newline for line in lines)
 
 
-def _replace(path: Path, text: str) -> None:
+def _write_atomically(path: Path, text: str) -> None:
     """Replaces a file atomically, so that a crash leaves the old or the new text."""
-    partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
+    # A rename is only atomic within one file system, so use the same directory.
+    temporary = path.with_name(f".{path.name}.{os.getpid()}.partial")
     try:
-        partial.write_bytes(text.encode())
-        partial.chmod(path.stat().st_mode)
-        partial.replace(path)
+        temporary.write_bytes(text.encode())
+        temporary.chmod(path.stat().st_mode)
+        temporary.replace(path)
     finally:
-        partial.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)

@@ -1,6 +1,9 @@
-"""Keeps the garbage collector away from modules, which live as long as the command.
+"""Shortens startup by exempting imported modules from garbage collection.
 
-Searching them, during imports and again at exit, takes a third of a run's start.
+Importing JAX and its dependencies creates many objects that live until the process
+exits. Python's cyclic collector scans them repeatedly during the imports and again at
+shutdown, which took about a third of a run's startup time. The CLI therefore wraps its
+large imports in `freeze_imports`.
 """
 
 import atexit
@@ -12,12 +15,17 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def freeze_imports() -> Iterator[None]:
-    """Collects nothing during a block of imports, nor later among what they made."""
+    """Disables the collector in the block, then calls `gc.freeze`.
+
+    Freezing exempts every object that exists at that point from future collections, so
+    the block should contain only imports. Blocks may be nested.
+    """
     num_modules, was_enabled = len(sys.modules), gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
+        # If all imports were cached, freezing would only leak existing garbage.
         if len(sys.modules) > num_modules:
             gc.freeze()
         if was_enabled:
@@ -25,5 +33,8 @@ def freeze_imports() -> Iterator[None]:
 
 
 def collect_at_exit() -> None:
-    """Lets Python finalize all objects, such as files that a user's code left open."""
+    """Unfreezes all objects at exit so that their finalizers run.
+
+    Call this before running user code, which may leave unflushed files open.
+    """
     atexit.register(gc.unfreeze)

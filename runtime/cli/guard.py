@@ -1,4 +1,10 @@
-"""Converts every error of a command to a message and an exit code."""
+"""Converts exceptions from `diamondc` subcommands to messages and exit codes.
+
+There are three classes of errors. A `SchemeError` is a mistake in a `.diamond` file and
+is shown with source excerpts. A `Failure` is an anticipated runtime problem that
+carries its message and exit code. Anything else is a bug in Diamond, whose traceback is
+saved to a report file.
+"""
 
 import contextlib
 import errno
@@ -21,8 +27,9 @@ from diamond.runtime.cli.output import (
 )
 from diamond.runtime.failures import Failure, RunError, RunInterruptedError, SetupError
 
+# EX_SOFTWARE in <sysexits.h>.
 BUG_EXIT_CODE = 70
-# Errors of the environment, not of the code: full disks, missing permissions.
+# OS errors that the user can fix, such as a full disk or missing permissions.
 ENVIRONMENT_ERRNOS = {
     errno.ENOSPC,
     errno.EDQUOT,
@@ -40,24 +47,26 @@ ENVIRONMENT_ERRNOS = {
 def run_guarded(
     command: click.Command, arguments: Sequence[str], tracebacks: Sequence[str] = ()
 ) -> int:
-    """Runs a command and returns its exit code.
+    """Runs a click command, reports any error on stderr, and returns the exit code.
 
     Args:
-        command: The command.
-        arguments: Its arguments.
-        tracebacks: Tracebacks of threads, added while the command runs, for bug
-            reports.
+        command: Command whose callback returns an exit code, or None for success.
+        arguments: Command-line arguments, without the program name.
+        tracebacks: Live list from `capture_tracebacks`, to include in bug reports.
     """
     try:
+        # In standalone mode, click would handle exceptions and exit by itself.
         code = command.main(
             list(arguments), prog_name="diamondc", standalone_mode=False
         )
+        # Surface write errors now, while they can still be handled.
         sys.stdout.flush()
         return code if isinstance(code, int) else 0
     except click.ClickException as error:
         error.show()
         return 2
     except (click.Abort, KeyboardInterrupt):
+        # 128 + SIGINT, by shell convention.
         return 130
     except SchemeError as error:
         print_diagnostics(error.diagnostics, error.source)
@@ -74,24 +83,25 @@ def run_guarded(
 
 @contextlib.contextmanager
 def report_reason(report: Callable[[str], None]) -> Iterator[None]:
-    """Reports an exception in the block in one line, with the command's message."""
+    """Passes a one-line summary of any exception to `report`, then re-raises it."""
     try:
         yield
     except SchemeError as error:
-        errors = (each for each in error.diagnostics if each.severity == "error")
+        errors = (d for d in error.diagnostics if d.severity == "error")
         report(next(errors).message)
         raise
     except Exception as error:
         failure = _as_failure(error)
-        bug = f"a bug: {_first_line(error)}"
+        bug = f"a bug: {_summarize_error(error)}"
         report(str(failure).splitlines()[0] if failure else bug)
         raise
 
 
 def exit_now(code: int) -> NoReturn:
-    """Ends one of several processes immediately.
+    """Flushes the standard streams and exits without running `atexit` handlers.
 
-    `sys.exit` would make JAX wait for the other processes, which wait for this one.
+    In a multi-process run, `sys.exit` would deadlock: JAX's shutdown waits for the
+    other processes, which are waiting for this one.
     """
     with contextlib.suppress(OSError):
         sys.stdout.flush()
@@ -100,7 +110,7 @@ def exit_now(code: int) -> NoReturn:
 
 
 def exit_with_failure(failure: Failure) -> NoReturn:
-    """Reports a failure, and ends one of several processes immediately."""
+    """Prints a failure and calls `exit_now` with its exit code."""
     exit_now(_report_failure(failure))
 
 
@@ -114,7 +124,7 @@ def _report_failure(failure: Failure) -> int:
 
 
 def _as_failure(error: Exception) -> Failure | None:
-    """Converts an error to a failure; returns None for a bug."""
+    """Classifies an exception as an anticipated failure, or returns None for a bug."""
     from diamond.runtime.processes.peer_failure import as_peer_failure
 
     if isinstance(error, Failure):
@@ -130,7 +140,8 @@ def _as_failure(error: Exception) -> Failure | None:
     return None
 
 
-def _first_line(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
+    """Returns the exception's type and the first line of its message."""
     return "".join(traceback.format_exception_only(error)).strip().splitlines()[0]
 
 
@@ -142,6 +153,6 @@ def _report_bug(error: Exception, tracebacks: Sequence[str]) -> int:
         file.write(f"diamondc {' '.join(sys.argv[1:])}\nPython {sys.version}\n\n")
         traceback.print_exception(error, file=file)
         file.writelines(f"\nin a thread:\n{text}" for text in tracebacks)
-    print_error(f"diamondc has a bug: {_first_line(error)}")
+    print_error(f"diamondc has a bug: {_summarize_error(error)}")
     print_note(f"this is not an error in your scheme; the report is in {file.name}")
     return BUG_EXIT_CODE

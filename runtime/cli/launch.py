@@ -1,35 +1,44 @@
-"""`diamondc launch`."""
+"""`diamondc launch`: trains in several supervised worker processes.
+
+The input is a `.diamond` file (a *scheme*) or a Python script. This module validates
+the options and builds the workers' command line. With the default *mesh* engine, all
+workers run one SPMD program and `runtime.supervisor` restarts them together after a
+failure. With the *actors* engine (see `launch_actors`), workers run independent
+programs and are replaced individually.
+"""
 
 import json
 import math
 import socket
 import sys
-from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import click
 from click.core import ParameterSource
 
+from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.cli import options
+from diamond.runtime.cli.launch_options import DIAMONDC, LaunchOptions
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.failures import SetupError
-from diamond.runtime.processes.elastic import find_elastic_mesh
+from diamond.runtime.processes.elastic import ElasticMesh, find_elastic_mesh
 from diamond.runtime.processes.layout import devices_per_process
 
+TRAINING_FLAGS = "--overlap --resize --change --tensorboard"
 SCHEDULERS = ("slurm", "mpi", "k8s")
 DEFAULT_REJOIN_SECONDS = 300.0
-DIAMONDC = ("-m", "diamond.runtime.cli")  # arguments of Python
 
 
 def _parse_hosts(
     context: click.Context, parameter: click.Parameter, value: str
 ) -> tuple[int | None, int]:
-    """Parses `N` or `MIN:MAX` as the fewest hosts, if that is said, and the most."""
-    least, colon, most = value.partition(":")
-    if not (least.isdecimal() and (most.isdecimal() or not colon)):
+    """Click callback that parses `MIN:MAX` to `(MIN, MAX)` and `N` to `(None, N)`."""
+    min_text, colon, max_text = value.partition(":")
+    if not (min_text.isdecimal() and (max_text.isdecimal() or not colon)):
         raise click.BadParameter(f"{value!r} is not of the form N or MIN:MAX")
-    min_hosts, max_hosts = int(least), int(most or least)
+    min_hosts, max_hosts = int(min_text), int(max_text or min_text)
     if min_hosts > max_hosts:
         raise click.BadParameter(f"in {value!r}, MIN is larger than MAX")
     if min_hosts < 1:
@@ -39,8 +48,8 @@ def _parse_hosts(
 
 def _parse_resources(
     context: click.Context, parameter: click.Parameter, value: str | None
-) -> dict[str, float]:
-    """Parses `CPU=8,GPU=2` as the amounts of Ray's resources."""
+) -> dict[str, float] | None:
+    """Click callback that parses `CPU=8,GPU=2` to Ray resources, or None if empty."""
     resources = {}
     for part in value.split(",") if value else ():
         name, _, text = part.strip().partition("=")
@@ -48,12 +57,14 @@ def _parse_resources(
             amount = float(text)
         except ValueError:
             amount = math.nan
+        # NaN fails the comparison, which also rejects unparsable amounts.
         if not name or not 0 <= amount < math.inf:
             raise click.BadParameter(f"{part!r} is not of the form NAME=AMOUNT")
+        # Ray only supports fractional amounts below 1.
         if amount > 1 and not amount.is_integer():
             raise click.BadParameter(f"in {part!r}, an amount above 1 must be whole")
         resources[name.upper() if name in ("cpu", "gpu") else name] = amount
-    return resources
+    return resources or None
 
 
 @click.command(
@@ -122,8 +133,8 @@ def _parse_resources(
     default="mesh",
     show_default=True,
     help="mesh runs one program over all processes, which are started again together; "
-    "with actors each copy of the outermost axis trains by itself between exchanges, "
-    "and goes on if others are lost.",
+    "with actors, each replica of the outermost axis trains independently between "
+    "exchanges and continues if others are lost.",
 )
 @click.option(
     "--spares",
@@ -134,7 +145,6 @@ def _parse_resources(
 )
 @click.option(
     "--ray",
-    "ray_address",
     metavar="ADDRESS",
     help="With --engine actors, run on the Ray cluster that this machine is a node of: "
     "auto, or HOST:PORT of its head. It needs Ray's token, and the scheme, the data "
@@ -153,30 +163,7 @@ def _parse_resources(
     type=click.Choice(SCHEDULERS),
     help="Start nothing, and print a job file for a scheduler.",
 )
-def launch(
-    file: str,
-    script_arguments: tuple[str, ...],
-    hosts: tuple[int | None, int],
-    out: Path | None,
-    devices: int | None,
-    overrides: tuple[str, ...],
-    policy: str | None,
-    output_format: str,
-    interface: str | None,
-    heartbeat: int,
-    overlap: bool | None,
-    resize: bool,
-    change: bool,
-    tensorboard: bool,
-    patience: float | None,
-    restarts: int,
-    rejoin: float | None,
-    engine: str,
-    spares: int | None,
-    ray_address: str | None,
-    resources: dict[str, float],
-    scheduler: str | None,
-) -> int:
+def launch(**values: Any) -> None:
     """Train in several supervised processes, here or on Ray.
 
     Each process runs diamondc run on an equal part of the mesh, outermost axes first,
@@ -185,168 +172,76 @@ def launch(
     train.checkpoint limits how many steps are lost: without it, all are. Ctrl-C,
     SIGTERM and SIGHUP save and stop, as with run.
 
-    With --engine actors only the lost process is replaced, while the others go on.
+    With --engine actors only the lost process is replaced, while the others continue.
 
     FILE is a scheme, or a Python script that calls diamond.run, whose own arguments
     follow after --. With a script, --out is the folder of crash.json.
     """
-    min_hosts, max_hosts = hosts[0] or hosts[1], hosts[1]
-    if rejoin is not None and min_hosts == max_hosts:
-        raise SetupError(
-            "--rejoin needs a variable number of hosts: add --hosts MIN:MAX, or leave "
-            "it out"
-        )
-    if engine == "mesh":
-        given = {"--spares": spares is not None, "--ray": ray_address is not None}
-        _refuse(given, "needs --engine actors")
-    if ray_address is None:
-        _refuse({"--resources": resources}, "needs --ray")
-    elastic = None
-    if Path(file).suffix == ".py":
-        _refuse(
-            {"--engine actors": engine == "actors"},
-            "needs a .diamond file: bring your own model, loss and data by --plugin",
-        )
-        _refuse(
-            {
-                "--hosts MIN:MAX": min_hosts < max_hosts,
-                "--set": overrides,
-                "--policy": policy,
-                "--format": output_format != "text",
-                "--overlap": overlap is not None,
-                "--resize": resize,
-                "--change": change,
-                "--tensorboard": tensorboard,
-                "--print": scheduler,
-            },
-            "is only for schemes: pass it to diamond.run in the script",
-        )
-        folder = Path("runs") / Path(file).stem if out is None else out
-        devices_per_host = (devices or max_hosts) // max_hosts
-        command = ["script", file, "--arguments", json.dumps(script_arguments)]
+    plugin_files = click.get_current_context().meta[PLUGIN_FILES_KEY]
+    args = LaunchOptions(plugin=plugin_files, **values)
+    if not args.is_elastic:
+        advice = "add --hosts MIN:MAX, or leave it out"
+        args.reject("--rejoin", f"needs a variable number of hosts: {advice}")
+    if args.engine == "mesh":
+        args.reject("--spares --ray", "needs --engine actors")
+    if args.ray is None:
+        args.reject("--resources", "needs --ray")
+    if Path(args.file).suffix == ".py":
+        _launch_script(args)
+        return
+    if args.script_arguments:
+        raise SetupError(f"{args.file} is a scheme, which takes no arguments")
+
+    # Load the scheme here so that its errors appear once, before any worker starts.
+    scheme, _ = load_scheme(args.file, args.overrides, policy=load_policy(args.policy))
+    folder = args.out or Path("runs") / scheme.name
+    if args.engine == "actors":
+        from diamond.runtime.cli.launch_actors import launch_actors
+
+        launch_actors(scheme, folder, args)
     else:
-        if script_arguments:
-            raise SetupError(f"{file} is a scheme, which takes no arguments")
-        site_policy = load_policy(policy)
-        scheme, _ = load_scheme(file, overrides, policy=site_policy)
-        folder = Path("runs") / scheme.name if out is None else out
-        if engine == "actors":
-            of_mesh = {
-                "--devices": devices,
-                "--interface": interface,
-                "--overlap": overlap is not None,
-                "--policy": policy,
-                "--resize": resize,
-                "--change": change,
-                "--tensorboard": tensorboard,
-                "--rejoin": rejoin,
-                "--print": scheduler,
-            }
-            _refuse(of_mesh, "needs the mesh engine")
+        _launch_mesh(scheme, folder, args)
 
-            from diamond.runtime.cli.launch_actors import launch_actors
 
-            command = ["member", file, "--out", str(folder), *_pass_on((), None)]
-            command += ["--patience", str(patience)] if patience else []
-            launch_actors(
-                scheme,
-                [*DIAMONDC, *command],
-                sources=[file, *click.get_current_context().meta[PLUGIN_FILES_KEY]],
-                folder=folder,
-                min_hosts=hosts[0] or 1,
-                max_hosts=max_hosts,
-                spares=spares or 0,
-                heartbeat=heartbeat,
-                restarts=restarts,
-                ray_address=ray_address,
-                resources=resources,
-                output_format=output_format,
-            )
-            return 0
-        devices_per_host = devices_per_process(scheme.mesh, max_hosts)
-        if min_hosts < max_hosts:
-            # These options only work with one size of the mesh.
-            fixed = {"--print": scheduler, "--devices": devices, "--overlap": overlap}
-            _refuse(
-                fixed, f"needs a fixed number of --hosts, not {min_hosts}:{max_hosts}"
-            )
-            elastic = find_elastic_mesh(scheme, min_hosts, max_hosts)
-
-        command = ["run", file, "--out", str(folder)]
-        if devices is not None:
-            command += ["--devices", str(devices)]
-        command += _pass_on(overrides, policy)
-        if output_format != "text":
-            command += ["--format", output_format]
-        if overlap is not None:
-            command.append("--overlap" if overlap else "--no-overlap")
-        if resize:
-            command.append("--resize")
-        if change:
-            command.append("--change")
-        if tensorboard:
-            command.append("--tensorboard")
-        if scheduler is not None:
-            _refuse_watching()
-            if interface is not None:
-                command += ["--interface", interface]
-            if heartbeat != options.HEARTBEAT:
-                command += ["--heartbeat", str(heartbeat)]
-
-            from diamond.runtime.supervisor.templates import (
-                SchedulerJob,
-                render_job_file,
-            )
-
-            job = SchedulerJob(
-                scheme.name, tuple(command[1:]), max_hosts, devices_per_host
-            )
-            click.echo(render_job_file(scheduler, job), nl=False)
-            return 0
-
-    from diamond.runtime.supervisor import ElasticConfig, LaunchConfig, supervise
-
-    if interface is None:
-        names = [name for _, name in socket.if_nameindex()]
-        loopbacks = [name for name in names if name.startswith("lo")]
-        interface = (loopbacks or names)[0]
-    supervise(
-        LaunchConfig(
-            command=[sys.executable, *DIAMONDC, *command],
-            num_hosts=max_hosts,
-            devices_per_host=devices_per_host,
-            folder=folder,
-            interface=interface,
-            heartbeat=heartbeat,
-            patience=patience,
-            restarts=restarts,
-            membership=ElasticConfig(elastic, rejoin or DEFAULT_REJOIN_SECONDS)
-            if elastic
-            else None,
+def _launch_script(args: LaunchOptions) -> None:
+    """Supervises one `diamondc script` worker per host."""
+    if args.engine == "actors":
+        raise SetupError(
+            "--engine actors needs a .diamond file: bring your own model, loss and "
+            "data by --plugin"
         )
-    )
-    return 0
+    reason = "is only for schemes: pass it to diamond.run in the script"
+    if args.is_elastic:
+        raise SetupError(f"--hosts MIN:MAX {reason}")
+    args.reject(f"--set --policy --format {TRAINING_FLAGS} --print", reason)
+    _, num_hosts = args.hosts
+    folder = args.out or Path("runs") / Path(args.file).stem
+    # JSON keeps the script's arguments apart from the worker's options.
+    command = ["script", args.file, "--arguments", json.dumps(args.script_arguments)]
+    _supervise(command, folder, (args.devices or num_hosts) // num_hosts, args)
 
 
-def _pass_on(overrides: Sequence[str], policy: str | None) -> list[str]:
-    """Returns the options about the scheme, for the processes that are started."""
-    passed = [part for override in overrides for part in ("--set", override)]
-    if policy is not None:
-        passed += ["--policy", policy]
-    for plugin in click.get_current_context().meta[PLUGIN_FILES_KEY]:
-        passed += ["--plugin", plugin]
-    return passed
+def _launch_mesh(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
+    """Supervises one `diamondc run` worker per host, or prints a job file for them."""
+    min_hosts, max_hosts = args.hosts
+    devices_per_host = devices_per_process(scheme.mesh, max_hosts)
+    elastic_mesh = None
+    if min_hosts and args.is_elastic:
+        reason = f"needs a fixed number of --hosts, not {min_hosts}:{max_hosts}"
+        args.reject("--print --devices", reason)
+        if args.overlap:  # `--no-overlap` works with any number of hosts.
+            args.reject("--overlap", reason)
+        elastic_mesh = find_elastic_mesh(scheme, min_hosts, max_hosts)
 
+    forwarded = f"--devices --set --policy --plugin --format {TRAINING_FLAGS}"
+    arguments = [args.file, "--out", str(folder), *args.to_arguments(forwarded)]
+    if args.scheduler is None:
+        _supervise(["run", *arguments], folder, devices_per_host, args, elastic_mesh)
+        return
 
-def _refuse(given: Mapping[str, object], reason: str) -> None:
-    """Refuses the first option that has a value, for a reason that follows its name."""
-    for name, value in given.items():
-        if value:
-            raise SetupError(f"{name} {reason}")
+    from diamond.runtime.supervisor.templates import SchedulerJob, render_job_file
 
-
-def _refuse_watching() -> None:
-    """Refuses options of the supervisor, which a scheduler's job does not use."""
+    # Test the source rather than the value, to catch an explicit `--restarts 3` too.
     context = click.get_current_context()
     for name in ("patience", "restarts"):
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
@@ -354,3 +249,37 @@ def _refuse_watching() -> None:
                 f"--{name} is only for processes that launch supervises: leave it out "
                 "with --print, and use the scheduler's options for restarts"
             )
+    # The supervisor normally adds these two, but a scheduled job runs without it.
+    arguments += args.to_arguments("--interface --heartbeat")
+    job = SchedulerJob(scheme.name, tuple(arguments), max_hosts, devices_per_host)
+    click.echo(render_job_file(args.scheduler, job), nl=False)
+
+
+def _supervise(
+    command: list[str],
+    folder: Path,
+    devices_per_host: int,
+    args: LaunchOptions,
+    elastic_mesh: ElasticMesh | None = None,
+) -> None:
+    """Runs `diamondc *command` in local workers, restarting them after failures."""
+    from diamond.runtime.supervisor import ElasticConfig, LaunchConfig, supervise
+
+    interface = args.interface
+    if interface is None:
+        # The loopback interface is `lo` on Linux and `lo0` on macOS.
+        names = [name for _, name in socket.if_nameindex()]
+        interface = next((name for name in names if name.startswith("lo")), names[0])
+    rejoin = args.rejoin or DEFAULT_REJOIN_SECONDS
+    config = LaunchConfig(
+        command=[sys.executable, *DIAMONDC, *command],
+        num_hosts=args.hosts[1],
+        devices_per_host=devices_per_host,
+        folder=folder,
+        interface=interface,
+        heartbeat=args.heartbeat,
+        patience=args.patience,
+        restarts=args.restarts,
+        membership=ElasticConfig(elastic_mesh, rejoin) if elastic_mesh else None,
+    )
+    supervise(config)

@@ -1,20 +1,24 @@
-"""What `diamondc launch --engine actors` does with its options."""
+"""Implements `diamondc launch --engine actors`.
+
+Each replica along the outermost mesh axis, a *member*, trains in a separate process
+with a separate JAX program (an *island*). This process coordinates their sync rounds,
+so training continues if a member is lost. A *transport* starts the members and carries
+their messages, using either local subprocesses or a Ray cluster.
+"""
 
 import importlib.util
 import math
 import sys
-from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-
-import click
 
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.emit import emit
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime import lock
 from diamond.runtime.bar import open_progress
-from diamond.runtime.cli.output import print_json
+from diamond.runtime.cli.launch_options import DIAMONDC, LaunchOptions
+from diamond.runtime.cli.output import print_json, print_summary
 from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.launch import launch_islands
 from diamond.runtime.islands.transports.interface import Transport
@@ -22,26 +26,24 @@ from diamond.runtime.islands.transports.processes import ProcessTransport
 from diamond.runtime.training.metrics import format_metrics
 
 
-def launch_actors(
-    scheme: Scheme,
-    arguments: Sequence[str],
-    *,
-    sources: Sequence[str],
-    folder: Path,
-    min_hosts: int,
-    max_hosts: int,
-    spares: int,
-    heartbeat: int,
-    restarts: int,
-    ray_address: str | None,
-    resources: Mapping[str, float],
-    output_format: str,
-) -> None:
-    """Runs each copy of the outermost axis as a member, and prints the result.
+def launch_actors(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
+    """Trains until the run completes, then prints a summary to stdout.
 
-    A member runs Python with `arguments`; `sources` are the scheme's file and its
-    plugins. The others are the options of `launch`.
+    Args:
+        scheme: Validated training configuration, with `--set` overrides applied.
+        folder: Run directory for checkpoints and logs.
+        args: Parsed command line.
+
+    Raises:
+        SetupError: If an option needs the mesh engine, `--hosts` does not match the
+            outermost axis, or `--ray` is given but Ray is not installed.
     """
+    args.reject(
+        "--devices --interface --overlap --policy --resize --change --tensorboard "
+        "--rejoin --print",
+        "needs the mesh engine",
+    )
+    min_hosts, max_hosts = args.hosts
     axis = scheme.mesh[0] if scheme.mesh else None
     if axis is None or axis.size != max_hosts:
         size = "no axis" if axis is None else f"{axis.name} = {axis.size}"
@@ -49,13 +51,16 @@ def launch_actors(
             f"--hosts {max_hosts}, but the mesh has {size}: with --engine actors each "
             "copy of the outermost axis is a host"
         )
-    devices_each = math.prod(inner.size for inner in scheme.mesh[1:])
-    # As text, since the file may be edited before a newcomer would read it.
-    arguments = [*arguments, "--scheme", emit(scheme)]
+    # All inner mesh axes are local to a member.
+    num_devices = math.prod(inner.size for inner in scheme.mesh[1:])
+    arguments = [*DIAMONDC, "member", args.file, "--out", str(folder)]
+    # Pass the scheme as text, with overrides applied. The file might be edited before a
+    # replacement member starts.
+    arguments += [*args.to_arguments("--plugin --patience"), "--scheme", emit(scheme)]
     progress = open_progress(sys.stderr)
     transport: AbstractContextManager[Transport]
-    if ray_address is None:
-        transport = ProcessTransport(arguments, devices_each, heartbeat)
+    if args.ray is None:
+        transport = ProcessTransport(arguments, num_devices, args.heartbeat)
     elif importlib.util.find_spec("ray") is None:
         raise SetupError(
             "--ray needs Ray: install it with `pip install 'diamondc[ray]'`"
@@ -65,25 +70,26 @@ def launch_actors(
 
         transport = RayTransport(
             arguments,
-            devices_each,
-            heartbeat,
-            address=ray_address,
-            resources=resources,
-            # The lock names this process, so a mere copy of the folder does not pass.
-            shared=[*map(Path, sources), folder / lock.RUN_LOCK],
+            num_devices,
+            args.heartbeat,
+            address=args.ray,
+            resources=args.resources or {},
+            # Every node must see these files. The lock file identifies this process,
+            # which distinguishes a shared directory from a mere copy.
+            shared=[*map(Path, (args.file, *args.plugin)), folder / lock.RUN_LOCK],
             note=progress.note,
         )
     result = launch_islands(
         scheme,
         transport,
         progress,
-        root=Path(sources[0]).parent,
+        root=Path(args.file).parent,
         folder=folder,
-        min_members=min_hosts,
-        spares=spares,
-        restarts=restarts,
+        min_members=min_hosts or 1,
+        spares=args.spares or 0,
+        restarts=args.restarts,
     )
-    if output_format == "json":
+    if args.output_format == "json":
         print_json(result)
         return
     rows = {
@@ -96,6 +102,4 @@ def launch_actors(
         rows["dropped"] = (
             f"{result['dropped_gradients']:,} gradients, late or redundant"
         )
-    click.echo(scheme.name)
-    for label, text in rows.items():
-        click.echo(f"  {label:<10}  {text}")
+    print_summary(scheme.name, rows)

@@ -1,4 +1,10 @@
-"""`diamondc member`: one member of a run, started by `diamondc launch`."""
+"""`diamondc member`: the worker process of `diamondc launch --engine actors`.
+
+A *member* trains one replica of the outermost mesh axis with an independent JAX
+program. It synchronizes with the other members through the launching process, the
+*coordinator*, which it locates from environment variables. The command is internal and
+hidden from the help.
+"""
 
 import math
 import os
@@ -16,23 +22,19 @@ from diamond.runtime.processes.peer_failure import die_with_parent
 @click.command(hidden=True)
 @options.scheme_file
 @options.out
-@click.option("--scheme", "text", required=True, help="FILE as the run began with it.")
+@click.option("--scheme", "text", required=True, help="Source text of the scheme.")
 @plugins
-@click.option("--parent", type=int, required=True, help="The process to end with.")
-@click.option("--patience", type=float, help="Seconds after which it counts as stuck.")
-def member(
-    file: str,
-    out: Path,
-    text: str,
-    parent: int,
-    patience: float | None,
-) -> int:
-    """Train as one member, and meet the others at the table of the parent."""
+@click.option("--parent", type=int, required=True, help="Exit when this PID dies.")
+@click.option("--patience", type=float, help="Time limit per round, in seconds.")
+def member(file: str, out: Path, text: str, parent: int, patience: float | None) -> int:
+    """Train one replica, synchronizing through the coordinator."""
     die_with_parent(parent)
     from diamond.runtime.islands.messages import Message
     from diamond.runtime.islands.transports.interface import WatchdogLink
     from diamond.runtime.islands.transports.processes import connect_to_coordinator
 
+    # Connect before the slow imports and compilation, so that the coordinator knows
+    # that this process is alive and can be told about setup failures.
     with connect_to_coordinator(os.environ) as link:
         link.send(
             Message({"kind": "running", "host": platform.node(), "pid": os.getpid()})
@@ -46,15 +48,16 @@ def member(
             from diamond.runtime.training.session import open_session
 
             scheme, _ = load_text(text, f"{out}/scheme")
+            # The outermost axis spans the members. Only the inner axes are local.
             num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
             devices = prepare_devices(num_devices, precision=scheme.train.precision)
+            # The scheme arrives as text. `file` only anchors its relative data paths.
             session = open_session(scheme, Path(file).parent, engine=None)
             job = Job(session, RunFolder(out))
-            compile_member(job, devices)(
-                job, WatchdogLink(link, patience) if patience else link
-            )
+            train = compile_member(job, devices)
+            train(job, WatchdogLink(link, patience) if patience else link)
         except ConnectionError:
-            return PeerLostError.exit_code  # the parent has ended the run, or is gone
+            return PeerLostError.exit_code  # The coordinator ended the run or died.
         except Failure as failure:
             reason = {"reason": str(failure), "code": failure.exit_code}
             link.send(Message({"kind": "fail", **reason}))

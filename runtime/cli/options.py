@@ -1,4 +1,10 @@
-"""Options that several subcommands share."""
+"""Click options and arguments shared by several `diamondc` subcommands.
+
+Each one is a decorator that adds a parameter to a command. For example,
+`@options.overrides` adds `--set` and passes its values as `overrides`. In the help
+texts, a *scheme* is a `.diamond` file and an *exchange* is a synchronization of
+replicas. `diamondc check` imports this module, so it must not import JAX.
+"""
 
 from pathlib import Path
 
@@ -38,7 +44,7 @@ out = click.option(
     "name.",
 )
 
-HEARTBEAT = 30  # seconds
+HEARTBEAT = 30  # Default heartbeat timeout, in seconds.
 
 heartbeat = click.option(
     "--heartbeat",
@@ -51,6 +57,7 @@ heartbeat = click.option(
 
 overlap = click.option(
     "--overlap/--no-overlap",
+    # None leaves the choice to the runtime, unlike an explicit `--no-overlap`.
     default=None,
     help="Overlap delayed exchanges with the next steps, on CPUs with a second "
     "virtual device for each; by default, only with several processes.",
@@ -81,8 +88,8 @@ policy = click.option(
     "--policy",
     type=click.Path(),
     metavar="FILE",
-    help="A file with the policy of this site, which says what may leave it. A scheme "
-    "that sends more is refused before its data is opened.",
+    help="A policy file that limits what this site may send to others. A scheme that "
+    "violates it is rejected before any data is opened.",
 )
 
 runs = click.argument(
@@ -96,5 +103,6 @@ scheme_file = click.argument("file", type=click.Path())
 
 
 def format_examples(*lines: str) -> str:
-    """Returns examples of commands, for the end of a subcommand's help."""
+    """Formats example command lines for the `epilog` of a click command."""
+    # A line containing only `\b` stops click from rewrapping the paragraph.
     return "\n".join(["\b", "Examples:", *(f"  {line}" for line in lines)])

@@ -1,11 +1,16 @@
-"""Prints results to stdout, and everything else to stderr."""
+"""Terminal output for `diamondc`.
+
+Results go to stdout so that they can be piped. Errors, diagnostics and notes go to
+stderr, with colour and line wrapping if it is a terminal. Every subcommand imports this
+module, so slower imports are deferred to the functions that need them.
+"""
 
 import io
 import os
 import shutil
 import sys
 import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TextIO
 
 import click
@@ -23,9 +28,9 @@ def print_note(text: str) -> None:
 
 
 def wrap_to_terminal(stream: TextIO, text: str) -> str:
-    """Breaks the lines of a message between words, if a terminal is narrower.
+    """Wraps `text` to the terminal width, or returns it as is if `stream` is no TTY.
 
-    Each continues with an indent, and paths and options stay whole.
+    Continuation lines are indented. Paths and `--flags` are never broken.
 
     Example:
         >>> wrap_to_terminal(io.StringIO(), "any text " * 20) == "any text " * 20
@@ -37,6 +42,7 @@ def wrap_to_terminal(stream: TextIO, text: str) -> str:
     lines = []
     for line in text.splitlines():
         indent = " " * (len(line) - len(line.lstrip()) + 2)
+        # `textwrap.wrap` returns nothing for a blank line, which should be preserved.
         lines += textwrap.wrap(
             line,
             width,
@@ -58,12 +64,12 @@ class _TolerantFile(io.FileIO):
 
 
 def ignore_write_errors(stream: TextIO) -> TextIO:
-    """Returns a stream that stays writable when its terminal or pipe is closed.
+    """Returns a duplicate of `stream` that discards output it cannot write.
 
-    A run must not fail because nobody reads its progress any more.
+    Training must not crash because the terminal or pipe showing its progress closed.
     """
-    # A separate descriptor, since with several processes, 2 is redirected to the log of
-    # native code.
+    # Duplicate the descriptor, because multi-process runs later redirect descriptor 2
+    # to a log file for native libraries.
     raw = _TolerantFile(os.dup(stream.fileno()), "w")
     return io.TextIOWrapper(
         io.BufferedWriter(raw),
@@ -74,19 +80,20 @@ def ignore_write_errors(stream: TextIO) -> TextIO:
 
 
 def print_error(text: str) -> None:
-    """Writes an error to stderr."""
+    """Writes `error: <text>` to stderr."""
     stream = sys.stderr
     label = (
         click.style("error", fg="red", bold=True)
         if _should_use_color(stream)
         else "error"
     )
+    # Wrap with the plain prefix, since escape codes would count towards the width.
     message = wrap_to_terminal(stream, f"error: {text}").removeprefix("error")
     click.echo(f"{label}{message}", file=stream, color=True)
 
 
 def print_diagnostics(diagnostics: Iterable[Diagnostic], source: Source | None) -> None:
-    """Writes diagnostics to stderr."""
+    """Writes diagnostics to stderr, with excerpts from `source` if it is available."""
     from diamond.dsl.diagnostics.render import render_all
 
     stream = sys.stderr
@@ -102,16 +109,24 @@ def print_json(data: Any) -> None:
     click.echo(to_json_line(data))
 
 
+def print_summary(title: str, rows: Mapping[str, object]) -> None:
+    """Writes a title and an indented, aligned list of labelled values to stdout."""
+    width = max(map(len, rows))
+    click.echo(title)
+    for label, value in rows.items():
+        click.echo(f"  {label:<{width}}  {value}")
+
+
 def get_exit_code(diagnostics: Sequence[Diagnostic]) -> int:
-    """Returns 0 if nothing is an error, 2 if a file could not be read, else 1."""
-    codes = {each.code for each in diagnostics if each.severity == "error"}
+    """Returns 0 without errors, 2 if the file was unreadable, and 1 otherwise."""
+    codes = {d.code for d in diagnostics if d.severity == "error"}
     if not codes:
         return 0
     return 2 if codes == {UNREADABLE_FILE_CODE} else 1
 
 
 def _should_use_color(stream: TextIO) -> bool:
-    """Whether to use colour: on a terminal, unless NO_COLOR is set."""
+    """Whether to colour `stream`. NO_COLOR and TERM=dumb override FORCE_COLOR."""
     if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
         return False
     return bool(os.environ.get("FORCE_COLOR")) or stream.isatty()

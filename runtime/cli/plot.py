@@ -1,4 +1,9 @@
-"""`diamondc plot`."""
+"""`diamondc plot`: plots the loss curves of one or more runs.
+
+The curves are read from the metrics log of each run directory and drawn by
+`runtime.training.plot`. matplotlib is an optional dependency, so that module is only
+imported when the command runs.
+"""
 
 import contextlib
 from collections.abc import Iterator
@@ -12,7 +17,7 @@ from diamond.runtime.failures import SetupError
 
 @contextlib.contextmanager
 def require_matplotlib() -> Iterator[None]:
-    """Says how to install what pictures need."""
+    """Converts an `ImportError` in the block to a `SetupError` with install advice."""
     try:
         yield
     except ImportError as error:
@@ -42,12 +47,12 @@ def require_matplotlib() -> Iterator[None]:
     help="The mesh axis whose bytes count; by default, the outermost one over which a "
     "run has sent something.",
 )
-def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> int:
+def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> None:
     """Draw the losses of runs in one picture.
 
-    Each RUN is a run folder; by default, all in runs/. The losses stand over steps,
-    over time, and over the bytes that a device has sent. It needs matplotlib: `pip
-    install 'diamondc[plot]'`.
+    Each RUN is a run folder; by default, all in runs/. The loss is plotted against
+    steps, wall-clock time and bytes sent per device. Requires matplotlib:
+    `pip install 'diamondc[plot]'`.
     """
     from diamond.dsl.diagnostics.wording import format_count
     from diamond.runtime.training.run_folder import list_runs
@@ -57,4 +62,3 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> int:
     folders = runs or list_runs(Path("runs"))
     plot_runs(folders, to, axis)
     click.echo(f"drew {format_count(len(folders), 'run')} in {to}")
-    return 0

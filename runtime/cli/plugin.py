@@ -1,4 +1,10 @@
-"""The option `--plugin`: Python files whose functions can be used in the scheme."""
+"""The `--plugin` option, which extends the language with user-defined Python code.
+
+A plugin is a Python file with definitions decorated by `@diamond.model`,
+`@diamond.loss` or `@diamond.data`. Importing it registers their names for use in
+`.diamond` files. The import happens in a click callback during argument parsing, so the
+names exist before the command loads any such file.
+"""
 
 import importlib.util
 import sys
@@ -13,18 +19,22 @@ from diamond.runtime.failures import SetupError
 PLUGIN_FILES_KEY = "diamond.plugins"
 
 
-def _load(
+def _import_plugins(
     context: click.Context, parameter: click.Parameter, files: tuple[str, ...]
 ) -> None:
-    """Runs each file before the command reads a scheme."""
-    # For `launch`, whose processes load them too.
+    """Click callback that imports each file as a module named after its stem.
+
+    Raises:
+        SetupError: If a path is not a Python file, or importing it raises.
+    """
+    # `launch` reads this entry to forward the plugins to its workers.
     context.meta[PLUGIN_FILES_KEY] = files
     for file in files:
         path = Path(file)
         if path.suffix != ".py" or not path.is_file():
             raise SetupError(f"--plugin {file} is not a Python file")
         collect_at_exit()
-        # Like `python FILE`, so that it can import modules from its folder.
+        # Let the plugin import its sibling modules, as `python FILE` would.
         sys.path.insert(0, str(path.resolve().parent))
         spec = importlib.util.spec_from_file_location(path.stem, path)
         assert spec is not None and spec.loader is not None
@@ -32,13 +42,16 @@ def _load(
         try:
             spec.loader.exec_module(module)
         except Exception as error:
+            # Point at the innermost line in the plugin rather than into a library.
             frames = traceback.extract_tb(error.__traceback__)
-            lines = [frame.lineno for frame in frames if frame.filename == spec.origin]
-            if isinstance(error, SyntaxError):  # nothing has run yet
-                lines = [error.lineno]
-            where = f"{file}:{lines[-1]}" if lines else file
+            line_numbers = [
+                frame.lineno for frame in frames if frame.filename == spec.origin
+            ]
+            if isinstance(error, SyntaxError):  # The file has no frame: it never ran.
+                line_numbers = [error.lineno]
+            location = f"{file}:{line_numbers[-1]}" if line_numbers else file
             reason = traceback.format_exception_only(error)[-1].strip()
-            raise SetupError(f"--plugin {where}: {reason}") from error
+            raise SetupError(f"--plugin {location}: {reason}") from error
 
 
 plugins = click.option(
@@ -46,7 +59,7 @@ plugins = click.option(
     metavar="FILE.py",
     multiple=True,
     expose_value=False,
-    callback=_load,
+    callback=_import_plugins,
     help="Run a Python file first, whose functions with @diamond.model, @diamond.loss "
     "and @diamond.data the scheme can use. May be repeated.",
 )

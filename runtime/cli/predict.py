@@ -1,4 +1,9 @@
-"""`diamondc predict`."""
+"""`diamondc predict`: runs batch inference with the model of a training run.
+
+`runtime.inference.predict` restores the model and returns a dict of arrays, which this
+module saves as CSV or `.npz`. Each array has one row per example, except for `names`,
+which holds the class names.
+"""
 
 import csv
 from collections.abc import Mapping
@@ -13,8 +18,8 @@ from diamond.runtime.cli.plugin import plugins
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-CSV = ".csv"
-# A row has one of what an array has many of.
+
+# Maps the name of each output array to its CSV column header.
 COLUMN_HEADERS = {
     "files": "file",
     "classes": "class",
@@ -40,14 +45,15 @@ COLUMN_HEADERS = {
     help="The file to write: .csv, with a row for each example, or .npz.",
 )
 @plugins
-def predict(run: Path, inputs: Path, to: Path) -> int:
+def predict(run: Path, inputs: Path, to: Path) -> None:
     """Predict new examples with the model of a run.
 
-    INPUTS is a folder of images, or a table, if the run was trained on such data; they
-    are scaled as they were in training. Or it is a .npy file with a row for each
-    example, or a .npz file with the name of the inputs that the run was trained on. The
-    output has classes and their probabilities, or the numbers that the model predicts.
+    INPUTS is an image folder or a table, matching the training data and preprocessed in
+    the same way. It can also be a .npy file with one row per example, or a .npz file
+    with the input key used in training. The output contains classes and their
+    probabilities, or the predicted values for regression.
     """
+    # Deferred so that `diamondc --help` does not import NumPy or JAX.
     import numpy as np
 
     from diamond.runtime.failures import SetupError, format_reason
@@ -55,10 +61,10 @@ def predict(run: Path, inputs: Path, to: Path) -> int:
 
     arrays = predict_examples(run, inputs)
     try:
-        if to.suffix == CSV:
+        if to.suffix == ".csv":
             _write_csv(to, arrays)
         else:
-            with to.open("wb") as file:  # `savez` would add a suffix to a name
+            with to.open("wb") as file:  # Given a path, `savez` would append ".npz".
                 np.savez(file, allow_pickle=False, **arrays)
     except OSError as error:
         reason = format_reason(error)
@@ -66,25 +72,25 @@ def predict(run: Path, inputs: Path, to: Path) -> int:
     num_examples = len(next(iter(arrays.values())))
     names = [name for name in arrays if name not in ("files", "names")]
     click.echo(f"wrote {' and '.join(names)} of {num_examples:,} examples to {to}")
-    return 0
 
 
-def _write_csv(to: Path, arrays: "Mapping[str, NDArray[Any]]") -> None:
-    """Writes a row for each example, and a column for each class."""
-    titles, columns = [], []
+def _write_csv(path: Path, arrays: "Mapping[str, NDArray[Any]]") -> None:
+    """Writes one CSV row per example, flattening each array into columns."""
+    headers, columns = [], []
     for name, array in arrays.items():
         if name == "names":
             continue
         name = COLUMN_HEADERS[name]
+        # Shape [examples, columns]. Multiple columns are named by class or by index.
         rows = array.reshape(len(array), -1)
         if name == "probability" and "names" in arrays:
-            titles += arrays["names"].tolist()
+            headers += arrays["names"].tolist()
         elif rows.shape[1] == 1:
-            titles.append(name)
+            headers.append(name)
         else:
-            titles += [f"{name}.{i}" for i in range(rows.shape[1])]
+            headers += [f"{name}.{i}" for i in range(rows.shape[1])]
         columns += list(rows.T)
-    with to.open("w", newline="") as file:
+    with path.open("w", newline="") as file:
         writer = csv.writer(file)
-        writer.writerow(titles)
+        writer.writerow(headers)
         writer.writerows(zip(*columns, strict=True))

@@ -1,8 +1,14 @@
-"""The options of one of several processes, and how it joins the others."""
+"""Command-line options and startup for one process of a multi-process run.
 
+`diamondc run` and `diamondc script` use the `process_options` decorator to receive
+these options as one object. A process may be started by hand, by a cluster scheduler,
+or by the *supervisor* of `diamondc launch`, which monitors it through a heartbeat file.
+"""
+
+import contextlib
 import functools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
@@ -11,18 +17,29 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.garbage import freeze_imports
-from diamond.runtime.cli.guard import exit_with_failure
+from diamond.runtime.cli.guard import exit_with_failure, report_reason
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.cluster import find_cluster
 from diamond.runtime.processes.heartbeat import Heartbeat
-from diamond.runtime.processes.peer_failure import report_aborts
+from diamond.runtime.processes.peer_failure import die_with_parent, report_aborts
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessOptions:
-    """The options of one of several processes, one attribute per option."""
+    """The parsed values of `OPTIONS`.
+
+    Attributes:
+        coordinator: `HOST:PORT` of process 0, or None to detect it.
+        num_processes: Total number of processes, or None to detect it.
+        process_id: Rank of this process, or None to detect it.
+        interface: Network interface for CPU collectives, or None for the default.
+        heartbeat: Seconds of silence after which a peer is considered lost.
+        start_timeout: Seconds to wait for all peers to connect.
+        heartbeat_file: Status file that the supervisor reads, if there is one.
+        parent: PID of the supervisor, if there is one.
+    """
 
     coordinator: str | None
     num_processes: int | None
@@ -33,17 +50,37 @@ class ProcessOptions:
     heartbeat_file: Path | None
     parent: int | None
 
-    def join(self, run: str, heartbeat: Heartbeat) -> Peers:
-        """Joins the other processes, if there are any.
+    @contextlib.contextmanager
+    def report_to_supervisor(self) -> Iterator[Heartbeat]:
+        """Ties this process to its supervisor and writes heartbeats during the block.
+
+        An exception in the block is recorded in the heartbeat file and re-raised.
+        Without a supervisor, the yielded `Heartbeat` only forwards progress.
+        """
+        if self.parent is not None:
+            die_with_parent(self.parent)
+        with (
+            Heartbeat(self.heartbeat_file).keep_writing() as heartbeat,
+            report_reason(heartbeat.set_exit_reason),
+        ):
+            yield heartbeat
+
+    def join(self, run_id: str, heartbeat: Heartbeat) -> Peers:
+        """Initializes `jax.distributed` if this process is part of a cluster.
+
+        Must be called before any JAX computation.
 
         Args:
-            run: Identifies the run, equal in all processes; it separates two runs that
-                use the same port by mistake.
-            heartbeat: Gets the reason if this process ends.
+            run_id: String that is equal in all processes. It detects two different runs
+                that accidentally use the same port.
+            heartbeat: Records the reason if JAX aborts this process.
+
+        Returns:
+            A handle to the process group, or `ALONE` for a single process.
 
         Raises:
-            SetupError: If they cannot connect.
-            PeerLostError: If one does not connect in time.
+            SetupError: If the options are inconsistent or the connection fails.
+            PeerLostError: If a peer does not connect within `start_timeout`.
         """
         cluster = find_cluster(
             self.coordinator, self.num_processes, self.process_id, os.environ
@@ -61,15 +98,16 @@ class ProcessOptions:
                 cluster,
                 heartbeat=self.heartbeat,
                 interface=self.interface,
-                run=run,
+                run=run_id,
                 start_timeout=self.start_timeout,
                 note=print_note,
             )
         except PortInUseError as error:
             if self.parent is None:
                 raise
-            # The port was free when `launch` chose it. Reported as a loss, so that
-            # `launch` restarts with another port.
+            # Another program took the port after `launch` chose it. Reporting a lost
+            # peer makes `launch` retry with a new port, so the message's advice is
+            # dropped.
             raise PeerLostError(str(error).partition(":")[0]) from error
 
 
@@ -114,18 +152,21 @@ OPTIONS = (
         hidden=True,
         help="A file for the current step, for the supervisor.",
     ),
-    click.option("--parent", type=int, hidden=True, help="The process to end with."),
+    click.option("--parent", type=int, hidden=True, help="Exit when this PID dies."),
 )
 
 
-def process_options(command: Callable[..., int]) -> Callable[..., int]:
-    """Adds the options to a command, which gets them as `process`."""
+def process_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Decorator that adds `OPTIONS` and passes them as `process: ProcessOptions`."""
 
     @functools.wraps(command)
-    def call(**values: Any) -> int:
-        process = {each.name: values.pop(each.name) for each in fields(ProcessOptions)}
-        return command(process=ProcessOptions(**process), **values)
+    def call(**values: Any) -> None:
+        process = {
+            field.name: values.pop(field.name) for field in fields(ProcessOptions)
+        }
+        command(process=ProcessOptions(**process), **values)
 
+    # Decorators apply bottom-up, so reversing preserves the order in the help.
     for option in reversed(OPTIONS):
         call = option(call)
     return call

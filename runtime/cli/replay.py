@@ -1,4 +1,10 @@
-"""`diamondc replay`."""
+"""`diamondc replay`: reproduces a run of the actors engine from its event log.
+
+With `launch --engine actors`, replicas (*members*) train in independent processes, so
+the result depends on timing and failures. The event log records this ordering. Replay
+follows it in a single process with the compiled steps, which must match bit for bit,
+and with the *reference engine*, an independent NumPy implementation.
+"""
 
 import math
 import sys
@@ -11,7 +17,7 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.failures import RunError
 
-# Those of docs/fidelity.md.
+# Allowed deviation from the reference engine, by precision (see docs/fidelity.md).
 TOLERANCES = {"fp64": 1e-10, "fp32": 1e-5, "bf16": 2e-3}
 
 
@@ -30,16 +36,16 @@ TOLERANCES = {"fp64": 1e-10, "fp32": 1e-5, "bf16": 2e-3}
     "in NumPy.",
 )
 @plugins
-def replay(run: Path, engine: str) -> int:
-    """Train again as the members of an earlier run did.
+def replay(run: Path, engine: str) -> None:
+    """Reproduce an earlier run of the actors engine.
 
-    A run of launch --engine actors depends on who was late or lost, and when. Its log
-    has that, and this command follows it in one process, with all losses and newcomers.
-    The run must not have gone on from a checkpoint.
+    A run of launch --engine actors depends on when members were late, lost or replaced.
+    This command repeats the logged events in one process. The run must not have been
+    resumed from a checkpoint.
 
-    It exits with 3 if the compiled steps do not end at the same bits, or if the
-    reference engine differs in fp64. In lower precisions two correct runs drift apart,
-    so it says up to which step they agree.
+    Exits with 3 if the compiled steps do not reproduce the last checkpoint exactly, or
+    if the reference engine disagrees in fp64. In lower precisions, even correct runs
+    drift apart, so the command only reports how long they agree.
     """
     from diamond.dsl.load import load_text
     from diamond.runtime.bar import open_progress
@@ -52,8 +58,10 @@ def replay(run: Path, engine: str) -> int:
     from diamond.runtime.training.session import open_session
 
     events = replays.select_last_start(read_events(RunFolder(run)))
+    # The first event records the scheme's text and the directory of its data.
     scheme, _ = load_text(events[0]["scheme"], f"{run}/scheme")
     precision = scheme.train.precision
+    # All members share one set of devices, so the outermost axis needs none.
     num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
     devices = prepare_devices(
         1 if engine == "reference" else num_devices, precision=precision
@@ -61,7 +69,7 @@ def replay(run: Path, engine: str) -> int:
     job = Job(
         open_session(scheme, Path(events[0]["root"]), engine=None), RunFolder(run)
     )
-    job.find_start()  # refuses data that has changed since
+    job.find_start()  # Raises if the data has changed since the run.
     counts, progress = Counter(e["event"] for e in events), open_progress(sys.stderr)
     unit = "updates" if job.has_server else "meetings"
     click.echo(
@@ -70,26 +78,26 @@ def replay(run: Path, engine: str) -> int:
     )
     if engine != "reference":
         with progress.busy("taking the compiled steps again"):
-            differing = replays.replay_compiled(
+            mismatches = replays.replay_compiled(
                 job, events, compile_member(job, devices)
             )
-        if differing:
+        if mismatches:
             raise RunError(
-                f"{len(differing)} arrays of the last checkpoint differ, such as "
-                f"{differing[0]}; bits are equal on like devices and versions only"
+                f"{len(mismatches)} arrays of the last checkpoint differ, such as "
+                f"{mismatches[0]}; bits are equal on like devices and versions only"
             )
         click.echo("  actors     the last checkpoint is equal bit for bit")
     if engine != "actors":
         with progress.busy("following in the reference engine"):
-            losses, params = replays.replay_reference(job, events)
-        bound = TOLERANCES[precision]
-        beyond = [step for step, error in losses if not error <= bound]
-        until = f"before step {beyond[0]:,}" if beyond else "at every step"
+            loss_errors, param_error = replays.replay_reference(job, events)
+        tolerance = TOLERANCES[precision]
+        # Unlike `error > tolerance`, this comparison also catches NaN.
+        bad_steps = [step for step, error in loss_errors if not error <= tolerance]
+        extent = f"before step {bad_steps[0]:,}" if bad_steps else "at every step"
         click.echo(
-            f"  reference  losses agree within {bound:g} {until}; the last parameters "
-            f"differ by {params:.1e}"
+            f"  reference  losses agree within {tolerance:g} {extent}; the last "
+            f"parameters differ by {param_error:.1e}"
         )
-        has_drifted = precision == "fp64" and (beyond or params > bound)
-        if has_drifted or math.isnan(params):
+        has_drifted = precision == "fp64" and (bad_steps or param_error > tolerance)
+        if has_drifted or math.isnan(param_error):
             raise RunError("the run is not what the reference engine computes")
-    return 0

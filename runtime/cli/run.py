@@ -1,4 +1,10 @@
-"""`diamondc run`."""
+"""`diamondc run`: trains a `.diamond` file (a *scheme*) in the current process.
+
+The command loads the scheme, joins the other processes if there are any, and hands over
+to `runtime.training`. It is also the worker that `diamondc launch` starts. The order
+matters: the scheme is checked before the slow JAX import, and the cluster is joined
+before JAX initializes its devices.
+"""
 
 import dataclasses
 import sys
@@ -10,14 +16,11 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.garbage import freeze_imports
-from diamond.runtime.cli.guard import report_reason
-from diamond.runtime.cli.output import print_json
+from diamond.runtime.cli.output import print_json, print_summary
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.failures import SetupError
-from diamond.runtime.processes.heartbeat import Heartbeat
-from diamond.runtime.processes.peer_failure import die_with_parent
 
 if TYPE_CHECKING:
     from diamond.runtime.training.result import TrainingResult
@@ -70,7 +73,7 @@ def run(
     resize: bool,
     change: bool,
     tensorboard: bool,
-) -> int:
+) -> None:
     """Train a scheme, or continue an earlier run.
 
     The state is saved at the end, and at the interval train.checkpoint. The same
@@ -83,12 +86,7 @@ def run(
     --process-id, or if a scheduler has started them. They share the run folder, and the
     first one reports the progress. See also diamondc launch.
     """
-    if process.parent is not None:
-        die_with_parent(process.parent)
-    with (
-        Heartbeat(process.heartbeat_file).keep_writing() as progress,
-        report_reason(progress.set_exit_reason),
-    ):
+    with process.report_to_supervisor() as progress:
         if resize and engine == "reference":
             raise SetupError(RESIZE_NEEDS_MESH)
         # The first process prints the warnings for all, unless `launch` already has.
@@ -97,7 +95,7 @@ def run(
         scheme, source_map = load_scheme(
             file, overrides, quiet=is_quiet, policy=site_policy
         )
-        folder = Path("runs") / scheme.name if out is None else out
+        folder = out or Path("runs") / scheme.name
         peers = process.join(f"{scheme.name} in {folder.resolve().name}", progress)
 
         with freeze_imports():
@@ -109,6 +107,7 @@ def run(
                 tensorboard as open_tensorboard,
             )
 
+        # Every process writes heartbeats, but only rank 0 shows a progress bar.
         progress.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
         session = open_session(
             scheme,
@@ -123,6 +122,8 @@ def run(
         with source_map.locate_errors():
             limits = []
             if policy is not None and site_policy is not None and engine == "mesh":
+                # Byte budgets can span runs, so usage is logged next to the policy
+                # file.
                 limits = session.enforce(site_policy, Path(f"{policy}.sent"))
             result = run_session(
                 session, folder, engine, progress, resize, change, log, limits
@@ -136,55 +137,46 @@ def run(
                     data["student"] = _result_to_data(result.student)
                 print_json(data)
             else:
-                click.echo(_format_result(scheme.name, result, wire_bytes))
-    return 0
+                print_summary(scheme.name, _summarize(result, wire_bytes))
 
 
 def _result_to_data(result: "TrainingResult") -> dict[str, object]:
-    figures = dataclasses.replace(result, program=None)
-    data = {**dataclasses.asdict(figures), "checkpoint": str(result.checkpoint)}
-    del data["program"]
-    del data["student"]
+    """Converts a result to JSON data, omitting the program and distilled student."""
+    # `asdict` deep-copies every field, so detach the compiled program first.
+    summary = dataclasses.replace(result, program=None)
+    data = {**dataclasses.asdict(summary), "checkpoint": str(result.checkpoint)}
+    del data["program"], data["student"]
     if not result.sites:
         del data["sites"]
     return data
 
 
-def _format_result(
-    name: str, result: "TrainingResult", wire_bytes: Mapping[str, float]
-) -> str:
-    """Returns the result as a table with one row per value."""
+def _summarize(
+    result: "TrainingResult", wire_bytes: Mapping[str, float]
+) -> dict[str, str]:
+    """Returns the final summary by label. `wire_bytes` is per step, device and axis."""
     from diamond.compiler.program.explain import format_quantity
     from diamond.runtime.training.metrics import format_metrics
     from diamond.runtime.training.site_metrics import find_worst_site
 
-    rows = [("steps", f"{result.steps:,}")]
+    rows = {"steps": f"{result.steps:,}"}
     if result.loss is not None:
-        rows.append(("loss", f"{result.loss:.4g}"))
-    rows += [
-        (f"held-out {key}", f"{value:.4g}") for key, value in result.metrics.items()
-    ]
-    worst = find_worst_site(result.sites)
-    if worst is not None:
-        text = format_metrics(result.sites[worst])
-        rows.append((f"worst site, {worst}", text))
+        rows["loss"] = f"{result.loss:.4g}"
+    for name, value in result.metrics.items():
+        rows[f"held-out {name}"] = f"{value:.4g}"
+    if (worst := find_worst_site(result.sites)) is not None:
+        rows[f"worst site, {worst}"] = format_metrics(result.sites[worst])
     if result.steps_per_second is not None:
-        rows.append(("steps per second", f"{result.steps_per_second:.4g}"))
-    rows += [
-        (f"sent over {axis}", f"{format_quantity(num_bytes, 'B')} per step and device")
-        for axis, num_bytes in wire_bytes.items()
-    ]
-    rows.append(("checkpoint", str(result.checkpoint)))
+        rows["steps per second"] = f"{result.steps_per_second:.4g}"
+    for axis, size in wire_bytes.items():
+        rows[f"sent over {axis}"] = f"{format_quantity(size, 'B')} per step and device"
+    rows["checkpoint"] = str(result.checkpoint)
     if result.best_step is not None:
-        text = f"step {result.best_step:,}: {format_metrics(result.best_metrics)}"
-        rows.append(("best checkpoint", text))
-    student = result.student
-    if student is not None:
-        rows.append(("student's steps", f"{student.steps:,}"))
-        rows += [
-            (f"student's held-out {key}", f"{value:.4g}")
-            for key, value in student.metrics.items()
-        ]
-        rows.append(("student's checkpoint", str(student.checkpoint)))
-    width = max(len(label) for label, _ in rows)
-    return "\n".join([name, *(f"  {label:<{width}}  {text}" for label, text in rows)])
+        best_metrics = format_metrics(result.best_metrics)
+        rows["best checkpoint"] = f"step {result.best_step:,}: {best_metrics}"
+    if (student := result.student) is not None:  # The distilled model.
+        rows["student's steps"] = f"{student.steps:,}"
+        for name, value in student.metrics.items():
+            rows[f"student's held-out {name}"] = f"{value:.4g}"
+        rows["student's checkpoint"] = str(student.checkpoint)
+    return rows

@@ -1,4 +1,8 @@
-"""`diamondc sample`."""
+"""`diamondc sample`: generates text with the language model of a training run.
+
+This module only defines the command line. `runtime.inference.sample` restores the model
+from the run directory and yields the text incrementally, so that it can be streamed.
+"""
 
 from pathlib import Path
 
@@ -14,35 +18,34 @@ from diamond.runtime.cli import options
     )
 )
 @click.argument("run", type=click.Path(file_okay=False, path_type=Path))
-@click.option(
-    "--prompt", default="\n", help="The text to go on from; by default, a new line."
-)
+@click.option("--prompt", default="\n", help="Text to continue; by default, a newline.")
 @click.option(
     "--tokens",
     type=click.IntRange(min=1),
     default=200,
     show_default=True,
     metavar="N",
-    help="How many tokens to write.",
+    help="Maximum number of tokens to generate.",
 )
 @click.option(
     "--temperature",
     type=click.FloatRange(min=0),
     default=1.0,
     show_default=True,
-    help="Lower ones make likely tokens likelier; 0 always takes the most likely one.",
+    help="Softmax temperature; 0 selects greedy decoding.",
 )
 @click.option("--seed", type=int, default=0, show_default=True)
-def sample(run: Path, prompt: str, tokens: int, temperature: float, seed: int) -> int:
+def sample(run: Path, prompt: str, tokens: int, temperature: float, seed: int) -> None:
     """Write text with the transformer of a run.
 
-    The run was trained on `data text`. The text is written to stdout as it is drawn,
-    after the prompt, up to the end of a document if the data has a `separator`.
+    The run must have been trained on `data text`. The prompt and its continuation are
+    streamed to stdout. If the data has a `separator`, generation stops at the end of
+    the document.
     """
+    # Deferred so that `diamondc --help` does not import JAX.
     from diamond.runtime.inference.sample import sample_text
 
-    parts = sample_text(run, prompt, tokens, temperature=temperature, seed=seed)
-    for part in parts:
-        click.echo(part, nl=False)
+    chunks = sample_text(run, prompt, tokens, temperature=temperature, seed=seed)
+    for chunk in chunks:
+        click.echo(chunk, nl=False)
     click.echo()
-    return 0

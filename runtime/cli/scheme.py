@@ -1,14 +1,20 @@
-"""Loads the scheme that a subcommand is given, and the policy of the site."""
+"""Loads the `.diamond` files named on the command line.
+
+A *scheme* is the training configuration. A *policy*, given with `--policy`, is a
+separate file in which one participant (site) of a federated run limits what may be sent
+to the others. The parser is imported lazily to keep `diamondc --help` fast.
+"""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.cli.output import print_diagnostics
 from diamond.runtime.failures import SetupError
 
 if TYPE_CHECKING:
-    from diamond.dsl.diagnostics.diagnostic import Diagnostic
     from diamond.dsl.load import SourceMap
 
 
@@ -19,21 +25,20 @@ def load_scheme(
     quiet: bool = False,
     policy: Policy | None = None,
 ) -> "tuple[Scheme, SourceMap]":
-    """Loads a scheme and prints the checker's warnings, unless `quiet`.
+    """Loads and validates a scheme, printing its warnings to stderr.
 
     Args:
-        file: The scheme's file.
-        overrides: Texts such as `train.steps=100`.
-        quiet: Whether to print no warnings.
-        policy: The policy of this site, which the scheme must keep to.
+        file: Path of the `.diamond` file.
+        overrides: Assignments from `--set`, such as `train.steps=100`.
+        quiet: Whether to suppress the warnings.
+        policy: Site policy to enforce, if any.
 
     Returns:
-        The scheme, and the spans of its parts in the file, for later diagnostics.
+        The scheme, and a source map for locating errors found during compilation.
 
     Raises:
-        SchemeError: If it has errors, or the policy refuses it.
+        SchemeError: If the file is unreadable or invalid, or violates the policy.
     """
-    from diamond.dsl.diagnostics.diagnostic import SchemeError
     from diamond.dsl.load import load_source
     from diamond.dsl.syntax.source_file import read_source
 
@@ -48,11 +53,11 @@ def load_scheme(
 
 
 def load_policy(file: str | None) -> Policy | None:
-    """Loads the policy of a site, or returns None where no file is given.
+    """Loads the `policy` block of `file`, or returns None if `file` is None.
 
     Raises:
-        SchemeError: If the file has errors.
-        SetupError: If it has no policy.
+        SchemeError: If the file is unreadable or invalid.
+        SetupError: If the file has no `policy` block.
     """
     if file is None:
         return None
@@ -66,12 +71,11 @@ def load_policy(file: str | None) -> Policy | None:
 
 def find_policy_violations(
     scheme: Scheme, source_map: "SourceMap", policy: Policy | None
-) -> "tuple[Diagnostic, ...]":
-    """Returns why the policy of a site refuses a scheme; empty if it does not."""
-    from dataclasses import replace
-
+) -> tuple[Diagnostic, ...]:
+    """Returns a diagnostic for each violation of `policy`. None permits everything."""
     from diamond.dsl.legality.policy import check_policy
 
     findings = check_policy(replace(scheme, policy=policy))
-    # The policy stands in another file, so it has no place in that of the scheme.
-    return tuple(source_map.locate(replace(each, labels=())) for each in findings)
+    # Drop the labels: they point into the policy file, which `source_map` does not
+    # cover.
+    return tuple(source_map.locate(replace(finding, labels=())) for finding in findings)

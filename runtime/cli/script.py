@@ -1,4 +1,10 @@
-"""`diamondc script`, which `diamondc launch` starts for a Python script."""
+"""`diamondc script`: the worker process of `diamondc launch train.py`.
+
+The command joins the JAX cluster and then executes the user's script as `__main__`.
+When the script calls `diamond.run`, that call finds the process group in the `LAUNCHED`
+context variable, so the script needs no distributed setup code. The command is internal
+and hidden from the help.
+"""
 
 import json
 import runpy
@@ -9,26 +15,19 @@ from pathlib import Path
 import click
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.runtime.cli.guard import report_reason
 from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.failures import Failure, RunError
-from diamond.runtime.processes.heartbeat import Heartbeat
-from diamond.runtime.processes.peer_failure import die_with_parent
 
 
 @click.command(hidden=True)
 @click.argument("file", type=click.Path())
 @click.option("--arguments", default="[]", help="Arguments of the script, as JSON.")
 @process_options
-def script(file: str, arguments: str, process: ProcessOptions) -> int:
+def script(file: str, arguments: str, process: ProcessOptions) -> None:
     """Run a Python script as one of the processes that train with diamond.run."""
-    if process.parent is not None:
-        die_with_parent(process.parent)
-    with (
-        Heartbeat(process.heartbeat_file).keep_writing() as progress,
-        report_reason(progress.set_exit_reason),
-    ):
-        # Before the script runs: its first array would start JAX without the others.
+    with process.report_to_supervisor() as progress:
+        # Join first. Otherwise the script's first array would initialize JAX in
+        # single-process mode.
         peers = process.join(Path(file).name, progress)
 
         from diamond.runtime.bar import open_progress
@@ -37,17 +36,18 @@ def script(file: str, arguments: str, process: ProcessOptions) -> int:
 
         progress.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
         LAUNCHED.set(LaunchedProcess(peers, progress))
-        # Like `python FILE ARGUMENTS`.
+        # Set up `argv` and the import path as `python FILE ARGUMENTS` would.
         sys.argv[:] = [file, *json.loads(arguments)]
         sys.path.insert(0, str(Path(file).resolve().parent))
         try:
             runpy.run_path(file, run_name="__main__")
+        # Diamond's errors keep their messages and exit codes.
         except (Failure, SchemeError):
             raise
-        except SystemExit as leaving:
-            if leaving.code not in (None, 0):
-                raise RunError(f"{file} ended with {leaving.code}") from leaving
+        except SystemExit as error:
+            if error.code not in (None, 0):
+                raise RunError(f"{file} ended with {error.code}") from error
         except Exception as error:
+            # Wrap the script's error so that it is not reported as a bug in Diamond.
             traceback.print_exception(error)
             raise RunError(f"{file} failed: {type(error).__name__}") from error
-    return 0

@@ -1,15 +1,20 @@
-"""The entry point of the command, which sets up Ctrl-C before it imports anything."""
+"""Entry point of the `diamondc` console script.
+
+SIGINT handling has to be configured before any slow import, so this module imports only
+`signal` at the top level. The command itself is defined in `command.py`.
+"""
 
 import signal
 
 
 def main() -> None:
-    """Runs the command and exits with its exit code.
+    """Runs `diamondc` on `sys.argv` and exits the process.
 
-    By default Python raises `KeyboardInterrupt` on SIGINT, which modules may ignore or
-    crash on during import. So SIGINT ends the process, as in other programs, until a
-    run has something to save.
+    Python turns SIGINT into `KeyboardInterrupt`, which libraries may swallow or crash
+    on while they are being imported. Ctrl-C therefore kills the process outright until
+    the training loop installs a handler that saves a checkpoint.
     """
+    # Preserve an inherited SIG_IGN, e.g. in a shell's background job.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 

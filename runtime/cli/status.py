@@ -1,4 +1,9 @@
-"""`diamondc status`."""
+"""`diamondc status`: prints the progress of training runs as a table or as JSON.
+
+`runtime.training.status` reads everything from the run directories, without contacting
+the training processes. The command therefore also works for finished runs and for runs
+on other hosts that share the file system.
+"""
 
 from dataclasses import asdict
 from pathlib import Path
@@ -34,44 +39,47 @@ COLUMN_HEADERS = [
 )
 @options.runs
 @options.output_format
-def status(runs: tuple[Path, ...], output_format: str) -> int:
-    """Show how far runs are.
+def status(runs: tuple[Path, ...], output_format: str) -> None:
+    """Show the progress of runs.
 
-    Each RUN is a run folder; by default, all in runs/. A row has the step, the loss,
-    the last evaluation, the rate, the time left and the newest checkpoint. A run is
-    `training` while a process trains in its folder, on this host or another.
+    Each RUN is a run folder; by default, all in runs/. A row shows the step, loss,
+    latest evaluation, throughput, remaining time and latest checkpoint. The state is
+    `training` while a process on any host is training in the folder.
     """
+    # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.dsl.diagnostics.wording import format_table
     from diamond.runtime.training.run_folder import list_runs
     from diamond.runtime.training.status import read_status
 
     statuses = [read_status(folder) for folder in runs or list_runs(Path("runs"))]
     if output_format == "json":
-        print_json([asdict(each) for each in statuses])
+        print_json([asdict(run) for run in statuses])
     else:
         click.echo(
             "\n".join(format_table([COLUMN_HEADERS, *map(_format_row, statuses)]))
         )
-    return 0
 
 
 def _format_row(run: "RunStatus") -> list[str]:
+    """Returns one cell per entry of `COLUMN_HEADERS`, with "-" for unknown values."""
     from diamond.runtime.progress import format_duration
 
-    of_all = "" if run.steps is None else f"/{run.steps:,}"
-    metrics = (f"{name} {_format(value)}" for name, value in run.evaluation.items())
-    left = run.seconds_left
+    total = "" if run.steps is None else f"/{run.steps:,}"
+    metrics = (
+        f"{name} {_format_number(value)}" for name, value in run.evaluation.items()
+    )
+    seconds_left = run.seconds_left
     return [
         run.run,
         run.state,
-        f"{run.step:,}{of_all}",
-        _format(run.loss),
+        f"{run.step:,}{total}",
+        _format_number(run.loss),
         "  ".join(metrics) or "-",
-        _format(run.examples_per_second, ",.0f"),
-        "-" if left is None else format_duration(left),
-        _format(run.checkpoint, ","),
+        _format_number(run.examples_per_second, ",.0f"),
+        "-" if seconds_left is None else format_duration(seconds_left),
+        _format_number(run.checkpoint, ","),
     ]
 
 
-def _format(value: float | None, form: str = ".4g") -> str:
-    return "-" if value is None else format(value, form)
+def _format_number(value: float | None, spec: str = ".4g") -> str:
+    return "-" if value is None else format(value, spec)

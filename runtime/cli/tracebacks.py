@@ -1,9 +1,10 @@
-"""Hides the tracebacks of library threads from stderr.
+"""Captures the tracebacks of background threads instead of printing them.
 
-An error in a thread of Orbax also fails the command, which reports it in one line. But
-the threads report it too: Orbax in its log, tensorstore through Python's hook for
-unraisable errors, and other threads through their hook. Python also warns about each
-coroutine that was never awaited because of it.
+If an asynchronous checkpoint write fails, `diamondc` reports the error in one line. The
+same error would also flood stderr through four other channels: Orbax's logger,
+`sys.unraisablehook` (tensorstore), `threading.excepthook`, and warnings about
+coroutines that were never awaited. The captured text goes into bug reports, or is
+printed at exit if the command succeeds.
 """
 
 import logging
@@ -18,9 +19,13 @@ TRACEBACKS_ENV_VAR = "DIAMONDC_TRACEBACKS"
 
 
 def capture_tracebacks() -> list[str]:
-    """Returns a list that collects the tracebacks of threads from now on.
+    """Installs process-wide hooks that divert background errors to a list.
 
-    If the variable `DIAMONDC_TRACEBACKS` is set, they are written to stderr as usual.
+    The hooks are permanent. None are installed if the environment variable
+    `DIAMONDC_TRACEBACKS` is set.
+
+    Returns:
+        An initially empty list that grows by one formatted entry per error.
 
     Example:
         >>> hook = threading.excepthook
@@ -36,25 +41,29 @@ def capture_tracebacks() -> list[str]:
     if os.environ.get(TRACEBACKS_ENV_VAR):
         return tracebacks
 
-    def keep_error(hook_args: Any) -> None:
+    def capture_error(hook_args: Any) -> None:
+        # The arguments of both hooks have these three attributes.
         error = (hook_args.exc_type, hook_args.exc_value, hook_args.exc_traceback)
         tracebacks.append("".join(traceback.format_exception(*error)))
 
-    def keep_logged_error(record: logging.LogRecord) -> bool:
+    def capture_logged_error(record: logging.LogRecord) -> bool:
         if record.exc_info:
             tracebacks.append(logging.Formatter().format(record) + "\n")
-        return not record.exc_info  # whether the logger writes the record
+        return not record.exc_info  # Returning False suppresses the record.
 
     show_warning = warnings.showwarning
 
-    def keep_never_awaited(message: Warning | str, *args: Any, **kwargs: Any) -> None:
+    def capture_never_awaited(
+        message: Warning | str, *args: Any, **kwargs: Any
+    ) -> None:
         if "was never awaited" in str(message):
             tracebacks.append(f"{message}\n")
         else:
             show_warning(message, *args, **kwargs)
 
-    sys.unraisablehook = threading.excepthook = keep_error
-    warnings.showwarning = keep_never_awaited
+    sys.unraisablehook = threading.excepthook = capture_error
+    warnings.showwarning = capture_never_awaited
+    # Orbax logs through absl, and asyncio logs the exceptions of abandoned tasks.
     for name in ("absl", "asyncio"):
-        logging.getLogger(name).addFilter(keep_logged_error)
+        logging.getLogger(name).addFilter(capture_logged_error)
     return tracebacks

@@ -106,7 +106,9 @@ def test_a_size_that_the_supervisor_has_set_is_not_warned_of(called, monkeypatch
     def refuse(*_):
         raise SetupError("far enough")
 
-    monkeypatch.setattr("diamond.runtime.cli.run.die_with_parent", lambda parent: None)
+    monkeypatch.setattr(
+        "diamond.runtime.cli.process.die_with_parent", lambda parent: None
+    )
     monkeypatch.setattr("diamond.runtime.cli.process.find_cluster", refuse)
     fewer = ("--set", "mesh.host=1")
     assert "warning[D043]" in called("run", *fewer)[2]

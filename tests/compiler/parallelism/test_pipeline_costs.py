@@ -126,6 +126,11 @@ def test_a_batch_that_does_not_divide_is_refused() -> None:
         _plan(Pipeline("gpipe", microbatches=3), 2)
 
 
+def test_a_batch_that_is_too_small_gets_two_different_suggestions() -> None:
+    with pytest.raises(ValueError, match="take 64 or 128"):
+        _plan(Pipeline("gpipe", microbatches=64), 2)
+
+
 def test_blocks_that_do_not_divide_are_refused() -> None:
     with pytest.raises(ValueError, match="4 blocks cannot be cut into 8 stages"):
         piped_task(piped(TERMS["gpipe"], 8))

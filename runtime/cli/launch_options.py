@@ -1,0 +1,97 @@
+"""The parsed options of `diamondc launch`.
+
+`launch` has several modes: a scheme on one JAX mesh, a scheme on independent actors, a
+Python script, and a job file for a scheduler. Each mode forwards some options to its
+worker processes and rejects others. `LaunchOptions` does both by flag name.
+"""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from diamond.runtime.cli.options import HEARTBEAT
+from diamond.runtime.failures import SetupError
+
+# Arguments that make a Python interpreter run `diamondc`.
+DIAMONDC = ("-m", "diamond.runtime.cli")
+# Every other flag is stored in the field of the same name.
+_FIELD_BY_FLAG = {
+    "--set": "overrides",
+    "--format": "output_format",
+    "--print": "scheduler",
+}
+
+
+class LaunchOptions(NamedTuple):
+    """One field per parameter of `diamondc launch`, as documented in its `--help`.
+
+    The defaults must match the command's: a field at its default counts as not given.
+
+    Attributes:
+        hosts: `(MIN, MAX)` for `--hosts MIN:MAX`, or `(None, N)` for `--hosts N`.
+    """
+
+    file: str
+    hosts: tuple[int | None, int]
+    restarts: int
+    engine: str = "mesh"
+    script_arguments: tuple[str, ...] = ()
+    out: Path | None = None
+    devices: int | None = None
+    overrides: tuple[str, ...] = ()
+    policy: str | None = None
+    plugin: tuple[str, ...] = ()
+    output_format: str = "text"
+    interface: str | None = None
+    heartbeat: int = HEARTBEAT
+    overlap: bool | None = None
+    resize: bool = False
+    change: bool = False
+    tensorboard: bool = False
+    patience: float | None = None
+    rejoin: float | None = None
+    spares: int | None = None
+    ray: str | None = None
+    resources: dict[str, float] | None = None
+    scheduler: str | None = None
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether `--hosts` allows the number of hosts to vary."""
+        min_hosts, max_hosts = self.hosts
+        return min_hosts is not None and min_hosts < max_hosts
+
+    def to_arguments(self, flags: str) -> list[str]:
+        """Converts options back to command-line arguments, omitting defaults.
+
+        Args:
+            flags: Space-separated flags to convert, in output order.
+
+        Example:
+            >>> args = LaunchOptions(
+            ...     "a.diamond", (None, 2), 3, devices=4, overlap=False
+            ... )
+            >>> args.to_arguments("--devices --resize --overlap")
+            ['--devices', '4', '--no-overlap']
+        """
+        arguments = []
+        for flag in flags.split():
+            name = _FIELD_BY_FLAG.get(flag, flag.removeprefix("--"))
+            value = getattr(self, name)
+            if value == self._field_defaults[name]:
+                continue
+            if isinstance(value, bool):
+                arguments.append(flag if value else f"--no-{name}")
+                continue
+            # Repeatable options such as `--set` arrive as tuples.
+            for item in value if isinstance(value, tuple) else (value,):
+                arguments += [flag, str(item)]
+        return arguments
+
+    def reject(self, flags: str, reason: str) -> None:
+        """Fails if any of the space-separated `flags` has a non-default value.
+
+        Raises:
+            SetupError: With the first such flag, followed by `reason`.
+        """
+        if arguments := self.to_arguments(flags):
+            raise SetupError(f"{arguments[0]} {reason}")
