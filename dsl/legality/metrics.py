@@ -27,7 +27,6 @@ from diamond.dsl.vocabulary.metrics import (
     TopKAccuracy,
 )
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import METRICS, term_name
 
@@ -56,7 +55,7 @@ def check_metrics(scheme: Scheme) -> Iterator[Finding]:
     """Rejects metrics that the loss or the built-in model does not support."""
     loss, model = scheme.train.loss, scheme.model
     # A caller who supplies the model from Python may replace the loss as well.
-    if model is None or isinstance(loss, PluginLoss):
+    if model is None:
         return
     supported_names = [row.name for row in METRICS if supports_loss(row.term, loss)]
     subject = f"`{term_name(loss)}`"

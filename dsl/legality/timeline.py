@@ -49,6 +49,11 @@ class ClausePhase:
     start: int
     stop: int | None
 
+    @property
+    def index(self) -> int:
+        """The zero-based position of the phase in its clause's schedule."""
+        return int(self.path[-1]) if self.path[-1].isdigit() else 0
+
 
 @record
 class Segment:
