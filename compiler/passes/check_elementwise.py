@@ -104,9 +104,9 @@ def check_elementwise(
         if fingerprint != fingerprints[first]:
             group = "all parameters" if has_server else "all blocks"
             raise ValueError(
-                f"{strategy} updates {group} in "
-                f"one way, and this optimizer treats `{first}` and `{name}` apart, by "
-                "a mask or by labels: treat them alike, or take "
+                f"{strategy} updates {group} in one way, and this optimizer treats "
+                f"`{first}` and `{name}` apart, by a mask or by labels: treat them "
+                "alike, or take "
                 f"{'`allreduce`' if has_server else '`zero`'}, which keeps them apart"
             )
     try:

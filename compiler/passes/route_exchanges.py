@@ -25,9 +25,8 @@ def route_exchanges(plan: Plan) -> Plan:
 
     Must run after `place_exchanges`. Uses only shapes and needs no devices.
     """
-    return replace(
-        plan, exchanges=tuple(_route_exchange(plan, e) for e in plan.exchanges)
-    )
+    exchanges = tuple(_route_exchange(plan, exchange) for exchange in plan.exchanges)
+    return replace(plan, exchanges=exchanges)
 
 
 def _route_exchange(plan: Plan, exchange: Exchange) -> Exchange:
@@ -57,18 +56,18 @@ def _record_messages(plan: Plan, exchange: Exchange, pattern: int) -> list[Messa
         # With a parameter server, a round also gathers the updated shards.
         return mean, server.pull(mean[0], values) if server else None
 
-    def average_state(state: Leaves) -> Any:
-        return average_floats(state, bound.wire)
+    def record_average(specs: Iterable[TensorSpec]) -> None:
+        # A fresh lambda avoids JAX's trace cache, since a cache hit records nothing.
+        jax.eval_shape(lambda xs: average_floats(xs, bound.wire), _to_shapes(specs))
 
     # The results are discarded. Tracing fills `recorder.messages` as a side effect.
     tensors = plan.local_tensors
     jax.eval_shape(exchange_values, _to_shapes(tensors[i] for i in exchange.leaves))
     if bound.carries_variables:
-        jax.eval_shape(average_state, _to_shapes(plan.variables))
+        record_average(plan.variables)
     state_start = len(recorder.messages)
     if bound.rule.optimizer_state == "average":
-        floats = [t for t in plan.optimizer_tensors if t.dtype.startswith("float")]
-        jax.eval_shape(average_state, _to_shapes(floats))
+        record_average(t for t in plan.optimizer_tensors if t.dtype.startswith("float"))
     return [
         replace(
             message,

@@ -8,22 +8,14 @@ involve several arguments or the algorithm's semantics. They are run by
 
 from collections.abc import Iterator
 
-from diamond.dsl.legality.finding import (
-    Finding,
-    SchemePath,
-    suggest_multiple,
-)
-from diamond.dsl.legality.timeline import (
-    iter_phases,
-)
+from diamond.dsl.legality.finding import Finding, SchemePath, suggest_multiple
+from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
 from diamond.dsl.vocabulary.compression import Gradiveq, OneBit
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.traits import (
-    is_streaming,
-)
+from diamond.dsl.vocabulary.traits import is_streaming
 
 
 def check_arguments(scheme: Scheme) -> Iterator[Finding]:

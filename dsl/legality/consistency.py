@@ -28,10 +28,7 @@ from diamond.dsl.legality.timeline import (
 from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.traits import (
-    exchange_period,
-    is_streaming,
-)
+from diamond.dsl.vocabulary.traits import exchange_period, is_streaming
 
 
 def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:

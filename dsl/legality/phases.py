@@ -11,11 +11,7 @@ violation.
 from collections.abc import Iterator
 from itertools import pairwise, product
 
-from diamond.dsl.legality.finding import (
-    CLAUSES,
-    RUN_LENGTH_LABEL,
-    Finding,
-)
+from diamond.dsl.legality.finding import CLAUSES, RUN_LENGTH_LABEL, Finding
 from diamond.dsl.legality.timeline import (
     SYNC_CLAUSES,
     ClausePhase,

@@ -121,9 +121,9 @@ def check_unused_shard_rules(scheme: Scheme) -> Iterator[Finding]:
             "`tensor` over an axis",
         )
     elif scheme.shards and scheme.model is not None:
-        word = term_name(scheme.model)
+        name = term_name(scheme.model)
         yield warn_no_effect(
-            f"`shard` has no effect on `{word}`, which names its dims itself",
+            f"`shard` has no effect on `{name}`, which names its dims itself",
             ("shards", "0"),
             "a scheme without `model`, for a model of your own",
             ((("model",), "the model"),),
