@@ -1,4 +1,4 @@
-"""The reference engine: runs a scheme member by member in plain NumPy."""
+"""The NumPy oracle that defines a scheme's meaning by simulating every replica."""
 
 from diamond.runtime.reference.engine import ReferenceEngine as ReferenceEngine
 from diamond.runtime.reference.state import ReferenceState as ReferenceState

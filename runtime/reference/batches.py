@@ -1,24 +1,127 @@
-"""How members and devices divide a batch."""
+"""Reproduces how a distributed program divides the global batch.
+
+The batch is split contiguously into one *shard* per model replica. A mean loss does not
+depend on how a replica's devices subdivide that shard, so the reference engine usually
+differentiates it in one piece. The exceptions are expert routing, compressed ZeRO
+gradients, and layers that update variables such as batch statistics. For these, the
+engine splits each shard into the same *parts* and microbatches as the devices do.
+"""
 
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
-Batch = Mapping[str, Any]
+from diamond.compiler.step.task import EXAMPLE_INDICES, TokenGroups
+from diamond.dsl.vocabulary import (
+    Expert,
+    NoCompression,
+    Pipeline,
+    Scheme,
+    Sequence,
+    Zero,
+)
+from diamond.runtime.reference.shards import find_strategy
+
+Batch = Mapping[str, Any]  # Named arrays with a common leading dim of examples.
 
 
-def split_batch(batch: Batch, num_shares: int) -> list[dict[str, NDArray[Any]]]:
-    """Splits a batch along its examples into contiguous equal shards."""
-    shares: list[dict[str, NDArray[Any]]] = [{} for _ in range(num_shares)]
-    for name, value in batch.items():
-        examples = np.asarray(value)
-        if len(examples) % num_shares:
-            raise ValueError(
-                f"{len(examples)} examples cannot be split evenly over {num_shares} "
-                "members"
-            )
-        for share, part in zip(shares, np.split(examples, num_shares), strict=True):
-            share[name] = part
-    return shares
+def count_examples(batch: Batch) -> int:
+    """Returns the size of the batch's leading dim."""
+    return len(next(iter(batch.values())))
+
+
+def split_batch(batch: Batch, num_shards: int) -> list[Batch]:
+    """Splits every array into equal contiguous shards along its leading dim.
+
+    Raises:
+        ValueError: If `num_shards` does not divide the number of examples.
+
+    Example:
+        >>> split_batch({"x": np.arange(4)}, 2)
+        [{'x': array([0, 1])}, {'x': array([2, 3])}]
+    """
+    size = count_examples(batch)
+    if size % num_shards:
+        raise ValueError(
+            f"{size} examples cannot be split evenly over {num_shards} members"
+        )
+    splits = {name: np.split(np.asarray(x), num_shards) for name, x in batch.items()}
+    return [{name: splits[name][i] for name in batch} for i in range(num_shards)]
+
+
+def add_example_indices(batch: Batch, shard_index: int = 0) -> Batch:
+    """Adds each example's index in the global batch, which seeds its dropout mask.
+
+    Args:
+        batch: The global batch or one shard of it. Existing indices are preserved.
+        shard_index: Position of `batch` among equally sized shards.
+    """
+    size = count_examples(batch)
+    indices = shard_index * size + np.arange(size, dtype=np.uint32)
+    return {EXAMPLE_INDICES: indices, **batch}
+
+
+def count_batch_parts(scheme: Scheme, has_variables: bool) -> int:
+    """Returns the number of separately differentiated parts in a replica's shard.
+
+    Args:
+        scheme: The user's declaration of the mesh and its parallelism strategies.
+        has_variables: Whether the model has state besides its parameters.
+    """
+    zero, expert = find_strategy(scheme, Zero), find_strategy(scheme, Expert)
+    if expert.term is not None:
+        # Tokens compete for expert capacity within one microbatch of one device.
+        return expert.size * zero.size * len(order_microbatches(scheme))
+    is_compressed = zero.term is not None and zero.term.compression != NoCompression()
+    return zero.size if is_compressed or has_variables else 1
+
+
+def order_microbatches(scheme: Scheme) -> list[int]:
+    """Returns a device's microbatch indices in the order of their backward passes.
+
+    Pipeline microbatches are nested inside gradient-accumulation microbatches.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Axis, Parallel
+        >>> stages = Parallel(Pipeline("gpipe", microbatches=3), "stage")
+        >>> mesh = (Axis("stage", 2),)
+        >>> order_microbatches(Scheme("s", mesh=mesh, parallelism=(stages,)))
+        [2, 1, 0]
+    """
+    pipeline, order = find_strategy(scheme, Pipeline), [0]
+    if pipeline.size > 1:
+        order = list(range(pipeline.term.microbatches))
+        if pipeline.term.schedule == "gpipe":
+            # GPipe runs all forward passes, then the backward passes in reverse.
+            order.reverse()
+    return [i * len(order) + j for i in range(scheme.train.accumulate) for j in order]
+
+
+def find_routing_groups(scheme: Scheme, batch: Batch) -> TokenGroups | None:
+    """Returns the token positions that each sequence-parallel device routes together.
+
+    Args:
+        scheme: The user's declaration of the mesh and its parallelism strategies.
+        batch: Arrays of shape `[examples, tokens]`.
+
+    Returns:
+        One tuple of positions per device, or None unless the scheme combines expert and
+        sequence parallelism.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Axis, Parallel
+        >>> terms = Parallel(Expert(), "a"), Parallel(Sequence("ring"), "b")
+        >>> scheme = Scheme("s", mesh=(Axis("a", 2), Axis("b", 2)), parallelism=terms)
+        >>> find_routing_groups(scheme, {"x": np.zeros((4, 8))})
+        ((0, 1, 6, 7), (2, 3, 4, 5))
+    """
+    sequence = find_strategy(scheme, Sequence)
+    if find_strategy(scheme, Expert).term is None or sequence.size == 1:
+        return None
+    positions = np.arange(len(next(iter(batch.values()))[0]))
+    if sequence.term.method != "ring":
+        return tuple(map(tuple, positions.reshape(sequence.size, -1).tolist()))
+    # Ring attention balances causal work: device k holds chunks k and 2N - 1 - k.
+    chunks = positions.reshape(2 * sequence.size, -1).tolist()
+    return tuple((*chunks[k], *chunks[-1 - k]) for k in range(sequence.size))

@@ -1,32 +1,40 @@
-"""`coded(stragglers = s)`: groups of s + 1 members compute the same gradient.
+"""NumPy reference for `coded(stragglers = s)`: gradient coding by repetition.
 
-The batch is split among the groups. At each step s members of the axis are late, drawn
-like those of a parameter server, and
+The model replicas along a mesh axis (the members) form teams of s + 1 consecutive
+ranks, and all members of a team compute the gradient of the same examples. At each
+step, s random members straggle. Every team still has a punctual member, so the
+full-batch gradient is recovered exactly:
 
-    g_i <- mean over the groups of g_j, j the group's first member that is not late
+    g_i <- mean over teams of g_j, where j is the team's first punctual member
 
-Tandon, Lei, Dimakis and Karampatziakis, "Gradient coding", arXiv 1612.03301, 2017.
+References:
+    Tandon, Lei, Dimakis and Karampatziakis, "Gradient coding", arXiv 1612.03301, 2017.
 """
 
 import math
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
 from diamond.runtime.reference.batches import Batch, split_batch
 from diamond.runtime.reference.centralization.parameter_server import sample_stragglers
 from diamond.runtime.reference.timeline import ReplicaAxis
-from diamond.runtime.reference.vectors import ExchangeContext, Vector, average
+from diamond.runtime.reference.vectors import Vector, average
 
 
-def deal_batch(batch: Batch, axes: Sequence[ReplicaAxis]) -> list[dict[str, Any]]:
-    """Returns each member's examples; without `coded` each is a group of its own."""
-    counts = [axis.size // (axis.stragglers + 1) for axis in axes]
-    shares = split_batch(batch, math.prod(counts))
-    by_group = dict(zip(np.ndindex(*counts), shares, strict=True))
+def assign_batch_shards(batch: Batch, axes: Sequence[ReplicaAxis]) -> list[Batch]:
+    """Returns each member's shard of the global batch, in row-major member order.
+
+    The members of a team get the same shard. Along an axis without `coded`, s is 0 and
+    every member gets a different shard.
+    """
+    num_teams = [axis.size // (axis.stragglers + 1) for axis in axes]
+    shards = split_batch(batch, math.prod(num_teams))
+    shard_by_team = dict(zip(np.ndindex(*num_teams), shards, strict=True))
     return [
-        by_group[tuple(ranks[axis.index] // (axis.stragglers + 1) for axis in axes)]
+        shard_by_team[
+            tuple(ranks[axis.index] // (axis.stragglers + 1) for axis in axes)
+        ]
         for ranks in np.ndindex(*(axis.size for axis in axes))
     ]
 
@@ -34,17 +42,26 @@ def deal_batch(batch: Batch, axes: Sequence[ReplicaAxis]) -> list[dict[str, Any]
 def decode_gradients(
     axis: ReplicaAxis, step: int, grads: Sequence[Vector]
 ) -> list[Vector]:
-    """Returns the mean gradient for each member, from those that are on time."""
+    """Averages one gradient per team, without reading the stragglers' gradients.
+
+    Args:
+        axis: Replica axis that uses `coded`.
+        step: Current step, which determines the stragglers.
+        grads: One `[num_params]` gradient for every member of the mesh.
+
+    Returns:
+        The mean gradient along `axis` for every member of the mesh.
+    """
     means, age = list(grads), axis.agreement_at(step).age(step)
-    for members in axis.groups:
-        outer_rank = axis.outer_rank_of(members[0])
-        context = ExchangeContext(axis.name, (), age, axis.b1, axis.seed, outer_rank)
-        late = sample_stragglers(axis.stragglers, axis.size, context)
-        received: dict[int, Vector] = {}
-        for rank, member in enumerate(members):
-            if rank not in late:
-                received.setdefault(rank // (axis.stragglers + 1), grads[member])
-        mean = average(list(received.values()))
-        for member in members:
+    for group in axis.groups:
+        context = axis.make_context(group, paths=(), count=age)
+        stragglers = sample_stragglers(axis.stragglers, axis.size, context)
+        grad_by_team: dict[int, Vector] = {}
+        # `setdefault` keeps the first punctual member of each team.
+        for rank, member in enumerate(group):
+            if rank not in stragglers:
+                grad_by_team.setdefault(rank // (axis.stragglers + 1), grads[member])
+        mean = average(list(grad_by_team.values()))
+        for member in group:
             means[member] = mean
     return means

@@ -1,6 +1,9 @@
-"""The reference engine's JAX functions: one member's model and optimizer.
+"""Jitted single-device functions and pytree helpers for the reference engine.
 
-Compiled functions are cached, so that many schemes with one task compile it once.
+The engine simulates all communication in NumPy, but evaluates the model and the
+optimizer with JAX, one replica at a time. The wrappers here are cached on the wrapped
+function, so that testing many schemes with the same model compiles that model only
+once.
 """
 
 import functools
@@ -17,41 +20,53 @@ Function = Callable[..., Any]
 
 @functools.lru_cache(maxsize=32)
 def cached_jit(function: Function) -> Function:
-    """Returns a function compiled for one device."""
+    """Returns `jax.jit(function)`, reusing the wrapper across calls."""
     return jax.jit(function)
 
 
 @functools.lru_cache(maxsize=32)
-def value_and_gradient(loss: Function, *extra: Any) -> Function:
-    """Returns (x, batch) -> (loss, its gradient), with extra arguments."""
-    return jax.jit(jax.value_and_grad(lambda x, batch: loss(x, batch, *extra)))
+def jit_value_and_grad(loss: Function, *static_args: Any) -> Function:
+    """Returns a jitted `(params, batch) -> (loss, grads)`.
+
+    Args:
+        loss: Scalar function, called as `loss(params, batch, *static_args)`.
+        static_args: Hashable constants. Each distinct value compiles separately.
+    """
+    return jax.jit(jax.value_and_grad(lambda x, batch: loss(x, batch, *static_args)))
 
 
 @functools.lru_cache(maxsize=32)
-def optimizer_step(optimizer: optax.GradientTransformation) -> Function:
-    """Returns (gradient, state, x) -> (x + update, state)."""
+def jit_optimizer_step(optimizer: optax.GradientTransformation) -> Function:
+    """Returns a jitted `(grads, opt_state, params) -> (params, opt_state)`."""
 
-    def step(gradient: Any, state: Any, x: Any) -> tuple[Any, Any]:
-        updates, state = optimizer.update(gradient, state, x)
-        return optax.apply_updates(x, updates), state
+    def step(grads: Any, opt_state: Any, params: Any) -> tuple[Any, Any]:
+        updates, opt_state = optimizer.update(grads, opt_state, params)
+        return optax.apply_updates(params, updates), opt_state
 
     return jax.jit(step)
 
 
-def set_schedule_step(state: Any, step: int) -> Any:
-    """Returns states of an optimizer whose schedules are at a step."""
-    kind = optax.ScaleByScheduleState
-    return jax.tree.map(
-        lambda node: (
-            kind(np.full_like(node.count, step)) if isinstance(node, kind) else node
-        ),
-        state,
-        is_leaf=lambda node: isinstance(node, kind),
-    )
+def set_schedule_step(opt_states: Any, step: int) -> Any:
+    """Moves every learning-rate schedule in a pytree of optax states to `step`.
+
+    Other counters, such as the one for Adam's bias correction, are unchanged.
+    """
+
+    def is_schedule(node: Any) -> bool:
+        return isinstance(node, optax.ScaleByScheduleState)
+
+    def set_count(node: Any) -> Any:
+        return type(node)(np.full_like(node.count, step)) if is_schedule(node) else node
+
+    return jax.tree.map(set_count, opt_states, is_leaf=is_schedule)
 
 
 def mean(arrays: Sequence[Any]) -> Any:
-    """Returns the mean of results for parts of equal size."""
+    """Averages losses or gradients over equally sized parts of one replica's batch.
+
+    This divides after summing. Means over replicas use `vectors.average`, which rounds
+    differently.
+    """
     return functools.reduce(operator.add, arrays) / len(arrays)
 
 
@@ -61,13 +76,9 @@ def as_numpy(tree: Any) -> Any:
 
 
 def is_floating(array: Any) -> bool:
-    """Whether an array has a floating-point type, including narrow ones."""
+    """Whether an array has a floating-point dtype."""
+    # Unlike NumPy's, JAX's `issubdtype` recognizes bfloat16 and float8.
     return bool(jax.numpy.issubdtype(array.dtype, np.floating))
-
-
-def take_floats(own: Any, mean: Any) -> Any:
-    """Returns a mean with a member's own counts, which differ if it was late."""
-    return jax.tree.map(lambda a, b: b if is_floating(a) else a, own, mean)
 
 
 def has_fp64() -> bool:

@@ -1,64 +1,69 @@
-"""The corrections of `local` for members with unequal data.
+"""NumPy reference for the client-drift corrections of `local`: FedProx and SCAFFOLD.
 
-With a_i the parameters of member i after the last exchange, and H the steps between two
-exchanges:
+Under `local`, model replicas (members) train independently for H steps between syncs,
+and drift apart if their data is not identically distributed. Let x_i be the parameters
+of member i, g_i its gradient, and a_i its anchor, the parameters after the last sync.
 
-`proximal(mu)` (T. Li et al., "Federated optimization in heterogeneous networks", arXiv
-1812.06127, 2018), before the update of each step
-    g_i <- g_i + mu (x_i - a_i)
-`scaffold` (S. P. Karimireddy et al., "SCAFFOLD: Stochastic controlled averaging for
-federated learning", arXiv 1910.06378, 2020, in units of parameters), with h_i = 0 at
-first, after the update of each step
-    x_i <- x_i - h_i
-and at an exchange, before it
-    h_i <- h_i + (x_i - mean_j x_j) / H
+`proximal(mu)` pulls each member towards its anchor, and is a no-op for mu = 0:
 
-Limits: with plain sgd, `scaffold` is the paper's algorithm; `proximal(0)` is nothing.
+    g_i <- g_i + mu (x_i - a_i)            before every optimizer update
+
+`scaffold` subtracts an estimate h_i of the drift per step, which starts at 0:
+
+    x_i <- x_i - h_i                       after every optimizer update
+    h_i <- h_i + (x_i - mean_j x_j) / H    just before every sync
+
+h_i is in units of parameters rather than gradients. With plain SGD, this is equivalent
+to the paper's control variates.
+
+References:
+    T. Li et al., "Federated optimization in heterogeneous networks", arXiv 1812.06127,
+    2018.
+    S. P. Karimireddy et al., "SCAFFOLD: Stochastic controlled averaging for federated
+    learning", arXiv 1910.06378, 2020.
 """
 
-from collections.abc import Sequence
-
-from diamond.dsl.vocabulary import Proximal, Scaffold, Term
+from diamond.dsl.vocabulary import Proximal, Scaffold
 from diamond.dsl.vocabulary.tables import check_implementations
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Vector
 
+# Fails at import time if the language has a correction that is not handled here.
 check_implementations(
     "correction", (Proximal, Scaffold), "runtime/reference/correction.py"
 )
 
 
-def init(term: Term | None, x: Vector) -> Vector | None:
-    """Returns the first h_i of a member at x, or None without `scaffold`."""
-    return 0 * x if isinstance(term, Scaffold) else None
-
-
 def correct_gradients(
-    axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
+    axis: ReplicaAxis, state: ReferenceState, grads: list[Vector]
 ) -> list[Vector]:
-    """Returns the gradients that the members' optimizers are given."""
+    """Adds the proximal term to each member's flat gradient, if `axis` uses FedProx."""
     term = axis.agreement_at(state.step).consistency.correction
     if not isinstance(term, Proximal):
-        return list(grads)
-    points, memories = state.flat_params, state.rule_states(axis)
-    return [
-        g + term.mu * (x - memory.anchor)
-        for g, x, memory in zip(grads, points, memories, strict=True)
-    ]
+        return grads
+    triples = zip(grads, state.flat_params, state.rule_states(axis), strict=True)
+    return [g + term.mu * (x - rule_state.anchor) for g, x, rule_state in triples]
 
 
 def correct_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Changes the members' parameters after their update."""
+    """Subtracts h_i from each member's parameters, if `axis` uses SCAFFOLD."""
     term = axis.agreement_at(state.step).consistency.correction
     if not isinstance(term, Scaffold):
         return state
     pairs = zip(state.flat_params, state.rule_states(axis), strict=True)
-    return state.with_flat_params([x - memory.drift for x, memory in pairs])
+    return state.with_flat_params([x - rule_state.drift for x, rule_state in pairs])
 
 
-def learn_drift(
+def update_drift(
     drift: Vector | None, x: Vector, mean: Vector, every: int
 ) -> Vector | None:
-    """Returns the next h_i of a member at x, given the mean of all members."""
+    """Returns one member's new h_i at a sync, or None without SCAFFOLD.
+
+    Args:
+        drift: Current h_i, shape `[num_params]`, or None without SCAFFOLD.
+        x: The member's parameters just before the sync.
+        mean: Mean of `x` over the members.
+        every: Steps between syncs, H.
+    """
     return None if drift is None else drift + (x - mean) / every

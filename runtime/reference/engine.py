@@ -1,19 +1,17 @@
-"""The reference engine: one step of a scheme, member by member.
+"""The reference engine: a sequential NumPy simulation of distributed training.
 
-With x_i the parameters of member i, a step is
-    1. for each axis whose rule begins at this step: initialize the rule's state at x_i
-    2. g_i, the gradient of the mean loss of member i's shard of the batch, at x_i or,
-       for stale rules, at earlier parameters
-    3. from the innermost axis outwards: the rule of the axis exchanges g
-    4. g_i <- g_i c/|g_i| if that is shorter, where gradients are clipped at c;
-       x_i <- x_i + the optimizer's update for g_i; rules correct g_i before, x_i after
-    5. from the innermost axis outwards: the rule of the axis exchanges x
-    6. rules finish the step, for example set anchors, and are notified if an outer axis
-       has moved the members
-    7. a_i <- d a_i + (1 - d) x_i, where evaluations use an average of the parameters
+A scheme declares how model replicas (members) on a device mesh synchronize. This engine
+defines what that means: compiled programs are tested against it, so it shares no
+communication code with the compiler. JAX only runs the unsharded model and the
+optimizer, on one device. With x_i the parameters of member i, one step
 
-JAX computes the gradient of the unsharded model and the optimizer's update, for one
-member at a time on one device. All exchanges between members use NumPy.
+1. initializes the state of any consistency rule that becomes active,
+2. computes the gradient g_i on member i's batch shard, at x_i or a stale version of it,
+3. exchanges g over each axis, innermost first,
+4. clips g_i and applies the optimizer, with the rules' corrections before and after,
+5. exchanges x over each axis, innermost first,
+6. lets the rules record the final x, and
+7. updates the moving average of x, if there is one.
 """
 
 import math
@@ -27,27 +25,18 @@ from numpy.typing import NDArray
 from diamond.compiler.step.task import PREDICTED, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.reference import (
+    batches,
     compute,
     ensemble,
     gathered_loss,
     model_variables,
-    parameter_average,
     phases,
-    warmup,
-    weighted_loss,
-    zero_compressed,
+    updates,
 )
-from diamond.runtime.reference.adapters import keep_adapters
-from diamond.runtime.reference.batches import Batch, split_batch
-from diamond.runtime.reference.coded import deal_batch
+from diamond.runtime.reference.batches import Batch
+from diamond.runtime.reference.coded import assign_batch_shards
 from diamond.runtime.reference.consistency import get_rule, moves_members
-from diamond.runtime.reference.shards import (
-    count_batch_parts,
-    find_routing_groups,
-    flatten_dims,
-    make_replica_sharding,
-    order_microbatches,
-)
+from diamond.runtime.reference.shards import make_replica_sharding
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import make_replica_axes
 from diamond.runtime.reference.vectors import (
@@ -55,26 +44,29 @@ from diamond.runtime.reference.vectors import (
     Vector,
     average,
     flatten,
+    get_layout,
     unflatten,
 )
+from diamond.runtime.reference.weighted_loss import compute_loss_scales, select_output
+from diamond.runtime.reference.zero_compressed import make_compressed_reduce_scatter
 
 
 class ReferenceEngine:
-    """Runs a scheme directly from its equations, one member after another.
+    """Trains a scheme directly from its equations, one member after another.
 
     Attributes:
-        scheme: The scheme.
-        task: Model, loss and optimizer.
-        axes: The replica axes, from the outermost.
-        reduce_scatter: The compressed reduce-scatter of `zero`, or None.
-        sizes: Members along each replica axis.
-        num_members: Total number of members.
-        ensemble: The axis of an ensemble, or None.
-        num_models: Number of independent models: 1, or the size of the ensemble.
+        scheme: Declaration of the mesh, its exchanges and the training settings.
+        task: The model, loss and optimizer as pure functions.
+        axes: Mesh axes that hold replicas, outermost first.
+        reduce_scatter: ZeRO's compressed gradient reduction, or None.
+        sizes: Size of each of `axes`.
+        num_members: Product of `sizes`. Members are numbered row-major.
+        ensemble: The axis that holds independent models, or None.
+        num_models: Size of the ensemble, or 1 without one.
 
     Raises:
-        ValueError: If the engine does not support the scheme, or it needs fp64 and JAX
-            has it disabled.
+        ValueError: If the scheme is illegal or unsupported, or if it needs fp64 while
+            `jax_enable_x64` is off.
     """
 
     def __init__(self, scheme: Scheme, task: Task) -> None:
@@ -82,38 +74,36 @@ class ReferenceEngine:
             raise ValueError("precision fp64 needs `jax_enable_x64`")
         self.scheme = scheme
         self.task = gathered_loss.gather_over_members(task)
+        # Check the original task, because `self.task` may have placeholder variables.
         self._has_variables = task.variables is not None
-        sharding = make_replica_sharding(scheme, flatten_dims(task.dims))
+        sharding = make_replica_sharding(scheme, task.dims)
         self.axes = make_replica_axes(scheme, sharding, task.site_examples)
         if task.gathered and any(axis.stragglers for axis in self.axes):
             raise ValueError("a loss that compares examples cannot be `coded`")
-        self.reduce_scatter = zero_compressed.make_compressed_reduce_scatter(
-            scheme, sharding
-        )
+        self.reduce_scatter = make_compressed_reduce_scatter(scheme, sharding)
         self.sizes = tuple(axis.size for axis in self.axes)
         self.num_members = math.prod(self.sizes)
-        self.ensemble = ensemble.find_axis(self.axes)
+        self.ensemble = next((axis for axis in self.axes if axis.is_ensemble), None)
         self.num_models = self.ensemble.size if self.ensemble else 1
         self._has_stepped = False
 
     def init(self, key: jax.Array) -> ReferenceState:
-        """Returns the state before the first step.
-
-        All members start equal, except those of an ensemble.
-        """
+        """Returns the state at step 0. Only the models of an ensemble differ."""
         keys = [key] * self.num_members
         if self.ensemble is not None:
-            models = [jax.random.fold_in(key, i) for i in range(self.num_models)]
-            keys = [each for each in models for _ in range(self.ensemble.inside)]
-        init, start = compute.cached_jit(self.task.init), self.task.start
-        if start is None:
-            return self.make_state([init(each) for each in keys], keys=keys)
-        state = self.make_state([start(init(each)) for each in keys], keys=keys)
-        variables = [start(jax.device_put(each)) for each in state.variables]
-        return state._replace(variables=tuple(map(compute.as_numpy, variables)))
+            ranks = map(self.ensemble.rank_of, range(self.num_members))
+            keys = [jax.random.fold_in(key, rank) for rank in ranks]
+        params = list(map(compute.cached_jit(self.task.init), keys))
+        # `Task.start` replaces random values with e.g. pretrained weights.
+        load = self.task.start
+        if load is None:
+            return self.make_state(params, keys=keys)
+        state = self.make_state(list(map(load, params)), keys=keys)
+        variables = tuple(load(jax.device_put(tree)) for tree in state.variables)
+        return state._replace(variables=compute.as_numpy(variables))
 
     def init_from(self, params: Any) -> ReferenceState:
-        """Returns the state before the first step, from given parameters."""
+        """Returns the state at step 0, with every member starting from `params`."""
         return self.make_state([params] * self.num_members)
 
     def make_state(
@@ -123,18 +113,20 @@ class ReferenceEngine:
         step: int = 0,
         optimizer: Iterable[Any] | None = None,
         keys: Sequence[jax.Array] = (),
-        **memories: Any,
+        **overrides: Any,
     ) -> ReferenceState:
-        """Builds a state from its parts; the others have their initial values.
+        """Builds a state, initializing every field that is not passed.
 
         Args:
             params: One parameter tree per member.
-            step: Steps taken so far.
+            step: Number of completed steps.
             optimizer: One optax state per member.
-            keys: One key per member, to initialize its model's other variables; by
-                default, that of seed 0.
-            memories: The `rules`, `codecs`, `push_sums` and `scattered` of a state; by
-                default, all phases have their initial state at the given parameters.
+            keys: One PRNG key per member for the model's non-parameter variables.
+                Defaults to `jax.random.key(0)`.
+            overrides: Other `ReferenceState` fields, such as `rules` or `codecs`.
+
+        Raises:
+            ValueError: If `params` does not have one entry per member.
         """
         if len(params) != self.num_members:
             raise ValueError(
@@ -143,255 +135,204 @@ class ReferenceEngine:
         trees = tuple(compute.as_numpy(tree) for tree in params)
         if optimizer is None:
             optimizer = map(compute.cached_jit(self.task.optimizer.init), trees)
-        fresh = phases.init_memories(self.axes, trees)
+        fields = phases.init_exchange_states(self.axes, trees)
         if self.reduce_scatter is not None:
-            fresh["scattered"] = tuple(
-                zero_compressed.init(self.reduce_scatter, tree) for tree in trees
-            )
+            fields["scattered"] = tuple(map(self.reduce_scatter.init, trees))
         if self.task.variables is not None:
             init = compute.cached_jit(self.task.variables.init)
             keys = keys or [jax.random.key(0)] * self.num_members
-            fresh["variables"] = tuple(compute.as_numpy(init(key)) for key in keys)
+            fields["variables"] = tuple(compute.as_numpy(init(key)) for key in keys)
         if self.scheme.train.average is not None:
-            fresh["averages"] = trees
-        return ReferenceState(step, trees, tuple(optimizer), **(fresh | memories))
+            fields["averages"] = trees
+        return ReferenceState(step, trees, tuple(optimizer), **(fields | overrides))
 
     def step(
         self, state: ReferenceState, batch: Batch
     ) -> tuple[ReferenceState, dict[str, NDArray[Any]]]:
-        """Takes one step, without changing the given state.
+        """Takes one training step on a global batch, without mutating `state`.
 
         Returns:
-            The next state, and `loss`: each member's mean loss at the point of its
-            gradient, as an array with one dim per replica axis.
+            The next state and the metrics, each an array of shape `sizes`. `loss` is
+            each member's mean loss at the parameters where it took its gradient.
         """
+        train, optimizer = self.scheme.train, self.task.optimizer
         rules = [(axis, get_rule(axis.agreement_at(state.step))) for axis in self.axes]
-        inside_out = rules[::-1]
-        # 1. Initialize the state of rules that begin
+        inner_first = rules[::-1]
+        # 1. Activate scheduled rules.
         state = phases.start_phases(self.axes, state)
-        # 2. Gradients; each axis selects older versions of the outer axes' points
-        points = state.flat_params
+        # 2. Compute gradients. A stale rule may substitute older parameters.
+        read_params = state.flat_params
         for axis, rule in rules:
-            points = rule.view(axis, state, points)
-        losses, grads, state = self.compute_gradients(state, points, batch)
-        # 3. Exchange gradients
-        for axis, rule in inside_out:
+            read_params = rule.read_parameters(axis, state, read_params)
+        losses, grads, state = self.compute_gradients(state, read_params, batch)
+        # 3. Exchange gradients.
+        for axis, rule in inner_first:
             grads, state = rule.exchange_gradients(axis, state, grads)
-        # 4. Update each member, with the corrections of its rules
-        for axis, rule in inside_out:
+        # 4. Update each member locally.
+        for axis, rule in inner_first:
             grads = rule.correct_gradients(axis, state, grads)
-        state = self.apply_gradients(state, grads)
-        for axis, rule in inside_out:
+        state = updates.apply_gradients(train, optimizer, self.axes, state, grads)
+        for axis, rule in inner_first:
             state = rule.correct_parameters(axis, state)
-        # 5. Exchange parameters
-        for axis, rule in inside_out:
+        # 5. Exchange parameters.
+        for axis, rule in inner_first:
             state = rule.exchange_parameters(axis, state)
-        # 6. Anchors are set when all axes are done. So an inner axis measures
-        # displacements from the result of the outer ones, and does not undo it.
-        for axis, rule in inside_out:
-            state = rule.finish(axis, state, self.task.optimizer)
-        for axis, rule in inside_out:
-            outside = self.axes[: axis.index]
-            if any(moves_members(each, state.step) for each in outside):
+        # 6. Record reference points only now. An inner axis must measure its next delta
+        # from the outer axes' result, or it would undo their update.
+        for axis, rule in inner_first:
+            state = rule.finish(axis, state, optimizer)
+        for axis, rule in inner_first:
+            outer_axes = self.axes[: axis.index]
+            if any(moves_members(outer, state.step) for outer in outer_axes):
                 state = rule.on_outer_move(axis, state)
         if state.variables:
-            variables = model_variables.exchange(self.axes, state.variables, state.step)
+            variables = model_variables.synchronize(
+                self.axes, state.variables, state.step
+            )
             state = state._replace(variables=variables)
-        # 7. Average the parameters over the steps
-        if self.scheme.train.average is not None:
-            state = parameter_average.update(state, self.scheme.train.average.decay)
+        # 7. Update the moving average that evaluation uses.
+        if train.average is not None:
+            state = updates.update_moving_average(state, train.average.decay)
         self._has_stepped = True
         metrics = {"loss": np.array(losses).reshape(self.sizes)}
         if self.task.loss_and_aux is not None and self.task.variables is None:
-            metrics |= self._measure_aux(points, state, batch)
+            metrics |= self._measure_aux(read_params, state, batch)
         return state._replace(step=state.step + 1), metrics
 
     def is_compiled(self, state: ReferenceState) -> bool:
-        """Whether the next step runs without compiling first."""
+        """Whether a step has run, so that the next one needs no compilation."""
         return self._has_stepped
 
     def evaluate(self, state: ReferenceState, batch: Batch) -> dict[str, float]:
-        """Returns the task's metrics over a batch, at the average parameters.
-
-        For an ensemble, they are those of the combined predictions.
-        """
+        """Returns the metrics of `models(state)`, combining an ensemble's outputs."""
         return self.evaluate_parts(state, batch, ())[0]
 
     def evaluate_parts(
         self, state: ReferenceState, batch: Batch, parts: Sequence[Any]
     ) -> list[dict[str, float]]:
-        """Returns the metrics over a batch, and then over parts of its examples."""
+        """Returns the metrics of `batch`, then of each subset indexed by `parts`."""
         models = self.models(state)
         if self.ensemble is None:
-            measure = compute.cached_jit(self.task.measure)
-            measured = measure(models[0], dict(batch))
+            outputs = compute.cached_jit(self.task.measure)(models[0], dict(batch))
         else:
             [term] = self.ensemble.rules
-            measured = ensemble.measure_ensemble(self.task, models, dict(batch), term)
-        values = {name: np.asarray(value) for name, value in measured.items()}
-        predicted = values.pop(PREDICTED, None)
-        whole, *others = (
-            self.task.report(
-                {
-                    name: float(np.mean(v[part], dtype=np.float64))
-                    for name, v in values.items()
-                }
-            )
-            for part in (slice(None), *parts)
-        )
+            outputs = ensemble.measure_ensemble(self.task, models, dict(batch), term)
+        values = {name: np.asarray(value) for name, value in outputs.items()}
+        predictions = values.pop(PREDICTED, None)
+        reports = []
+        for rows in (slice(None), *parts):
+            means = {k: float(v[rows].mean(dtype=float)) for k, v in values.items()}
+            reports.append(self.task.report(means))
         if self.task.score is not None:
+            # Metrics that are not means over examples cover only the full batch.
             targets = np.asarray(batch["y"])
-            whole = whole | self.task.score(predicted, targets, whole["loss"])
-        return [whole, *others]
+            reports[0] |= self.task.score(predictions, targets, reports[0]["loss"])
+        return reports
 
     def member_params(self, state: ReferenceState, member: int) -> Tree:
         """Returns the parameters of one member."""
         return state.params[member]
 
     def params(self, state: ReferenceState) -> Tree:
-        """Returns the average of the members' parameters.
+        """Returns the single model of `models(state)`.
 
         Raises:
-            ValueError: For an ensemble, whose members have no average.
+            ValueError: For an ensemble, which has several models.
         """
         if self.ensemble is not None:
             raise ValueError("an ensemble has several models: use `models`")
         return self.models(state)[0]
 
     def models(self, state: ReferenceState) -> list[Tree]:
-        """Returns the average of the members' parameters, for each member of an
-        ensemble its own; the model's other variables are in the same tree.
+        """Returns the mean over replicas for each of the `num_models` models.
+
+        This uses the parameters' moving average if the scheme keeps one. Non-parameter
+        variables are merged into the same tree.
         """
-        vectors, copies = state.flat_params, self.num_members // self.num_models
+        vectors, stride = state.flat_params, self.num_members // self.num_models
         if state.averages:
             vectors = [flatten(tree) for tree in state.averages]
         models = []
-        for i in range(0, self.num_members, copies):
-            params = unflatten(average(vectors[i : i + copies]), state.params[0])
+        # An ensemble axis is outermost, so the replicas of a model are contiguous.
+        for i in range(0, self.num_members, stride):
+            params = unflatten(average(vectors[i : i + stride]), state.params[0])
             if self._has_variables:
-                variables = model_variables.average(state.variables[i : i + copies])
-                params = model_variables.join(params, variables)
+                variables = model_variables.average(state.variables[i : i + stride])
+                params = model_variables.merge(params, variables)
             models.append(params)
         return models
 
     def compute_gradients(
-        self, state: ReferenceState, points: Sequence[Vector], batch: Batch
+        self, state: ReferenceState, params: Sequence[Vector], batch: Batch
     ) -> tuple[list[Any], list[Vector], ReferenceState]:
-        """Returns each member's mean loss and its gradient, each at a given point."""
+        """Differentiates each member's loss on its shard of the global batch.
+
+        Args:
+            state: Source of the model's variables and of ZeRO's residuals.
+            params: Each member's `[num_params]` parameters, which may be stale.
+            batch: The global batch.
+
+        Returns:
+            Each member's scalar loss, each member's `[num_params]` gradient, and
+            `state` with new variables and residuals.
+        """
         if self.task.variables is not None:
-            batch = model_variables.add_places(batch)
-        shares = deal_batch(batch, self.axes)
-        # Members that stay equal divide a weighted loss by their total weight.
-        factors = weighted_loss.factors(self.task, self.axes, state.params[0], shares)
-        # Some things happen separately for each device's part of a shard: routing to
-        # experts, compression under `zero`, and variables that layers write. Then
-        # gradients are means over these parts.
-        num_parts = count_batch_parts(self.scheme, bool(state.variables))
-        parts = [split_batch(share, num_parts) for share in shares]
-        trees = [
-            unflatten(x, like) for x, like in zip(points, state.params, strict=True)
-        ]
+            batch = batches.add_example_indices(batch)
+        shards = assign_batch_shards(batch, self.axes)
+        scales = compute_loss_scales(self.task, self.axes, state.params[0], shards)
+        # Expert routing, ZeRO's codec and stateful layers act on each device's part of
+        # a shard, so `results` holds (loss, gradient) indexed [member][part].
+        num_parts = batches.count_batch_parts(self.scheme, bool(state.variables))
+        parts = [batches.split_batch(shard, num_parts) for shard in shards]
+        trees = [unflatten(x, state.params[0]) for x in params]
         if self.task.variables is None:
-            pairs = [
-                [self._differentiate(x, part, factor * num_parts) for part in of_member]
-                for x, of_member, factor in zip(trees, parts, factors, strict=True)
+            results = [
+                [self._differentiate(x, part, scale * num_parts) for part in row]
+                for x, row, scale in zip(trees, parts, scales, strict=True)
             ]
         else:
-            pairs, variables = model_variables.differentiate(
-                self.task,
-                self.axes,
-                trees,
-                state.variables,
-                parts,
-                factors,
-                order_microbatches(self.scheme),
+            order = batches.order_microbatches(self.scheme)
+            results, variables = model_variables.differentiate(
+                self.task, self.axes, trees, state.variables, parts, scales, order
             )
             state = state._replace(variables=variables)
-        losses, grads, residuals = [], [], []
-        for member, pairs_of_member in enumerate(pairs):
-            part_losses, part_grads = zip(*pairs_of_member, strict=True)
-            losses.append(compute.mean(part_losses))
-            if self.reduce_scatter is None:
-                grads.append(compute.mean(part_grads))
-                continue
-            grad, residual = zero_compressed.mean(
-                self.reduce_scatter,
-                zero_compressed.of_devices(
-                    self.reduce_scatter, self.scheme, part_grads
-                ),
-                state.scattered[member],
-                state.params[member],
-                count=state.step,
-                member=member,
+
+        losses = [compute.mean([loss for loss, _ in row]) for row in results]
+        part_grads = [[grad for _, grad in row] for row in results]
+        if self.reduce_scatter is None:
+            return losses, list(map(compute.mean, part_grads)), state
+        grads, residuals, layout = [], list(state.scattered), get_layout(trees[0])
+        for i in range(self.num_members):
+            grad, residuals[i] = self.reduce_scatter.mean(
+                part_grads[i], residuals[i], layout, step=state.step, member=i
             )
             grads.append(grad)
-            residuals.append(residual)
         return losses, grads, state._replace(scattered=tuple(residuals))
 
     def _differentiate(
-        self, params: Tree, part: Batch, factor: float
+        self, params: Tree, part: Batch, scale: float
     ) -> tuple[Any, Vector]:
-        """Returns the loss of a part of the batch, and its gradient."""
+        """Returns a part's loss and flat gradient. `scale` is for weighted losses."""
         if self.task.weighted_loss is not None:
-            loss_of_part = weighted_loss.sum_of(self.task.weighted_loss)
-            loss, grad = compute.value_and_gradient(loss_of_part)(params, part)
-            grad = flatten(compute.as_numpy(grad)) * factor
-            return np.asarray(loss) * factor, grad
-        groups = find_routing_groups(self.scheme, part)
+            loss_sum = select_output(self.task.weighted_loss, "sum")
+            loss, grad = compute.jit_value_and_grad(loss_sum)(params, part)
+            return np.asarray(loss) * scale, flatten(grad) * scale
+        groups = batches.find_routing_groups(self.scheme, part)
         if groups is None:
-            loss, grad = compute.value_and_gradient(self.task.loss)(params, part)
+            differentiate = compute.jit_value_and_grad(self.task.loss)
         else:
             assert self.task.routed_loss is not None
-            differentiate = compute.value_and_gradient(self.task.routed_loss, groups)
-            loss, grad = differentiate(params, part)
-        return np.asarray(loss), flatten(compute.as_numpy(grad))
+            differentiate = compute.jit_value_and_grad(self.task.routed_loss, groups)
+        loss, grad = differentiate(params, part)
+        return np.asarray(loss), flatten(grad)
 
     def _measure_aux(
-        self, points: Sequence[Vector], state: ReferenceState, batch: Batch
+        self, params: Sequence[Vector], state: ReferenceState, batch: Batch
     ) -> dict[str, NDArray[Any]]:
-        """Returns what the loss gives beside itself, of each member's share."""
+        """Returns the loss's auxiliary outputs, as arrays of shape `sizes`."""
         assert self.task.loss_and_aux is not None
-        compute_both = compute.cached_jit(self.task.loss_and_aux)
-        of_members = [
-            compute_both(unflatten(x, state.params[0]), share)[1]
-            for x, share in zip(points, deal_batch(batch, self.axes), strict=True)
-        ]
-        return {
-            name: np.array([aux[name] for aux in of_members]).reshape(self.sizes)
-            for name in of_members[0]
-        }
-
-    def apply_gradients(
-        self, state: ReferenceState, grads: Sequence[Vector]
-    ) -> ReferenceState:
-        """Returns the state after each member's optimizer has taken its step."""
-        update = compute.optimizer_step(self.task.optimizer)
-        agreements = [axis.agreement_at(state.step) for axis in self.axes]
-        is_frozen = any(
-            warmup.is_variance_frozen(
-                each.compression, each.count_exchanges(state.step)
-            )
-            for each in agreements
-        )
-        b2 = warmup.get_adam_betas(self.scheme.train.optimizer)[1]
-        params, opt_states = [], []
-        for x, opt_state, grad in zip(
-            state.params, state.optimizer, grads, strict=True
-        ):
-            if self.scheme.train.adapt is not None:
-                grad = flatten(keep_adapters(unflatten(grad, x)))
-            if self.scheme.train.clip is not None:
-                grad = _clip_by_norm(grad, self.scheme.train.clip)
-            new_x, new_opt_state = update(unflatten(grad, x), opt_state, x)
-            if is_frozen:
-                new_opt_state = warmup.restore_second_moment(
-                    b2, opt_state, new_opt_state
-                )
-            params.append(compute.as_numpy(new_x))
-            opt_states.append(new_opt_state)
-        return state._replace(params=tuple(params), optimizer=tuple(opt_states))
-
-
-def _clip_by_norm(grad: Vector, max_norm: float) -> Vector:
-    norm = np.sqrt(np.sum(grad * grad))
-    return grad if norm < max_norm else grad * (grad.dtype.type(max_norm) / norm)
+        loss_and_aux = compute.cached_jit(self.task.loss_and_aux)
+        trees = [unflatten(x, state.params[0]) for x in params]
+        outputs = map(loss_and_aux, trees, assign_batch_shards(batch, self.axes))
+        auxes = [aux for _, aux in outputs]
+        return {k: np.reshape([aux[k] for aux in auxes], self.sizes) for k in auxes[0]}

@@ -1,77 +1,80 @@
-"""Ensembles: members train independently, and their predictions are combined.
+"""Evaluates ensembles for the reference engine.
 
-average    log of the mean probability of each class; the mean of numbers
-vote the class with most votes, ties to the smaller one; the loss is that of the average
+The members of an ensemble are models that train independently along one mesh axis.
+Their predictions are combined, never their weights. The `consolidation` setting selects
+how:
+
+    average  the log of the mean class probability, or the mean output for regression
+    vote     the class that most members predict
 """
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import numpy as np
-from numpy.typing import NDArray
 
 from diamond.compiler.step.task import PREDICTED, Task
 from diamond.dsl.vocabulary import Ensemble
+from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.compute import cached_jit
-from diamond.runtime.reference.timeline import ReplicaAxis
-from diamond.runtime.reference.vectors import Tree
-
-Metrics = dict[str, NDArray[Any]]
-
-
-def find_axis(axes: Sequence[ReplicaAxis]) -> ReplicaAxis | None:
-    """Returns the axis of an ensemble, if there is one."""
-    return next((axis for axis in axes if isinstance(axis.rules[0], Ensemble)), None)
+from diamond.runtime.reference.vectors import Array, Tree
 
 
 def measure_ensemble(
-    task: Task, models: Sequence[Tree], batch: Mapping[str, Any], term: Ensemble
-) -> Metrics:
-    """Returns the metrics of an ensemble, and the mean metrics of its members."""
+    task: Task, models: Sequence[Tree], batch: Batch, term: Ensemble
+) -> dict[str, Array]:
+    """Computes the per-example metrics of the combined prediction.
+
+    Args:
+        task: The model and loss as pure functions. `task.predictions` must be set.
+        models: Each member's parameters.
+        batch: Examples to evaluate on.
+        term: Ensemble settings from the scheme.
+
+    Returns:
+        Arrays with a leading dim of examples, by metric name. For comparison,
+        `member_<name>` is the mean of the individual members' metric.
+    """
     assert task.predictions is not None
-    judge = cached_jit(task.predictions.output_metrics)
-    note = cached_jit(task.predictions.model_metrics)
-    outputs = _outputs(task, models, batch)
-    pairs = zip(models, outputs, strict=True)
-    member_metrics = [{**judge(y, batch), **note(model, batch)} for model, y in pairs]
-    prediction = _log_mean(outputs) if task.predictions.are_logits else _mean(outputs)
-    metrics = {k: np.asarray(v) for k, v in judge(prediction, batch).items()}
+    measure_output = cached_jit(task.predictions.output_metrics)
+    measure_model = cached_jit(task.predictions.model_metrics)
+    outputs = _predict_members(task, models, batch)
+    are_logits = task.predictions.are_logits
+    prediction = _log_mean_softmax(outputs) if are_logits else outputs.mean(axis=0)
+    metrics = {k: np.asarray(v) for k, v in measure_output(prediction, batch).items()}
+
     if term.consolidation == "vote":
-        votes = np.eye(outputs[0].shape[-1], dtype=outputs[0].dtype)[_winners(outputs)]
-        metrics["accuracy"] = np.asarray(judge(votes, batch)["accuracy"])
+        # A vote yields no probabilities, so only the accuracy is replaced. `argmax`
+        # breaks ties in favor of the lower class index.
+        one_hot = np.eye(outputs.shape[-1], dtype=outputs.dtype)
+        votes = one_hot[outputs.argmax(axis=-1)].sum(axis=0)  # [examples, ..., classes]
+        winners = one_hot[votes.argmax(axis=-1)]
+        metrics["accuracy"] = np.asarray(measure_output(winners, batch)["accuracy"])
+
+    member_metrics = [
+        measure_output(output, batch) | measure_model(model, batch)
+        for model, output in zip(models, outputs, strict=True)
+    ]
+    # The `PREDICTED` entry holds raw predictions rather than a metric.
     for name in member_metrics[0].keys() - {PREDICTED}:
-        metrics[f"member_{name}"] = _mean([m[name] for m in member_metrics])
+        metrics[f"member_{name}"] = np.mean([m[name] for m in member_metrics], axis=0)
     return metrics
 
 
-def predict_ensemble(
-    task: Task, models: Sequence[Tree], batch: Mapping[str, Any]
-) -> NDArray[Any]:
-    """Returns the logarithm of the mean probability of each class."""
-    return _log_mean(_outputs(task, models, batch))
+def predict_ensemble(task: Task, models: Sequence[Tree], batch: Batch) -> Array:
+    """Returns log mean probabilities `[examples, ..., classes]`, for distillation."""
+    return _log_mean_softmax(_predict_members(task, models, batch))
 
 
-def _outputs(
-    task: Task, models: Sequence[Tree], batch: Mapping[str, Any]
-) -> list[NDArray[Any]]:
+def _predict_members(task: Task, models: Sequence[Tree], batch: Batch) -> Array:
+    """Returns the members' outputs, stacked as `[members, examples, ...]`."""
     assert task.predictions is not None
     predict = cached_jit(task.predictions.predict)
-    return [np.asarray(predict(model, batch)) for model in models]
+    return np.stack([predict(model, batch) for model in models])
 
 
-def _mean(values: Sequence[Any]) -> NDArray[Any]:
-    return np.asarray(np.mean([np.asarray(value) for value in values], axis=0))
-
-
-def _log_mean(logits: Sequence[NDArray[Any]]) -> NDArray[Any]:
-    shifted = [x - x.max(axis=-1, keepdims=True) for x in logits]
-    exponentials = [np.exp(x) for x in shifted]
-    probabilities = [x / x.sum(axis=-1, keepdims=True) for x in exponentials]
-    return np.asarray(np.log(_mean(probabilities)))
-
-
-def _winners(logits: Sequence[NDArray[Any]]) -> NDArray[Any]:
-    votes = np.array([c.argmax(axis=-1) for c in logits])
-    classes = range(logits[0].shape[-1])
-    counts = np.stack([(votes == c).sum(axis=0) for c in classes], axis=-1)
-    return np.asarray(counts.argmax(axis=-1))
+def _log_mean_softmax(logits: Array) -> Array:
+    """Averages `[members, ..., classes]` logits over members, in probability space."""
+    # Subtracting the maximum keeps `exp` from overflowing.
+    weights = np.exp(logits - logits.max(axis=-1, keepdims=True))
+    probabilities = weights / weights.sum(axis=-1, keepdims=True)
+    return np.asarray(np.log(probabilities.mean(axis=0)))

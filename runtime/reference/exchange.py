@@ -1,35 +1,45 @@
-"""Exchanges values over an axis, in each group of members separately.
+"""Simulates collectives over one mesh axis for the reference engine.
 
-If several devices hold shards of a copy, each shard is exchanged separately, and the
-codec has a state for each.
+Consistency rules, such as `synchronous` or `local`, pass in one flat vector per member
+(model replica) of the whole mesh. This module splits the members into the groups that
+differ only along the axis, and splits each vector into the shards held by the member's
+devices. It then runs the axis's codec and reduction once per group and shard, as the
+compiled program does, with a separate codec state for every member and shard.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
+import jax
 import numpy as np
 
 from diamond.dsl.vocabulary import AllReduce
-from diamond.runtime.reference import centralization
-from diamond.runtime.reference.shards import ReplicaSharding, put_slices, take_slices
+from diamond.runtime.reference import centralization, compute
+from diamond.runtime.reference.shards import (
+    DeviceSlices,
+    take_slices,
+)
 from diamond.runtime.reference.state import PerMember, ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import (
+    Array,
     ExchangeContext,
     Layout,
     LeafIndices,
     Leaves,
     Vector,
+    average,
     get_layout,
     join_leaves,
     split_leaves,
 )
 
-# (agreement, each member's leaves and state, context) -> the new leaves and states
+# Maps one group's arrays `[rank][leaf]` and codec states `[rank]` to their new values.
 GroupExchange = Callable[
-    [Agreement, list[Leaves], list[Any], ExchangeContext],
-    tuple[list[Leaves], list[Any]],
+    [list[Leaves], list[Any], ExchangeContext], tuple[list[Leaves], list[Any]]
 ]
+# One vector per member of the mesh, and the engine state with updated codec states.
 ExchangeResult = tuple[list[Vector], ReferenceState]
 
 
@@ -40,28 +50,33 @@ def average_over(
     fragment: int = 0,
     leaves: LeafIndices | None = None,
 ) -> ExchangeResult:
-    """Replaces each member's values by its group's mean, or an alternative to it.
+    """Replaces each member's vector by its group's mean, like `jax.lax.pmean`.
+
+    The axis's current clauses may compress or weight the mean, or substitute another
+    reduction such as Adasum.
 
     Args:
-        axis: The axis.
-        state: The state; its agreement and its codec's state are used.
-        values: One vector per member.
-        fragment: Index of the model's fragment.
-        leaves: Indices of the leaves in the vectors; by default, all.
+        axis: Replica axis to reduce over.
+        state: Engine state, which provides the step and the codec states.
+        values: One vector per member of the mesh.
+        fragment: Index of the model fragment, for rules that sync a part of the model
+            at a time. Each fragment has separate codec states.
+        leaves: Indices of the parameter leaves packed in `values`. None means all.
+
+    Returns:
+        The reduced vector for every member, and `state` with new codec states.
     """
+    agreement = axis.agreement_at(state.step)
+    term, codec = agreement.centralization, agreement.codec_at(state.step)
 
-    def mean(
-        agreement: Agreement,
-        values: list[Leaves],
-        memory: list[Any],
-        context: ExchangeContext,
+    def average_group(
+        shards: list[Leaves], states: list[Any], context: ExchangeContext
     ) -> tuple[list[Leaves], list[Any]]:
-        term, codec = agreement.centralization, agreement.codec_at(state.step)
-        values = axis.weigh(state.step, values)
-        result, memory = centralization.mean(term, codec, values, memory, context)
-        return [result] * len(values), memory
+        shards = _weight_by_examples(axis, state.step, shards)
+        mean, states = centralization.mean(term, codec, shards, states, context)
+        return [mean] * len(shards), states
 
-    return map_groups(axis, state, values, mean, fragment, leaves)
+    return map_groups(axis, state, values, average_group, fragment, leaves)
 
 
 def map_groups(
@@ -72,81 +87,106 @@ def map_groups(
     fragment: int = 0,
     leaves: LeafIndices | None = None,
 ) -> ExchangeResult:
-    """Exchanges values within each group of members along an axis."""
+    """Calls `exchange` once per group and shard, and reassembles the results.
+
+    See `average_over` for the other arguments and the return value.
+    """
     agreement, layout = axis.agreement_at(state.step), get_layout(state.params[0])
     layout = layout if leaves is None else layout.select(leaves)
-    sharding = _find_sharding(axis, agreement, layout)
+    device_slices = _list_device_slices(axis, agreement, layout)
     count = agreement.count_exchanges(state.step, fragment)
-    results, memory = list(values), list(state.codec_states(axis, fragment))
+    inputs = [split_leaves(vector, layout) for vector in values]
+    # Write to copies, because several devices read the same replicated leaf.
+    outputs = [[np.array(leaf) for leaf in member_leaves] for member_leaves in inputs]
+    # Indexed [member][device]. This undoes `_pack_states`.
+    codec_states = [
+        [packed] if len(device_slices) == 1 else list(packed)
+        for packed in state.codec_states(axis, fragment)
+    ]
     for group in axis.groups:
-        context = _make_context(axis, group, layout, count)
-        old = [split_leaves(values[i], layout) for i in group]
-        new = [[np.array(leaf) for leaf in leaves] for leaves in old]
-        memories = [_split_memory(sharding, memory[i]) for i in group]
-        for device, slices in enumerate(sharding.slices_by_device(layout)):
-            shards, new_memories = exchange(
-                agreement,
-                [take_slices(leaves, slices) for leaves in old],
-                [by_device[device] for by_device in memories],
-                context,
-            )
-            for k in range(len(group)):
-                put_slices(new[k], slices, shards[k])
-                memories[k][device] = new_memories[k]
-        for k, i in enumerate(group):
-            results[i], memory[i] = join_leaves(new[k]), _join_memory(memories[k])
-    return results, state.with_codec_states(axis, fragment, memory)
+        context = axis.make_context(group, layout.paths, count)
+        for device, slices in enumerate(device_slices):
+            shards = [take_slices(inputs[member], slices) for member in group]
+            states = [codec_states[member][device] for member in group]
+            shards, states = exchange(shards, states, context)
+            for rank, member in enumerate(group):
+                codec_states[member][device] = states[rank]
+                for k, index in enumerate(slices):
+                    outputs[member][k][index] = shards[rank][k]
+    state = state.with_codec_states(axis, fragment, _pack_states(codec_states))
+    return list(map(join_leaves, outputs)), state
 
 
-def init(
-    axis: ReplicaAxis, agreement: Agreement, layout: Layout, vectors: Sequence[Vector]
+def init_codec_states(
+    axis: ReplicaAxis, agreement: Agreement, layout: Layout, leaves: Leaves
 ) -> PerMember:
-    """Returns the members' initial states of a codec, for a part of the model.
+    """Returns every member's initial codec state for one fragment of the model.
 
     Args:
-        axis: The axis.
-        agreement: The agreement, which has the codec.
-        layout: The leaves of that part.
-        vectors: One vector per member, with the size of those that will be exchanged.
+        axis: Replica axis of the exchange.
+        agreement: The axis's clauses during the phase that the states are for.
+        layout: Paths and shapes of the fragment's leaves.
+        leaves: The fragment's unsharded leaves. Only shapes and dtypes are used.
     """
     term, codec = agreement.centralization, agreement.compression
-    sharding = _find_sharding(axis, agreement, layout)
-    memory: list[list[Any]] = [[] for _ in vectors]
+    codec_states: list[list[Any]] = [[] for _ in range(axis.num_members)]
     for group in axis.groups:
-        context = _make_context(axis, group, layout, 0)
-        whole = split_leaves(vectors[group[0]], layout)
-        for slices in sharding.slices_by_device(layout):
-            leaves = take_slices(whole, slices)
-            memories = centralization.init(term, codec, leaves, axis.size, context)
-            for i, codec_states in zip(group, memories, strict=True):
-                memory[i].append(codec_states)
-    return tuple(map(_join_memory, memory))
+        context = axis.make_context(group, layout.paths, count=0)
+        for slices in _list_device_slices(axis, agreement, layout):
+            shard = take_slices(leaves, slices)
+            states = centralization.init(term, codec, shard, axis.size, context)
+            for member, state in zip(group, states, strict=True):
+                codec_states[member].append(state)
+    return _pack_states(codec_states)
 
 
-def _find_sharding(
+def average_floats(axis: ReplicaAxis, step: int, trees: Sequence[Any]) -> PerMember:
+    """Averages the floating-point leaves of one pytree per member, without a codec.
+
+    Used for optimizer states and batch statistics. Every member keeps its integer
+    counters, which lag behind if it was late for a sync.
+    """
+
+    def average_leaf(leaf: Array, *group_leaves: Array) -> Array:
+        return average(group_leaves) if compute.is_floating(leaf) else leaf
+
+    results = compute.as_numpy(list(trees))
+    for group in axis.groups:
+        weighted = _weight_by_examples(axis, step, [results[i] for i in group])
+        for member in group:
+            results[member] = jax.tree.map(average_leaf, results[member], *weighted)
+    return tuple(results)
+
+
+def _weight_by_examples(axis: ReplicaAxis, step: int, trees: list[Any]) -> list[Any]:
+    """Scales the floats of rank i by N n_i / n under `allreduce(weights = examples)`.
+
+    With n_i of the n training examples at rank i, the plain mean of the N results is
+    the weighted mean sum_i (n_i / n) v_i.
+    """
+    term = axis.agreement_at(step).centralization
+    if not isinstance(term, AllReduce) or term.weights == "equal":
+        return trees
+
+    def scale(rank: int, leaf: Array) -> Array:
+        factor = axis.size * axis.examples[rank] / sum(axis.examples)
+        return leaf * leaf.dtype.type(factor) if compute.is_floating(leaf) else leaf
+
+    return [jax.tree.map(partial(scale, rank), tree) for rank, tree in enumerate(trees)]
+
+
+def _list_device_slices(
     axis: ReplicaAxis, agreement: Agreement, layout: Layout
-) -> ReplicaSharding:
-    """Returns the sharding for an exchange: Adasum needs whole layers."""
+) -> list[DeviceSlices]:
+    """Returns the shards of a member that are exchanged independently."""
     term = agreement.centralization
-    is_adasum = isinstance(term, AllReduce) and term.reduce == "adasum"
-    return axis.sharding.by_layer(layout) if is_adasum else axis.sharding
+    if isinstance(term, AllReduce) and term.reduce == "adasum":
+        # Adasum's dot products span one full layer, however the layer is sharded.
+        return axis.sharding.split_by_layer(layout).slices_by_device(layout)
+    return axis.sharding.slices_by_device(layout)
 
 
-def _make_context(
-    axis: ReplicaAxis, group: Sequence[int], layout: Layout, count: int
-) -> ExchangeContext:
-    outer_rank = axis.outer_rank_of(group[0])
-    return ExchangeContext(
-        axis.name, layout.paths, count, axis.b1, axis.seed, outer_rank
-    )
-
-
-# With one device, its state is not wrapped in a list: checkpoints contain the names.
-
-
-def _join_memory(memories: list[Any]) -> Any:
-    return memories[0] if len(memories) == 1 else tuple(memories)
-
-
-def _split_memory(sharding: ReplicaSharding, memory: Any) -> list[Any]:
-    return [memory] if sharding.num_devices == 1 else list(memory)
+def _pack_states(codec_states: list[list[Any]]) -> PerMember:
+    """Converts `[member][device]` codec states to their stored form."""
+    # A single device's state is not wrapped, as that would change checkpoint keys.
+    return tuple(s[0] if len(s) == 1 else tuple(s) for s in codec_states)

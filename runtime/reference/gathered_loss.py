@@ -1,10 +1,14 @@
-"""Losses that compare the examples of all members which are equal after each step.
+"""Supports contrastive losses, which call `gather_batch`, in the reference engine.
 
-With f_i the outputs of member i, and f those of all of them one after another,
+Such a loss compares the outputs f_i of member (model replica) i with the concatenated
+outputs f of all members that stay identical to it:
 
-    L_i = loss(f_i, f),  gradient of member i = d/dx_i sum over j of L_j
+    L_i = loss(f_i, f)
+    g_i = d(sum_j L_j) / dx_i
 
-so that the mean of these gradients is that of the mean loss.
+The mean of the g_i is the gradient of the mean loss. `model_variables` already
+differentiates members jointly under `vmap` to share batch statistics, so this module
+reuses that path and implements `gather_batch` as an all-gather over the vmapped axes.
 """
 
 from collections.abc import Callable
@@ -19,31 +23,37 @@ from diamond.compiler.step.task import (
     override_gather,
 )
 
-# Names of the mapped axes, the outermost first.
+# Names of the vmapped axes. The batch is split by member, then into one part per
+# device, then into microbatches.
 MEMBERS, PARTS, MICROBATCHES = "members", "parts", "microbatches"
 
 
 def gather_over_members(task: Task) -> Task:
-    """Returns a task whose loss all-gathers over microbatches, parts and members.
+    """Binds `gather_batch` in a task's training loss to the vmapped axes.
 
-    Members are computed jointly only for models with batch statistics. A loss that
-    gathers needs that path too, so a model without variables gets a dummy one.
+    Args:
+        task: The model and loss as pure functions.
+
+    Returns:
+        `task` itself if its loss gathers nothing. Otherwise, a task whose
+        `variables.loss` must run under `vmap`s with the three axis names above.
     """
     if not task.gathered:
         return task
     variables = task.variables or _make_dummy_variables(task)
 
-    def make_loss(names: tuple[str, ...], *groups: Any) -> Callable[..., Any]:
-        loss = variables.loss(names, *groups)
+    def make_loss(statistics_axes: tuple[str, ...], *groups: Any) -> Callable[..., Any]:
+        loss = variables.loss(statistics_axes, *groups)
 
         def gather(x: jax.Array) -> jax.Array:
-            for dim in (MICROBATCHES, PARTS, MEMBERS):
-                x = jax.lax.all_gather(x, dim, tiled=True)
+            # Gather the finest split first to restore the order of the global batch.
+            for axis_name in (MICROBATCHES, PARTS, MEMBERS):
+                x = jax.lax.all_gather(x, axis_name, tiled=True)
             return x
 
-        def gathering_loss(*arguments: Any) -> Any:
+        def gathering_loss(*args: Any) -> Any:
             with override_gather(gather):
-                return loss(*arguments)
+                return loss(*args)
 
         return gathering_loss
 
@@ -51,16 +61,20 @@ def gather_over_members(task: Task) -> Task:
 
 
 def _make_dummy_variables(task: Task) -> ModelVariables:
-    value: Callable[..., Any] = task.loss_and_aux or task.weighted_loss or task.loss
+    """Wraps a stateless model so that the engine differentiates its members jointly."""
+    stateless_loss: Callable[..., Any] = (
+        task.loss_and_aux or task.weighted_loss or task.loss
+    )
 
     def loss(params: Any, variables: Any, batch: Any) -> tuple[Any, Any]:
+        # The engine adds example indices for dropout, which this loss does not expect.
         examples = {name: x for name, x in batch.items() if name != EXAMPLE_INDICES}
-        return value(params, examples), variables
+        return stateless_loss(params, examples), variables
 
     return ModelVariables(
-        # Members' variables are stacked, for which there has to be an array.
+        # Stacking and unstacking the members' variables needs at least one array.
         init=lambda key: {"none": jax.numpy.zeros(())},
-        loss=lambda names, *groups: loss,
+        loss=lambda statistics_axes, *groups: loss,
         start_next_step=lambda variables: variables,
         are_statistics={"none": False},
     )

@@ -1,243 +1,207 @@
-"""Losses of models with batch statistics, dropout and the like.
+"""Reference gradients for models with batch statistics, dropout or other state.
 
-Let M be the members that are equal after each step. With microbatch k = 1 .. K of each
-member's shard of the batch, its parameters x_i and the model's other variables v,
+Batch statistics couple the members (model replicas) that share them, so these members
+are differentiated jointly under `vmap`. Let M be a group of members that stay
+identical, x_i the parameters of member i, and L_ik its loss on microbatch k, normalized
+with the statistics of microbatch k over all of M. Then
 
-    L_ik, v_i = the loss of member i, with batch statistics over microbatch k of all M
-    L_i       = mean over k of L_ik
-    g_i       = d(sum_(j in M) L_j) / dx_i
+    L_i = mean_k L_ik
+    g_i = d(sum_(j in M) L_j) / dx_i
 
-since the shared statistics make each loss depend on the parameters of all. After the
-last microbatch, floating-point variables are averaged over M. With `statistics = own`,
-batch statistics are over the shard of one member.
-
-A loss that compares examples compares those of all microbatches of M, so that the sum
-in g_i is over all of these.
-
-Random numbers depend on an example's index in the whole batch.
+With `statistics = own`, each member uses only its batch shard for the statistics. The
+model's non-parameter *variables* are threaded through the microbatches and then
+averaged over M. Dropout is seeded by an example's index in the global batch.
 """
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 import numpy as np
 
-from diamond.compiler.step.task import EXAMPLE_INDICES, Mean, Task, split_aux
-from diamond.dsl.vocabulary import Ensemble
-from diamond.dsl.vocabulary.traits import is_loose
+from diamond.compiler.step.task import Mean, Task, split_aux
 from diamond.runtime.reference import compute, vectors
+from diamond.runtime.reference.batches import Batch, split_batch
+from diamond.runtime.reference.exchange import average_floats
 from diamond.runtime.reference.gathered_loss import MEMBERS, MICROBATCHES, PARTS
 from diamond.runtime.reference.timeline import ReplicaAxis
-from diamond.runtime.reference.vectors import Tree, Vector, flatten
+from diamond.runtime.reference.vectors import Array, Tree, Vector, flatten
 
-Batch = Mapping[str, Any]
-LossAndGradient = tuple[Any, Vector]
-
-
-def add_places(batch: Batch) -> Batch:
-    """Adds the index of each example in the batch, unless it has them."""
-    num = len(next(iter(batch.values())))
-    return {EXAMPLE_INDICES: np.arange(num, dtype=np.uint32), **batch}
+LossAndGradient = tuple[Any, Vector]  # A scalar, and an array of shape [num_params].
 
 
 def differentiate(
     task: Task,
     axes: Sequence[ReplicaAxis],
-    points: Sequence[Tree],
+    params: Sequence[Tree],
     variables: Sequence[Tree],
     parts: Sequence[Sequence[Batch]],
-    factors: Sequence[float],
+    loss_scales: Sequence[float],
     order: Sequence[int],
 ) -> tuple[list[list[LossAndGradient]], tuple[Tree, ...]]:
-    """Returns loss and gradient of each part of each member's shard, and variables.
+    """Computes all members' losses and gradients, and advances their variables.
 
     Args:
-        task: Model, loss and optimizer.
-        axes: The replica axes.
-        points: The parameters at which each member computes its gradient.
-        variables: Each member's other variables.
-        parts: Each member's shard of the batch, in equal parts; batch statistics are
-            over all parts of a shard.
-        factors: Factors of the members' losses, for weighted sums.
-        order: The microbatches of a part, in the order in which they change variables.
+        task: The model and loss as pure functions. `task.variables` must be set.
+        axes: Replica axes, outermost first.
+        params: Each member's parameters to differentiate at.
+        variables: Each member's variables before the step.
+        parts: Examples indexed `[member][part]`, with one equally sized part per
+            device. Batch statistics always span all parts of a member.
+        loss_scales: Each member's normalizer, used only for a weighted loss.
+        order: Microbatch indices, in the order in which they update the variables.
+
+    Returns:
+        Losses and gradients indexed `[member][part]`, and each member's variables for
+        the next step.
     """
     assert task.variables is not None
-    pairs: dict[int, list[LossAndGradient]] = {}
-    after: dict[int, Tree] = {}
-    for group in find_equal_members(axes, len(points)):
-        xs, vs, batches = _stack_group(group, points, variables, parts, order)
-        losses, grads, left = _differentiate_group(task, xs, vs, batches)
-        for place, member in enumerate(group):
-            # Weighted losses are sums over parts and microbatches, not means.
-            num_losses = len(parts[0]) * len(order)
-            factor = factors[member] * num_losses if task.weighted_loss else 1.0
-            pairs[member] = [
-                (
-                    compute.mean([loss[place, part] for loss in losses]) * factor,
-                    compute.mean([grad[place][part] for grad in grads]) * factor,
-                )
-                for part in range(len(parts[0]))
-            ]
-        agreed = average(
-            [v for of_member in _unstack(left) for v in _unstack(of_member)]
-        )
-        agreed = compute.as_numpy(task.variables.start_next_step(agreed))
-        after.update(dict.fromkeys(group, agreed))
-    members = range(len(points))
-    return [pairs[m] for m in members], tuple(after[m] for m in members)
-
-
-def _stack_group(
-    group: Sequence[int],
-    points: Sequence[Tree],
-    variables: Sequence[Tree],
-    parts: Sequence[Sequence[Batch]],
-    order: Sequence[int],
-) -> tuple[Tree, Tree, list[Batch]]:
-    """Stacks parameters, variables and each microbatch as `[members, parts, ...]`."""
     num_parts = len(parts[0])
-    xs, vs = (
-        _stack([_stack([trees[member]] * num_parts) for member in group])
-        for trees in (points, variables)
-    )
-    batches = [
-        _stack(
+    microbatches = [[split_batch(part, len(order)) for part in row] for row in parts]
+    results: list[list[LossAndGradient]] = [[] for _ in params]
+    new_variables = list(variables)
+    for group in _group_identical_members(axes):
+        # Every part gets a copy of its member's state, and so a separate gradient.
+        losses, grads, final_variables = _differentiate_group(
+            task,
+            _stack_grid([[params[i]] * num_parts for i in group]),
+            _stack_grid([[variables[i]] * num_parts for i in group]),
             [
-                _stack(
-                    [_take_microbatch(each, k, len(order)) for each in parts[member]]
-                )
-                for member in group
-            ]
+                _stack_grid([[part[k] for part in microbatches[i]] for i in group])
+                for k in order
+            ],
         )
-        for k in order
-    ]
-    return xs, vs, batches
+        positions = np.ndindex(len(group), num_parts)
+        mean = average([_index(final_variables, *position) for position in positions])
+        next_variables = compute.as_numpy(task.variables.start_next_step(mean))
+        for rank, member in enumerate(group):
+            new_variables[member] = next_variables
+            # A weighted loss is a sum, so cancel the means over microbatches (below)
+            # and over parts (in the caller).
+            num_losses = num_parts * len(order)
+            scale = loss_scales[member] * num_losses if task.weighted_loss else 1.0
+            for part in range(num_parts):
+                loss = compute.mean([values[rank, part] for values in losses])
+                grad = compute.mean([flatten(_index(g, rank, part)) for g in grads])
+                results[member].append((loss * scale, grad * scale))
+    return results, tuple(new_variables)
+
+
+def _group_identical_members(axes: Sequence[ReplicaAxis]) -> list[list[int]]:
+    """Groups the members that share their rank on every axis where replicas differ."""
+    groups: dict[tuple[int, ...], list[int]] = {}
+    for member in range(math.prod(axis.size for axis in axes)):
+        loose_ranks = tuple(axis.rank_of(member) for axis in axes if axis.is_loose)
+        groups.setdefault(loose_ranks, []).append(member)
+    return list(groups.values())
 
 
 def _differentiate_group(
-    task: Task, xs: Tree, vs: Tree, batches: Sequence[Batch]
-) -> tuple[list[Any], list[list[list[Vector]]], Tree]:
-    """Returns losses and gradients of members that are equal after each step.
+    task: Task, params: Tree, variables: Tree, microbatches: Sequence[Batch]
+) -> tuple[list[Array], list[Tree], Tree]:
+    """Runs one group's microbatches in sequence.
+
+    All arrays in the arguments and results have the leading dims `[members, parts]`.
 
     Returns:
-        For each microbatch the losses `[members, parts]` and the gradients, and the
-        variables after the last one.
+        The losses per microbatch, the gradients per microbatch, and the variables after
+        the last microbatch.
     """
     assert task.variables is not None
-    names = (PARTS,) if task.variables.has_local_statistics else (MEMBERS, PARTS)
-    gradient = _gradient_of_sum(task.variables.loss, names)
-    starts, results = [], []
-    for batch in batches:
-        starts.append(vs)
-        results.append(gradient(*(_stack([each]) for each in (xs, vs, batch))))
-        [vs] = _unstack(results[-1][1][1])
-    if task.gathered and len(batches) > 1:
-        # The loss of each microbatch compares the examples of all of them.
-        stacked = (_stack([xs] * len(batches)), _stack(starts), _stack(batches))
-        results = [gradient(*stacked)]
-    losses = [loss for _, (losses, _) in results for loss in np.asarray(losses)]
-    grads = [
-        [[flatten(part) for part in _unstack(member)] for member in _unstack(grad)]
-        for grads, _ in results
-        for grad in _unstack(grads)
-    ]
-    return losses, grads, vs
-
-
-def exchange(
-    axes: Sequence[ReplicaAxis], variables: Sequence[Tree], step: int
-) -> tuple[Tree, ...]:
-    """Returns variables, averaged over the loose axes with an exchange at this step."""
-    members = list(variables)
-    for axis in reversed(axes):
-        meets = not isinstance(axis.rules[0], Ensemble)
-        if meets and _is_loose(axis) and axis.agreement_at(step).is_due(step):
-            for group in axis.groups:
-                weighed = axis.weigh(step, [members[member] for member in group])
-                mean = average(weighed)
-                for member in group:
-                    members[member] = compute.take_floats(members[member], mean)
-    return tuple(members)
-
-
-def find_equal_members(
-    axes: Sequence[ReplicaAxis], num_members: int
-) -> list[list[int]]:
-    """Returns groups of members that are equal after each step."""
-    grid = np.arange(num_members).reshape([axis.size for axis in axes])
-    loose = [axis.index for axis in axes if _is_loose(axis)]
-    groups = np.moveaxis(grid, loose, range(len(loose)))
-    num_groups = int(np.prod([axes[index].size for index in loose], dtype=int))
-    return groups.reshape(num_groups, -1).tolist()
-
-
-def _is_loose(axis: ReplicaAxis) -> bool:
-    return isinstance(axis.rules[0], Ensemble) or any(
-        is_loose(c.centralization, c.consistency) for c in axis.agreements
-    )
+    axis_names = (PARTS,) if task.variables.has_local_statistics else (MEMBERS, PARTS)
+    joint_grad = _jit_joint_grad(task.variables.loss, axis_names)
+    inputs, outputs = [], []
+    for batch in microbatches:
+        inputs.append((params, variables, batch))
+        # Add a microbatch dim of size 1 for the call, and remove it again.
+        grad, (loss, variables) = _index(joint_grad(*_stack(inputs[-1:])), 0)
+        outputs.append((loss, grad))
+    if task.gathered and len(microbatches) > 1:
+        # A contrastive loss also couples the microbatches. Rerun them jointly, each
+        # with the variables that it saw in the sequential pass.
+        grads, (losses, _) = joint_grad(*_stack(inputs))
+        outputs = [_index((losses, grads), k) for k in range(len(microbatches))]
+    return [loss for loss, _ in outputs], [grad for _, grad in outputs], variables
 
 
 @functools.lru_cache(maxsize=32)
-def _gradient_of_sum(
-    make_loss: Callable[..., Any], names: tuple[str, ...]
+def _jit_joint_grad(
+    make_loss: Callable[..., Any], statistics_axes: tuple[str, ...]
 ) -> Callable[..., Any]:
-    """Returns the gradient of the sum of all losses, each at its own point.
+    """Returns `(params, variables, batch) -> (grads, (losses, new_variables))`.
+
+    All arrays have the leading dims `[microbatches, members, parts]`, and `grads` is
+    the gradient of `losses.sum()`.
 
     Args:
         make_loss: `ModelVariables.loss`.
-        names: The dims over which batch statistics are taken.
+        statistics_axes: Names of the vmapped axes that batch statistics span.
     """
-    loss = make_loss(names)
-    for dim in (PARTS, MEMBERS, MICROBATCHES):
-        loss = jax.vmap(loss, axis_name=dim)
+    loss = make_loss(statistics_axes)
+    for axis_name in (PARTS, MEMBERS, MICROBATCHES):
+        loss = jax.vmap(loss, axis_name=axis_name)
 
-    def sum_of_losses(points: Tree, variables: Tree, batch: Batch) -> Any:
-        values, variables = loss(points, variables, batch)
-        losses, _ = split_aux(values)
+    def sum_losses(params: Tree, variables: Tree, batch: Batch) -> Any:
+        outputs, variables = loss(params, variables, batch)
+        losses, _ = split_aux(outputs)
+        # `Mean.sum` is the numerator of a weighted loss. `differentiate` normalizes it.
         losses = losses.sum if isinstance(losses, Mean) else losses
         return losses.sum(), (losses, variables)
 
-    return jax.jit(jax.grad(sum_of_losses, has_aux=True))
+    return jax.jit(jax.grad(sum_losses, has_aux=True))
 
 
-def _take_microbatch(share: Batch, k: int, microbatches: int) -> Batch:
-    size = len(next(iter(share.values()))) // microbatches
-    rows = slice(k * size, (k + 1) * size)
-    return {name: array[rows] for name, array in share.items()}
+def synchronize(
+    axes: Sequence[ReplicaAxis], variables: tuple[Tree, ...], step: int
+) -> tuple[Tree, ...]:
+    """Averages the members' variables over each loose axis that syncs at `step`.
+
+    An axis is loose if its replicas can differ between steps. `differentiate` has
+    already averaged over the other axes.
+    """
+    for axis in reversed(axes):
+        is_due = axis.agreement_at(step).is_due(step)
+        if is_due and axis.is_loose and not axis.is_ensemble:
+            variables = average_floats(axis, step, variables)
+    return variables
 
 
 def average(variables: Sequence[Tree]) -> Tree:
-    """Returns the mean of floats, and the least of integers."""
+    """Reduces trees of variables to one: the mean of floats, the minimum of ints."""
 
-    def agree(*copies: Any) -> Any:
-        if compute.is_floating(copies[0]):
-            return vectors.average(copies)
-        return functools.reduce(np.minimum, copies)
+    def reduce_leaf(*leaves: Array) -> Any:
+        if compute.is_floating(leaves[0]):
+            return vectors.average(leaves)
+        return functools.reduce(np.minimum, leaves)
 
-    agreed: Tree = jax.tree.map(agree, *variables)
-    return agreed
+    mean: Tree = jax.tree.map(reduce_leaf, *variables)
+    return mean
 
 
-def join(params: Tree, variables: Tree) -> Tree:
-    """Merges parameters and other variables into one tree.
+def merge(params: Tree, variables: Tree) -> Tree:
+    """Merges parameters and variables into the single tree that evaluation expects.
 
     Example:
-        >>> join({"norm": {"scale": 1}}, {"norm": {"mean": 0}, "count": 2})
+        >>> merge({"norm": {"scale": 1}}, {"norm": {"mean": 0}, "count": 2})
         {'norm': {'scale': 1, 'mean': 0}, 'count': 2}
     """
-    joined = {**params, **variables}
+    merged = params | variables
     for key in params.keys() & variables.keys():
-        joined[key] = join(params[key], variables[key])
-    return joined
+        merged[key] = merge(params[key], variables[key])
+    return merged
 
 
 def _stack(trees: Sequence[Any]) -> Any:
     return jax.tree.map(lambda *leaves: np.stack(leaves), *trees)
 
 
-def _unstack(tree: Any) -> list[Any]:
-    num = len(jax.tree.leaves(tree)[0])
-    stacked = compute.as_numpy(tree)
-    return [jax.tree.map(lambda leaf, i=i: leaf[i], stacked) for i in range(num)]
+def _stack_grid(trees: Sequence[Sequence[Any]]) -> Any:
+    """Stacks pytrees indexed `[i][j]` into one pytree with two new leading dims."""
+    return _stack([_stack(row) for row in trees])
+
+
+def _index(tree: Any, *index: int) -> Any:
+    """Indexes the leading dims of every leaf, converting it to NumPy."""
+    return jax.tree.map(lambda leaf: np.asarray(leaf)[index], tree)

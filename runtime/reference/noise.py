@@ -1,25 +1,18 @@
-"""Stateless random numbers: a hash of a seed, a count and a member.
+"""Counter-based random numbers for stochastic codecs and simulated delays.
 
-With all arithmetic modulo 2**32,
+The reference engine must sample exactly the same bits as the compiled program, so both
+implement this hash independently. There is no generator state, and any member (model
+replica) can compute any part of any stream. With all arithmetic modulo 2**32,
 
     key     = mix(mix(mix(seed) + count) + member)
     bits[k] = mix((k * 0x9E3779B9) ^ key)
     u[k]    = (bits[k] >> 8) * 2**-24, in [0, 1)
 
-where mix is a bijection of 32-bit words (C. Wellons, "Prospecting for hash
-functions", 2018) and 0x9E3779B9 is 2**32 over the golden ratio. There is no state: any
-member can compute any part of any stream.
+Here `mix` is a bijection on 32-bit words, and 0x9E3779B9 is 2**32 divided by the golden
+ratio. `derive_seed` gives every consumer of randomness a separate `seed`.
 
-Each use of random numbers has its own seed. It starts with s = 0, and for each of these
-numbers in order,
-
-    s <- mix(s + number)
-
-    the use, see `Stream`
-    the checksum of the axis's name
-    the seed of the run, or that of the distribution of delays
-    the group's index along the outer axes, row-major; 0 for FACTORS and BASES
-    the index of the leaf, if each leaf has its own random numbers
+References:
+    C. Wellons, "Prospecting for hash functions", 2018.
 """
 
 import zlib
@@ -30,25 +23,25 @@ import numpy as np
 from numpy.typing import NDArray
 
 Words = NDArray[np.uint32]
-WORD = 2**32 - 1
-GOLDEN = np.uint32(0x9E3779B9)
+WORD_MASK = 2**32 - 1
+GOLDEN_RATIO_MULTIPLIER = np.uint32(0x9E3779B9)
 
 
 class Stream(Enum):
-    """A use of random numbers."""
+    """Consumers of randomness. The values are hashed and must match the compiler's."""
 
-    ROUNDING = 1  # of vector codecs
-    TERNARIES = 2
-    INDICES = 3  # of randomk
-    AGES = 4  # of hogwild's coordinates
-    DELAYS = 5
-    LATENESS = 6  # of a server's members
-    FACTORS = 7  # initial values of powersgd
-    BASES = 8  # initial values of gradiveq
+    ROUNDING = 1  # Stochastic rounding in block codecs.
+    TERNARIES = 2  # Stochastic rounding in `ternary`.
+    INDICES = 3  # Coordinates selected by `randomk`.
+    AGES = 4  # Per-coordinate staleness in `hogwild`.
+    DELAYS = 5  # Per-member delays in `asynchronous` and `stale_synchronous`.
+    LATENESS = 6  # Stragglers under a parameter server or gradient coding.
+    FACTORS = 7  # Initial right factor of `powersgd`.
+    BASES = 8  # Initial basis of `gradiveq`.
 
 
 def checksum(axis: str) -> int:
-    """Returns a checksum of an axis's name.
+    """Returns the CRC-32 of an axis name, which unlike `hash` is stable across runs.
 
     Example:
         >>> hex(checksum("site"))
@@ -57,38 +50,53 @@ def checksum(axis: str) -> int:
     return zlib.crc32(axis.encode())
 
 
-def derive_seed(use: Stream, axis: str, seed: int = 0, outer_rank: int = 0) -> int:
-    """Returns the seed of a use over an axis; see the module's docstring.
+def derive_seed(stream: Stream, axis: str, seed: int = 0, outer_rank: int = 0) -> int:
+    """Returns a 32-bit seed by folding the arguments into 0, in order.
+
+    Callers that need one stream per leaf also `fold_in` the leaf index.
+
+    Args:
+        stream: Consumer of the random numbers.
+        axis: Name of the mesh axis of the exchange.
+        seed: The run's seed, or the delay distribution's seed for `DELAYS`.
+        outer_rank: Row-major index over the axes outside `axis`, so that different
+            groups get independent noise. Always 0 for `FACTORS` and `BASES`.
 
     Example:
         >>> derive_seed(Stream.AGES, "site") == derive_seed(Stream.DELAYS, "site")
         False
     """
     folded = 0
-    for number in (use.value, checksum(axis), seed, outer_rank):
+    for number in (stream.value, checksum(axis), seed, outer_rank):
         folded = fold_in(folded, number)
     return folded
 
 
 def fold_in(seed: int, number: int) -> int:
-    """Returns the seed of a part, such as a leaf."""
-    return int(_mix((int(seed) + int(number)) & WORD))
+    """Returns the new seed `mix(seed + number)`, analogous to `jax.random.fold_in`."""
+    return int(_mix((int(seed) + int(number)) & WORD_MASK))
 
 
 def bits(seed: int, count: int, member: int, n: int) -> Words:
-    """Returns n random 32-bit words for a seed, a count and a member.
+    """Samples uint32 words of shape `[n]`.
+
+    Args:
+        seed: Result of `derive_seed`.
+        count: Step or exchange counter, which makes successive samples differ.
+        member: Rank of the sampling member, or 0 for a sample that all members share.
+        n: Number of words. A shorter sample is a prefix of a longer one.
 
     Example:
         >>> bits(seed=1, count=0, member=2, n=2).dtype
         dtype('uint32')
     """
     key = fold_in(fold_in(fold_in(0, seed), count), member)
-    words: Words = _mix((np.arange(n, dtype=np.uint32) * GOLDEN) ^ key)
+    words: Words = _mix((np.arange(n, dtype=np.uint32) * GOLDEN_RATIO_MULTIPLIER) ^ key)
     return words
 
 
 def uniform(seed: int, count: int, member: int, n: int) -> NDArray[np.float32]:
-    """Returns n numbers in [0, 1), of 24 random bits each.
+    """Samples `n` float32 values in [0, 1). The arguments are the same as for `bits`.
 
     Example:
         >>> u = uniform(seed=1, count=0, member=2, n=1000)
@@ -96,11 +104,12 @@ def uniform(seed: int, count: int, member: int, n: int) -> NDArray[np.float32]:
         (True, True, True)
     """
     words = bits(seed, count, member, n)
+    # float32 holds 24 bits exactly, so no value can round up to 1.
     return (words >> np.uint32(8)).astype(np.float32) * np.float32(2.0**-24)
 
 
 def _mix(h: Any) -> Any:
-    """Hashes an array of words, or one word as an int, which is much faster."""
-    h = (h ^ (h >> 16)) * 0x7FEB352D & WORD
-    h = (h ^ (h >> 15)) * 0x846CA68B & WORD
+    """Hashes a uint32 array, or a Python int (much faster than a NumPy scalar)."""
+    h = (h ^ (h >> 16)) * 0x7FEB352D & WORD_MASK
+    h = (h ^ (h >> 15)) * 0x846CA68B & WORD_MASK
     return h ^ (h >> 16)

@@ -1,74 +1,80 @@
-"""The initial states of rules, codecs and push-sum."""
+"""Initializes the communication state of the reference engine, phase by phase.
+
+The clauses of a replica axis can follow a schedule, such as `synchronous` for 100 steps
+and then `local`. `init_exchange_states` allocates the state of every phase up front,
+which keeps the pytree structure constant. Some of that state depends on the parameters
+at the start of its phase, so the engine calls `start_phases` before every step.
+"""
 
 from collections.abc import Sequence
 from typing import Any
 
-from diamond.runtime.reference import consistency, exchange, vectors
+from diamond.dsl.vocabulary import Term
+from diamond.runtime.reference import consistency, vectors
 from diamond.runtime.reference.centralization import gossip
 from diamond.runtime.reference.consistency.fragments import assign_fragments
+from diamond.runtime.reference.exchange import init_codec_states
 from diamond.runtime.reference.state import PerMember, ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
-from diamond.runtime.reference.vectors import Tree, Vector
+from diamond.runtime.reference.vectors import LeafIndices, Tree, Vector
 
 
-def init_memories(
-    axes: tuple[ReplicaAxis, ...], trees: Sequence[Tree]
+def init_exchange_states(
+    axes: Sequence[ReplicaAxis], params: Sequence[Tree]
 ) -> dict[str, Any]:
-    """Returns the initial states of all phases at given parameters."""
-    points = [vectors.flatten(tree) for tree in trees]
+    """Returns the `rules`, `codecs` and `push_sums` fields of a `ReferenceState`.
+
+    Args:
+        axes: Replica axes, outermost first.
+        params: Parameters of each model replica. Every phase is initialized as if it
+            started from these.
+    """
+    flat_params = [vectors.flatten(tree) for tree in params]
+    rules, codecs, push_sums = [], [], []
+    for axis in axes:
+        rules.append(tuple(_init_rule(rule, flat_params) for rule in axis.rules))
+        codecs.append(tuple(_init_codec(axis, a, params[0]) for a in axis.agreements))
+        push_sums.append(tuple(_init_push_sum(a, flat_params) for a in axis.agreements))
     return {
-        "rules": tuple(
-            tuple(_init_rule(rule, points) for rule in axis.rules) for axis in axes
-        ),
-        "codecs": tuple(
-            tuple(
-                _init_codec(axis, agreement, trees[0], points)
-                for agreement in axis.agreements
-            )
-            for axis in axes
-        ),
-        "push_sums": tuple(
-            tuple(_init_push_sum(agreement, points) for agreement in axis.agreements)
-            for axis in axes
-        ),
+        "rules": tuple(rules),
+        "codecs": tuple(codecs),
+        "push_sums": tuple(push_sums),
     }
 
 
-def start_phases(
-    axes: tuple[ReplicaAxis, ...], state: ReferenceState
-) -> ReferenceState:
-    """Initializes the rules and push-sums that begin at this step."""
-    points = state.flat_params
+def start_phases(axes: Sequence[ReplicaAxis], state: ReferenceState) -> ReferenceState:
+    """Reinitializes the rule and push-sum states of phases that start at this step."""
+    params = state.flat_params
+    # Initial codec states depend only on shapes, so the preallocated ones stay valid.
     for axis in axes:
         agreement = axis.agreement_at(state.step)
         if agreement.rule_start == state.step:
-            memory = _init_rule(agreement.consistency, points)
-            state = state.with_rule_states(axis, memory)
+            rule_states = _init_rule(agreement.consistency, params)
+            state = state.with_rule_states(axis, rule_states)
         if agreement.start == state.step:
-            memory = _init_push_sum(agreement, points)
-            state = state.with_push_sum_states(axis, memory)
+            state = state.with_push_sum_states(axis, _init_push_sum(agreement, params))
     return state
 
 
-def _init_rule(rule: Any, points: Sequence[Vector]) -> PerMember:
-    return tuple(consistency.init(rule, x) for x in points)
+def _init_rule(rule: Term, params: Sequence[Vector]) -> PerMember:
+    return tuple(consistency.init(rule, x) for x in params)
 
 
-def _init_push_sum(agreement: Agreement, points: Sequence[Vector]) -> PerMember:
-    return tuple(gossip.init(agreement.centralization, x) for x in points)
+def _init_push_sum(agreement: Agreement, params: Sequence[Vector]) -> PerMember:
+    return tuple(gossip.init(agreement.centralization, x) for x in params)
 
 
 def _init_codec(
-    axis: ReplicaAxis, agreement: Agreement, tree: Tree, points: Sequence[Vector]
+    axis: ReplicaAxis, agreement: Agreement, params: Tree
 ) -> tuple[PerMember, ...]:
-    """Returns a codec's initial state for each fragment of the model."""
-    layout = vectors.get_layout(tree)
-    memory = []
-    for leaves in assign_fragments(tree, agreement.num_fragments):
-        if not leaves:  # a model with few layers may leave fragments empty
-            memory.append((None,) * len(points))
-            continue
-        where = vectors.coordinates(layout, leaves)
-        values = [x[where] for x in points]
-        memory.append(exchange.init(axis, agreement, layout.select(leaves), values))
-    return tuple(memory)
+    """Returns initial codec states, indexed `[model fragment][replica]`."""
+    layout = vectors.get_layout(params)
+    leaves = [leaf for _, leaf in vectors.walk_leaves(params)]
+
+    def init_fragment(indices: LeafIndices) -> PerMember:
+        if not indices:  # The model has fewer layers than fragments.
+            return (None,) * axis.num_members
+        fragment = [leaves[k] for k in indices]
+        return init_codec_states(axis, agreement, layout.select(indices), fragment)
+
+    return tuple(map(init_fragment, assign_fragments(params, agreement.num_fragments)))

@@ -1,266 +1,176 @@
-"""Shards: the parts of one copy's parameters, which are exchanged separately.
+"""Computes which slice of each parameter every device of a model replica owns.
 
-If several devices share a copy, each device's shards are exchanged separately over an
-axis of replicas: a codec only sees one device's shard of each leaf. If a leaf is
-replicated, all of them exchange the same values in the same way.
+The reference engine stores replicas unsharded. In the compiled program, however, a
+codec sees only one device's shard of each array (leaf), which affects its scales, top-k
+selection and so on. The engine therefore slices the leaves the same way before every
+exchange. Each parallelism strategy splits at most one dim evenly, in this order:
 
-    pipeline splits the first dim of stacked blocks, in equal parts
-    expert   splits the dim of stacked experts, in equal parts
-    tensor   splits the first divisible dim of heads (of keys, too), mlp or vocab
-    features splits the dim of the data's columns
-    zero     splits the largest divisible dim of the rest, the first of equal ones
+    pipeline  the leading "layers" dim of stacked blocks
+    expert    the "expert" dim
+    tensor    the first divisible dim named in `TENSOR_DIMS`
+    features  the "features" dim, which matches the columns of the data
+    zero      the largest divisible dim after the splits above (the first, if tied)
+
+A leaf without a suitable dim is replicated, and all its devices exchange it
+identically.
 """
 
-import itertools
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from diamond.dsl.vocabulary import (
     Expert,
     Features,
-    NoCompression,
     Pipeline,
     Scheme,
-    Sequence,
     Tensor,
     Zero,
 )
-from diamond.runtime.reference.vectors import Layout, Leaves
+from diamond.runtime.reference.vectors import Layout, Leaves, Tree, walk_leaves
 
-Slices = tuple[slice, ...]
+Slices = tuple[slice, ...]  # Indexes one shard of one leaf, with a slice per dim.
+DeviceSlices = tuple[Slices, ...]  # One device's shard of every leaf.
 TENSOR_DIMS = ("heads", "kv_heads", "mlp", "vocab")
 
 
 @dataclass(frozen=True)
 class ReplicaSharding:
-    """How one copy is sharded.
+    """The device grid of one replica. A size of 1 means that a strategy is unused.
 
     Attributes:
-        experts: Devices that hold some experts of each layer.
-        tensor: Devices that hold parts of layers.
-        zero: Devices that hold shards of the above.
-        dims: Path of each leaf -> a name for each of its dims.
-        stages: Devices that hold some blocks each.
-        features: Devices that hold some columns of the data each.
+        stages: Number of pipeline stages.
+        experts: Size of the expert-parallel axis.
+        zero: Size of the ZeRO axis.
+        tensor: Size of the tensor-parallel axis.
+        features: Size of the feature-parallel axis.
+        dims: Logical dim names by leaf path, e.g. `{"out/w": ("mlp", "embed")}`.
     """
 
-    tensor: int = 1
-    zero: int = 1
-    dims: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     stages: int = 1
     experts: int = 1
+    zero: int = 1
+    tensor: int = 1
     features: int = 1
+    dims: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     @property
-    def num_devices(self) -> int:
-        """Number of devices that share one copy."""
-        over = (self.stages, self.experts, self.tensor, self.features, self.zero)
-        return math.prod(over)
+    def grid(self) -> tuple[int, ...]:
+        """Shape of the device grid, over which devices are numbered row-major."""
+        return self.stages, self.experts, self.zero, self.tensor, self.features
 
-    def slices_by_device(self, layout: Layout) -> list[tuple[Slices, ...]]:
-        """Returns each device's shards of the leaves."""
-        leaves = [
-            self._leaf_slices(shape, self.dims.get(path, ()))
-            for path, shape in zip(layout.paths, layout.shapes, strict=True)
-        ]
-        return list(zip(*leaves, strict=True))
+    def slices_by_device(self, layout: Layout) -> list[DeviceSlices]:
+        """Returns the slices of the leaves in `layout`, indexed `[device][leaf]`.
 
-    def by_layer(self, layout: Layout) -> "ReplicaSharding":
-        """Returns only the sharding of a pipeline's stacked blocks."""
-        pairs = zip(layout.paths, layout.shapes, strict=True)
-        stacked = [s[0] for p, s in pairs if self.dims.get(p, ())[:1] == ("layers",)]
-        return ReplicaSharding(dims=self.dims, stages=stacked[0] if stacked else 1)
-
-    def slices_by_owner(self, layout: Layout) -> list[tuple[tuple[Slices, ...], ...]]:
-        """Returns the owners' shards within each shard by other strategies."""
-        outside, inside = self.stages * self.experts, self.tensor * self.features
-        devices = self.slices_by_device(layout)
+        Example:
+            >>> ReplicaSharding(zero=2).slices_by_device(Layout(("b",), ((4,),)))
+            [((slice(0, 2, None),),), ((slice(2, 4, None),),)]
+        """
+        leaves = list(zip(layout.paths, layout.shapes, strict=True))
         return [
-            tuple(devices[(o * self.zero + z) * inside + i] for z in range(self.zero))
-            for o in range(outside)
-            for i in range(inside)
+            tuple(self._slice_leaf(path, shape, ranks) for path, shape in leaves)
+            for ranks in np.ndindex(*self.grid)
         ]
 
-    def _leaf_slices(
-        self, shape: tuple[int, ...], names: tuple[str, ...]
-    ) -> list[Slices]:
-        """Returns a leaf's shard on each device, with the tensor axis innermost."""
-        tensor_dims = [
-            dim
-            for dim, name in enumerate(names)
-            if name in TENSOR_DIMS and shape[dim] % self.tensor == 0
-        ]
-        cuts: list[tuple[int | None, int]] = [
-            (0 if names[:1] == ("layers",) else None, self.stages),
-            (names.index("expert") if "expert" in names else None, self.experts),
-            (tensor_dims[0] if tensor_dims else None, self.tensor),
-            (names.index("features") if "features" in names else None, self.features),
-        ]
-        sizes = list(shape)
-        for dim, num in cuts:
-            if dim is not None:
-                sizes[dim] //= num
-        # `zero` comes last, although its axis is outside the tensor axis.
-        dividing = [dim for dim, size in enumerate(sizes) if size % self.zero == 0]
-        largest = max(dividing, key=lambda dim: sizes[dim]) if dividing else None
-        cuts.append((largest, self.zero))
-        ranks = itertools.product(
-            range(self.stages),
-            range(self.experts),
-            range(self.zero),
-            range(self.tensor),
-            range(self.features),
-        )
-        return [_slice_dims(shape, cuts, (p, e, t, f, z)) for p, e, z, t, f in ranks]
+    def slices_by_zero_group(self, layout: Layout) -> list[list[DeviceSlices]]:
+        """Returns the slices indexed `[group][ZeRO rank][leaf]`.
 
+        A group consists of the devices that differ only in their ZeRO rank.
+        """
+        slices = self.slices_by_device(layout)
+        return [[slices[i] for i in group] for group in list_groups(self.grid, axis=2)]
 
-def _slice_dims(
-    shape: tuple[int, ...], cuts: list[tuple[int | None, int]], ranks: tuple[int, ...]
-) -> Slices:
-    """Splits dims into equal parts, one after another, and returns one part."""
-    slices = [slice(0, size) for size in shape]
-    for (dim, num), rank in zip(cuts, ranks, strict=True):
-        if dim is not None:
-            size = (slices[dim].stop - slices[dim].start) // num
-            start = slices[dim].start + rank * size
-            slices[dim] = slice(start, start + size)
-    return tuple(slices)
+    def split_by_layer(self, layout: Layout) -> "ReplicaSharding":
+        """Returns a sharding that only splits stacked blocks into single layers."""
+        for path, shape in zip(layout.paths, layout.shapes, strict=True):
+            if self.dims.get(path, ())[:1] == ("layers",):
+                return ReplicaSharding(stages=shape[0], dims=self.dims)
+        return UNSHARDED
+
+    def _slice_leaf(
+        self, path: str, shape: tuple[int, ...], ranks: tuple[int, ...]
+    ) -> Slices:
+        """Returns the shard of a leaf on the device at grid position `ranks`."""
+        stage, expert_rank, zero_rank, tensor_rank, feature_rank = ranks
+        names = self.dims.get(path, ())
+        starts, sizes = [0] * len(shape), list(shape)
+
+        def split(dim: int, num_shards: int, rank: int) -> None:
+            sizes[dim] //= num_shards
+            starts[dim] += rank * sizes[dim]
+
+        if names[:1] == ("layers",):
+            split(0, self.stages, stage)
+        if "expert" in names:
+            split(names.index("expert"), self.experts, expert_rank)
+        for dim, name in enumerate(names):
+            if name in TENSOR_DIMS and shape[dim] % self.tensor == 0:
+                split(dim, self.tensor, tensor_rank)
+                break
+        if "features" in names:
+            split(names.index("features"), self.features, feature_rank)
+        # ZeRO subdivides the result, although its axis precedes `tensor` in the grid.
+        divisible = [dim for dim, size in enumerate(sizes) if size % self.zero == 0]
+        if divisible:
+            split(max(divisible, key=lambda dim: sizes[dim]), self.zero, zero_rank)
+        return tuple(slice(i, i + size) for i, size in zip(starts, sizes, strict=True))
 
 
 UNSHARDED = ReplicaSharding()
 
 
-def make_replica_sharding(
-    scheme: Scheme, dims: Mapping[str, tuple[str, ...]]
-) -> ReplicaSharding:
-    """Returns how a scheme shards one copy."""
-    size_of = _sizes_by_strategy(scheme)
-    return ReplicaSharding(
-        size_of.get(Tensor, 1),
-        size_of.get(Zero, 1),
-        dims,
-        size_of.get(Pipeline, 1),
-        size_of.get(Expert, 1),
-        size_of.get(Features, 1),
-    )
+class StrategyAxis(NamedTuple):
+    """The mesh axis of a parallelism strategy. The defaults describe an unused one."""
+
+    term: Any = None  # The strategy's settings, e.g. `Zero(stage=3)`.
+    name: str = ""
+    size: int = 1
 
 
-def _sizes_by_strategy(scheme: Scheme) -> dict[type, int]:
+def find_strategy(scheme: Scheme, cls: type) -> StrategyAxis:
+    """Returns the axis on which `scheme` uses the strategy `cls`, e.g. `Zero`."""
     sizes = {axis.name: axis.size for axis in scheme.mesh}
-    return {type(clause.strategy): sizes[clause.axis] for clause in scheme.parallelism}
+    for clause in scheme.parallelism:
+        if isinstance(clause.strategy, cls):
+            return StrategyAxis(clause.strategy, clause.axis, sizes[clause.axis])
+    return StrategyAxis()
 
 
-def count_batch_parts(scheme: Scheme, has_variables: bool = False) -> int:
-    """Returns the number of parts that a copy's shard of the batch is split into.
-
-    Parts only matter for routing to experts, for devices that compress their own
-    gradients, and for layers that write variables.
+def make_replica_sharding(scheme: Scheme, dims: Tree | None) -> ReplicaSharding:
+    """Returns the sharding implied by a scheme's parallelism strategies.
 
     Args:
-        scheme: The scheme.
-        has_variables: Whether the model has variables that are not parameters.
+        scheme: The user's declaration of the mesh and its strategies.
+        dims: The parameter tree with a tuple of logical dim names at each leaf, or None
+            if the model does not name its dims.
     """
-    size_of = _sizes_by_strategy(scheme)
-    strategies = [clause.strategy for clause in scheme.parallelism]
-    if Expert in size_of:
-        devices = size_of[Expert] * size_of.get(Zero, 1)
-        in_stages = size_of.get(Pipeline, 1) > 1
-        microbatches = [
-            t.microbatches for t in strategies if isinstance(t, Pipeline) and in_stages
-        ]
-        return math.prod((devices, scheme.train.accumulate, *microbatches))
-    is_coded = any(
-        isinstance(term, Zero) and not isinstance(term.compression, NoCompression)
-        for term in strategies
+    return ReplicaSharding(
+        stages=find_strategy(scheme, Pipeline).size,
+        experts=find_strategy(scheme, Expert).size,
+        zero=find_strategy(scheme, Zero).size,
+        tensor=find_strategy(scheme, Tensor).size,
+        features=find_strategy(scheme, Features).size,
+        dims={path: tuple(names) for path, names in walk_leaves(dims or {})},
     )
-    return size_of.get(Zero, 1) if is_coded or has_variables else 1
 
 
-def order_microbatches(scheme: Scheme) -> list[int]:
-    """Returns the microbatches of a device's share in the order of backward passes.
-
-    Example:
-        >>> from diamond.dsl.vocabulary import Axis
-        >>> from diamond.dsl.vocabulary import Parallel
-        >>> stages = Parallel(Pipeline("gpipe", microbatches=3), "stage")
-        >>> mesh = (Axis("stage", 2),)
-        >>> order_microbatches(Scheme("s", mesh=mesh, parallelism=(stages,)))
-        [2, 1, 0]
-    """
-    inner = [0]
-    for clause in scheme.parallelism:
-        term = clause.strategy
-        if isinstance(term, Pipeline) and _sizes_by_strategy(scheme)[Pipeline] > 1:
-            inner = list(range(term.microbatches))
-            if term.schedule == "gpipe":
-                inner.reverse()
-    outer = range(scheme.train.accumulate)
-    return [first * len(inner) + place for first in outer for place in inner]
+def take_slices(leaves: Leaves, slices: DeviceSlices) -> Leaves:
+    """Returns views of one device's shard of each leaf."""
+    return [leaf[index] for leaf, index in zip(leaves, slices, strict=True)]
 
 
-def find_routing_groups(
-    scheme: Scheme, batch: Mapping[str, Any]
-) -> tuple[tuple[int, ...], ...] | None:
-    """Returns the positions in a row that are routed together, one group per device.
-
-    Returns None without routing, or if each device has whole rows. In a ring of N
-    devices, device k has the chunks k and 2N-1-k of 2N; otherwise, it has chunk k of N.
+def list_groups(sizes: tuple[int, ...], axis: int) -> tuple[tuple[int, ...], ...]:
+    """Groups the row-major indices of a grid that differ only along `axis`.
 
     Example:
-        >>> import numpy as np
-        >>> from diamond.dsl.vocabulary import Axis
-        >>> from diamond.dsl.vocabulary import Parallel
-        >>> terms = Parallel(Expert(), "a"), Parallel(Sequence("ring"), "b")
-        >>> scheme = Scheme("s", mesh=(Axis("a", 2), Axis("b", 2)), parallelism=terms)
-        >>> find_routing_groups(scheme, {"x": np.zeros((4, 8))})
-        ((0, 1, 6, 7), (2, 3, 4, 5))
+        >>> list_groups((2, 3), axis=0)
+        ((0, 3), (1, 4), (2, 5))
+        >>> list_groups((2, 3), axis=1)
+        ((0, 1, 2), (3, 4, 5))
     """
-    sizes = {axis.name: axis.size for axis in scheme.mesh}
-    clauses = {type(clause.strategy): clause for clause in scheme.parallelism}
-    sequence = clauses.get(Sequence)
-    if Expert not in clauses or sequence is None or sizes[sequence.axis] == 1:
-        return None
-    num = sizes[sequence.axis]
-    is_ring = getattr(sequence.strategy, "method", "") == "ring"
-    tokens = len(next(iter(batch.values()))[0])
-    size = tokens // (2 * num if is_ring else num)
-    chunks = [tuple(range(start, start + size)) for start in range(0, tokens, size)]
-    if not is_ring:
-        return tuple(chunks)
-    return tuple(chunks[k] + chunks[2 * num - 1 - k] for k in range(num))
-
-
-def splits_examples(term: object) -> bool:
-    """Whether the devices of a strategy take different examples."""
-    return isinstance(term, Zero | Expert)
-
-
-def flatten_dims(dims: Any, above: str = "") -> dict[str, tuple[str, ...]]:
-    """Returns the names of the dims of each leaf, by the leaf's path.
-
-    Example:
-        >>> flatten_dims({"out": {"w": ("mlp", "embed")}})
-        {'out/w': ('mlp', 'embed')}
-    """
-    if not isinstance(dims, dict):
-        return {above: tuple(dims)} if above else {}
-    return {
-        path: names
-        for key, child in dims.items()
-        for path, names in flatten_dims(
-            child, f"{above}/{key}" if above else key
-        ).items()
-    }
-
-
-def take_slices(leaves: Leaves, cuts: tuple[Slices, ...]) -> Leaves:
-    """Returns slices of some leaves."""
-    return [leaf[cut] for leaf, cut in zip(leaves, cuts, strict=True)]
-
-
-def put_slices(leaves: Leaves, cuts: tuple[Slices, ...], values: Leaves) -> None:
-    """Writes values to slices of some leaves."""
-    for leaf, cut, value in zip(leaves, cuts, values, strict=True):
-        leaf[cut] = value
+    indices = np.arange(math.prod(sizes)).reshape(sizes)
+    groups = np.moveaxis(indices, axis, -1).reshape(-1, sizes[axis])
+    return tuple(tuple(group) for group in groups.tolist())

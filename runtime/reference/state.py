@@ -1,95 +1,101 @@
-"""The state of the reference engine between steps.
+"""The training state of the NumPy reference engine.
 
-Members are numbered row-major over the replica axes, the outermost axis slowest.
-Values of members are in tuples with one entry per member. Each phase of an axis has its
-own entry from the start, so the structure never changes over a run: a phase that has
-not begun has the state that it would begin with now.
+The engine simulates every model replica (member) explicitly, so most fields are tuples
+with one entry per member, numbered row-major over the replica axes.
+
+An axis's clauses may change during training. A *phase* is an interval with one
+consistency rule, and an *agreement* is an interval in which no clause changes. Each has
+a slot from step 0, so the pytree structure is constant over a run. The accessors select
+the slot that is active at the current step.
 """
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Tree, Vector, flatten, unflatten
 
 PerMember = tuple[Any, ...]
-T = TypeVar("T")
 
 
 class ReferenceState(NamedTuple):
-    """Everything that a step reads and writes; each step creates a new one.
+    """Immutable state that `ReferenceEngine.step` maps to its successor.
 
-    The state of a rule, a codec or push-sum for one member is a named tuple that is
-    declared next to it, or None if it has no state. The phases of `rules` are those of
-    the axis's consistency; the phases of `codecs` and `push_sums` are the axis's
-    agreements, of which the first of those that share a codec's state holds it. An
-    agreement has one part per fragment of the model.
+    Attributes:
+        step: Number of completed steps.
+        params: Each member's unsharded parameters, as nested dicts of NumPy arrays.
+        optimizer: Each member's optax state.
+        rules: Consistency-rule states, indexed `[axis][phase][member]`. Each rule
+            defines its state type, and stateless rules use None.
+        codecs: Codec states such as error-feedback residuals, indexed
+            `[axis][agreement][model fragment][member]`. Agreements that share a state
+            use the slot of the first one.
+        push_sums: Gossip's push-sum states, indexed `[axis][agreement][member]`. The
+            entries are None without push-sum.
+        scattered: Each member's residuals of ZeRO's compressed reduce-scatter.
+        variables: Each member's non-parameter variables, such as batch statistics.
+        averages: Each member's exponential moving average of its parameters.
     """
 
-    # Checkpoints name arrays by these fields.
-    step: int  # steps taken so far
-    params: tuple[Tree, ...]  # [members]: x_i, nested dicts of arrays
-    optimizer: PerMember  # [members]: the optax state
-    rules: tuple[tuple[PerMember, ...], ...]  # [axes][phases][members]
-    codecs: tuple[tuple[tuple[PerMember, ...], ...], ...]  # [axes][phases][parts][mem.]
-    push_sums: tuple[tuple[PerMember, ...], ...]  # [axes][phases][members]
-    scattered: PerMember = ()  # [members]: residuals of the compressed reduce-scatter
-    variables: tuple[Tree, ...] = ()  # [members]: those that are not parameters
-    averages: tuple[Tree, ...] = ()  # [members]: of the parameters, over the steps
+    # The field names are checkpoint keys, so renaming them breaks saved runs.
+    step: int
+    params: tuple[Tree, ...]
+    optimizer: PerMember
+    rules: tuple[tuple[PerMember, ...], ...]
+    codecs: tuple[tuple[tuple[PerMember, ...], ...], ...]
+    push_sums: tuple[tuple[PerMember, ...], ...]
+    # These three are empty unless the scheme or the model needs them.
+    scattered: PerMember = ()
+    variables: tuple[Tree, ...] = ()
+    averages: tuple[Tree, ...] = ()
 
     @property
     def flat_params(self) -> list[Vector]:
-        """Each member's parameters as one vector."""
+        """Each member's parameters as a newly allocated `[num_params]` vector."""
         return [flatten(x) for x in self.params]
 
     def with_flat_params(self, vectors: Sequence[Vector]) -> "ReferenceState":
-        """Replaces each member's parameters."""
+        """Returns a copy whose parameters are unpacked from one vector per member."""
         pairs = zip(vectors, self.params, strict=True)
         return self._replace(params=tuple(unflatten(x, like) for x, like in pairs))
 
     def rule_states(self, axis: ReplicaAxis) -> PerMember:
-        """Returns the state of an axis's current rule."""
+        """Returns each member's state for the rule that is active on `axis`."""
         return self.rules[axis.index][axis.agreement_at(self.step).rule_index]
 
     def with_rule_states(
-        self, axis: ReplicaAxis, memory: Sequence[Any]
+        self, axis: ReplicaAxis, states: Sequence[Any]
     ) -> "ReferenceState":
-        """Replaces the state of an axis's current rule."""
-        phase = axis.agreement_at(self.step).rule_index
-        phases = _replace_item(self.rules[axis.index], phase, tuple(memory))
-        return self._replace(rules=_replace_item(self.rules, axis.index, phases))
+        """Returns a copy in which `rule_states(axis)` is `states`."""
+        path = axis.index, axis.agreement_at(self.step).rule_index
+        return self._replace(rules=_set_nested(self.rules, path, tuple(states)))
 
     def codec_states(self, axis: ReplicaAxis, fragment: int) -> PerMember:
-        """Returns the state of an axis's current codec for a fragment."""
-        phase = axis.agreement_at(self.step).codec_state_index
-        return self.codecs[axis.index][phase][fragment]
+        """Returns each member's active codec state for one fragment of the model."""
+        slot = axis.agreement_at(self.step).codec_state_index
+        return self.codecs[axis.index][slot][fragment]
 
     def with_codec_states(
-        self, axis: ReplicaAxis, fragment: int, memory: Sequence[Any]
+        self, axis: ReplicaAxis, fragment: int, states: Sequence[Any]
     ) -> "ReferenceState":
-        """Replaces the state of an axis's current codec for a fragment."""
-        phases, phase = (
-            self.codecs[axis.index],
-            axis.agreement_at(self.step).codec_state_index,
-        )
-        fragments = _replace_item(phases[phase], fragment, tuple(memory))
-        phases = _replace_item(phases, phase, fragments)
-        return self._replace(codecs=_replace_item(self.codecs, axis.index, phases))
+        """Returns a copy in which `codec_states(axis, fragment)` is `states`."""
+        path = axis.index, axis.agreement_at(self.step).codec_state_index, fragment
+        return self._replace(codecs=_set_nested(self.codecs, path, tuple(states)))
 
     def push_sum_states(self, axis: ReplicaAxis) -> PerMember:
-        """Returns the push-sum state of an axis."""
+        """Returns each member's active push-sum state on `axis`."""
         return self.push_sums[axis.index][axis.agreement_at(self.step).index]
 
     def with_push_sum_states(
-        self, axis: ReplicaAxis, memory: Sequence[Any]
+        self, axis: ReplicaAxis, states: Sequence[Any]
     ) -> "ReferenceState":
-        """Replaces the push-sum state of an axis."""
-        phase = axis.agreement_at(self.step).index
-        phases = _replace_item(self.push_sums[axis.index], phase, tuple(memory))
-        return self._replace(
-            push_sums=_replace_item(self.push_sums, axis.index, phases)
-        )
+        """Returns a copy in which `push_sum_states(axis)` is `states`."""
+        path = axis.index, axis.agreement_at(self.step).index
+        return self._replace(push_sums=_set_nested(self.push_sums, path, tuple(states)))
 
 
-def _replace_item(items: tuple[T, ...], index: int, item: T) -> tuple[T, ...]:
+def _set_nested(items: tuple[Any, ...], path: Sequence[int], value: Any) -> Any:
+    """Returns a copy of nested tuples with `items[path[0]][path[1]]...` replaced."""
+    index, *rest = path
+    item = _set_nested(items[index], rest, value) if rest else value
     return (*items[:index], item, *items[index + 1 :])

@@ -1,26 +1,23 @@
-"""The replica axes of a scheme, and their clauses at each step.
+"""Resolves a scheme into replica axes and the clauses active at each step.
 
-Each of an axis's three clauses may have its own schedule. Splitting the steps at every
-change of any of them gives the *agreements* of the axis:
+A replica axis is a mesh axis whose positions (members) each hold a model replica. Three
+clauses define how they synchronize, and each clause may change on a schedule. The
+reference engine splits training at every change, into *agreements*:
 
     centralization  |      allreduce                        ...
     consistency     | synchronous |  local(every = 2)       ...
     compression     |    none           |  int8             ...
     agreements      |  0          |  1  |  2                ...
 
-The state of a rule lasts for its phase of consistency. That of a codec lasts for its
-phase of compression, as long as the codec encodes the same kind of values: gradients,
-under any rules, or displacements from the anchors of one rule. A codec with a warm-up
-(see `warmup`) has one state for all of its stages.
+A consistency rule's state lasts for its phase. A codec's state lasts for its phase of
+`compression`, including any warm-up, but is reset when the encoded quantity changes,
+for example from gradients to parameter deltas.
 """
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
-
-import jax
-import numpy as np
+from typing import Any
 
 from diamond.dsl.legality import check_legality, raise_errors
 from diamond.dsl.vocabulary import (
@@ -33,30 +30,31 @@ from diamond.dsl.vocabulary import (
     Quorum,
     Replicas,
     Scheme,
+    Term,
     phases_of,
 )
-from diamond.dsl.vocabulary.traits import exchanges_gradients
-from diamond.runtime.reference import compute, warmup
-from diamond.runtime.reference.shards import UNSHARDED, ReplicaSharding
-
-T = TypeVar("T")
+from diamond.dsl.vocabulary.traits import exchanges_gradients, is_loose
+from diamond.runtime.reference import warmup
+from diamond.runtime.reference.shards import UNSHARDED, ReplicaSharding, list_groups
+from diamond.runtime.reference.vectors import ExchangeContext
 
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """The clauses of an axis from step `start` until the next agreement.
+    """The clauses of an axis over an interval of steps in which none changes.
 
     Attributes:
-        index: Index among the axis's agreements.
-        start: The first step.
-        centralization: Who talks to whom.
-        consistency: The rule.
-        compression: The codec, as written in the scheme.
-        rule_index: Index of the rule among the axis's phases of consistency.
-        rule_start: The first step of that phase.
-        codec_start: The first step of the codec's phase of compression.
-        codec_state_index: Index of the agreement at which the codec's state began.
-        codec_state_start: The first step of that agreement.
+        index: Position among the axis's agreements.
+        start: First step of the interval.
+        centralization: Communication pattern, e.g. `AllReduce()` or `Gossip()`.
+        consistency: Rule for what is exchanged and when, e.g. `Local(every=8)`.
+        compression: Codec as declared, before `codec_at` resolves its warm-up.
+        rule_index: Position of the rule in the `consistency` schedule.
+        rule_start: Step at which the rule became active.
+        codec_start: Step at which the codec became active.
+        codec_state_index: Index of the agreement that holds the codec's state. Less
+            than `index` if the state is carried over from an earlier agreement.
+        codec_state_start: First step of that agreement.
     """
 
     index: int
@@ -64,77 +62,84 @@ class Agreement:
     centralization: Any
     consistency: Any
     compression: Any
-    rule_index: int
-    rule_start: int
-    codec_start: int
-    codec_state_index: int
-    codec_state_start: int
+    rule_index: int = 0
+    rule_start: int = 0
+    codec_start: int = 0
+    codec_state_index: int = 0
+    codec_state_start: int = 0
 
     @property
     def every(self) -> int:
-        """Steps from one exchange to the next."""
+        """Exchange period in steps, 1 for rules without an `every` setting."""
         return int(getattr(self.consistency, "every", 1))
 
     @property
     def num_fragments(self) -> int:
-        """Fragments of the model, which are exchanged one after another."""
+        """Number of model fragments that are exchanged at staggered steps."""
         return self.consistency.fragments if isinstance(self.consistency, Local) else 1
 
     def age(self, step: int) -> int:
-        """Returns the steps since the rule began."""
+        """Returns the number of steps completed under the rule before `step`."""
         return step - self.rule_start
 
     def is_due(self, step: int, fragment: int | None = None) -> bool:
-        """Whether a fragment, by default the last, is exchanged at a step.
+        """Whether `fragment` (by default the last one) is exchanged during `step`.
 
         Example:
-            >>> agreement = Agreement(0, 3, None, Local(every=2), None, 1, 3, 0, 0, 3)
+            >>> agreement = Agreement(0, 3, None, Local(every=2), None, rule_start=3)
             >>> [agreement.is_due(step) for step in range(3, 8)]
             [False, True, False, True, False]
         """
+        # The + 1 counts `step` itself: the first period ends at age `every - 1`.
         return (self.age(step) + 1 - self._offset(fragment)) % self.every == 0
 
     def count_exchanges(self, step: int, fragment: int | None = None) -> int:
-        """Counts the exchanges of a fragment before a step, since the memory began.
+        """Counts a fragment's exchanges in the steps `[codec_state_start, step)`.
 
         Example:
             >>> rule = Local(every=4, fragments=2)
-            >>> agreement = Agreement(0, 0, None, rule, None, 0, 0, 0, 0, 0)
+            >>> agreement = Agreement(0, 0, None, rule, None)
             >>> [agreement.count_exchanges(step, fragment=0) for step in range(8)]
             [0, 0, 1, 1, 1, 1, 2, 2]
         """
+        # Shift the ages so that the fragment's exchanges complete at multiples of the
+        # period, then count the multiples in between.
         shift = self.every - self._offset(fragment)
         age, age_at_start = self.age(step), self.age(self.codec_state_start)
         return (age + shift) // self.every - (age_at_start + shift) // self.every
 
-    def codec_at(self, step: int) -> Any:
-        """Returns the codec that is active at a step."""
+    def codec_at(self, step: int) -> Term:
+        """Returns the codec in effect at `step`, with any warm-up resolved."""
         return warmup.get_active_codec(self.compression, step - self.codec_start)
 
     def _offset(self, fragment: int | None) -> int:
-        """Returns the offset in each period at which a fragment is exchanged."""
+        """Returns how many steps into each period a fragment is exchanged."""
         fragment = self.num_fragments - 1 if fragment is None else fragment
         return (fragment + 1) * self.every // self.num_fragments
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaAxis:
-    """A replica axis with its agreements in the order of time.
+    """Static description of one replica axis.
+
+    Members are numbered row-major over all replica axes. A member's *rank* is its
+    position along this axis alone.
 
     Attributes:
-        index: Index among the replica axes, from the outermost.
-        name: The name of the mesh axis.
-        size: Members along the axis.
-        groups: The members that exchange over the axis, group by group.
-        rules: The phases of consistency.
-        agreements: The first starts at step 0.
-        b1: Adam's b1; None for other optimizers.
-        inside: The number of members along all inner axes.
-        seed: The seed of the run.
-        sharding: How one copy is sharded.
-        examples: The number of examples of each member, if members are sites.
-        stragglers: Members that are late at each step, under `coded`.
-        has_quorum: Whether members may be late, and so have different anchors.
+        index: Position among the replica axes, 0 for the outermost.
+        name: Name of the mesh axis.
+        size: Number of ranks.
+        groups: Member numbers indexed `[group][rank]`. The members of a group differ
+            only along this axis and exchange with each other.
+        rules: Consistency rule of each phase, or just the `Ensemble` settings.
+        agreements: Agreements in chronological order, the first starting at step 0.
+        b1: Adam's first-moment decay. None for other optimizers.
+        stride: Product of the sizes of the replica axes inside this one.
+        seed: The run's `train.seed`.
+        sharding: Layout of one replica over its devices.
+        examples: Training-set size of each rank. Empty unless data is partitioned.
+        stragglers: Number of stragglers tolerated by `coded`, otherwise 0.
+        has_quorum: Whether a sync may proceed without late members.
     """
 
     index: int
@@ -144,7 +149,7 @@ class ReplicaAxis:
     rules: tuple[Any, ...]
     agreements: tuple[Agreement, ...]
     b1: float | None = None
-    inside: int = 1
+    stride: int = 1
     seed: int = 0
     sharding: ReplicaSharding = UNSHARDED
     examples: tuple[int, ...] = ()
@@ -152,48 +157,40 @@ class ReplicaAxis:
     has_quorum: bool = False
 
     def agreement_at(self, step: int) -> Agreement:
-        """Returns the agreement of a step."""
-        return [each for each in self.agreements if each.start <= step][-1]
+        """Returns the agreement that is active at `step`."""
+        return self.agreements[_find_phase(self.agreements, step)]
 
-    def weigh(self, step: int, values: Sequence[T]) -> list[T]:
-        """Scales each member's arrays by N n_i / n, if examples are weights at a step.
+    @property
+    def is_ensemble(self) -> bool:
+        """Whether the ranks hold independent models that never synchronize."""
+        return isinstance(self.rules[0], Ensemble)
 
-        Then the mean of the N results is sum_i (n_i / n) v_i.
-
-        Args:
-            step: The step.
-            values: One tree of arrays per member of a group.
-        """
-        term = self.agreement_at(step).centralization
-        if not isinstance(term, AllReduce) or term.weights == "equal":
-            return list(values)
-
-        def scale(value: T, factor: float) -> T:
-            scaled: T = jax.tree.map(
-                lambda leaf: (
-                    leaf * leaf.dtype.type(factor)
-                    if compute.is_floating(leaf)
-                    else leaf
-                ),  # counts are equal
-                value,
-            )
-            return scaled
-
-        factors = [self.size * num / sum(self.examples) for num in self.examples]
-        return list(map(scale, values, factors))
+    @property
+    def is_loose(self) -> bool:
+        """Whether replicas along the axis can differ between steps, in any phase."""
+        return self.is_ensemble or any(
+            is_loose(a.centralization, a.consistency) for a in self.agreements
+        )
 
     @property
     def num_members(self) -> int:
-        """Total number of members."""
+        """Number of members in the whole mesh, not just along this axis."""
         return sum(map(len, self.groups))
 
+    def make_context(
+        self, group: Sequence[int], paths: tuple[str, ...], count: int
+    ) -> ExchangeContext:
+        """Returns the context of a group's `count`-th exchange of the given leaves."""
+        outer_rank = self.outer_rank_of(group[0])
+        return ExchangeContext(self.name, paths, count, self.b1, self.seed, outer_rank)
+
     def rank_of(self, member: int) -> int:
-        """Returns the index of a member along the axis."""
-        return next(group.index(member) for group in self.groups if member in group)
+        """Returns a member's position along this axis."""
+        return member // self.stride % self.size
 
     def outer_rank_of(self, member: int) -> int:
-        """Returns the rank of a member along the outer axes, row-major."""
-        return member // (self.size * self.inside)
+        """Returns a member's row-major position over the axes outside this one."""
+        return member // (self.size * self.stride)
 
 
 def make_replica_axes(
@@ -201,16 +198,16 @@ def make_replica_axes(
     sharding: ReplicaSharding = UNSHARDED,
     examples: tuple[int, ...] = (),
 ) -> tuple[ReplicaAxis, ...]:
-    """Returns the replica axes of a scheme, from the outermost.
+    """Returns the scheme's replica and ensemble axes, outermost first.
 
     Args:
-        scheme: The scheme.
-        sharding: How one copy is sharded.
-        examples: The number of examples of each member of the outermost axis, if its
-            members are sites.
+        scheme: The user's declaration of the mesh and its clauses.
+        sharding: Layout of one replica over its devices.
+        examples: Training-set size of each rank of the outermost axis, if the data is
+            partitioned over that axis.
 
     Raises:
-        ValueError: If the language refuses the scheme.
+        ValueError: If the scheme combines clauses illegally.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis
@@ -222,26 +219,25 @@ def make_replica_axes(
     """
     raise_errors(check_legality(scheme), prefix="the scheme is invalid: ")
     roles: dict[str, Replicas | Ensemble] = {
-        each.axis: each for each in scheme.replicas
+        block.axis: block for block in scheme.replicas
     }
     for parallel in scheme.parallelism:
         if isinstance(parallel.strategy, Ensemble):
             roles[parallel.axis] = parallel.strategy
+    # The remaining mesh axes shard a single replica, which `sharding` describes.
     mesh_axes = [axis for axis in scheme.mesh if axis.name in roles]
     sizes = tuple(axis.size for axis in mesh_axes)
     axes = []
     for index, axis in enumerate(mesh_axes):
         role = roles[axis.name]
-        if isinstance(role, Ensemble):  # its members exchange nothing
+        if isinstance(role, Ensemble):  # Modeled as a rule that never exchanges.
             rules: tuple[Any, ...] = (role,)
-            agreement = Agreement(
-                0, 0, AllReduce(), role, NoCompression(), 0, 0, 0, 0, 0
-            )
+            agreement = Agreement(0, 0, AllReduce(), role, NoCompression())
             agreements: tuple[Agreement, ...] = (agreement,)
         else:
             rules = tuple(phase.value for phase in phases_of(role.consistency))
             agreements = _make_agreements(role)
-        code = getattr(role, "redundancy", None)
+        redundancy = getattr(role, "redundancy", None)
         axes.append(
             ReplicaAxis(
                 index=index,
@@ -251,47 +247,33 @@ def make_replica_axes(
                 rules=rules,
                 agreements=agreements,
                 b1=warmup.get_adam_betas(scheme.train.optimizer)[0],
-                inside=math.prod(sizes[index + 1 :]),
+                stride=math.prod(sizes[index + 1 :]),
                 seed=scheme.train.seed,
                 sharding=sharding,
-                has_quorum=isinstance(code, Quorum),
+                has_quorum=isinstance(redundancy, Quorum),
                 examples=() if index else examples,
-                stragglers=code.stragglers if isinstance(code, Coded) else 0,
+                stragglers=redundancy.stragglers
+                if isinstance(redundancy, Coded)
+                else 0,
             )
         )
     return tuple(axes)
 
 
-def list_groups(sizes: tuple[int, ...], axis: int) -> tuple[tuple[int, ...], ...]:
-    """Lists the groups of members that only differ along one axis.
-
-    Members are numbered row-major, the outermost axis slowest.
-
-    Example:
-        >>> list_groups((2, 3), axis=0)
-        ((0, 3), (1, 4), (2, 5))
-        >>> list_groups((2, 3), axis=1)
-        ((0, 1, 2), (3, 4, 5))
-    """
-    numbers = np.arange(np.prod(sizes, dtype=int)).reshape(sizes)
-    rows = np.moveaxis(numbers, axis, -1).reshape(-1, sizes[axis])
-    return tuple(tuple(row) for row in rows.tolist())
-
-
 def _make_agreements(block: Replicas) -> tuple[Agreement, ...]:
-    """Splits the steps at every change of a clause."""
+    """Merges the three clause schedules of a `replicas` block into agreements."""
     centralizations = phases_of(block.centralization)
     rules = phases_of(block.consistency)
     codecs = phases_of(block.compression)
     phases = (*centralizations, *rules, *codecs)
     agreements: list[Agreement] = []
     for index, start in enumerate(sorted({phase.start for phase in phases})):
-        rule_index = _phase_at(rules, start)
-        codec = codecs[_phase_at(codecs, start)]
+        rule_index = _find_phase(rules, start)
+        codec = codecs[_find_phase(codecs, start)]
         agreement = Agreement(
             index=index,
             start=start,
-            centralization=centralizations[_phase_at(centralizations, start)].value,
+            centralization=centralizations[_find_phase(centralizations, start)].value,
             consistency=rules[rule_index].value,
             compression=codec.value,
             rule_index=rule_index,
@@ -300,7 +282,10 @@ def _make_agreements(block: Replicas) -> tuple[Agreement, ...]:
             codec_state_index=index,
             codec_state_start=start,
         )
-        if agreements and _encoded_kind(agreements[-1]) == _encoded_kind(agreement):
+        # Carry residuals over for as long as they keep their meaning.
+        if agreements and _codec_state_key(agreements[-1]) == _codec_state_key(
+            agreement
+        ):
             agreement = replace(
                 agreement,
                 codec_state_index=agreements[-1].codec_state_index,
@@ -310,15 +295,18 @@ def _make_agreements(block: Replicas) -> tuple[Agreement, ...]:
     return tuple(agreements)
 
 
-def _encoded_kind(agreement: Agreement) -> tuple[Any, ...]:
-    """Returns the kind of values that a codec encodes, which its state depends on."""
+def _codec_state_key(agreement: Agreement) -> tuple[Any, ...]:
+    """Returns a key that is equal if adjacent agreements can share a codec state."""
     term = agreement.centralization
     is_gradient = exchanges_gradients(term, agreement.consistency)
-    values = "gradients" if is_gradient else ("displacements", agreement.rule_index)
+    # Gradients mean the same under every rule, but displacements are relative to the
+    # reference point of one particular rule.
+    quantity = "gradients" if is_gradient else ("displacements", agreement.rule_index)
     is_allreduce = isinstance(term, AllReduce)
-    result = (term.reduce, term.weights) if is_allreduce else type(term)
-    return values, result, agreement.codec_start
+    reduction = (term.reduce, term.weights) if is_allreduce else type(term)
+    return quantity, reduction, agreement.codec_start
 
 
-def _phase_at(phases: Sequence[Phase[Any]], step: int) -> int:
+def _find_phase(phases: Sequence[Phase[Any] | Agreement], step: int) -> int:
+    """Returns the index of the last phase that starts at or before `step`."""
     return max(i for i, phase in enumerate(phases) if phase.start <= step)

@@ -1,11 +1,17 @@
-"""Parameter trees as flat vectors.
+"""Array layouts and order-preserving means for the NumPy reference engine.
 
-A tree is a nested dict of arrays. A vector contains its leaves in the order of the
-sorted keys, each row-major.
+A parameter-shaped value, such as a gradient, has three interchangeable forms:
 
-Exchanges take a list of leaves per member, in tree order and with their own shapes.
-Sums are computed in the order of the members, in the type of the values, and a mean
-multiplies by 1/N.
+    Tree    a nested dict of arrays, as the model and the optimizer expect
+    Leaves  the same arrays as a list, in sorted key order, as codecs expect
+    Vector  the leaves raveled and concatenated, shape [num_params], for update rules
+
+The engine simulates several model replicas (members), so a `list[Vector]` or
+`list[Leaves]` normally has one entry per member.
+
+The means below add in member order, in the dtype of the inputs, and multiply by 1/N
+because XLA rewrites a division that way. The last bit matters: a quantizer downstream
+can turn it into a difference of a full quantization step.
 """
 
 import itertools
@@ -20,21 +26,24 @@ from numpy.typing import NDArray
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.noise import Stream
 
-Tree = dict[str, Any]  # nested dicts of arrays
+Array = NDArray[Any]
+Tree = dict[str, Any]
+Leaves = list[Array]
 Vector = NDArray[Any]
-LeafIndices = tuple[int, ...]
+LeafIndices = tuple[int, ...]  # Positions in a `Leaves` list.
 
 
 class Layout(NamedTuple):
-    """The leaves of a vector, in order."""
+    """Paths and shapes of the leaves packed in a vector, in packing order."""
 
-    paths: tuple[str, ...]  # keys joined by "/"
+    paths: tuple[str, ...]  # Dict keys joined by "/".
     shapes: tuple[tuple[int, ...], ...]
 
-    def select(self, leaves: LeafIndices) -> "Layout":
-        """Returns the layout of some of the leaves."""
+    def select(self, indices: LeafIndices) -> "Layout":
+        """Returns the layout restricted to the leaves at `indices`."""
         return Layout(
-            tuple(self.paths[k] for k in leaves), tuple(self.shapes[k] for k in leaves)
+            tuple(self.paths[k] for k in indices),
+            tuple(self.shapes[k] for k in indices),
         )
 
 
@@ -45,99 +54,101 @@ def get_layout(tree: Tree) -> Layout:
         >>> get_layout({"b": np.ones(2), "a": {"c": np.ones((1, 3))}})
         Layout(paths=('a/c', 'b'), shapes=((1, 3), (2,)))
     """
-    leaves = list(_walk(tree, ()))
+    leaves = list(walk_leaves(tree))
     return Layout(
-        tuple("/".join(path) for path, _ in leaves),
+        tuple(path for path, _ in leaves),
         tuple(np.shape(leaf) for _, leaf in leaves),
     )
 
 
 def flatten(tree: Tree) -> Vector:
-    """Concatenates the leaves of a tree to one vector.
+    """Packs a tree into a vector of shape `[num_params]`.
 
     Raises:
-        ValueError: If the leaves are not all of one type.
+        ValueError: If the leaves have different dtypes, which concatenation would
+            silently promote.
     """
-    leaves = [np.asarray(leaf) for _, leaf in _walk(tree, ())]
+    leaves = [np.asarray(leaf) for _, leaf in walk_leaves(tree)]
     dtypes = sorted({str(leaf.dtype) for leaf in leaves})
     if len(dtypes) > 1:
         raise ValueError(f"expected parameters of one type, not {dtypes}")
     return join_leaves(leaves)
 
 
-def join_leaves(leaves: Sequence[Vector]) -> Vector:
-    """Concatenates leaves to one vector."""
+def join_leaves(leaves: Sequence[Array]) -> Vector:
+    """Ravels each leaf in row-major order and concatenates the results."""
     return np.concatenate([leaf.ravel() for leaf in leaves])
 
 
-def split_leaves(vector: Vector, layout: Layout) -> list[Vector]:
-    """Splits a vector into leaves with their own shapes; the inverse of `join_leaves`.
+def split_leaves(vector: Vector, layout: Layout) -> Leaves:
+    """Splits a vector into views shaped by `layout`, inverting `join_leaves`.
 
     Example:
         >>> split_leaves(np.arange(3.0), Layout(("a", "b"), ((1, 2), (1,))))
         [array([[0., 1.]]), array([2.])]
     """
-    stops = np.cumsum([0, *map(math.prod, layout.shapes)])
-    pieces = [vector[a:b] for a, b in itertools.pairwise(stops)]
+    offsets = np.cumsum([0, *map(math.prod, layout.shapes)])
+    pieces = [vector[a:b] for a, b in itertools.pairwise(offsets)]
     return [p.reshape(s) for p, s in zip(pieces, layout.shapes, strict=True)]
 
 
-def coordinates(layout: Layout, leaf_indices: LeafIndices) -> Vector:
-    """Returns the indices of some leaves' values in the vector of all leaves.
+def find_coordinates(layout: Layout, leaf_indices: LeafIndices) -> Vector:
+    """Returns the positions that the selected leaves occupy in the packed vector.
 
     Example:
-        >>> coordinates(Layout(("a", "b", "c"), ((2,), (1,), (2,))), (0, 2))
+        >>> find_coordinates(Layout(("a", "b", "c"), ((2,), (1,), (2,))), (0, 2))
         array([0, 1, 3, 4])
     """
-    numbers = np.arange(sum(map(math.prod, layout.shapes)))
-    leaves = split_leaves(numbers, layout)
+    positions = np.arange(sum(map(math.prod, layout.shapes)))
+    leaves = split_leaves(positions, layout)
     return join_leaves([leaves[k] for k in leaf_indices])
 
 
 def unflatten(vector: Vector, like: Tree) -> Tree:
-    """Splits a vector into a tree with the keys and shapes of another one.
+    """Unpacks a vector into a tree with the keys and shapes of `like`.
 
     Example:
         >>> unflatten(np.arange(3.0), {"b": np.ones(2), "a": np.ones(1)})
         {'a': array([0.]), 'b': array([1., 2.])}
     """
-    return _take(iter(split_leaves(vector, get_layout(like))), like)
+    return _fill_tree(iter(split_leaves(vector, get_layout(like))), like)
 
 
-def _take(leaves: Iterator[Vector], like: Tree) -> Tree:
+def _fill_tree(leaves: Iterator[Vector], like: Tree) -> Tree:
     tree: Tree = {}
     for key in sorted(like):
         child = like[key]
-        tree[key] = _take(leaves, child) if isinstance(child, dict) else next(leaves)
+        tree[key] = (
+            _fill_tree(leaves, child) if isinstance(child, dict) else next(leaves)
+        )
     return tree
 
 
-def _walk(
-    tree: Tree, path: tuple[str, ...]
-) -> Iterator[tuple[tuple[str, ...], Vector]]:
+def walk_leaves(tree: Tree, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yields `(path, leaf)` in sorted key order. Anything but a dict is a leaf.
+
+    Example:
+        >>> dict(walk_leaves({"out": {"w": ("mlp", "embed")}}))
+        {'out/w': ('mlp', 'embed')}
+    """
     for key in sorted(tree):
-        child, child_path = tree[key], (*path, str(key))
-        if isinstance(child, dict):
-            yield from _walk(child, child_path)
+        if isinstance(tree[key], dict):
+            yield from walk_leaves(tree[key], f"{prefix}{key}/")
         else:
-            yield child_path, child
-
-
-Array = NDArray[Any]
-Leaves = list[Array]
+            yield f"{prefix}{key}", tree[key]
 
 
 @dataclass(frozen=True, slots=True)
 class ExchangeContext:
-    """The common context of an exchange.
+    """Identifies one exchange within one group of members, mainly for seeding.
 
     Attributes:
-        axis: Name of the axis.
-        paths: The path of each leaf, its keys joined by "/".
-        count: Number of earlier exchanges of this phase.
-        b1: b1 of Adam, for `onebit`; None for other optimizers.
-        seed: The seed of the run.
-        outer_rank: Index of the group along the outer axes.
+        axis: Name of the mesh axis that the group spans.
+        paths: Path of each exchanged leaf, matched against a codec's `exclude`.
+        count: Number of exchanges since the codec's state was initialized.
+        b1: Adam's first-moment decay, used by `onebit`. None for other optimizers.
+        seed: The run's `train.seed`.
+        outer_rank: Row-major index of the group over the axes outside `axis`.
     """
 
     axis: str
@@ -147,9 +158,9 @@ class ExchangeContext:
     seed: int = 0
     outer_rank: int = 0
 
-    def derive_seed(self, use: Stream) -> int:
-        """Returns the seed for a use of random numbers."""
-        return noise.derive_seed(use, self.axis, self.seed, self.outer_rank)
+    def derive_seed(self, stream: Stream) -> int:
+        """Returns this group's seed for a random stream."""
+        return noise.derive_seed(stream, self.axis, self.seed, self.outer_rank)
 
 
 def average(values: Sequence[Array]) -> Array:
@@ -163,21 +174,36 @@ def average(values: Sequence[Array]) -> Array:
 
 
 def average_decoded(values: Sequence[Array]) -> Array:
-    """Returns (sum_i v_i) (1/N), the mean of decoded values.
+    """Returns (sum_i v_i) (1/N), the mean used for decompressed values.
+
+    This differs from `average` only in rounding: 1/N is applied after the sum.
 
     Example:
         >>> average_decoded([np.array([1.0, 2.0]), np.array([3.0, 6.0])])
         array([2., 4.])
     """
-    # Scaling by a power of two is exact, and avoids overflow in the sum.
+    # Dividing by the next power of two >= N is exact and keeps the sum from
+    # overflowing.
     power = 2.0 ** (len(values) - 1).bit_length()
     total = sum_in_order([value * (1 / power) for value in values])
     return np.asarray(total * (power * (1 / len(values))))
 
 
 def sum_in_order(values: Sequence[Array]) -> Array:
-    """Adds arrays in the order of the members."""
+    """Adds arrays left to right, whereas `np.sum` may add them pairwise."""
     total = values[0]
     for value in values[1:]:
         total = total + value
     return np.asarray(total)
+
+
+def average_leaves(values: Sequence[Leaves]) -> Leaves:
+    """Averages `values[member][leaf]` over the members, leaf by leaf."""
+    return [average(per_member) for per_member in zip(*values, strict=True)]
+
+
+def add_residuals(
+    values: Sequence[Array], residuals: Sequence[Array | None]
+) -> list[Array]:
+    """Applies error feedback per member: v_i + e_i, or v_i if e_i is None."""
+    return [v if e is None else v + e for v, e in zip(values, residuals, strict=True)]

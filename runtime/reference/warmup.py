@@ -1,24 +1,19 @@
-"""Codecs with a warm-up, and the frozen second moment of 1-bit Adam.
+"""Warm-up behaviour of the reference codecs `powersgd`, `dgc` and `onebit`.
 
-`powersgd(start = n)`
-    `none` for n steps, then `powersgd`
-`dgc(density, warmup = W)`, in the stages s = 0, 1, 2, 3 of W/4 steps each
-    `dgc` with the density 4^-(s + 1), or the final one where that is larger
-    (Lin et al., "Deep gradient compression", arXiv 1712.01887, 2018)
+These codecs compress less, or not at all, early in training:
 
-The stages share the codec's state. `onebit` counts its own dense steps, since it
-updates a momentum in them.
+    powersgd(start = n)  uncompressed for n steps
+    dgc(warmup = W)      four stages of W/4 steps, where stage s = 0, ..., 3 uses the
+                         density max(4^-(s + 1), final density)
+    onebit(start = n)    uncompressed for n exchanges, then Adam's variance is frozen
 
-The second moment of 1-bit Adam is frozen once momenta are sent as signs. After the
-update of a step from then on, with t Adam's count after it, the second moment nu of
-every leaf is put back to
+`get_active_codec` resolves the first two to a plain codec for each step, and all stages
+share one codec state. `onebit` handles its uncompressed exchanges itself, because it
+tracks momentum during them, but relies on this module to freeze the variance.
 
-    nu (1 - b2^t) (1/(1 - b2^(t-1)))
-
-with nu from before the update, so that the bias-corrected nu/(1 - b2^t) does not
-change. After a reset of the optimizer it stays 0.
-
-Tang et al., "1-bit Adam", arXiv 2102.02888, 2021.
+References:
+    Lin et al., "Deep gradient compression", arXiv 1712.01887, 2018.
+    Tang et al., "1-bit Adam", arXiv 2102.02888, 2021.
 """
 
 from dataclasses import replace
@@ -28,14 +23,14 @@ import jax
 import numpy as np
 import optax
 
-from diamond.dsl.vocabulary import Call, Dgc, NoCompression, OneBit, PowerSgd
+from diamond.dsl.vocabulary import Call, Dgc, NoCompression, OneBit, PowerSgd, Term
 
-STAGES = 4
-OPTAX_BETAS = {"b1": 0.9, "b2": 0.999}
+NUM_DGC_STAGES = 4
+DEFAULT_ADAM_BETAS = {"b1": 0.9, "b2": 0.999}  # The defaults of `optax.adam`.
 
 
-def get_active_codec(term: Any, steps: int) -> Any:
-    """Returns the codec that is active after some steps of its phase.
+def get_active_codec(term: Term, steps: int) -> Term:
+    """Returns the warm-up-free codec that `term` amounts to after `steps` steps.
 
     Example:
         >>> [
@@ -50,19 +45,21 @@ def get_active_codec(term: Any, steps: int) -> Any:
         return NoCompression() if steps < term.start else replace(term, start=0)
     if not isinstance(term, Dgc):
         return term
-    ends = [term.warmup * (s + 1) // STAGES for s in range(STAGES)]
-    stage = sum(end <= steps for end in ends)
-    density = 0.25 ** (stage + 1) if stage < STAGES else 0.0
+    stage_ends = [
+        term.warmup * (s + 1) // NUM_DGC_STAGES for s in range(NUM_DGC_STAGES)
+    ]
+    stage = sum(end <= steps for end in stage_ends)
+    density = 0.25 ** (stage + 1) if stage < NUM_DGC_STAGES else 0.0
     return replace(term, density=max(density, term.density), warmup=0)
 
 
-def is_variance_frozen(term: Any, count: int) -> bool:
-    """Whether 1-bit Adam has frozen the second moment after some exchanges."""
+def is_variance_frozen(term: Term, count: int) -> bool:
+    """Whether `term` is 1-bit Adam and has finished warming up after `count` syncs."""
     return isinstance(term, OneBit) and count >= term.start
 
 
 def get_adam_betas(optimizer: Call) -> tuple[float | None, float | None]:
-    """Returns b1 and b2 of an `adam` or `adamw`; None for another optimizer.
+    """Returns `(b1, b2)` for `adam` or `adamw`, and `(None, None)` otherwise.
 
     Example:
         >>> get_adam_betas(Call("adam", (("b1", 0.5),))), get_adam_betas(Call("sgd"))
@@ -70,12 +67,23 @@ def get_adam_betas(optimizer: Call) -> tuple[float | None, float | None]:
     """
     if optimizer.name not in ("adam", "adamw"):
         return None, None
-    betas: dict[str, Any] = {**OPTAX_BETAS, **dict(optimizer.arguments)}
+    betas: dict[str, Any] = {**DEFAULT_ADAM_BETAS, **dict(optimizer.arguments)}
     return float(betas["b1"]), float(betas["b2"])
 
 
 def restore_second_moment(b2: float | None, before: Any, after: Any) -> Any:
-    """Returns the optimizer's state after an update, with the second moment restored.
+    """Undoes an optimizer update's effect on Adam's bias-corrected second moment.
+
+    Optax divides nu by 1 - b2^t, where t is its count after the update. To keep that
+    quotient constant, nu is set to its old value times (1 - b2^t) / (1 - b2^(t-1)).
+
+    Args:
+        b2: Adam's second-moment decay. Must not be None.
+        before: Optax state before the update.
+        after: Optax state after the update.
+
+    Returns:
+        `after` with nu replaced in every `ScaleByAdamState`.
 
     Example:
         >>> adam = optax.scale_by_adam()
@@ -87,16 +95,18 @@ def restore_second_moment(b2: float | None, before: Any, after: Any) -> Any:
     """
     assert b2 is not None
 
-    def attach(old: Any, new: Any) -> Any:
+    def restore(old: Any, new: Any) -> Any:
         if not _is_adam(new):
             return new
         t = int(new.count)
+        # Just after an optimizer reset, t is 1 and the denominator vanishes. The old nu
+        # is 0 then, and stays 0.
         factor = (1 - b2**t) / (1 - b2 ** (t - 1)) if t > 1 else 1.0
         nu = jax.tree.map(lambda leaf: np.asarray(leaf) * factor, old.nu)
         return new._replace(nu=nu)
 
-    return jax.tree.map(attach, before, after, is_leaf=_is_adam)
+    return jax.tree.map(restore, before, after, is_leaf=_is_adam)
 
 
-def _is_adam(part: Any) -> bool:
-    return isinstance(part, optax.ScaleByAdamState)
+def _is_adam(node: Any) -> bool:
+    return isinstance(node, optax.ScaleByAdamState)

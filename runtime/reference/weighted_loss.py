@@ -1,13 +1,14 @@
-"""Losses that are divided by the total weight of the batch.
+"""Normalizes weighted losses across model replicas in the reference engine.
 
-With S_i and W_i of member i's shard, and M the members whose copies stay equal to its
-own,
+A masked or class-weighted loss returns a sum S_i and a total weight W_i for the batch
+shard of member (replica) i. Averaging S_i / W_i would make the result depend on how the
+batch is sharded. Instead, with M the members that stay identical to member i,
 
     W   = sum_(j in M) W_j
     L_i = |M| S_i / W
 
-so that the mean of L_i over M is the quotient over all their examples, and the mean of
-the gradients is its gradient.
+The mean of L_i over M is then the weighted mean over all their examples, and the same
+holds for the gradients.
 """
 
 import functools
@@ -18,38 +19,39 @@ import jax
 import numpy as np
 
 from diamond.compiler.step.task import Task
-from diamond.dsl.vocabulary import Ensemble
-from diamond.dsl.vocabulary.traits import is_loose
 from diamond.runtime.reference import compute
+from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Tree
 
 
-def factors(
-    task: Task, axes: Sequence[ReplicaAxis], params: Tree, shares: Sequence[Any]
+def compute_loss_scales(
+    task: Task, axes: Sequence[ReplicaAxis], params: Tree, shards: Sequence[Batch]
 ) -> list[float]:
-    """Returns |M| / W for each member's shard; 1 for a loss without weights."""
+    """Returns the factor |M| / W that turns each member's S_i into L_i.
+
+    Args:
+        task: The model and loss as pure functions.
+        axes: Replica axes, outermost first.
+        params: Any member's parameters, since weights depend only on the batch.
+        shards: Each member's examples, in row-major order over `axes`.
+
+    Returns:
+        One factor per member. It is 1 for an unweighted loss, and 0 if W is 0.
+    """
     if task.weighted_loss is None:
-        return [1.0] * len(shares)
-    weight_of = compute.cached_jit(_weight_of(task.weighted_loss))
-    weights = np.array([float(weight_of(params, share)) for share in shares])
+        return [1.0] * len(shards)
+    compute_weight = compute.cached_jit(select_output(task.weighted_loss, "weight"))
+    weights = np.array([float(compute_weight(params, shard)) for shard in shards])
     grid = weights.reshape([axis.size for axis in axes])
-    tight_axes = tuple(
-        axis.index
-        for axis in axes
-        if not isinstance(axis.rules[0], Ensemble)  # its members never agree
-        and not any(is_loose(c.centralization, c.consistency) for c in axis.agreements)
-    )
+    # Replicas along a loose axis train independently, so they do not pool weights.
+    tight_axes = tuple(axis.index for axis in axes if not axis.is_loose)
     means = np.broadcast_to(grid.mean(axis=tight_axes, keepdims=True), grid.shape)
     return [1 / mean if mean else 0.0 for mean in means.reshape(-1).tolist()]
 
 
+# Cached because `jit` recompiles for every new function object.
 @functools.lru_cache(maxsize=32)
-def sum_of(loss: Callable[..., Any]) -> Callable[[Tree, Any], jax.Array]:
-    """Returns the function for S alone, cached by the loss."""
-    return lambda params, batch: loss(params, batch).sum
-
-
-@functools.lru_cache(maxsize=32)
-def _weight_of(loss: Callable[..., Any]) -> Callable[[Tree, Any], jax.Array]:
-    return lambda params, batch: loss(params, batch).weight
+def select_output(loss: Callable[..., Any], field: str) -> Callable[..., jax.Array]:
+    """Wraps a weighted loss to return only its `field`, "sum" or "weight"."""
+    return lambda params, batch: getattr(loss(params, batch), field)

@@ -1,213 +1,180 @@
-"""`zero(compression)`: sends compressed gradients to the devices that own their shards.
+"""NumPy reference for `zero(compression)`: ZeRO with a quantized reduce-scatter.
 
-Of N devices that hold the shards of a copy, device i takes the i-th part of the copy's
-examples. With g_i the gradient of its mean loss, whole,
+N devices share one model replica. Device i computes the full gradient g_i of its part
+of the examples, and sends shard j of it through a block codec C to device j:
 
     p_i  = g_i + e_i
     e_i <- p_i - C(p_i)
     g[j] = (sum_i C(p_i)[j]) (1/N), for every shard j
 
-See `shards` for the shards. Other strategies shard first, and each of their shards is
-compressed separately. The leaves of a layer are compressed together, as vectors of N
-pieces: piece j is shard j of each leaf, padded with zeros to whole blocks. A leaf is
-summed uncompressed, sum_i g_i (1/N), if it has no shards, if its shards are smaller
-than a block, or if it is dense. A random codec uses the random numbers of member k N +
-i for vector k.
+Without error feedback, e_i stays 0, as in the paper. Other parallelism strategies shard
+the model first, and each resulting *ZeRO group* of N devices runs this independently.
 
-Without feedback e stays 0.
+The arrays (leaves) of one layer are compressed together as a *bucket* of N pieces.
+Piece j holds shard j of each leaf, zero-padded to complete blocks. A leaf is averaged
+uncompressed if ZeRO does not shard it, its shards are smaller than a block, or the
+codec skips it.
 
-Wang et al., "ZeRO++: extremely efficient collective communication for giant model
-training", arXiv 2306.10209, 2023, without feedback.
+References:
+    Wang et al., "ZeRO++: extremely efficient collective communication for giant model
+    training", arXiv 2306.10209, 2023.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
-from diamond.dsl.vocabulary import NoCompression, Scheme, Zero
+from diamond.dsl.vocabulary import Expert, NoCompression, Scheme, Term, Zero
 from diamond.runtime.reference import compute, shards, vectors
 from diamond.runtime.reference.compression import uncompressed
-from diamond.runtime.reference.compression.blockwise import Residual, init_push, push
-from diamond.runtime.reference.compression.tables import BLOCK_CODECS
+from diamond.runtime.reference.compression.blockwise import Residual
+from diamond.runtime.reference.compression.tables import BLOCK_CODECS, init_push
 from diamond.runtime.reference.consistency.fragments import get_layer_key
 from diamond.runtime.reference.shards import ReplicaSharding, Slices
 from diamond.runtime.reference.vectors import (
     ExchangeContext,
     Layout,
-    LeafIndices,
-    Leaves,
     Tree,
     Vector,
-    average,
     average_decoded,
+    average_leaves,
 )
 
-Owned = tuple[tuple[Slices, ...], ...]  # [owners][leaves]
-# The residuals: [shards by other strategies][vectors][devices]
+# One replica's residuals e_i, indexed [ZeRO group][bucket][device].
 Residuals = tuple[tuple[tuple[Residual, ...], ...], ...]
+# The (leaf index, slices) of every shard in a message, ordered by receiving device.
+Bucket = list[tuple[int, Slices]]
 
 
 @dataclass(frozen=True)
 class CompressedReduceScatter:
-    """A reduce-scatter of compressed gradients.
+    """Simulates the quantized gradient reduction within one replica.
 
     Attributes:
-        axis: Name of the mesh axis.
-        size: Devices along it, N.
-        codec: The codec.
-        sharding: How one copy is sharded.
-        seed: The seed of the run.
+        axis: Name of the ZeRO mesh axis.
+        size: Number of devices along that axis, N >= 2.
+        codec: Settings of a block codec, e.g. `Int4()`.
+        sharding: Layout of the replica over its devices.
+        seed: The run's `train.seed`.
+        batch_axes: Sizes by name, in mesh order, of the axes that split the replica's
+            examples. These are `axis` and any expert-parallel axis.
     """
 
     axis: str
     size: int
-    codec: Any
+    codec: Term
     sharding: ReplicaSharding
     seed: int
+    batch_axes: dict[str, int]
+
+    def init(self, params: Tree) -> Residuals:
+        """Returns zero residuals for a replica with parameters shaped like `params`."""
+        layout = vectors.get_layout(params)
+        leaves = vectors.split_leaves(vectors.flatten(params), layout)
+
+        def init_bucket(bucket: Bucket) -> tuple[Residual, ...]:
+            pieces = [leaves[k][index] for k, index in bucket]
+            context = self._make_context(layout, bucket, step=0, member=0)
+            return tuple(init_push(self.codec, pieces, self.size, context))
+
+        groups = self._list_buckets(layout)
+        return tuple(tuple(map(init_bucket, buckets)) for buckets in groups)
+
+    def mean(
+        self,
+        part_grads: Sequence[Vector],
+        residuals: Residuals,
+        layout: Layout,
+        *,
+        step: int,
+        member: int,
+    ) -> tuple[Vector, Residuals]:
+        """Reduces the devices' gradients to the gradient of the replica.
+
+        Args:
+            part_grads: A `[num_params]` gradient for each equal part of the replica's
+                examples, in row-major order over `batch_axes` and microbatches.
+            residuals: Result of `init` or of the previous step.
+            layout: Paths and shapes of the parameters.
+            step: Current step, which seeds stochastic rounding.
+            member: Index of the replica, which also seeds stochastic rounding.
+
+        Returns:
+            The unsharded `[num_params]` gradient, and the new residuals.
+        """
+        # Average over everything but the ZeRO axis first, so that each device quantizes
+        # once per step.
+        num_params = part_grads[0].size
+        grid = np.stack(part_grads).reshape(*self.batch_axes.values(), -1, num_params)
+        grid = np.moveaxis(grid, list(self.batch_axes).index(self.axis), 0)
+        grads = [  # [device][leaf]
+            vectors.split_leaves(compute.mean(list(rows)), layout)
+            for rows in grid.reshape(self.size, -1, num_params)
+        ]
+
+        # Start from the uncompressed mean, and overwrite the compressed shards.
+        means = average_leaves(grads)
+        new_residuals = []
+        for group, buckets in enumerate(self._list_buckets(layout)):
+            group_residuals = []
+            for b, bucket in enumerate(buckets):
+                decoded, errors = BLOCK_CODECS[type(self.codec)].push(
+                    self.codec,
+                    [[leaves[k][index] for k, index in bucket] for leaves in grads],
+                    list(residuals[group][b]),
+                    self._make_context(layout, bucket, step, member),
+                    # Device i rounds bucket b with noise stream b N + i.
+                    rank_offset=b * self.size,
+                )
+                for (k, index), *pieces in zip(bucket, *decoded, strict=True):
+                    means[k][index] = average_decoded(pieces)
+                group_residuals.append(tuple(errors))
+            new_residuals.append(tuple(group_residuals))
+        return vectors.join_leaves(means), tuple(new_residuals)
+
+    def _list_buckets(self, layout: Layout) -> Iterator[list[Bucket]]:
+        """Yields each ZeRO group's buckets, one per layer with compressed leaves."""
+        block = BLOCK_CODECS[type(self.codec)].block_size(self.codec)
+        placeholders = [np.zeros(shape) for shape in layout.shapes]
+        for devices in self.sharding.slices_by_zero_group(layout):
+            # All devices have shards of the same shapes, so inspect the first one.
+            shard = shards.take_slices(placeholders, devices[0])
+            is_compressed = uncompressed.are_compressed(self.codec, shard, layout.paths)
+            layers: dict[tuple[str, ...], list[int]] = {}
+            for k, path in enumerate(layout.paths):
+                is_sharded = devices[0][k] != devices[1][k]
+                if is_sharded and is_compressed[k] and shard[k].size >= block:
+                    layers.setdefault(get_layer_key(path), []).append(k)
+            yield [
+                [(k, slices[k]) for slices in devices for k in layer]
+                for layer in layers.values()
+            ]
+
+    def _make_context(
+        self, layout: Layout, bucket: Bucket, step: int, member: int
+    ) -> ExchangeContext:
+        paths = tuple(layout.paths[k] for k, _ in bucket)
+        return ExchangeContext(
+            self.axis, paths, step, seed=self.seed, outer_rank=member
+        )
 
 
 def make_compressed_reduce_scatter(
     scheme: Scheme, sharding: ReplicaSharding
 ) -> CompressedReduceScatter | None:
-    """Returns the compressed reduce-scatter of a scheme, if it has one.
+    """Returns the scheme's reduce-scatter, or None if ZeRO compresses nothing.
 
     Raises:
-        ValueError: If the codec is not supported here.
+        ValueError: If ZeRO's codec is not a block codec.
     """
-    sizes = {axis.name: axis.size for axis in scheme.mesh}
-    for clause in scheme.parallelism:
-        term, size = clause.strategy, sizes[clause.axis]
-        if not isinstance(term, Zero) or size == 1:
-            continue
-        if isinstance(term.compression, NoCompression):
-            continue
-        if type(term.compression) not in BLOCK_CODECS:
-            raise ValueError(f"the reference engine does not support {term} here")
-        return CompressedReduceScatter(
-            clause.axis, size, term.compression, sharding, scheme.train.seed
-        )
-    return None
-
-
-def init(scatter: CompressedReduceScatter, params: Tree) -> Residuals:
-    """Returns the initial residuals of the devices of one copy."""
-    layout = vectors.get_layout(params)
-    whole = vectors.split_leaves(vectors.flatten(params), layout)
-    return tuple(
-        tuple(
-            tuple(
-                init_push(
-                    BLOCK_CODECS[type(scatter.codec)],
-                    scatter.codec,
-                    _take_pieces(whole, owned, leaves),
-                    scatter.size,
-                    _make_context(scatter, layout, leaves, 0, 0),
-                )
-            )
-            for leaves in _group_leaves(scatter, layout, owned)
-        )
-        for owned in scatter.sharding.slices_by_owner(layout)
-    )
-
-
-def mean(
-    scatter: CompressedReduceScatter,
-    grads: Sequence[Vector],
-    residuals: Residuals,
-    like: Tree,
-    *,
-    count: int,
-    member: int,
-) -> tuple[Vector, Residuals]:
-    """Returns the gradient of one copy, and the new residuals.
-
-    Args:
-        scatter: The reduce-scatter.
-        grads: One whole gradient per device.
-        residuals: The old residuals.
-        like: The copy's parameters.
-        count: Number of earlier steps.
-        member: Index of the copy.
-    """
-    layout = vectors.get_layout(like)
-    whole = [vectors.split_leaves(grad, layout) for grad in grads]
-    # The uncompressed mean; the shards of compressed leaves replace it below.
-    result = [average(column) for column in zip(*whole, strict=True)]
-    new_residuals = []
-    owners = scatter.sharding.slices_by_owner(layout)
-    for owned, old_residuals in zip(owners, residuals, strict=True):
-        group_residuals = []
-        groups = _group_leaves(scatter, layout, owned)
-        for number, (leaves, residual) in enumerate(
-            zip(groups, old_residuals, strict=True)
-        ):
-            decoded, new_residual = push(
-                BLOCK_CODECS[type(scatter.codec)],
-                scatter.codec,
-                [_take_pieces(each, owned, leaves) for each in whole],
-                list(residual),
-                _make_context(scatter, layout, leaves, count, member),
-                first=number * scatter.size,
-            )
-            pieces = (average_decoded(column) for column in zip(*decoded, strict=True))
-            for slices in owned:
-                for leaf in leaves:
-                    result[leaf][slices[leaf]] = next(pieces)
-            group_residuals.append(tuple(new_residual))
-        new_residuals.append(tuple(group_residuals))
-    return vectors.join_leaves(result), tuple(new_residuals)
-
-
-def of_devices(
-    scatter: CompressedReduceScatter, scheme: Scheme, grads: Sequence[Vector]
-) -> list[Vector]:
-    """Returns the gradient of each device's examples, given those of equal parts.
-
-    Args:
-        scatter: The reduce-scatter.
-        scheme: The scheme, whose mesh determines the order of the parts.
-        grads: The gradients of the parts.
-    """
-    split = {p.axis for p in scheme.parallelism if shards.splits_examples(p.strategy)}
-    axes = [axis for axis in scheme.mesh if axis.name in split]
-    names = [axis.name for axis in axes]
-    size = grads[0].size
-    grid = np.stack(grads).reshape(*[axis.size for axis in axes], -1, size)
-    rows = np.moveaxis(grid, names.index(scatter.axis), 0)
-    return [compute.mean(list(row)) for row in rows.reshape(scatter.size, -1, size)]
-
-
-def _group_leaves(
-    scatter: CompressedReduceScatter, layout: Layout, owned: Owned
-) -> list[LeafIndices]:
-    """Returns the compressed leaves, grouped by layer."""
-    shapes = [np.zeros(shape) for shape in layout.shapes]
-    shard = shards.take_slices(shapes, owned[0])
-    is_coded = uncompressed.are_compressed(scatter.codec, shard, layout.paths)
-    block = BLOCK_CODECS[type(scatter.codec)].block_size(scatter.codec)
-    groups: dict[tuple[str, ...], list[int]] = {}
-    for leaf, path in enumerate(layout.paths):
-        is_cut = owned[0][leaf] != owned[1][leaf]
-        if is_cut and is_coded[leaf] and shard[leaf].size >= block:
-            groups.setdefault(get_layer_key(path), []).append(leaf)
-    return [tuple(leaves) for leaves in groups.values()]
-
-
-def _take_pieces(whole: Leaves, owned: Owned, leaves: LeafIndices) -> Leaves:
-    """Returns the pieces of some leaves, ordered by owner."""
-    return [whole[leaf][slices[leaf]] for slices in owned for leaf in leaves]
-
-
-def _make_context(
-    scatter: CompressedReduceScatter,
-    layout: Layout,
-    leaves: LeafIndices,
-    count: int,
-    member: int,
-) -> ExchangeContext:
-    paths = tuple(layout.paths[leaf] for leaf in leaves) * scatter.size
-    return ExchangeContext(
-        scatter.axis, paths, count, seed=scatter.seed, outer_rank=member
+    term, axis, size = shards.find_strategy(scheme, Zero)
+    if size == 1 or isinstance(term.compression, NoCompression):
+        return None
+    if type(term.compression) not in BLOCK_CODECS:
+        raise ValueError(f"the reference engine does not support {term} here")
+    names = axis, shards.find_strategy(scheme, Expert).name
+    batch_axes = {a.name: a.size for a in scheme.mesh if a.name in names}
+    return CompressedReduceScatter(
+        axis, size, term.compression, sharding, scheme.train.seed, batch_axes
     )

@@ -1,18 +1,17 @@
-"""`allreduce(reduce = adasum)`: averages equal values, and adds orthogonal ones.
+"""NumPy reference for `allreduce(reduce = adasum)`: adaptive summation.
 
-Two values a and b of a leaf become
+Adasum replaces the mean over model replicas (members). It averages parallel gradients
+and adds orthogonal ones. Two values a and b of the same parameter array combine to
 
     A(a, b) = a (1 - (a . b) (1/(2 |a|^2))) + b (1 - (a . b) (1/(2 |b|^2)))
 
-with the coefficient 1 where its |.|^2 is 0. N = 2^k members are combined in k levels:
-at level l, the members whose indices differ only in bit l combine their values; a is
-the value of the one whose bit is 0. In the end all have the same value.
+so A(a, a) = a, and A(a, b) = a + b if a . b = 0. N = 2^k members are reduced in a
+binary tree, whose level l pairs the ranks that differ only in bit l. Dot products are
+computed in the dtype of the values.
 
-Limits: A(a, a) = a; A(a, b) = a + b if a . b = 0.
-
-Maleki, Musuvathi, Mytkowicz, Saarikivi, Xu, Eksarevskiy, Ekanayake and Barsoum,
-"Scaling distributed training with adaptive summation", arXiv 2006.02924, 2020. Dot
-products are taken in the type of the values.
+References:
+    Maleki, Musuvathi, Mytkowicz, Saarikivi, Xu, Eksarevskiy, Ekanayake and Barsoum,
+    "Scaling distributed training with adaptive summation", arXiv 2006.02924, 2020.
 """
 
 from typing import Any
@@ -23,22 +22,21 @@ from diamond.runtime.reference.vectors import Array, Leaves
 
 
 def combine(values: list[Leaves]) -> Leaves:
-    """Returns the value that all members get."""
-    level = 1
-    while level < len(values):
-        values = [
-            _of_pair(values[i & ~level], values[i | level]) for i in range(len(values))
-        ]
-        level *= 2
+    """Reduces the members' arrays to the result that every member receives.
+
+    Args:
+        values: Arrays indexed `[member][leaf]`. The number of members must be a power
+            of two. Each leaf is reduced separately.
+    """
+    # A is not associative, so the pairing order is part of the definition.
+    while len(values) > 1:
+        pairs = zip(values[::2], values[1::2], strict=True)
+        values = [list(map(adaptive_sum, even, odd)) for even, odd in pairs]
     return values[0]
 
 
-def _of_pair(first: Leaves, second: Leaves) -> Leaves:
-    return [adaptive_sum(a, b) for a, b in zip(first, second, strict=True)]
-
-
 def adaptive_sum(a: Array, b: Array) -> Array:
-    """Returns A(a, b).
+    """Returns A(a, b) for two arrays of the same shape.
 
     Example:
         >>> x, y = np.array([1.0, 0.0]), np.array([0.0, 1.0])
@@ -46,9 +44,10 @@ def adaptive_sum(a: Array, b: Array) -> Array:
         (array([1., 1.]), array([1., 0.]))
     """
     dot = (a * b).sum()
-    return np.asarray(a * _coefficient(dot, a) + b * _coefficient(dot, b))
+    return np.asarray(a * _compute_weight(dot, a) + b * _compute_weight(dot, b))
 
 
-def _coefficient(dot: Any, of: Array) -> Any:
-    square = (of * of).sum()
-    return 1 - dot * (1 / (2 * square)) if square > 0 else 1
+def _compute_weight(dot: Any, operand: Array) -> Any:
+    squared_norm = (operand * operand).sum()
+    # A zero operand gets the coefficient 1 instead of 0/0.
+    return 1 - dot * (1 / (2 * squared_norm)) if squared_norm > 0 else 1

@@ -1,185 +1,155 @@
-"""`gossip(topology, push_sum)`: each member mixes its parameters with its peers'.
+"""NumPy reference for `gossip(topology, push_sum)`: decentralized parameter averaging.
 
-After the optimizer's update, at every step with `synchronous`, every H steps with
-`local(every = H)`, with the weights w of `topologies`:
+After the optimizer update, each member (model replica) mixes its parameters x_i with a
+few peers, using weights w from `topologies`. This happens at every step under
+`synchronous`, and every H steps under `local(every = H)`:
 
-codec `none`
-    x_i <- w_ii x_i + sum_{j != i} w_ij x_j
-a codec C
-    x_i <- x_i + sum_{j != i} w_ij C(x_j) - (1 - w_ii) C(x_i)
-`complete`
-    x_i <- mean_j x_j        or    x_i + mean_j C(x_j) - C(x_i)
+    uncompressed:    x_i <- w_ii x_i + sum_{j != i} w_ij x_j
+    with a codec C:  x_i <- x_i + sum_{j != i} w_ij C(x_j) - (1 - w_ii) C(x_i)
 
-Since the weights of each x_j sum to 1, the mean over members is conserved, also with a
-codec, except for rounding.
+The columns of w sum to 1, so both forms conserve the mean up to rounding. The second
+follows Koloskova et al., with decoded values in place of their estimates of the peers.
+For `complete`, they are computed as mean_j x_j and x_i + mean_j C(x_j) - C(x_i).
 
-`push_sum`, for weights whose rows do not sum to 1: y_i = x_i and omega_i = 1 at the
-beginning,
-    y_i     <- y_i + (x_i - y_i (1/omega_i))    the change of x since then
+Push-sum removes the bias of a w whose rows do not sum to 1. It mixes a numerator y_i
+(initially x_i) and a scalar weight omega_i (initially 1):
+
+    y_i     <- y_i + (x_i - y_i (1/omega_i))
     y       <- y mixed as above, with the codec
     omega_i <- w_ii omega_i + sum_{j != i} w_ij omega_j
     x_i     <- y_i (1/omega_i)
-and y_i <- x_i omega_i after an outer axis has moved the members.
 
-Lian et al., "Can decentralized algorithms outperform centralized algorithms?", arXiv
-1705.09056, 2017. Assran, Loizou, Ballas and Rabbat, "Stochastic gradient push for
-distributed deep learning", arXiv 1811.10792, 2019. The form with a codec: Koloskova,
-Stich and Jaggi, "Decentralized stochastic optimization and gossip algorithms with
-compressed communication", arXiv 1902.00340, 2019, with the decoded values in place of
-the paper's estimates of the peers.
+References:
+    Lian et al., "Can decentralized algorithms outperform centralized algorithms?",
+    arXiv 1705.09056, 2017.
+    Assran, Loizou, Ballas and Rabbat, "Stochastic gradient push for distributed deep
+    learning", arXiv 1811.10792, 2019.
+    Koloskova, Stich and Jaggi, "Decentralized stochastic optimization and gossip
+    algorithms with compressed communication", arXiv 1902.00340, 2019.
 """
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from diamond.dsl.vocabulary import Gossip, NoCompression
+from diamond.dsl.vocabulary import Gossip, NoCompression, Term
 from diamond.runtime.reference import compression, exchange
 from diamond.runtime.reference.centralization.topologies import (
     MixingRow,
     make_mixing_rows,
 )
 from diamond.runtime.reference.state import ReferenceState
-from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
+from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import (
     Array,
     ExchangeContext,
     Leaves,
     Vector,
     average,
+    sum_in_order,
 )
 
 
 class PushSum(NamedTuple):
-    """The push-sum state of one member."""
+    """One member's push-sum state."""
 
-    numerator: Vector  # [parameters]: y_i
-    weight: Array  # []: omega_i
+    numerator: Vector  # y_i, shape [num_params].
+    weight: Array  # omega_i, a scalar.
+
+    def debias(self) -> Vector:
+        """Returns the parameters y_i / omega_i that this state represents."""
+        return self.numerator * (1 / self.weight)
 
 
-def init(term: Any, x: Vector) -> PushSum | None:
-    """Returns the initial push-sum state at x; None without push-sum."""
+def init(term: Term, x: Vector) -> PushSum | None:
+    """Returns the push-sum state at parameters `x`, or None if `term` needs none."""
     if not isinstance(term, Gossip) or not term.push_sum:
         return None
     return PushSum(x, np.ones((), x.dtype))
 
 
 def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Mixes the members' parameters, if an exchange is due."""
-    agreement, points = axis.agreement_at(state.step), state.flat_params
+    """Runs one gossip round in every group along `axis`, if one is due at this step."""
+    agreement = axis.agreement_at(state.step)
     if axis.size == 1 or not agreement.is_due(state.step):
         return state
-    if not agreement.centralization.push_sum:
-        mixed, state = _mix(axis, state, points)
-        return state.with_flat_params(mixed)
-    before = state.push_sum_states(axis)
-    y = [
-        p.numerator + (x - p.numerator * (1 / p.weight))
-        for p, x in zip(before, points, strict=True)
-    ]
-    y, state = _mix(axis, state, y)
-    weights = _mix_weights(axis, agreement, state.step, before)
-    pushed = [PushSum(v, np.asarray(w)) for v, w in zip(y, weights, strict=True)]
-    state = state.with_push_sum_states(axis, pushed)
-    return state.with_flat_params([p.numerator * (1 / p.weight) for p in pushed])
+    term, codec = agreement.centralization, agreement.codec_at(state.step)
+
+    def mix_group(
+        values: list[Leaves], codec_states: list[Any], context: ExchangeContext
+    ) -> tuple[list[Leaves], list[Any]]:
+        decoded, codec_states = compression.push(codec, values, codec_states, context)
+        return mix_members(term, codec, values, decoded, context.count), codec_states
+
+    if not term.push_sum:
+        params, state = exchange.map_groups(axis, state, state.flat_params, mix_group)
+        return state.with_flat_params(params)
+
+    # The optimizer updates x rather than y, so first add its progress since the last
+    # round to the numerators.
+    push_sums = list(state.push_sum_states(axis))
+    pairs = zip(push_sums, state.flat_params, strict=True)
+    numerators = [old.numerator + (x - old.debias()) for old, x in pairs]
+    numerators, state = exchange.map_groups(axis, state, numerators, mix_group)
+    # The weights are mixed with the same matrix, but never compressed.
+    count = agreement.count_exchanges(state.step)
+    rows = make_mixing_rows(term.topology, axis.size, count)
+    for group in axis.groups:
+        weights = [push_sums[member].weight for member in group]
+        for member, row, weight in zip(group, rows, weights, strict=True):
+            mixed_weight = _add_peers(row.self_weight * weight, row, weights)
+            push_sums[member] = PushSum(numerators[member], mixed_weight)
+    state = state.with_push_sum_states(axis, push_sums)
+    return state.with_flat_params([push_sum.debias() for push_sum in push_sums])
 
 
 def on_outer_move(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Resets the numerators of push-sum to the members' parameters."""
+    """Restores y_i = x_i omega_i after an outer axis has changed the parameters."""
     if not axis.agreement_at(state.step).centralization.push_sum:
         return state
     pairs = zip(state.push_sum_states(axis), state.flat_params, strict=True)
-    pushed = [
-        pushed_memory._replace(numerator=x * pushed_memory.weight)
-        for pushed_memory, x in pairs
-    ]
-    return state.with_push_sum_states(axis, pushed)
-
-
-def _mix(
-    axis: ReplicaAxis, state: ReferenceState, values: list[Vector]
-) -> tuple[list[Vector], ReferenceState]:
-    def mix(
-        clause: Agreement,
-        leaves: list[Leaves],
-        memory: list[Any],
-        context: ExchangeContext,
-    ) -> tuple[list[Leaves], list[Any]]:
-        codec = clause.codec_at(state.step)
-        decoded, memory = compression.push(codec, leaves, memory, context)
-        return mix_members(
-            clause.centralization, codec, leaves, decoded, context.count
-        ), memory
-
-    return exchange.map_groups(axis, state, values, mix)
-
-
-def _mix_weights(
-    axis: ReplicaAxis, clause: Agreement, step: int, before: tuple[PushSum, ...]
-) -> list[Array]:
-    table = make_mixing_rows(
-        clause.centralization.topology, axis.size, clause.count_exchanges(step)
-    )
-    weights = [p.weight for p in before]
-    for group in axis.groups:
-        old = [[before[i].weight] for i in group]
-        for i, row in zip(group, table, strict=True):
-            weights[i] = _mix_plain(row, old, old[group.index(i)])[0]
-    return weights
+    push_sums = [PushSum(x * old.weight, old.weight) for old, x in pairs]
+    return state.with_push_sum_states(axis, push_sums)
 
 
 def mix_members(
-    term: Gossip, codec: Any, values: list[Leaves], decoded: list[Leaves], number: int
+    term: Gossip, codec: Term, values: list[Leaves], decoded: list[Leaves], count: int
 ) -> list[Leaves]:
-    """Returns each member's values after a mixing.
+    """Applies one round's mixing matrix to a group of members.
 
     Args:
-        term: The gossip, with its topology.
-        codec: The codec.
-        values: The members' own values.
-        decoded: The same, encoded and decoded.
-        number: Index of the mixing, from 0.
+        term: Gossip settings from the scheme.
+        codec: The codec that produced `decoded`.
+        values: Exact values x, indexed `[member][leaf]`.
+        decoded: C(x), indexed like `values`. Equal to `values` without compression.
+        count: Number of earlier rounds, which selects time-varying peers.
+
+    Returns:
+        The mixed values, indexed `[member][leaf]`.
 
     Example:
         >>> v = [[np.array([1.0])], [np.array([3.0])]]
         >>> mix_members(Gossip("ring"), NoCompression(), v, v, 0)
         [[array([2.])], [array([2.])]]
     """
-    is_plain = isinstance(codec, NoCompression)
-    if term.topology == "complete":
-        means = [average(column) for column in zip(*decoded, strict=True)]
-        if is_plain:
-            return [means] * len(values)
-        return [
-            _move_by_mean(x, means, c) for x, c in zip(values, decoded, strict=True)
-        ]
-    table = make_mixing_rows(term.topology, len(values), number)
-    if is_plain:
-        pairs = zip(table, values, strict=True)
-        return [_mix_plain(row, values, own) for row, own in pairs]
-    triples = zip(table, values, decoded, strict=True)
-    return [_mix_with_codec(row, decoded, own, c) for row, own, c in triples]
+    is_exact = isinstance(codec, NoCompression)
+    rows = make_mixing_rows(term.topology, len(values), count)
+
+    def mix_leaf(i: int, k: int) -> Array:
+        x, row = values[i][k], rows[i]
+        messages = [leaves[k] for leaves in decoded]
+        if term.topology == "complete":
+            mean = average(messages)
+            return mean if is_exact else x + mean - messages[i]
+        if is_exact:
+            return _add_peers(row.self_weight * x, row, messages)
+        # Subtract exactly what the peers add, so that quantization conserves the mean.
+        return _add_peers(x, row, messages) - (1 - row.self_weight) * messages[i]
+
+    return [[mix_leaf(i, k) for k in range(len(values[i]))] for i in range(len(values))]
 
 
-def _mix_plain(row: MixingRow, values: list[Leaves], own: Leaves) -> Leaves:
-    mixed = [row.self_weight * leaf for leaf in own]
-    for peer, weight in row.peers:
-        mixed = _add_scaled(mixed, weight, values[peer])
-    return mixed
-
-
-def _mix_with_codec(
-    row: MixingRow, decoded: list[Leaves], own: Leaves, decoded_own: Leaves
-) -> Leaves:
-    mixed = own
-    for peer, weight in row.peers:
-        mixed = _add_scaled(mixed, weight, decoded[peer])
-    return _add_scaled(mixed, -(1 - row.self_weight), decoded_own)
-
-
-def _add_scaled(leaves: Leaves, weight: float, others: Leaves) -> Leaves:
-    return [a + weight * b for a, b in zip(leaves, others, strict=True)]
-
-
-def _move_by_mean(values: Leaves, means: Leaves, decoded: Leaves) -> Leaves:
-    return [x + m - c for x, m, c in zip(values, means, decoded, strict=True)]
+def _add_peers(total: Array, row: MixingRow, values: Sequence[Array]) -> Array:
+    """Returns `total + sum_j w_ij values[j]` over the peers j in `row`."""
+    return sum_in_order([total, *(weight * values[j] for j, weight in row.peers)])

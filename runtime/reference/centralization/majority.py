@@ -1,11 +1,15 @@
-"""`allreduce(reduce = majority)`: each value becomes the sign that most members have.
+"""NumPy reference for `allreduce(reduce = majority)`: signSGD with majority vote.
 
-    v = +1 where sum_i sgn(g_i) >= 0, else -1        with sgn(0) = +1
+Each model replica (member) contributes only the signs of its gradient g_i. Instead of
+the mean, all members receive the elementwise majority
 
-for every leaf that the codec does not exclude; the others are averaged.
+    v = +1 if sum_i sgn(g_i) >= 0, otherwise -1
 
-Bernstein, Zhao, Azizzadenesheli and Anandkumar, "signSGD with majority vote is
-communication efficient and fault tolerant", arXiv 1810.05291, 2019.
+The result has no scale, so the size of the update depends on the optimizer alone.
+
+References:
+    Bernstein, Zhao, Azizzadenesheli and Anandkumar, "signSGD with majority vote is
+    communication efficient and fault tolerant", arXiv 1810.05291, 2019.
 """
 
 from fnmatch import fnmatchcase
@@ -13,28 +17,29 @@ from fnmatch import fnmatchcase
 import numpy as np
 
 from diamond.dsl.vocabulary import Sign
-from diamond.runtime.reference.vectors import Array, Leaves, average
+from diamond.runtime.reference.vectors import Leaves, average
 
 
 def majority_vote(codec: Sign, values: list[Leaves], paths: tuple[str, ...]) -> Leaves:
-    """Returns the vote of all members on each leaf, or the mean of excluded leaves.
+    """Returns the elementwise majority sign of each leaf, in the leaf's dtype.
+
+    Args:
+        codec: Settings of the `sign` codec. Leaves that match a glob pattern in
+            `codec.exclude` are averaged instead.
+        values: Gradients, indexed `[member][leaf]`.
+        paths: Slash-separated parameter path of each leaf.
 
     Example:
         >>> values = [[np.array([-3.0, 0.0])], [np.array([1.0, -1.0])]]
         >>> majority_vote(Sign(feedback=False), values, ("w",))
         [array([1., 1.])]
     """
-    columns = zip(paths, zip(*values, strict=True), strict=True)
-    return [
-        average(column) if _is_excluded(codec, path) else _vote(column)
-        for path, column in columns
-    ]
-
-
-def _is_excluded(codec: Sign, path: str) -> bool:
-    return any(fnmatchcase(path, pattern) for pattern in codec.exclude)
-
-
-def _vote(column: tuple[Array, ...]) -> Array:
-    balance = sum(np.where(g >= 0, 1, -1) for g in column)
-    return np.where(balance >= 0, 1, -1).astype(column[0].dtype)
+    results = []
+    for path, *grads in zip(paths, *values, strict=True):
+        if any(fnmatchcase(path, pattern) for pattern in codec.exclude):
+            results.append(average(grads))
+        else:
+            # One bit cannot encode 0, so zero gradients and tied votes count as +1.
+            tally = sum(np.where(g >= 0, 1, -1) for g in grads)
+            results.append(np.where(tally >= 0, 1, -1).astype(grads[0].dtype))
+    return results

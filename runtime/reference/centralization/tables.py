@@ -1,52 +1,61 @@
-"""Combines the values of the members along an axis.
+"""Dispatches a scheme's `centralization` clause to its NumPy reference.
 
-All members get the mean, or an alternative:
-
-`allreduce`                      the mean, for every algorithm
-`allreduce(reduce = adasum)`     see `adasum`
-`allreduce(reduce = majority)`   see `majority`
-`parameter_server`               see `parameter_server`
-
-`gossip` is separate, since each member gets a different result; see `gossip`.
+The clause selects how the model replicas along a mesh axis (the members) combine their
+values: by an all-reduce (mean, Adasum or majority vote), through a parameter server, or
+by gossip. `reference.exchange` calls this module for one group of members at a time.
+Gossip gives every member a different result, so it uses `init` but not `mean`.
 """
 
 from typing import Any
 
-from diamond.dsl.vocabulary import Gossip, ParameterServer, Sign, Term
+from diamond.dsl.vocabulary import AllReduce, Gossip, ParameterServer, Sign, Term
 from diamond.runtime.reference import compression
 from diamond.runtime.reference.centralization import adasum, majority, parameter_server
 from diamond.runtime.reference.vectors import ExchangeContext, Leaves
-
-Mean = tuple[Leaves, list[Any]]
 
 
 def init(
     term: Term, codec: Term, leaves: Leaves, size: int, context: ExchangeContext
 ) -> list[Any]:
-    """Returns the codec's initial state for each member."""
+    """Returns each member's initial codec state.
+
+    Args:
+        term: The `centralization` clause, which determines the residuals needed.
+        codec: The `compression` clause.
+        leaves: Arrays with the shapes and dtype that one member will send.
+        size: Number of members in the group.
+        context: Leaf paths and the inputs to the random seeds.
+    """
     if isinstance(term, ParameterServer | Gossip):
         return compression.init_push(codec, leaves, size, context)
     return compression.init(codec, leaves, size, context)
 
 
 def mean(
-    term: Any,
+    term: AllReduce | ParameterServer,
     codec: Term,
     values: list[Leaves],
     states: list[Any],
     context: ExchangeContext,
-) -> Mean:
-    """Returns the result, and the codec's new state for each member.
+) -> tuple[Leaves, list[Any]]:
+    """Reduces the members' values to a single result that all of them receive.
+
+    Args:
+        term: The `centralization` clause.
+        codec: The codec that is active at this step.
+        values: Arrays to reduce, indexed `[member][leaf]`.
+        states: Each member's codec state.
+        context: Leaf paths and the inputs to the random seeds.
+
+    Returns:
+        The reduced leaves, and each member's new codec state.
 
     Example:
         >>> import numpy as np
-        >>> from diamond.dsl.vocabulary import AllReduce
         >>> from diamond.dsl.vocabulary import NoCompression
-        >>> values, meeting = (
-        ...     [[np.ones(1)], [-np.ones(1)]],
-        ...     ExchangeContext("a", ("w",), 0),
-        ... )
-        >>> mean(AllReduce(), NoCompression(), values, [None, None], meeting)[0]
+        >>> values = [[np.ones(1)], [-np.ones(1)]]
+        >>> context = ExchangeContext("host", paths=("w",), count=0)
+        >>> mean(AllReduce(), NoCompression(), values, [None, None], context)[0]
         [array([0.])]
     """
     if isinstance(term, ParameterServer):
@@ -54,6 +63,8 @@ def mean(
     if term.reduce == "adasum":
         return adasum.combine(values), states
     if term.reduce == "majority":
+        # The legality check rejects a majority vote with any other codec.
         assert isinstance(codec, Sign)
         return majority.majority_vote(codec, values, context.paths), states
+    # `term.algorithm` (ring, tree, ...) only routes messages, so it is ignored.
     return compression.mean(codec, values, states, context)

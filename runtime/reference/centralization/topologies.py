@@ -1,16 +1,17 @@
-"""The peers and weights of each member in mixing number c.
+"""Mixing matrices of the gossip topologies, for the NumPy reference engine.
 
-`complete`      all: 1/N each
-`ring`          N = 2: own 1/2, other 1/2; N > 2: own 1/3, i - 1 and i + 1 each 1/3
-`exponential`   own 1/2, 1/2 of (i - 2^r) mod N, r = c mod ceil(log2 N)
-`hypercube`     own 1/2, 1/2 of i XOR 2^r, r = c mod log2 N; N = 2^k
-`pairs`         own 1/2, 1/2 of the opponent in round r = c mod (N - 1) of a circle
-                tournament: N - 1 meets r, any other i meets j with i + j = 2 r
-                mod (N - 1); N is even
-`chain`         1/(deg_j + 1) of j = i - 1, i, i + 1, where deg_j is the number of
-                neighbours of j in a line: the weights of each x_j sum to 1
+In gossip round c, member (model replica) i of N replaces its parameters by sum_j w_ij
+x_j. The topology determines the nonzero weights of row i:
 
-The rows of all but `chain` sum to 1, and so do the columns of all.
+    complete     1/N for every member
+    ring         1/3 for i - 1, i and i + 1 (mod N), or 1/2 each if N = 2
+    exponential  1/2 for i and (i - 2^r) mod N, with r = c mod ceil(log2 N)
+    hypercube    1/2 for i and i XOR 2^r, with r = c mod log2 N (N a power of two)
+    pairs        1/2 for i and its partner in a round-robin tournament (N even)
+    chain        1/(degree_j + 1) for j = i - 1, i, i + 1 on a path graph
+
+Every column sums to 1, so mixing conserves the mean. Rows sum to 1 as well, except for
+`chain`, which therefore needs push-sum to converge to that mean.
 """
 
 from collections.abc import Callable
@@ -18,19 +19,24 @@ from typing import NamedTuple
 
 
 class MixingRow(NamedTuple):
-    """One row of the mixing matrix.
+    """The nonzero entries in row i of a mixing matrix.
 
     Attributes:
-        own: The weight of its own value.
-        peers: Pairs of a peer and its weight, in the order of the sum.
+        self_weight: The diagonal entry w_ii.
+        peers: Pairs `(j, w_ij)` for j != i, in summation order.
     """
 
     self_weight: float
     peers: tuple[tuple[int, float], ...]
 
 
-def make_mixing_rows(topology: str, size: int, number: int) -> list[MixingRow]:
-    """Returns the rows of the mixing matrix in mixing number `number`.
+def make_mixing_rows(topology: str, size: int, count: int) -> list[MixingRow]:
+    """Returns the mixing matrix of one gossip round, as one sparse row per member.
+
+    Args:
+        topology: A key of `TOPOLOGIES`.
+        size: Number of members, N.
+        count: Number of earlier rounds, c. Static topologies ignore it.
 
     Example:
         >>> make_mixing_rows("hypercube", 4, 1)[1]
@@ -38,49 +44,53 @@ def make_mixing_rows(topology: str, size: int, number: int) -> list[MixingRow]:
     """
     if size == 1:
         return [MixingRow(1.0, ())]
-    return [TOPOLOGIES[topology](size, number, i) for i in range(size)]
+    return [TOPOLOGIES[topology](size, count, i) for i in range(size)]
 
 
-def _complete(size: int, number: int, i: int) -> MixingRow:
+def _complete(size: int, count: int, i: int) -> MixingRow:
     others = tuple((j, 1 / size) for j in range(size) if j != i)
     return MixingRow(1 / size, others)
 
 
-def _ring(size: int, number: int, i: int) -> MixingRow:
+def _ring(size: int, count: int, i: int) -> MixingRow:
     if size == 2:
-        return _half_of(1 - i)
+        return _pair_with(1 - i)
     return MixingRow(1 / 3, (((i - 1) % size, 1 / 3), ((i + 1) % size, 1 / 3)))
 
 
-def _exponential(size: int, number: int, i: int) -> MixingRow:
-    rounds = (size - 1).bit_length()
-    return _half_of((i - 2 ** (number % rounds)) % size)
+def _exponential(size: int, count: int, i: int) -> MixingRow:
+    period = (size - 1).bit_length()
+    return _pair_with((i - 2 ** (count % period)) % size)
 
 
-def _hypercube(size: int, number: int, i: int) -> MixingRow:
-    dims = size.bit_length() - 1
-    return _half_of(i ^ 2 ** (number % dims))
+def _hypercube(size: int, count: int, i: int) -> MixingRow:
+    num_bits = size.bit_length() - 1
+    return _pair_with(i ^ 2 ** (count % num_bits))
 
 
-def _pairs(size: int, number: int, i: int) -> MixingRow:
+def _pairs(size: int, count: int, i: int) -> MixingRow:
+    # Circle method: in round r, i pairs with the j for which i + j = 2r mod (N - 1).
+    # Member r would pair with itself, so it takes member N - 1 instead.
     last = size - 1
-    turn = number % last
+    round_index = count % last
     if i == last:
-        return _half_of(turn)
-    opponent = (2 * turn - i) % last
-    return _half_of(last if opponent == i else opponent)
+        return _pair_with(round_index)
+    partner = (2 * round_index - i) % last
+    return _pair_with(last if partner == i else partner)
 
 
-def _chain(size: int, number: int, i: int) -> MixingRow:
+def _chain(size: int, count: int, i: int) -> MixingRow:
     neighbours = [j for j in (i - 1, i + 1) if 0 <= j < size]
+    # Each sender j splits its value evenly between itself and its neighbours.
     weights = {j: 1 / (3 if 0 < j < size - 1 else 2) for j in (i, *neighbours)}
     return MixingRow(weights[i], tuple((j, weights[j]) for j in neighbours))
 
 
-def _half_of(peer: int) -> MixingRow:
+def _pair_with(peer: int) -> MixingRow:
     return MixingRow(0.5, ((peer, 0.5),))
 
 
+# Each function maps (size, count, i) to row i.
 TOPOLOGIES: dict[str, Callable[[int, int, int], MixingRow]] = {
     "complete": _complete,
     "ring": _ring,

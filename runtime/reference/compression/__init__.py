@@ -1,6 +1,5 @@
-"""Compression: the mean of encoded values."""
+"""NumPy references for the codecs that compress values sent between replicas."""
 
-from diamond.runtime.reference.compression.tables import State as State
 from diamond.runtime.reference.compression.tables import init as init
 from diamond.runtime.reference.compression.tables import init_push as init_push
 from diamond.runtime.reference.compression.tables import mean as mean

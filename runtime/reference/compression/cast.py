@@ -1,14 +1,15 @@
-"""`cast(to)`: each value is rounded to a narrower floating-point type.
+"""NumPy reference for `cast(to)`, which sends values in a low-precision float format.
 
-C(p) is p clipped to the finite range of the narrow type, rounded to its nearest
-number, ties to even, and widened again. If p is float64, it is rounded to float32
-first. NaN where p is not finite.
+A value is clipped to the format's finite range and rounded to the nearest representable
+number, ties to even. Infinities become NaN. The rounding is computed arithmetically, so
+it is independent of the dtype conversions that it is used to check.
+`blockwise.BlockCodec` builds the exchange between replicas around `round_trip`.
 
-The types fp8_e4m3 and fp8_e5m2: Micikevicius et al., "FP8 formats for deep learning",
-arXiv 2209.05433, 2022.
+References:
+    Micikevicius et al., "FP8 formats for deep learning", arXiv 2209.05433, 2022.
 """
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
@@ -17,54 +18,52 @@ from diamond.runtime.reference.compression.blockwise import Sampler
 from diamond.runtime.reference.vectors import Array
 
 
-@dataclass(frozen=True, slots=True)
-class Narrow:
-    """A narrow binary floating-point type.
+class FloatFormat(NamedTuple):
+    """Precision and range of a binary floating-point format.
 
     Attributes:
-        digits: Bits of the significand, the leading one included.
-        least: Exponent of the smallest normal number, 2 ** least.
-        top: The greatest finite number.
+        precision: Significand bits, including the implicit leading one.
+        min_exponent: Base-2 exponent of the smallest normal number.
+        max_value: Largest finite number.
     """
 
-    digits: int
-    least: int
-    top: float
+    precision: int
+    min_exponent: int
+    max_value: float
 
 
-NARROW = {
-    "bf16": Narrow(8, -126, (2 - 2.0**-7) * 2.0**127),
-    "fp16": Narrow(11, -14, 65504.0),
-    "fp8_e4m3": Narrow(4, -6, 448.0),
-    "fp8_e5m2": Narrow(3, -14, 57344.0),
+FORMATS = {
+    "bf16": FloatFormat(8, -126, (2 - 2.0**-7) * 2.0**127),
+    "fp16": FloatFormat(11, -14, 65504.0),
+    "fp8_e4m3": FloatFormat(4, -6, 448.0),
+    "fp8_e5m2": FloatFormat(3, -14, 57344.0),
 }
 
 
-def block_size(_: Cast) -> int:
-    """Returns 1: each value is rounded separately."""
+def block_size(term: Cast) -> int:
+    """Returns 1, since each value is rounded independently."""
     return 1
 
 
-def round_trip(term: Cast, p: Array, _: Sampler) -> Array:
-    """Returns C(p), in the type of p."""
-    return round_to(NARROW[term.to], p)
+def round_trip(term: Cast, p: Array, sampler: Sampler) -> Array:
+    """Rounds values to the target format, preserving their shape and dtype.
 
-
-def round_to(narrow: Narrow, p: Array) -> Array:
-    """Rounds to the nearest number of a narrow type, ties to even.
-
-    The numbers near p are the multiples of 2 ** (e + 1 - digits), where 2 ** e is
-    the greatest power of two that is not above |p|, or the smallest normal one.
+    Args:
+        term: Codec settings. `term.to` is a key of `FORMATS`.
+        p: Values to round.
+        sampler: Unused, since rounding is deterministic.
 
     Example:
-        >>> round_to(NARROW["fp8_e4m3"], np.array([1.0625, 1.1875, 1e9]))
+        >>> round_trip(Cast(to="fp8_e4m3"), np.array([1.0625, 1.1875, 1e9]), np.zeros)
         array([  1.  ,   1.25, 448.  ])
     """
-    clipped = np.clip(p, -narrow.top, narrow.top)
-    finite = np.where(np.isfinite(p), clipped, np.nan)
-    single = finite.astype(np.float32).astype(np.float64)
-    exponent = np.maximum(np.frexp(single)[1] - 1, narrow.least)
-    spacing = np.ldexp(1.0, exponent + 1 - narrow.digits)
-    rounded = np.rint(single / spacing) * spacing
-    result: Array = rounded.astype(np.float32).astype(p.dtype)
-    return result
+    precision, min_exponent, max_value = FORMATS[term.to]
+    clipped = np.where(np.isfinite(p), np.clip(p, -max_value, max_value), np.nan)
+    # By definition, the codec rounds float64 inputs to float32 first.
+    values = clipped.astype(np.float32).astype(np.float64)
+    # Representable numbers in [2^e, 2^(e+1)) are 2^(e + 1 - precision) apart, and
+    # subnormals have the spacing of the smallest e. `frexp` returns e + 1.
+    exponent = np.maximum(np.frexp(values)[1] - 1, min_exponent)
+    spacing = np.ldexp(1.0, exponent + 1 - precision)
+    rounded: Array = np.rint(values / spacing) * spacing
+    return rounded.astype(np.float32).astype(p.dtype)

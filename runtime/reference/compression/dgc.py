@@ -1,22 +1,27 @@
-"""`dgc(density, momentum)`: top-k of the accumulated momentum of the gradients.
+"""NumPy reference for `dgc(density, momentum)`: Deep Gradient Compression.
 
-For each compressed leaf,
+Each of N members (model replicas) applies momentum to its gradient v_i locally,
+accumulates the result, and sends the k largest entries. `leafwise.LeafCodec` calls this
+module once per parameter array (leaf). For a compressed leaf,
 
     u_i <- momentum u_i + v_i
     w_i <- w_i + u_i
-    c_i  = w_i at the places of its k greatest |w_i|, as in `topk`; 0 elsewhere
-    u_i, w_i <- 0 at those places
-    mean = (c_0 + c_1 + ...) (1/N)
+    c_i  = w_i at the k largest |w_i|, as in `topk`, and 0 elsewhere
+    u_i, w_i <- 0 at the entries sent
+    mean = (sum_i c_i) (1/N)
 
-With density 1 nothing is held back and momentum has no effect: the result is the mean.
-Momentum is also applied to the mean of each dense leaf:
+At density 1 both buffers are cleared every time, which gives the plain mean. An
+uncompressed (dense) leaf gets ordinary momentum after averaging:
 
     u    <- momentum u + mean_i v_i
     mean  = u
 
-Lin, Han, Mao, Wang and Dally, "Deep gradient compression: Reducing the communication
-bandwidth for distributed training", arXiv 1712.01887, 2017. Gradients are not clipped
-here, and the threshold is exact, not sampled.
+Unlike the paper, this codec does not clip gradients, and it computes the top-k
+threshold exactly instead of sampling it.
+
+References:
+    Lin, Han, Mao, Wang and Dally, "Deep gradient compression: Reducing the
+    communication bandwidth for distributed training", arXiv 1712.01887, 2017.
 """
 
 from typing import NamedTuple
@@ -25,52 +30,62 @@ import numpy as np
 
 from diamond.dsl.vocabulary import Dgc
 from diamond.runtime.reference.compression.leafwise import LeafContext
-from diamond.runtime.reference.compression.topk import keep_where, select_top_k
+from diamond.runtime.reference.compression.topk import select_top_k
 from diamond.runtime.reference.vectors import Array, average_decoded
 
 
 class DgcState(NamedTuple):
-    """The unsent momentum and residual of one leaf at one member."""
+    """One member's buffers for a compressed leaf, both shaped like the leaf."""
 
-    momentum: Array  # [the leaf's shape]: u
-    total: Array  # [the leaf's shape]: w
-
-
-def init(_: Dgc, leaf: Array, __: LeafContext) -> DgcState:
-    """Returns zeros."""
-    return DgcState(np.zeros_like(leaf), np.zeros_like(leaf))
+    momentum: Array  # u_i
+    total: Array  # w_i, the accumulated momentum that has not been sent yet.
 
 
 class DenseMomentum(NamedTuple):
-    """The momentum of one dense leaf at one member."""
+    """One member's buffer for a dense leaf."""
 
-    momentum: Array  # [the leaf's shape]: u
+    momentum: Array  # u, shaped like the leaf and identical on all members.
 
 
-def init_dense(_: Dgc, leaf: Array) -> DenseMomentum:
-    """Returns zeros."""
+def init(term: Dgc, leaf: Array, context: LeafContext) -> DgcState:
+    """Returns zero buffers for a compressed leaf."""
+    return DgcState(np.zeros_like(leaf), np.zeros_like(leaf))
+
+
+def exchange(
+    term: Dgc, values: list[Array], states: list[DgcState], context: LeafContext
+) -> tuple[Array, list[DgcState]]:
+    """Averages the members' sparsified momentum for one leaf.
+
+    Args:
+        term: Codec settings, with any warm-up already resolved to a density.
+        values: Each member's gradient v_i, all of the same shape.
+        states: Each member's buffers.
+        context: Unused, since the codec is deterministic.
+
+    Returns:
+        The mean, as a dense array shaped like the leaf, and the new buffers.
+    """
+    decoded, new_states = [], []
+    for v, state in zip(values, states, strict=True):
+        u = term.momentum * state.momentum + v
+        w = state.total + u
+        is_sent = select_top_k(w, term.density)
+        decoded.append(np.where(is_sent, w, 0))
+        # Clearing u as well is the paper's "momentum factor masking". It stops stale
+        # momentum from pushing an entry that has just been applied.
+        new_states.append(DgcState(np.where(is_sent, 0, u), np.where(is_sent, 0, w)))
+    return average_decoded(decoded), new_states
+
+
+def init_dense(term: Dgc, leaf: Array) -> DenseMomentum:
+    """Returns a zero buffer for a dense leaf."""
     return DenseMomentum(np.zeros_like(leaf))
 
 
 def update_dense(
-    term: Dgc, mean: Array, memories: list[DenseMomentum]
+    term: Dgc, mean: Array, states: list[DenseMomentum]
 ) -> tuple[Array, list[DenseMomentum]]:
-    """Applies momentum to the mean of one dense leaf; returns it with the new state."""
-    new_memories = [
-        DenseMomentum(term.momentum * memory.momentum + mean) for memory in memories
-    ]
-    return new_memories[0].momentum, new_memories
-
-
-def exchange(
-    term: Dgc, values: list[Array], memories: list[DgcState], _: LeafContext
-) -> tuple[Array, list[DgcState]]:
-    """Returns the mean of one leaf, and each member's new state."""
-    decoded, new_memories = [], []
-    for v, memory in zip(values, memories, strict=True):
-        u = term.momentum * memory.momentum + v
-        w = memory.total + u
-        is_sent = select_top_k(w, term.density)
-        decoded.append(keep_where(is_sent, w))
-        new_memories.append(DgcState(keep_where(~is_sent, u), keep_where(~is_sent, w)))
-    return average_decoded(decoded), new_memories
+    """Applies momentum to a dense leaf's mean, returning u and the new buffers."""
+    states = [DenseMomentum(term.momentum * state.momentum + mean) for state in states]
+    return states[0].momentum, states

@@ -1,111 +1,122 @@
-"""The mean over members for codecs that treat each leaf separately.
+"""Driver for the reference codecs that compress each parameter array separately.
 
-Each compressed leaf has its own state at each member, and its own random numbers, which
-depend on the index of the leaf among all leaves of the exchange.
+Sparsifiers and low-rank methods, such as `topk` and `powersgd`, define how one array
+(leaf) is averaged over the members, i.e. the model replicas along a mesh axis.
+`LeafCodec` lifts that definition to all leaves of a model. It keeps one state per
+member and leaf, seeds every leaf separately, and takes the plain mean of the leaves
+that the codec does not compress (dense leaves).
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from diamond.dsl.vocabulary import Term
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression import uncompressed
 from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves, average
 
-Memory = Any
-Memories = tuple[Memory, ...]  # one entry per leaf
+LeafState = Any  # Defined by each codec.
+MemberState = tuple[LeafState, ...]  # One entry per leaf.
+LeafResult = tuple[Array, list[LeafState]]  # The mean, and each member's new state.
 
 
 @dataclass(frozen=True, slots=True)
 class LeafContext:
-    """The leaf and exchange that random numbers depend on.
+    """Identifies one leaf in one exchange, for seeding.
 
     Attributes:
-        context: The exchange.
-        leaf: The index of the leaf among all leaves.
+        exchange: The axis, group and counter of the exchange.
+        leaf_index: Position among all exchanged leaves, including dense ones.
     """
 
-    context: ExchangeContext
-    leaf: int
+    exchange: ExchangeContext
+    leaf_index: int
 
     @property
     def count(self) -> int:
-        """Number of earlier exchanges of this phase."""
-        return self.context.count
+        """Number of exchanges since the codec's state was initialized."""
+        return self.exchange.count
 
-    def derive_seed(self, use: Stream) -> int:
-        """Returns the leaf's seed for a use of random numbers."""
-        return noise.fold_in(self.context.derive_seed(use), self.leaf)
+    def derive_seed(self, stream: Stream) -> int:
+        """Returns a seed specific to this leaf and this group of members."""
+        return noise.fold_in(self.exchange.derive_seed(stream), self.leaf_index)
 
-    def derive_init_seed(self, use: Stream) -> int:
-        """Returns the same, for initial values that are equal in all groups."""
-        seed = noise.derive_seed(use, self.context.axis, self.context.seed)
-        return noise.fold_in(seed, self.leaf)
+    def derive_init_seed(self, stream: Stream) -> int:
+        """Returns a seed for this leaf's initial state, which all groups share."""
+        seed = noise.derive_seed(stream, self.exchange.axis, self.exchange.seed)
+        return noise.fold_in(seed, self.leaf_index)
 
 
 class LeafCodec(NamedTuple):
-    """The functions of one codec for one leaf.
+    """A codec defined by its action on a single leaf.
+
+    Every `term` argument holds the codec's settings, e.g. `TopK(density=0.01)`.
 
     Attributes:
-        start: (term, a leaf of the same shape, context) -> the initial state.
-        exchange: (term, each member's leaf, each member's state, context) -> the mean
-            and the new states.
-        init_dense: (term, leaf) -> the initial state of a dense leaf.
-        update_dense: (term, mean, each member's state) -> the new value of a dense
-            leaf's mean, and the new states.
+        init_leaf: Maps `(term, leaf, context)` to the initial state of a compressed
+            leaf. Only the shape and dtype of `leaf` may be used.
+        exchange: Maps `(term, values, states, context)` to the mean and the new states.
+            `values` and `states` have one entry per member.
+        init_dense: Maps `(term, leaf)` to the initial state of a dense leaf.
+        update_dense: Maps `(term, mean, states)` to the post-processed mean of a dense
+            leaf and the new states. Defaults to a no-op.
     """
 
-    init: Callable[[Any, Array, LeafContext], Memory]
-    exchange: Callable[
-        [Any, list[Array], list[Memory], LeafContext], tuple[Array, list[Memory]]
-    ]
-    init_dense: Callable[[Any, Array], Memory] = lambda term, leaf: None
-    update_dense: Callable[[Any, Array, list[Memory]], tuple[Array, list[Memory]]] = (
-        lambda term, mean, held: (mean, held)
+    init_leaf: Callable[[Any, Array, LeafContext], LeafState]
+    exchange: Callable[[Any, list[Array], list[LeafState], LeafContext], LeafResult]
+    init_dense: Callable[[Any, Array], LeafState] = lambda term, leaf: None
+    update_dense: Callable[[Any, Array, list[LeafState]], LeafResult] = (
+        lambda term, mean, states: (mean, states)
     )
 
+    def init(
+        self, term: Term, leaves: Leaves, size: int, context: ExchangeContext
+    ) -> list[MemberState]:
+        """Returns identical initial states for `size` members that send `leaves`."""
+        is_compressed = uncompressed.are_compressed(term, leaves, context.paths)
+        state = tuple(
+            self.init_leaf(term, leaf, LeafContext(context, k))
+            if is_compressed[k]
+            else self.init_dense(term, leaf)
+            for k, leaf in enumerate(leaves)
+        )
+        # States are never mutated, so the members can share one object.
+        return [state] * size
 
-def init(
-    codec: LeafCodec,
-    term: Any,
-    leaves: Leaves,
-    size: int,
-    context: ExchangeContext,
-) -> list[Memories]:
-    """Returns each member's initial state."""
-    is_coded = uncompressed.are_compressed(term, leaves, context.paths)
-    memories = tuple(
-        codec.init(term, leaf, LeafContext(context, number))
-        if is_coded[number]
-        else codec.init_dense(term, leaf)
-        for number, leaf in enumerate(leaves)
-    )
-    return [memories] * size
+    def mean(
+        self,
+        term: Term,
+        values: list[Leaves],
+        states: list[MemberState],
+        context: ExchangeContext,
+    ) -> tuple[Leaves, list[MemberState]]:
+        """Averages every leaf over the members.
 
+        Args:
+            term: Codec settings.
+            values: Arrays to average, indexed `[member][leaf]`.
+            states: Codec states, indexed `[member][leaf]`.
+            context: Leaf paths and the inputs to the random seeds.
 
-def mean(
-    codec: LeafCodec,
-    term: Any,
-    values: list[Leaves],
-    states: list[Memories],
-    context: ExchangeContext,
-) -> tuple[Leaves, list[Memories]]:
-    """Returns the mean, and each member's new state."""
-    is_coded = uncompressed.are_compressed(term, values[0], context.paths)
-    means, columns = [], []
-    for number in range(len(values[0])):
-        leaf = [leaves[number] for leaves in values]
-        leaf_memories = [memories[number] for memories in states]
-        if is_coded[number]:
-            leaf_context = LeafContext(context, number)
-            result, leaf_memories = codec.exchange(
-                term, leaf, leaf_memories, leaf_context
-            )
-        else:
-            result, leaf_memories = codec.update_dense(
-                term, average(leaf), leaf_memories
-            )
-        means.append(result)
-        columns.append(leaf_memories)
-    return means, list(zip(*columns, strict=True))
+        Returns:
+            The mean of each leaf, which all members share, and the new states.
+        """
+        is_compressed = uncompressed.are_compressed(term, values[0], context.paths)
+        means, states_by_leaf = [], []
+        for k in range(len(values[0])):
+            arrays = [leaves[k] for leaves in values]
+            leaf_states = [state[k] for state in states]
+            if is_compressed[k]:
+                mean, leaf_states = self.exchange(
+                    term, arrays, leaf_states, LeafContext(context, k)
+                )
+            else:
+                mean, leaf_states = self.update_dense(
+                    term, average(arrays), leaf_states
+                )
+            means.append(mean)
+            states_by_leaf.append(leaf_states)
+        # Transpose [leaf][member] back to [member][leaf].
+        return means, list(zip(*states_by_leaf, strict=True))

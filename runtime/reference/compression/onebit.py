@@ -1,24 +1,28 @@
-"""`onebit(start)`: Adam whose momentum is sent as signs once its variance is frozen.
+"""NumPy reference for `onebit(start)`: the communication half of 1-bit Adam.
 
-With b1 from the scheme's Adam, and m for each compressed leaf (with at least 1024
-values and two dims), equal on all members:
+After a warm-up, members (model replicas) exchange the signs of Adam's momentum instead
+of their gradients g_i. The optimizer still expects a gradient, so the codec mirrors the
+momentum m and returns the gradient that makes Adam arrive at the exchanged value. With
+b1 from the scheme's Adam, the first `start` exchanges are uncompressed:
 
-for the first `start` exchanges
     mean = mean_i g_i
     m   <- b1 m + (1 - b1) mean
-from then on
+
+Afterwards, `warmup.restore_second_moment` freezes Adam's variance, and
+
     w_i  = b1 m + (1 - b1) g_i
-    m'   = the mean of the w_i over `sign(block=1024)` with error feedback,
-           both 0 where m is 0, since all gradients were 0 there
-    mean = (m' - b1 m) (1/(1 - b1)), the gradient that turns Adam's m into m'
+    m'   = mean of the w_i through `sign(block=1024)` with error feedback
+    mean = (m' - b1 m) (1/(1 - b1))
     m   <- m'
 
-From then on the optimizer keeps Adam's second moment constant.
+where w_i and m' are set to 0 wherever m is 0. Arrays with fewer than 1024 values or 2
+dims are never compressed. Unlike the paper, we keep Adam's bias correction and scale a
+block p of d values by |p|_1/d, which has a smaller error than |p|_2/sqrt(d).
 
-Tang, Gan, Awan, Rajbhandari, Li, Lian, Liu, Zhang and He, "1-bit Adam: Communication
-efficient large-scale training with Adam's convergence speed", arXiv 2102.02888, 2021.
-The scale is |p|_1/d, which has a smaller error than |p|_2/sqrt(d), and Adam's bias is
-corrected.
+References:
+    Tang, Gan, Awan, Rajbhandari, Li, Lian, Liu, Zhang and He, "1-bit Adam:
+    Communication efficient large-scale training with Adam's convergence speed", arXiv
+    2102.02888, 2021.
 """
 
 from typing import NamedTuple
@@ -26,29 +30,32 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.dsl.vocabulary import OneBit, Sign
-from diamond.runtime.reference.compression import blockwise, sign, uncompressed
+from diamond.runtime.reference.compression import sign, uncompressed
 from diamond.runtime.reference.compression.blockwise import BlockCodec, Residual
-from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves
+from diamond.runtime.reference.vectors import (
+    Array,
+    ExchangeContext,
+    Leaves,
+    average_leaves,
+)
 
-SIGNS = Sign(block=uncompressed.ONE_BIT_BLOCK, feedback=True)
-CODEC = BlockCodec(sign.block_size, sign.round_trip, needs_mask=True)
+_SIGN_CODEC = BlockCodec(sign.block_size, sign.round_trip, needs_mask=True)
 
 
 class OneBitState(NamedTuple):
-    """The state of one member."""
+    """One member's mirror of Adam's momentum, and its quantization error."""
 
-    momentum: tuple[Array, ...]  # [coded leaves]: m, the same at all members
-    residual: Residual  # of the signs
+    momentum: tuple[Array, ...]  # m per compressed leaf, identical on all members.
+    residual: Residual  # Error feedback of the sign codec.
 
 
 def init(
     term: OneBit, leaves: Leaves, size: int, context: ExchangeContext
 ) -> list[OneBitState]:
-    """Returns a momentum and residuals of 0."""
-    is_coded = uncompressed.are_compressed(term, leaves, context.paths)
-    part = uncompressed.select(leaves, is_coded)
-    momentum = tuple(np.zeros_like(leaf) for leaf in part)
-    residuals = blockwise.init_compressed(CODEC, SIGNS, part, size)
+    """Returns zero states for `size` members with gradients shaped like `leaves`."""
+    mask = uncompressed.are_compressed(term, leaves, context.paths)
+    momentum = tuple(np.zeros_like(leaf) for leaf in uncompressed.select(leaves, mask))
+    residuals = _SIGN_CODEC.init(_as_sign(term), leaves, size, context)
     return [OneBitState(momentum, residual) for residual in residuals]
 
 
@@ -58,51 +65,51 @@ def mean(
     states: list[OneBitState],
     context: ExchangeContext,
 ) -> tuple[Leaves, list[OneBitState]]:
-    """Returns the gradient that every member gets, and each member's new state."""
-    assert context.b1 is not None
-    is_coded = uncompressed.are_compressed(term, values[0], context.paths)
-    means = uncompressed.mean_of_all(values)
+    """Computes the effective gradient that every member passes to Adam.
+
+    Args:
+        term: Codec settings.
+        values: Gradients, indexed `[member][leaf]`.
+        states: Each member's state.
+        context: Leaf paths, the exchange counter, and Adam's `b1`, which must be set.
+
+    Returns:
+        The effective gradient of each leaf, and each member's new state.
+    """
+    b1, momentum = context.b1, states[0].momentum
+    assert b1 is not None
+    mask = uncompressed.are_compressed(term, values[0], context.paths)
+
+    def update_momentum(grads: Leaves) -> Leaves:
+        pairs = zip(momentum, uncompressed.select(grads, mask), strict=True)
+        return [b1 * m + (1 - b1) * g for m, g in pairs]
+
+    def zero_inactive(leaves: Leaves) -> Leaves:
+        # Entries with m = 0 never had a gradient, so their frozen variance is 0 too. A
+        # sign cannot encode 0, and Adam would divide the spurious value by eps.
+        pairs = zip(leaves, momentum, strict=True)
+        return [np.where(m == 0, 0 * leaf, leaf) for leaf, m in pairs]
+
     if context.count < term.start:
-        part = uncompressed.select(means, is_coded)
-        momentum = decay_momentum(context.b1, states[0].momentum, part)
-        return means, [state._replace(momentum=momentum) for state in states]
-    parts = [uncompressed.select(leaves, is_coded) for leaves in values]
-    part, new_states = _mean_by_signs(parts, states, context)
-    return uncompressed.merge(means, is_coded, part), new_states
+        means = average_leaves(values)
+        new_momentum = tuple(update_momentum(means))
+        return means, [OneBitState(new_momentum, state.residual) for state in states]
 
-
-def _mean_by_signs(
-    parts: list[Leaves], states: list[OneBitState], context: ExchangeContext
-) -> tuple[Leaves, list[OneBitState]]:
-    b1, before = context.b1 or 0.0, states[0].momentum
-    momenta = [
-        zero_where_unseen(list(decay_momentum(b1, before, part)), before)
-        for part in parts
+    # Compressed leaves carry momentum, while dense leaves still carry gradients.
+    messages = [
+        uncompressed.merge(grads, mask, zero_inactive(update_momentum(grads)))
+        for grads in values
     ]
     residuals = [state.residual for state in states]
-    after, new_residuals = blockwise.mean_compressed(
-        CODEC, SIGNS, momenta, residuals, context
-    )
-    after = zero_where_unseen(after, before)
-    pairs = zip(after, before, strict=True)
-    grads = [(new - b1 * old) * (1 / (1 - b1)) for new, old in pairs]
-    return grads, [OneBitState(tuple(after), residual) for residual in new_residuals]
+    means, residuals = _SIGN_CODEC.mean(_as_sign(term), messages, residuals, context)
+    new_momentum = tuple(zero_inactive(uncompressed.select(means, mask)))
+    # Solve Adam's momentum update for the gradient.
+    pairs = zip(new_momentum, momentum, strict=True)
+    effective_grads = [(new - b1 * old) * (1 / (1 - b1)) for new, old in pairs]
+    new_states = [OneBitState(new_momentum, residual) for residual in residuals]
+    return uncompressed.merge(means, mask, effective_grads), new_states
 
 
-def zero_where_unseen(leaves: Leaves, momentum: tuple[Array, ...]) -> Leaves:
-    """Returns leaves with 0 where the momentum is 0."""
-    pairs = zip(leaves, momentum, strict=True)
-    return [np.where(m == 0, 0 * leaf, leaf) for leaf, m in pairs]
-
-
-def decay_momentum(
-    b1: float, momentum: tuple[Array, ...], leaves: Leaves
-) -> tuple[Array, ...]:
-    """Returns b1 m + (1 - b1) g of each leaf.
-
-    Example:
-        >>> decay_momentum(0.75, (np.array([4.0]),), [np.array([8.0])])
-        (array([5.]),)
-    """
-    pairs = zip(momentum, leaves, strict=True)
-    return tuple(b1 * m + (1 - b1) * g for m, g in pairs)
+def _as_sign(term: OneBit) -> Sign:
+    """Returns the `sign` settings that compress the same leaves as `term`."""
+    return Sign(block=uncompressed.ONE_BIT_BLOCK, feedback=True, exclude=term.exclude)

@@ -1,12 +1,8 @@
-"""Orthonormal columns by modified Gram-Schmidt.
+"""Modified Gram-Schmidt for the low-rank reference codecs, `powersgd` and `gradiveq`.
 
-For each column c of A [n, r] in order, with q the earlier results in order,
-
-    c <- c - q (q . c)          for each q
-    c <- c (1/|c|)              or 0
-
-It is 0 if the rest is not longer than sqrt(eps) times the original column, with eps of
-the type: then the column is in the span of the others, except for rounding.
+Both codecs need a well-defined result for rank-deficient inputs. A QR factorization
+would fill the missing directions with arbitrary vectors, whereas this routine returns
+zero columns, which the callers detect.
 """
 
 import numpy as np
@@ -14,24 +10,28 @@ import numpy as np
 from diamond.runtime.reference.vectors import Array
 
 
-def gram_schmidt(a: Array) -> Array:
-    """Makes the columns of a matrix orthonormal; dependent ones become 0.
+def gram_schmidt(matrix: Array) -> Array:
+    """Orthonormalizes the columns of a matrix from left to right.
+
+    Args:
+        matrix: Floating-point array of shape `[n, r]`.
+
+    Returns:
+        An array of the same shape and dtype. A column is zero if projecting out the
+        earlier columns leaves at most sqrt(eps) of its norm.
 
     Example:
         >>> gram_schmidt(np.array([[3.0, 6.0, 0.0], [4.0, 8.0, 5.0]]))
         array([[ 0.6,  0. , -0.8],
                [ 0.8,  0. ,  0.6]])
     """
-    done: list[Array] = []
-    for column in a.T:
-        done.append(_orthogonalize(column, done))
-    return np.stack(done, axis=1)
-
-
-def _orthogonalize(column: Array, done: list[Array]) -> Array:
-    before = np.sqrt(np.sum(column * column))
-    for q in done:
-        column = column - q * np.dot(q, column)
-    norm = np.sqrt(np.sum(column * column))
-    least = np.sqrt(np.finfo(column.dtype).eps) * before
-    return column * (1 / norm) if norm > least else np.zeros_like(column)
+    tolerance = np.sqrt(np.finfo(matrix.dtype).eps)
+    basis: list[Array] = []
+    for column in matrix.T:
+        min_norm = tolerance * np.sqrt(np.sum(column * column))
+        for q in basis:
+            column = column - q * np.dot(q, column)
+        norm = np.sqrt(np.sum(column * column))
+        # A smaller remainder is rounding noise, which normalizing would amplify.
+        basis.append(column * (1 / norm) if norm > min_norm else np.zeros_like(column))
+    return np.stack(basis, axis=1)

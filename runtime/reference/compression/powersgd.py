@@ -1,24 +1,22 @@
-"""`powersgd(rank)`: sends the factors of a low-rank approximation.
+"""NumPy reference for `powersgd(rank)`: low-rank compression by power iteration.
 
-Each compressed leaf is reshaped to a matrix M [n, m] with the smallest n + m. With r =
-min(rank, n, m), Q [m, r] is equal on all members, and random at first:
+Members (model replicas) average two thin factors instead of a full array (leaf).
+`leafwise.LeafCodec` calls this module once per compressed leaf v_i, which is reshaped
+to the [n, m] matrix with the smallest n + m. With r = min(rank, n, m), and a shared
+factor Q of shape [m, r] that starts out random,
 
     M_i  = v_i + e_i
-    P    = mean_i M_i Q,        P^ = the columns of P made orthonormal
-    Q   <- mean_i M_i^T P^, except for columns where P^ is 0
-    mean = P^ Q^T
-    e_i <- M_i - P^ (M_i^T P^)^T
+    P    = orthonormalize(mean_i M_i Q)
+    Q   <- mean_i M_i^T P, except in columns where P is 0
+    mean = P Q^T
+    e_i <- M_i - P (M_i^T P)^T
 
-This is one step of the power method for the mean of the M_i, starting from the last
-result; it is exact if that mean has at most rank r. Both means are sum_i x_i (1/N). A
-leaf is dense if 2 r (n + m) >= n m.
+This is one warm-started power iteration on the mean of the M_i, and is exact if that
+mean has rank at most r. A leaf is not compressed if 2 r (n + m) >= n m.
 
-Vogels, Karimireddy and Jaggi, "PowerSGD: Practical low-rank gradient compression for
-distributed optimization", arXiv 1905.13727, 2019. A column of P^ is 0 if the rank of
-the mean is too low; then the column of Q is kept, or it would stay 0. A member's
-residual is the error of its own projection, not of the mean's. In exact arithmetic both
-give the same means, but with the paper's the difference between members grows without
-bound.
+References:
+    Vogels, Karimireddy and Jaggi, "PowerSGD: Practical low-rank gradient compression
+    for distributed optimization", arXiv 1905.13727, 2019.
 """
 
 from typing import NamedTuple
@@ -29,21 +27,21 @@ from diamond.dsl.vocabulary import PowerSgd
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression.leafwise import LeafContext
 from diamond.runtime.reference.compression.orthonormal import gram_schmidt
-from diamond.runtime.reference.compression.uncompressed import matrix_shape
+from diamond.runtime.reference.compression.uncompressed import choose_matrix_shape
 from diamond.runtime.reference.noise import Stream
-from diamond.runtime.reference.vectors import Array, average
+from diamond.runtime.reference.vectors import Array, add_residuals, average
 
 
 class PowerSgdState(NamedTuple):
-    """The state of one leaf at one member."""
+    """One member's warm-start factor and residual for one leaf."""
 
-    q: Array  # [m, r]: Q, the same at all members
-    error: Array | None  # [the leaf's shape]: e_i; None without feedback
+    q: Array  # Q, shape [m, r], identical on all members.
+    error: Array | None  # e_i, shaped like the leaf. None without error feedback.
 
 
 def init(term: PowerSgd, leaf: Array, context: LeafContext) -> PowerSgdState:
-    """Returns a random Q and an error of 0."""
-    n, m = matrix_shape(leaf.shape)
+    """Returns a state with Q sampled uniformly from [-1, 1) and a zero residual."""
+    n, m = choose_matrix_shape(leaf.shape)
     r = min(term.rank, n, m)
     seed = context.derive_init_seed(Stream.FACTORS)
     u = noise.uniform(seed, 0, 0, m * r).astype(leaf.dtype).reshape(m, r)
@@ -51,31 +49,51 @@ def init(term: PowerSgd, leaf: Array, context: LeafContext) -> PowerSgdState:
 
 
 def exchange(
-    _: PowerSgd, values: list[Array], memories: list[PowerSgdState], __: LeafContext
+    term: PowerSgd,
+    values: list[Array],
+    states: list[PowerSgdState],
+    context: LeafContext,
 ) -> tuple[Array, list[PowerSgdState]]:
-    """Returns the mean of one leaf, and each member's new state."""
-    shape, q = values[0].shape, memories[0].q
-    matrices = []
-    for v, memory in zip(values, memories, strict=True):
-        corrected = v if memory.error is None else v + memory.error
-        matrices.append(corrected.reshape(matrix_shape(shape)))
-    p, sides = factorize(matrices, q)
-    q = np.where(p.any(axis=0), average(sides), q)
-    new_memories = [PowerSgdState(q, None)] * len(values)
-    if memories[0].error is not None:
-        pairs = zip(matrices, sides, strict=True)
-        new_memories = [
-            PowerSgdState(q, (m - p @ side.T).reshape(shape)) for m, side in pairs
-        ]
-    return (p @ q.T).reshape(shape), new_memories
+    """Computes a rank-r approximation of one leaf's mean over the members.
+
+    Args:
+        term: Unused, since `init` has encoded the settings in the states.
+        values: v_i for each member, all of the same shape.
+        states: Each member's state.
+        context: Unused, since only `init` is random.
+
+    Returns:
+        The approximate mean, shaped like the leaf, and the new states.
+    """
+    shape = values[0].shape
+    inputs = add_residuals(values, [state.error for state in states])
+    matrices = [array.reshape(choose_matrix_shape(shape)) for array in inputs]
+    p, local_qs = factorize(matrices, states[0].q)
+    # P has zero columns if the mean has rank below r. Keep the old Q there, because a
+    # zero column of Q would stay zero forever.
+    q = np.where(p.any(axis=0), average(local_qs), states[0].q)
+    mean = (p @ q.T).reshape(shape)
+    if states[0].error is None:
+        return mean, [PowerSgdState(q, None)] * len(values)
+    # The paper subtracts the shared mean instead of the member's projection. The means
+    # agree in exact arithmetic, but the paper's residuals drift apart without bound.
+    errors = [m - p @ q_i.T for m, q_i in zip(matrices, local_qs, strict=True)]
+    return mean, [PowerSgdState(q, error.reshape(shape)) for error in errors]
 
 
 def factorize(matrices: list[Array], q: Array) -> tuple[Array, list[Array]]:
-    """Returns P^, and for each matrix M_i its own M_i^T P^.
+    """Runs one power iteration on the mean of `matrices`.
+
+    Args:
+        matrices: Each member's M_i, shape `[n, m]`.
+        q: Previous right factor, shape `[m, r]`.
+
+    Returns:
+        P, shape `[n, r]`, and each member's right factor M_i^T P, shape `[m, r]`.
 
     Example:
-        >>> p, sides = factorize([np.array([[0.0, 0.0], [3.0, 4.0]])], np.ones((2, 1)))
-        >>> p @ sides[0].T
+        >>> p, qs = factorize([np.array([[0.0, 0.0], [3.0, 4.0]])], np.ones((2, 1)))
+        >>> p @ qs[0].T
         array([[0., 0.],
                [3., 4.]])
     """

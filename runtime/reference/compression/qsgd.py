@@ -1,18 +1,20 @@
-"""`qsgd(bits, bucket)`: random rounding to fractions of a bucket's norm.
+"""NumPy reference for `qsgd(bits, bucket)`: unbiased stochastic quantization.
 
-With s = 2^(bits-1) - 1 and u drawn for each value from [0, 1), for each bucket of
-values,
+Each value is rounded at random to one of s + 1 evenly spaced magnitudes between 0 and
+the norm of its bucket, where s = 2^(bits-1) - 1. For a bucket p, with u sampled
+uniformly from [0, 1) per value, the receiver decodes C(p):
 
     norm  = sqrt(sum p^2) in float32
     level = min(floor(|p| (s (1/norm)) + u), s), or 0 where norm is 0
     C(p)  = sgn(p) level (norm (1/s))
 
-C is unbiased, E C(p) = p, and E |C(p) - p|^2 <= min(d/s^2, sqrt(d)/s) |p|^2 for a
-bucket of d values; so it needs no error feedback.
+E[C(p)] = p, so no error feedback is needed. For a bucket of d values, the variance is
+at most min(d/s^2, sqrt(d)/s) |p|^2. Levels have a fixed bit width here, whereas the
+paper uses Elias coding. `blockwise.BlockCodec` adds padding and the mean over replicas.
 
-Alistarh, Grubic, Li, Tomioka and Vojnovic, "QSGD: Communication-efficient SGD via
-gradient quantization and encoding", arXiv 1610.02132, 2017. The levels are sent in a
-fixed number of bits, not in the paper's Elias code.
+References:
+    Alistarh, Grubic, Li, Tomioka and Vojnovic, "QSGD: Communication-efficient SGD via
+    gradient quantization and encoding", arXiv 1610.02132, 2017.
 """
 
 import numpy as np
@@ -21,27 +23,34 @@ from diamond.dsl.vocabulary import Qsgd
 from diamond.runtime.reference.compression.blockwise import Sampler
 from diamond.runtime.reference.vectors import Array
 
-SMALLEST = np.finfo(np.float32).tiny
-
 
 def block_size(term: Qsgd) -> int:
-    """Returns how many values share a norm."""
+    """Returns the number of values that share a norm."""
     return term.bucket
 
 
-def round_trip(term: Qsgd, p: Array, draw: Sampler) -> Array:
-    """Returns C(p), in the type of p.
+def round_trip(term: Qsgd, p: Array, sampler: Sampler) -> Array:
+    """Quantizes and dequantizes a vector, preserving its shape and dtype.
+
+    Args:
+        term: Codec settings.
+        p: Values of shape `[num_buckets * term.bucket]`.
+        sampler: Maps n to n uniform samples in [0, 1).
 
     Example:
         >>> round_trip(Qsgd(bits=2, bucket=2), np.array([0.6, -0.8]), np.zeros)
         array([ 0., -0.])
     """
-    top = 2 ** (term.bits - 1) - 1
+    max_level = 2 ** (term.bits - 1) - 1
     buckets = p.reshape(-1, term.bucket)
-    u = draw(p.size).astype(p.dtype).reshape(buckets.shape)
+    u = sampler(p.size).astype(p.dtype).reshape(buckets.shape)
     norm = np.sqrt(np.sum(buckets * buckets, axis=1, keepdims=True))
+    # The norm is transmitted as float32, whatever the training precision.
     norm = norm.astype(np.float32).astype(p.dtype)
-    is_small = norm < SMALLEST
-    ratio = np.where(is_small, 0, top * (1 / np.where(is_small, 1, norm)))
-    level = np.minimum(np.floor(np.abs(buckets) * ratio + u), top)
-    return np.ravel(np.sign(buckets) * level * (norm * (1 / top)))
+    is_zero = norm < np.finfo(np.float32).tiny
+    # The inner `where` avoids dividing by a zero or subnormal norm.
+    ratio = np.where(is_zero, 0, max_level * (1 / np.where(is_zero, 1, norm)))
+    # floor(x + u) rounds up with probability frac(x). Floating-point error can push the
+    # sum one level too high, hence the minimum.
+    level = np.minimum(np.floor(np.abs(buckets) * ratio + u), max_level)
+    return np.ravel(np.sign(buckets) * level * (norm * (1 / max_level)))

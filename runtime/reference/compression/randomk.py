@@ -1,23 +1,18 @@
-"""`randomk(density)`: sends values at random indices that all members share.
+"""NumPy reference for `randomk(density)`: sparsification at shared random indices.
 
-For each compressed leaf of `size` values, with k = max(1, round(density size)), the
-range is split into k strides of size // k values. One index is drawn in each, and all
-are shifted cyclically by a common offset. The k + 1 random words b only depend on the
-leaf and on the count of exchanges:
+All N members (model replicas) sample the same k = max(1, round(density size)) indices
+of their array v_i. No indices need to be sent, and an all-reduce can sum the values:
 
-    index_j = (j stride + b_j mod stride + b_k mod size) mod size        for j < k
+    with feedback:     p_i = v_i + e_i,  e_i <- p_i with 0 at the indices
+    without feedback:  p_i = v_i (size/k)
+    mean = sum_i p_i (1/N) at the indices, and 0 elsewhere
 
-so that the indices differ and each value is chosen with probability k/size. Then
+The paper samples any k indices, whereas here they are stratified over the array.
+`leafwise.LeafCodec` calls `exchange` once per compressed parameter array (leaf), with
+residuals e_i from `topk.init`.
 
-    with feedback     p_i = v_i + e_i;  e_i <- p_i with 0 at the indices
-    without           p_i = v_i (size/k), which makes the mean unbiased
-    mean = sum_i p_i (1/N) at the indices, 0 elsewhere
-
-As all members use the same indices, these are not sent, and an all-reduce sums the
-values.
-
-Stich, Cordonnier and Jaggi, "Sparsified SGD with memory", arXiv 1809.07599, 2018. The
-paper draws any k indices; here they are spread over the leaf.
+References:
+    Stich, Cordonnier and Jaggi, "Sparsified SGD with memory", arXiv 1809.07599, 2018.
 """
 
 import numpy as np
@@ -25,46 +20,48 @@ import numpy as np
 from diamond.dsl.vocabulary import RandomK
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression.leafwise import LeafContext
-from diamond.runtime.reference.compression.topk import (
-    LeafResidual,
-    add_residual,
-    count_selected,
-    keep_where,
-)
+from diamond.runtime.reference.compression.topk import LeafResidual, count_selected
 from diamond.runtime.reference.noise import Stream
-from diamond.runtime.reference.vectors import Array, average
-
-
-def init(term: RandomK, leaf: Array, _: LeafContext) -> LeafResidual:
-    """Returns a residual of 0."""
-    return LeafResidual(np.zeros_like(leaf) if term.feedback else None)
+from diamond.runtime.reference.vectors import Array, add_residuals, average
 
 
 def exchange(
-    term: RandomK,
-    values: list[Array],
-    memories: list[LeafResidual],
-    context: LeafContext,
+    term: RandomK, values: list[Array], states: list[LeafResidual], context: LeafContext
 ) -> tuple[Array, list[LeafResidual]]:
-    """Returns the mean of one leaf, and each member's new residual."""
+    """Averages a random subset of one leaf's entries over the members.
+
+    Args:
+        term: Codec settings.
+        values: v_i for each member, all of the same shape.
+        states: Each member's residual.
+        context: The leaf's seed and the exchange counter, which fix the indices.
+
+    Returns:
+        The mean, as a dense array shaped like the leaf, and the new residuals.
+    """
     shape, size = values[0].shape, values[0].size
-    num = count_selected(term.density, size)
-    positions = sample_indices(context, num, size)
-    is_kept = np.isin(np.arange(size), positions).reshape(shape)
-    inputs = [
-        add_residual(v, memory) for v, memory in zip(values, memories, strict=True)
-    ]
+    k = count_selected(term.density, size)
+    is_sent = np.isin(np.arange(size), sample_indices(context, k, size)).reshape(shape)
+    inputs = add_residuals(values, [state.error for state in states])
     if term.feedback:
-        memories = [LeafResidual(keep_where(~is_kept, p)) for p in inputs]
+        states = [LeafResidual(np.where(is_sent, 0, p)) for p in inputs]
     else:
-        inputs = [p * (size / num) for p in inputs]
-    return average([keep_where(is_kept, p) for p in inputs]), memories
+        # Dividing by the selection probability makes the mean unbiased.
+        inputs = [p * (size / k) for p in inputs]
+    return average([np.where(is_sent, p, 0) for p in inputs]), states
 
 
-def sample_indices(context: LeafContext, num: int, size: int) -> Array:
-    """Returns the indices that are sent, in the order in which they are drawn."""
+def sample_indices(context: LeafContext, k: int, size: int) -> Array:
+    """Samples `k` distinct indices below `size`, each with probability k/size.
+
+    With stride = size // k and k + 1 random words b,
+
+        index_j = (j stride + b_j mod stride + b_k mod size) mod size    for j < k
+    """
     seed = context.derive_seed(Stream.INDICES)
-    words = noise.bits(seed, context.count, 0, num + 1).astype(np.int64)
-    stride = size // num
-    starts = np.arange(num) * stride
-    return np.asarray((starts + words[:num] % stride + words[num] % size) % size)
+    # All members use the stream of member 0, so they agree on the indices.
+    words = noise.bits(seed, context.count, member=0, n=k + 1).astype(np.int64)
+    stride = size // k
+    one_per_stride = np.arange(k) * stride + words[:k] % stride
+    # Without the cyclic shift, the last `size % k` entries would never be selected.
+    return np.asarray((one_per_stride + words[k] % size) % size)

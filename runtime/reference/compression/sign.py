@@ -1,19 +1,18 @@
-"""`sign(block)`: one bit per value, with one float32 scale per block.
+"""NumPy reference for `sign(block)`: one bit per value and one scale per block.
 
-For each block of d values,
+For each block p of d values, the receiver decodes C(p):
 
-    scale = (sum |p|) (1/d), or 0 if that is not a normal float32
-    C(p)  = scale where p >= 0, else -scale
+    scale = (sum |p|) (1/d), or 0 if that is subnormal in float32
+    C(p)  = scale if p >= 0, otherwise -scale
 
-so that |C(p) - p|^2 = (1 - |p|_1^2 / (d |p|_2^2)) |p|_2^2. Padding in the last block of
-a leaf does not count in its d, and stays 0. The rounding of a scale to float32 may
-depend on the last bit of the sum, so the order of the sum is defined: a block of even
-size is first folded in halves, up to four times.
+The squared error is |C(p) - p|^2 = (1 - |p|_1^2 / (d |p|_2^2)) |p|_2^2.
+`blockwise.BlockCodec` adds padding, error feedback and the mean over replicas.
 
-Bernstein, Wang, Azizzadenesheli and Anandkumar, "signSGD: Compressed optimisation for
-non-convex problems", arXiv 1802.04434, 2018; the scale and the feedback: Karimireddy,
-Rebjock, Stich and Jaggi, "Error feedback fixes SignSGD and other gradient compression
-schemes", arXiv 1901.09847, 2019, where a block is a layer.
+References:
+    Bernstein, Wang, Azizzadenesheli and Anandkumar, "signSGD: Compressed optimisation
+    for non-convex problems", arXiv 1802.04434, 2018.
+    Karimireddy, Rebjock, Stich and Jaggi, "Error feedback fixes SignSGD and other
+    gradient compression schemes", arXiv 1901.09847, 2019 (one scale per layer).
 """
 
 import numpy as np
@@ -22,24 +21,28 @@ from diamond.dsl.vocabulary import Sign
 from diamond.runtime.reference.compression.blockwise import Sampler
 from diamond.runtime.reference.vectors import Array
 
-SMALLEST = np.finfo(np.float32).tiny
-FOLDS = 4
+MAX_FOLDS = 4  # Must match the summation order of the compiled codec.
 
 
 def block_size(term: Sign) -> int:
-    """Returns how many values share a scale."""
+    """Returns the number of values that share a scale."""
     return term.block
 
 
 def round_trip(
-    term: Sign, p: Array, _: Sampler, is_value: Array | None = None
+    term: Sign, p: Array, sampler: Sampler, is_value: Array | None = None
 ) -> Array:
-    """Returns C(p), in the type of p.
+    """Replaces each value by its sign times the mean magnitude of its block.
 
     Args:
-        term: The codec.
-        p: The values, in whole blocks.
-        is_value: Whether each number in p is a value, not padding; by default, all are.
+        term: Codec settings.
+        p: Values of shape `[num_blocks * term.block]`.
+        sampler: Unused, since the codec is deterministic.
+        is_value: Boolean mask shaped like `p`, False at padding. Padding does not count
+            towards d and decodes to 0. None means that there is no padding.
+
+    Returns:
+        C(p), with the shape and dtype of `p`.
 
     Example:
         >>> round_trip(Sign(block=8), np.array([1.0, -2.0, 0.0, 5.0] * 2), np.zeros)
@@ -48,16 +51,23 @@ def round_trip(
     blocks = p.reshape(-1, term.block)
     mask = np.ones_like(p, bool) if is_value is None else is_value
     mask = mask.reshape(blocks.shape)
-    inverse = 1 / np.maximum(1, np.sum(mask, axis=1, keepdims=True))
-    sums = _total(np.where(mask, np.abs(blocks), 0))
-    scale = (sums * inverse.astype(p.dtype)).astype(np.float32)
-    scale = np.where(scale < SMALLEST, 0, scale).astype(p.dtype)
+    # A block can consist entirely of padding, hence the lower bound of 1.
+    inverse_count = 1 / np.maximum(1, np.sum(mask, axis=1, keepdims=True))
+    sums = _sum_blocks(np.where(mask, np.abs(blocks), 0))
+    # The scale is transmitted as float32, whatever the training precision.
+    scale = (sums * inverse_count.astype(p.dtype)).astype(np.float32)
+    scale = np.where(scale < np.finfo(np.float32).tiny, 0, scale).astype(p.dtype)
     return np.ravel(np.where(mask, np.where(blocks >= 0, scale, -scale), 0))
 
 
-def _total(blocks: Array) -> Array:
-    for _ in range(FOLDS):
-        half, rest = divmod(blocks.shape[1], 2)
-        if not rest:
+def _sum_blocks(blocks: Array) -> Array:
+    """Sums `[num_blocks, d]` to `[num_blocks, 1]`, first adding halves elementwise.
+
+    The order is part of the codec's definition, because the last bit of the sum can
+    decide how the scale rounds to float32.
+    """
+    for _ in range(MAX_FOLDS):
+        half, is_odd = divmod(blocks.shape[1], 2)
+        if not is_odd:
             blocks = blocks[:, :half] + blocks[:, half:]
     return np.asarray(np.sum(blocks, axis=1, keepdims=True))

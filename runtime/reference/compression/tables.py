@@ -1,14 +1,15 @@
-"""The implementations of all codecs, and their common interface.
+"""Dispatches a scheme's `compression` clause to its NumPy reference codec.
 
-A codec is of one of three kinds:
+A codec compresses the arrays (leaves) that the model replicas along a mesh axis (the
+members) exchange. Its `term` is the dataclass of settings from the scheme, such as
+`Int8(block=256)`. Each codec has a row in one of three tables:
 
-block  encodes one long vector by blocks: see `blockwise`
-leaf   forms the mean of each compressed leaf separately: see `leafwise`
-whole  forms the mean of all leaves at once
+    BLOCK_CODECS  quantize the concatenated leaves block by block
+    LEAF_CODECS   average each leaf separately
+    TREE_CODECS   handle all leaves themselves
 
-A codec has a state for each member, whose type only the codec knows. The `start` of
-`powersgd` and the `warmup` of `dgc` are not used here: they select other codecs for
-some steps (`Agreement.codec_at`).
+The warm-ups of `powersgd` and `dgc` are not handled here. Callers first resolve them to
+the codec of the current step with `Agreement.codec_at`.
 """
 
 from collections.abc import Callable
@@ -32,14 +33,10 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.tables import check_implementations
 from diamond.runtime.reference.compression import (
-    blockwise,
+    absmax,
     cast,
     dgc,
     gradiveq,
-    int4,
-    int8,
-    leafwise,
-    none,
     onebit,
     powersgd,
     qsgd,
@@ -47,98 +44,98 @@ from diamond.runtime.reference.compression import (
     sign,
     ternary,
     topk,
+    uncompressed,
 )
 from diamond.runtime.reference.compression.blockwise import BlockCodec
 from diamond.runtime.reference.compression.leafwise import LeafCodec
 from diamond.runtime.reference.vectors import ExchangeContext, Leaves
 
-State = Any
-Mean = tuple[Leaves, list[State]]
+State = Any  # One member's codec state, opaque outside the codec.
+MeanAndStates = tuple[Leaves, list[State]]
 
 
 class TreeCodec(NamedTuple):
-    """A codec that treats all leaves together."""
+    """A codec that directly implements this module's `init` and `mean`."""
 
     init: Callable[[Any, Leaves, int, ExchangeContext], list[State]]
-    mean: Callable[[Any, list[Leaves], list[State], ExchangeContext], Mean]
+    mean: Callable[[Any, list[Leaves], list[State], ExchangeContext], MeanAndStates]
 
 
 BLOCK_CODECS: dict[type[Term], BlockCodec] = {
     Cast: BlockCodec(cast.block_size, cast.round_trip),
-    Int8: BlockCodec(int8.block_size, int8.round_trip),
-    Int4: BlockCodec(int4.block_size, int4.round_trip),
+    Int8: BlockCodec(absmax.block_size, absmax.round_trip),
+    Int4: BlockCodec(absmax.block_size, absmax.round_trip),
     Qsgd: BlockCodec(qsgd.block_size, qsgd.round_trip),
     Sign: BlockCodec(sign.block_size, sign.round_trip, needs_mask=True),
 }
 LEAF_CODECS: dict[type[Term], LeafCodec] = {
     Ternary: LeafCodec(ternary.init, ternary.exchange),
     TopK: LeafCodec(topk.init, topk.exchange),
-    RandomK: LeafCodec(randomk.init, randomk.exchange),
+    RandomK: LeafCodec(topk.init, randomk.exchange),
     Dgc: LeafCodec(dgc.init, dgc.exchange, dgc.init_dense, dgc.update_dense),
     PowerSgd: LeafCodec(powersgd.init, powersgd.exchange),
     Gradiveq: LeafCodec(gradiveq.init, gradiveq.exchange),
 }
 TREE_CODECS: dict[type[Term], TreeCodec] = {
-    NoCompression: TreeCodec(none.init, none.mean),
+    NoCompression: TreeCodec(uncompressed.init, uncompressed.mean),
     OneBit: TreeCodec(onebit.init, onebit.mean),
 }
 
-_HERE = "a table of runtime/reference/compression/tables.py"
-check_implementations("compression", (*BLOCK_CODECS, *LEAF_CODECS, *TREE_CODECS), _HERE)
+_CODECS: dict[type[Term], BlockCodec | LeafCodec | TreeCodec] = {
+    **BLOCK_CODECS,
+    **LEAF_CODECS,
+    **TREE_CODECS,
+}
+# Fails at import time if the language has a codec without a reference.
+check_implementations(
+    "compression", _CODECS, "a table of runtime/reference/compression/tables.py"
+)
 
 
 def init(
     term: Term, leaves: Leaves, size: int, context: ExchangeContext
 ) -> list[State]:
-    """Returns the initial state of each member.
+    """Returns each member's initial codec state for `mean`.
 
     Args:
-        term: The codec.
-        leaves: Leaves with the shapes and the type of those that will be exchanged.
-        size: The number of members.
-        context: The axis and the paths; its count is not used.
+        term: Codec settings.
+        leaves: Arrays with the shapes and dtype that one member will send.
+        size: Number of members.
+        context: Leaf paths and the inputs to the random seeds. `count` is ignored.
     """
-    kind = type(term)
-    if kind in BLOCK_CODECS:
-        return list(blockwise.init(BLOCK_CODECS[kind], term, leaves, size, context))
-    if kind in LEAF_CODECS:
-        return list(leafwise.init(LEAF_CODECS[kind], term, leaves, size, context))
-    return TREE_CODECS[kind].init(term, leaves, size, context)
+    return _CODECS[type(term)].init(term, leaves, size, context)
 
 
 def mean(
     term: Term, values: list[Leaves], states: list[State], context: ExchangeContext
-) -> Mean:
-    """Returns the mean that every member gets, and each member's new state.
+) -> MeanAndStates:
+    """Simulates a compressed all-reduce.
+
+    Args:
+        term: Codec settings.
+        values: Arrays to average, indexed `[member][leaf]`.
+        states: Each member's state, from `init` or the previous call.
+        context: Leaf paths and the inputs to the random seeds.
+
+    Returns:
+        The mean of each leaf, which all members share, and each member's new state.
 
     Example:
         >>> import numpy as np
         >>> values = [[np.array([3.0])], [np.array([1.0])]]
-        >>> mean(
-        ...     NoCompression(),
-        ...     values,
-        ...     [None, None],
-        ...     ExchangeContext("site", ("w",), 0),
-        ... )
+        >>> context = ExchangeContext("site", paths=("w",), count=0)
+        >>> mean(NoCompression(), values, [None, None], context)
         ([array([2.])], [None, None])
     """
-    kind = type(term)
-    if kind in BLOCK_CODECS:
-        return blockwise.mean(BLOCK_CODECS[kind], term, values, states, context)
-    if kind in LEAF_CODECS:
-        return leafwise.mean(LEAF_CODECS[kind], term, values, states, context)
-    return TREE_CODECS[kind].mean(term, values, states, context)
+    return _CODECS[type(term)].mean(term, values, states, context)
 
 
 def init_push(
     term: Term, leaves: Leaves, size: int, context: ExchangeContext
 ) -> list[State]:
-    """Returns each member's initial state for pushes."""
-    if isinstance(term, NoCompression):
-        return none.init(term, leaves, size, context)
-    return list(
-        blockwise.init_push(BLOCK_CODECS[type(term)], term, leaves, size, context)
-    )
+    """Returns each member's initial state for `push`. See `init` for the arguments."""
+    # A push has no second quantization phase, just like a mean over a single member.
+    return init(term, leaves, 1, context) * size
 
 
 def push(
@@ -149,12 +146,19 @@ def push(
     *,
     by_leaf: bool = False,
 ) -> tuple[list[Leaves], list[State]]:
-    """Returns each member's values after decoding, without a mean.
+    """Simulates compressed point-to-point messages, to a server or a gossip peer.
 
-    Only `none` and the block codecs support this. With `by_leaf`, each leaf has its own
-    random numbers.
+    Args:
+        term: Settings of `none` or a block codec. Other codecs cannot push.
+        values: Arrays to send, indexed `[member][leaf]`.
+        states: Each member's state, from `init_push` or the previous call.
+        context: Leaf paths and the inputs to the random seeds.
+        by_leaf: Whether to seed the rounding noise separately for each leaf.
+
+    Returns:
+        `values` as a receiver decodes them, and each member's new state.
     """
     if isinstance(term, NoCompression):
         return values, states
     codec = BLOCK_CODECS[type(term)]
-    return blockwise.push(codec, term, values, states, context, by_leaf=by_leaf)
+    return codec.push(term, values, states, context, by_leaf=by_leaf)

@@ -1,20 +1,22 @@
-"""`ternary(clip)`: sends each value as -1, 0 or 1, times a shared scale.
+"""NumPy reference for `ternary(clip)`: TernGrad's quantization to {-1, 0, 1}.
 
-For each compressed leaf, with u drawn for each value of each member from [0, 1),
+The N members (model replicas) agree on one scale s per parameter array (leaf), so that
+only small integers have to be summed. `leafwise.LeafCodec` calls this module once per
+compressed leaf v_i. With u sampled uniformly from [0, 1) per member and entry,
 
     sigma_i = sqrt(mean (v_i - mean v_i)^2)
-    s_i     = max |v_i|, or min(max |v_i|, clip sigma_i) where clip > 0
-    s       = max_i s_i in float32
+    s_i     = min(max |v_i|, clip sigma_i), or max |v_i| if clip = 0
+    s       = max_i s_i, rounded to float32
     v'_i    = v_i clipped to [-s, s]
-    t_i     = sgn(v'_i) where u < |v'_i| (1/s), else 0
+    t_i     = sgn(v'_i) if u < |v'_i| (1/s), otherwise 0
     mean    = (sum_i t_i) (s (1/N))
 
-As the scale is shared, the sum only involves small integers. E mean = mean_i v'_i,
-which is mean_i v_i without clipping.
+E[mean] = mean_i v'_i, so the result is unbiased unless values are clipped. Unlike in
+the paper, members clip at the shared scale s rather than at s_i.
 
-Wen, Xu, Yan, Wu, Wang, Chen and Li, "TernGrad: Ternary gradients to reduce
-communication in distributed deep learning", arXiv 1705.07878, 2017. Values are clipped
-at the shared scale, not at each member's own.
+References:
+    Wen, Xu, Yan, Wu, Wang, Chen and Li, "TernGrad: Ternary gradients to reduce
+    communication in distributed deep learning", arXiv 1705.07878, 2017.
 """
 
 import numpy as np
@@ -26,43 +28,55 @@ from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import Array, sum_in_order
 
 
-def init(_: Ternary, __: Array, ___: LeafContext) -> None:
-    """Returns None: there is no state."""
+def init(term: Ternary, leaf: Array, context: LeafContext) -> None:
+    """Returns None, since the codec is stateless."""
 
 
 def exchange(
-    term: Ternary, values: list[Array], memories: list[None], context: LeafContext
+    term: Ternary, values: list[Array], states: list[None], context: LeafContext
 ) -> tuple[Array, list[None]]:
-    """Returns the mean of one leaf."""
-    kind = values[0].dtype
-    tops = [compute_scale(v, term.clip) for v in values]
-    scale = np.max(np.stack(tops)).astype(np.float32).astype(kind)
+    """Averages the members' ternarized values of one leaf.
+
+    Args:
+        term: Codec settings.
+        values: v_i for each member, all of the same shape.
+        states: None for each member.
+        context: The leaf's seed and the exchange counter, which fix the samples u.
+
+    Returns:
+        The mean, with the shape and dtype of the leaf, and `states` unchanged.
+    """
+    dtype = values[0].dtype
+    member_scales = [compute_scale(v, term.clip) for v in values]
+    # The scale is transmitted as float32, whatever the training precision.
+    scale = np.max(np.stack(member_scales)).astype(np.float32).astype(dtype)
     if scale == 0:
-        return np.zeros_like(values[0]), memories
+        # Everything clips to 0, and `encode` would divide by zero.
+        return np.zeros_like(values[0]), states
     codes, seed = [], context.derive_seed(Stream.TERNARIES)
     for member, v in enumerate(values):
-        u = noise.uniform(seed, context.count, member, v.size).astype(kind)
+        u = noise.uniform(seed, context.count, member, v.size).astype(dtype)
         codes.append(encode(v, scale, u.reshape(v.shape)))
-    return sum_in_order(codes).astype(kind) * (scale * (1 / len(values))), memories
+    return sum_in_order(codes).astype(dtype) * (scale * (1 / len(values))), states
 
 
 def compute_scale(v: Array, clip: float) -> Array:
-    """Returns s_i, the scale of one member.
+    """Returns s_i: max |v|, capped at `clip` standard deviations if `clip` > 0.
 
     Example:
         >>> compute_scale(np.array([1.0, -1.0, 1.0, -1.0]), clip=0.5)
         array(0.5)
     """
-    top = np.max(np.abs(v))
+    scale = np.max(np.abs(v))
     if clip > 0:
-        centred = v - np.sum(v) * (1 / v.size)
-        sigma = np.sqrt(np.sum(centred * centred) * (1 / v.size))
-        top = np.minimum(top, clip * sigma)
-    return np.asarray(top)
+        centered = v - np.sum(v) * (1 / v.size)
+        sigma = np.sqrt(np.sum(centered * centered) * (1 / v.size))
+        scale = np.minimum(scale, clip * sigma)
+    return np.asarray(scale)
 
 
 def encode(v: Array, scale: Array, u: Array) -> Array:
-    """Returns the integers t_i.
+    """Returns the int32 codes t_i, given uniform samples `u` shaped like `v`.
 
     Example:
         >>> encode(np.array([1.0, -3.0, 0.2]), np.array(2.0), np.full(3, 0.4)).tolist()

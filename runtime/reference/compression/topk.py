@@ -1,59 +1,66 @@
-"""`topk(density)`: sends only the largest values, with their indices.
+"""NumPy reference for `topk(density)`: magnitude sparsification with error feedback.
 
-For each compressed leaf, with k = max(1, round(density size)),
+Each of N members (model replicas) sends only the k = max(1, round(density size))
+largest entries of an array v_i, along with their indices:
 
     p_i  = v_i + e_i
-    c_i  = p_i where |p_i| is among the k largest, ties to the lower index; else 0
+    c_i  = p_i at the k largest |p_i|, and 0 elsewhere
     e_i <- p_i - c_i
-    mean = (c_0 + c_1 + ...) (1/N)
+    mean = (sum_i c_i) (1/N)
 
-Nothing is lost: what a member has sent and its residual add up to its inputs.
+With feedback, entries are delayed but never lost: a member's messages and its residual
+e_i add up to its inputs. `leafwise.LeafCodec` calls `init` and `exchange` once per
+compressed parameter array (leaf). `randomk` and `dgc` reuse the helpers.
 
-Stich, Cordonnier and Jaggi, "Sparsified SGD with memory", arXiv 1809.07599, 2018;
-Alistarh, Hoefler, Johansson, Khirirat, Konstantinov and Renggli, "The convergence of
-sparsified gradient methods", arXiv 1809.10505, 2018.
+References:
+    Stich, Cordonnier and Jaggi, "Sparsified SGD with memory", arXiv 1809.07599, 2018;
+    Alistarh, Hoefler, Johansson, Khirirat, Konstantinov and Renggli, "The convergence
+    of sparsified gradient methods", arXiv 1809.10505, 2018.
 """
 
 from typing import NamedTuple
 
 import numpy as np
 
-from diamond.dsl.vocabulary import TopK
+from diamond.dsl.vocabulary import RandomK, TopK
 from diamond.runtime.reference.compression.leafwise import LeafContext
-from diamond.runtime.reference.vectors import Array, average_decoded
+from diamond.runtime.reference.vectors import Array, add_residuals, average_decoded
 
 
 class LeafResidual(NamedTuple):
-    """The residual of one leaf at one member; None without feedback."""
+    """The entries of one leaf that a member has not sent yet."""
 
-    error: Array | None  # [the leaf's shape]
+    error: Array | None  # e_i, shaped like the leaf. None without error feedback.
 
 
-def init(term: TopK, leaf: Array, _: LeafContext) -> LeafResidual:
-    """Returns a residual of 0."""
+def init(term: TopK | RandomK, leaf: Array, context: LeafContext) -> LeafResidual:
+    """Returns a zero residual shaped like `leaf`, if `term` enables feedback."""
     return LeafResidual(np.zeros_like(leaf) if term.feedback else None)
 
 
 def exchange(
-    term: TopK, values: list[Array], memories: list[LeafResidual], _: LeafContext
+    term: TopK, values: list[Array], states: list[LeafResidual], context: LeafContext
 ) -> tuple[Array, list[LeafResidual]]:
-    """Returns the mean of one leaf, and each member's new residual."""
-    inputs = [
-        add_residual(v, memory) for v, memory in zip(values, memories, strict=True)
-    ]
-    decoded = [keep_where(select_top_k(p, term.density), p) for p in inputs]
+    """Averages the members' sparsified values of one leaf.
+
+    Args:
+        term: Codec settings.
+        values: v_i for each member, all of the same shape.
+        states: Each member's residual.
+        context: Unused, since the codec is deterministic.
+
+    Returns:
+        The mean, as a dense array shaped like the leaf, and the new residuals.
+    """
+    inputs = add_residuals(values, [state.error for state in states])
+    decoded = [np.where(select_top_k(p, term.density), p, 0) for p in inputs]
     if term.feedback:
-        memories = [LeafResidual(p - c) for p, c in zip(inputs, decoded, strict=True)]
-    return average_decoded(decoded), memories
-
-
-def add_residual(v: Array, memory: LeafResidual) -> Array:
-    """Returns v + e, or v without feedback."""
-    return v if memory.error is None else v + memory.error
+        states = [LeafResidual(p - c) for p, c in zip(inputs, decoded, strict=True)]
+    return average_decoded(decoded), states
 
 
 def count_selected(density: float, size: int) -> int:
-    """Returns how many values of a leaf are sent.
+    """Returns k, the number of entries sent from a leaf with `size` entries.
 
     Example:
         >>> count_selected(0.01, 1000), count_selected(0.01, 7)
@@ -63,18 +70,14 @@ def count_selected(density: float, size: int) -> int:
 
 
 def select_top_k(p: Array, density: float) -> Array:
-    """Returns a mask of the largest values; ties go to the lower index.
+    """Returns a boolean mask, shaped like `p`, of the k largest magnitudes.
 
     Example:
         >>> select_top_k(np.array([[1.0, -3.0], [2.0, -2.0]]), density=0.5).tolist()
         [[False, True], [True, False]]
     """
+    # The stable sort breaks ties in favor of the lower index.
     order = np.argsort(-np.abs(p), axis=None, kind="stable")
-    is_kept = np.zeros(p.size, bool)
-    is_kept[order[: count_selected(density, p.size)]] = True
-    return is_kept.reshape(p.shape)
-
-
-def keep_where(is_kept: Array, p: Array) -> Array:
-    """Returns p where it is kept, 0 elsewhere."""
-    return np.where(is_kept, p, 0)
+    mask = np.zeros(p.size, bool)
+    mask[order[: count_selected(density, p.size)]] = True
+    return mask.reshape(p.shape)

@@ -1,14 +1,15 @@
-"""Which leaves a codec compresses, and which are sent uncompressed.
+"""Selects the leaves that bypass compression, and implements the codec `none`.
 
-A leaf is dense, that is, sent uncompressed, in any of these cases:
+A codec compresses the arrays (leaves) that model replicas send to each other, but
+usually not all of them. The reference codecs compute a mask with `are_compressed`,
+`select` the masked leaves, and `merge` their results back. A leaf stays dense if:
 
-- its path matches a shell pattern of the codec's `exclude`;
-- it has fewer than 2 dims, and the codec does not take `encodes_vectors`;
-- the codec is `sign` or `onebit` and the leaf is smaller than a block;
-- the codec is `powersgd` and the factors would not be less than half as large as the
-  leaf.
+- its path matches a glob pattern in the codec's `exclude`,
+- it has fewer than 2 dims and the codec is not declared with `encodes_vectors`,
+- it is smaller than one block of `sign` or `onebit`, or
+- its `powersgd` factors would be at least half as large as the leaf itself.
 
-The mean of a dense leaf is sum_i v_i (1/N).
+Dense leaves are averaged over the N replicas as sum_i v_i (1/N).
 """
 
 import math
@@ -16,15 +17,25 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
-from diamond.dsl.vocabulary import OneBit, PowerSgd, Sign
+from diamond.dsl.vocabulary import OneBit, PowerSgd, Sign, Term
 from diamond.dsl.vocabulary.traits import VECTOR_CODECS
-from diamond.runtime.reference.vectors import Array, Leaves, average
+from diamond.runtime.reference.vectors import (
+    Array,
+    ExchangeContext,
+    Leaves,
+    average_leaves,
+)
 
-ONE_BIT_BLOCK = 1024
+ONE_BIT_BLOCK = 1024  # Values per scale in `onebit`, which has no `block` argument.
 
 
 def are_compressed(term: Any, leaves: Leaves, paths: Sequence[str]) -> list[bool]:
-    """Returns for each leaf whether the codec compresses it.
+    """Returns a mask that is True for each leaf that the codec compresses.
+
+    Args:
+        term: Codec settings from the scheme, for any codec but `none`.
+        leaves: One replica's arrays. Only the shapes are used.
+        paths: Slash-separated parameter path of each leaf.
 
     Example:
         >>> import numpy as np
@@ -34,57 +45,56 @@ def are_compressed(term: Any, leaves: Leaves, paths: Sequence[str]) -> list[bool
         [True, False]
     """
     pairs = zip(leaves, paths, strict=True)
-    return [_is_coded(term, leaf, path) for leaf, path in pairs]
+    return [_is_compressed(term, leaf, path) for leaf, path in pairs]
 
 
-def _is_coded(term: Any, leaf: Array, path: str) -> bool:
+def _is_compressed(term: Any, leaf: Array, path: str) -> bool:
     if any(fnmatchcase(path, pattern) for pattern in term.exclude):
         return False
     if isinstance(term, PowerSgd):
-        return leaf.ndim >= 2 and is_worth_factors(term, leaf.shape)
+        if leaf.ndim < 2:
+            return False
+        n, m = choose_matrix_shape(leaf.shape)
+        # The factors have shapes [n, rank] and [m, rank].
+        return 2 * min(term.rank, n, m) * (n + m) < n * m
     if isinstance(term, Sign | OneBit):
         block = term.block if isinstance(term, Sign) else ONE_BIT_BLOCK
         return leaf.ndim >= 2 and leaf.size >= block
     return leaf.ndim >= 2 or isinstance(term, VECTOR_CODECS)
 
 
-def select(leaves: Leaves, coded: Sequence[bool]) -> Leaves:
-    """Returns only the compressed leaves."""
-    return [leaf for leaf, is_coded in zip(leaves, coded, strict=True) if is_coded]
+def select(leaves: Leaves, mask: Sequence[bool]) -> Leaves:
+    """Returns the leaves for which `mask` is True."""
+    return [leaf for leaf, is_set in zip(leaves, mask, strict=True) if is_set]
 
 
-def merge(others: Leaves, coded: Sequence[bool], results: Leaves) -> Leaves:
-    """Inserts the results of the compressed leaves among the others."""
-    rest = iter(results)
-    pairs = zip(others, coded, strict=True)
-    return [next(rest) if is_coded else other for other, is_coded in pairs]
+def merge(leaves: Leaves, mask: Sequence[bool], replacements: Leaves) -> Leaves:
+    """Replaces the leaves for which `mask` is True by `replacements`, in order."""
+    remaining = iter(replacements)
+    pairs = zip(leaves, mask, strict=True)
+    return [next(remaining) if is_set else leaf for leaf, is_set in pairs]
 
 
-def mean_of_all(values: list[Leaves]) -> Leaves:
-    """Returns the mean of each leaf, as if all were dense."""
-    return [average(column) for column in zip(*values, strict=True)]
-
-
-def is_worth_factors(term: PowerSgd, shape: tuple[int, ...]) -> bool:
-    """Whether the factors are less than half as large as the matrix.
+def choose_matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
+    """Collapses a shape of 2 or more dims to the `(n, m)` that minimizes n + m.
 
     Example:
-        >>> (
-        ...     is_worth_factors(PowerSgd(rank=1), (8, 8)),
-        ...     is_worth_factors(PowerSgd(rank=2), (8, 8)),
-        ... )
-        (True, False)
-    """
-    n, m = matrix_shape(shape)
-    return 2 * min(term.rank, n, m) * (n + m) < n * m
-
-
-def matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
-    """Returns n and m of the matrix for a leaf, with the smallest n + m.
-
-    Example:
-        >>> matrix_shape((3, 4, 8)), matrix_shape((3, 7))
+        >>> choose_matrix_shape((3, 4, 8)), choose_matrix_shape((3, 7))
         ((12, 8), (3, 7))
     """
-    cuts = [(math.prod(shape[:k]), math.prod(shape[k:])) for k in range(1, len(shape))]
-    return min(cuts, key=sum)
+    shapes = [
+        (math.prod(shape[:k]), math.prod(shape[k:])) for k in range(1, len(shape))
+    ]
+    return min(shapes, key=sum)
+
+
+def init(term: Term, leaves: Leaves, size: int, context: ExchangeContext) -> list[None]:
+    """Returns None for each of `size` replicas, since `none` is stateless."""
+    return [None] * size
+
+
+def mean(
+    term: Term, values: list[Leaves], states: list[None], context: ExchangeContext
+) -> tuple[Leaves, list[None]]:
+    """Returns the uncompressed mean of `values[replica][leaf]`, and `states`."""
+    return average_leaves(values), states

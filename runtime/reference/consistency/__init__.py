@@ -1,4 +1,4 @@
-"""Consistency: what the members of an axis exchange, and when."""
+"""NumPy references for consistency rules, which decide what replicas sync and when."""
 
 from diamond.runtime.reference.consistency.tables import Rule as Rule
 from diamond.runtime.reference.consistency.tables import get_rule as get_rule

@@ -1,14 +1,13 @@
-"""Simulated delays, drawn from a distribution with a seed.
+"""Samples the simulated delays of `asynchronous` and `stale_synchronous`.
 
-With thresholds F_0 <= F_1 <= ... and u in [0, 1), drawn for the step and the member,
-a delay is the number of the first `bound` thresholds, in float32, that are <= u:
+The reference engine has no real clocks. Instead, each model replica (member) samples a
+delay in steps by inverting a cumulative distribution F_k = P(delay <= k):
 
-`uniform`    M = round(2 mean);        F_k = (k + 1)/(M + 1)    for k < M
-`geometric`  q = mean/(1 + mean);      F_k = 1 - q^(k + 1)
-`constant`   the delay is always round(mean): F_k = 0 for k < round(mean)
+    uniform    F_k = (k + 1)/(M + 1)   on 0, ..., M, with M = round(2 mean)
+    geometric  F_k = 1 - q^(k + 1)     with q = mean/(1 + mean)
+    constant   F_k = 0                 for k < round(mean)
 
-so that 0, ..., M are equally likely, or k has the probability (1 - q) q^k, before
-delays are clipped at the bound. Halves are rounded to even.
+`round` rounds half to even. F is compared with the uniform sample in float32.
 """
 
 import numpy as np
@@ -21,7 +20,7 @@ from diamond.runtime.reference.timeline import ReplicaAxis
 
 
 def compute_cdf(delays: Delays, bound: int) -> NDArray[np.float32]:
-    """Returns the first `bound` thresholds, or all if there are fewer.
+    """Returns F_k for k < `bound`, stopping before the largest possible delay.
 
     Example:
         >>> compute_cdf(Delays("uniform", mean=1.5), bound=2)
@@ -29,21 +28,30 @@ def compute_cdf(delays: Delays, bound: int) -> NDArray[np.float32]:
     """
     if delays.distribution == "geometric":
         q = delays.mean / (1 + delays.mean)
-        values = [1 - q ** (k + 1) for k in range(bound)]
+        cdf = [1 - q ** (k + 1) for k in range(bound)]
     elif delays.distribution == "uniform":
-        longest = round(2 * delays.mean)
-        values = [(k + 1) / (longest + 1) for k in range(min(longest, bound))]
+        max_delay = round(2 * delays.mean)
+        cdf = [(k + 1) / (max_delay + 1) for k in range(min(max_delay, bound))]
     else:
-        values = [0.0] * min(round(delays.mean), bound)
-    return np.array(values, np.float32)
+        cdf = [0.0] * min(round(delays.mean), bound)
+    return np.array(cdf, np.float32)
 
 
 def sample_delays(delays: Delays, bound: int, axis: ReplicaAxis, age: int) -> list[int]:
-    """Returns each member's delay at a step, `age` steps after the rule began."""
-    drawn = []
+    """Returns a deterministic pseudo-random delay for every member of the mesh.
+
+    Args:
+        delays: Distribution and seed from the scheme.
+        bound: Longer delays are clipped to this number of steps.
+        axis: Replica axis of the rule. Members that differ only along axes inside it
+            get the same delay.
+        age: Steps since the rule became active, used as the random counter.
+    """
+    cdf, samples = compute_cdf(delays, bound), []
     for member in range(axis.num_members):
         outer_rank = axis.outer_rank_of(member)
         seed = noise.derive_seed(Stream.DELAYS, axis.name, delays.seed, outer_rank)
-        u = noise.uniform(seed, age, axis.rank_of(member), 1)[0]
-        drawn.append(int((compute_cdf(delays, bound) <= u).sum()))
-    return drawn
+        [u] = noise.uniform(seed, age, axis.rank_of(member), 1)
+        # `cdf` has at most `bound` entries, so the count is already clipped.
+        samples.append(int((cdf <= u).sum()))
+    return samples

@@ -1,18 +1,18 @@
-"""`elastic(every, rho)`: pulls the copies and a centre towards each other.
+"""NumPy reference for `elastic(every = H, rho)`: elastic averaging SGD.
 
-The centre c is x at first. At the end of every H-th step, with the old values on the
-right-hand sides,
-    m   = mean_i (x_i - c)
+The N members (model replicas) along a mesh axis train independently, coupled through a
+shared centre c that starts at their parameters. After every H-th optimizer update, the
+parameters x_i and the centre move towards each other simultaneously:
+
+    m    = mean_i (x_i - c)
     x_i <- x_i - (rho/N) (x_i - c)
     c   <- c + rho m
 
-If an outer axis moves the members after a pull, the old c would pull them back. So the
-next pull first sets c to the mean of all x_i.
+Without compression, this conserves sum_i x_i + c. `rho` is the paper's beta.
 
-Limits: without compression, each pull conserves sum_i x_i + c.
-
-Zhang, Choromanska and LeCun, "Deep learning with elastic averaging SGD", arXiv
-1412.6651, 2015; its beta is rho.
+References:
+    Zhang, Choromanska and LeCun, "Deep learning with elastic averaging SGD", arXiv
+    1412.6651, 2015.
 """
 
 from typing import NamedTuple
@@ -25,48 +25,46 @@ from diamond.runtime.reference.vectors import Vector
 
 
 class ElasticState(NamedTuple):
-    """The state of one member; checkpoints contain the names."""
+    """One member's view of the centre. The field names are checkpoint keys."""
 
-    centre: Vector  # [parameters]: c, equal for all members along the axis
-    is_old: bool  # whether an outer axis moved the members after the last pull
+    centre: Vector  # c, shape [num_params], identical along the axis.
+    is_old: bool  # Whether an outer axis changed x_i since the last elastic update.
 
 
 def init(rule: Elastic, x: Vector) -> ElasticState:
-    """Returns the initial state, with the centre at x."""
-    return ElasticState(x, False)
+    """Returns a state centred at the flat parameters `x`."""
+    return ElasticState(x, is_old=False)
 
 
 def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Pulls members and centre towards each other, if they are due."""
-    agreement, points = axis.agreement_at(state.step), state.flat_params
+    """Applies the elastic update along `axis`, if one is due at this step.
+
+    Args:
+        axis: Replica axis that uses this rule.
+        state: Engine state after the optimizer update.
+
+    Returns:
+        The state with new parameters, centres and codec states.
+    """
+    agreement = axis.agreement_at(state.step)
     if not agreement.is_due(state.step):
         return state
     rho = agreement.consistency.rho
-    memories = state.rule_states(axis)
-    displacements = [
-        x - memory.centre for x, memory in zip(points, memories, strict=True)
-    ]
-    means, state = exchange.average_over(axis, state, displacements)
-    results = [
-        _pull(rho, axis.size, x, memory, m)
-        for x, memory, m in zip(points, memories, means, strict=True)
-    ]
-    state = state.with_rule_states(axis, [memory for _, memory in results])
-    return state.with_flat_params([x for x, _ in results])
+    params, rule_states = state.flat_params, list(state.rule_states(axis))
+    offsets = [x - s.centre for x, s in zip(params, rule_states, strict=True)]
+    mean_offsets, state = exchange.average_over(axis, state, offsets)
+    for i, mean_offset in enumerate(mean_offsets):
+        centre = rule_states[i].centre
+        if rule_states[i].is_old:
+            # An outdated centre would undo the outer axis's update, so first move it to
+            # the members' mean.
+            centre, mean_offset = centre + mean_offset, 0 * mean_offset
+        params[i] = params[i] - rho * (1 / axis.size) * (params[i] - centre)
+        rule_states[i] = ElasticState(centre + rho * mean_offset, is_old=False)
+    return state.with_rule_states(axis, rule_states).with_flat_params(params)
 
 
 def on_outer_move(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Marks the centre as out of date."""
-    memories = state.rule_states(axis)
-    moved = [memory._replace(is_old=True) for memory in memories]
-    return state.with_rule_states(axis, moved)
-
-
-def _pull(
-    rho: float, size: int, x: Vector, memory: ElasticState, mean: Vector
-) -> tuple[Vector, ElasticState]:
-    """Returns a member and its centre after the pull; `mean` is the mean of x_i - c."""
-    c, m = memory.centre, mean
-    if memory.is_old:
-        c, m = c + m, 0 * m
-    return x - rho * (1 / size) * (x - c), ElasticState(c + rho * m, False)
+    """Marks the centre as outdated after an outer axis has changed the parameters."""
+    outdated = [s._replace(is_old=True) for s in state.rule_states(axis)]
+    return state.with_rule_states(axis, outdated)

@@ -1,31 +1,44 @@
-"""Divides the leaves of a model into fragments.
+"""Partitions a model's parameters into fragments for Streaming DiLoCo.
 
-Leaves form a group if their paths agree up to the first key with a digit, or in the
-first key if there is no digit, so layers stay whole. Groups are numbered in the order
-of the leaves, and the fragment is the group's number modulo P.
+`local(fragments = P)` synchronizes one of P fragments at a time to spread communication
+over the period. The reference engine infers layers from the parameter paths and assigns
+them to fragments round-robin, so a layer is never split.
 """
 
 from diamond.runtime.reference.vectors import LeafIndices, Tree, get_layout
 
 
-def assign_fragments(tree: Tree, num: int) -> tuple[LeafIndices, ...]:
-    """Returns the indices of the leaves of each fragment, which may be empty.
+def assign_fragments(tree: Tree, num_fragments: int) -> tuple[LeafIndices, ...]:
+    """Returns the leaf indices of each fragment.
+
+    Args:
+        tree: Nested dict of parameters. Leaves are indexed in sorted key order.
+        num_fragments: Number of fragments. If the model has fewer layers than this, the
+            trailing fragments are empty.
 
     Example:
         >>> layer = {"b": 0.0, "w": 0.0}
         >>> assign_fragments({"head": layer, "layer1": layer, "layer2": layer}, 2)
         ((0, 1, 4, 5), (2, 3))
     """
-    groups = [get_layer_key(path) for path in get_layout(tree).paths]
-    numbers = {group: number for number, group in enumerate(dict.fromkeys(groups))}
+    layers = [get_layer_key(path) for path in get_layout(tree).paths]
+    # `dict.fromkeys` deduplicates the layers in order of first appearance.
+    layer_index = {layer: i for i, layer in enumerate(dict.fromkeys(layers))}
     return tuple(
-        tuple(k for k, group in enumerate(groups) if numbers[group] % num == part)
-        for part in range(num)
+        tuple(
+            k
+            for k, layer in enumerate(layers)
+            if layer_index[layer] % num_fragments == fragment
+        )
+        for fragment in range(num_fragments)
     )
 
 
 def get_layer_key(path: str) -> tuple[str, ...]:
-    """Returns the keys that leaves of the same layer share.
+    """Returns the prefix of a slash-separated parameter path that names its layer.
+
+    The prefix ends at the first key that contains a digit. If there is no such key, the
+    prefix is just the top-level key.
 
     Example:
         >>> get_layer_key("blocks/0/mlp/w"), get_layer_key("head/w")

@@ -1,17 +1,22 @@
-"""`hogwild(max_staleness = T)`: gradients of parameters that others are writing.
+"""NumPy reference for `hogwild(max_staleness = T)`: lock-free, inconsistent reads.
 
-Member i computes its gradient at parameters whose coordinates are from different steps:
-    d_k = floor(u_k (T + 1)), u_k in [0, 1) drawn for step, member and coordinate
-    g_i <- grad_i(x'),  x'_k = x_k(t - d_k)
-    g_i <- mean_j g_j
-where x before the first step of the rule equals x at that step.
+A worker that reads shared parameters while others write them sees coordinates of
+different ages. To simulate this, member (model replica) i samples u_k uniformly from
+[0, 1) for every coordinate k at every step t:
 
-Limit: T = 0 is `synchronous`.
+    d_k  = floor(u_k (T + 1))
+    x'_k = x_k(t - d_k)
+    g_i <- mean_j grad_j(x' of member j)
 
-Niu, Recht, Re and Wright, "Hogwild!: a lock-free approach to parallelizing stochastic
-gradient descent", arXiv 1106.5730, 2011. The races are simulated, and no write is lost.
+Only reads race, so no write is lost. Before the rule's first step, x is taken to be
+constant. T = 0 gives `synchronous`.
+
+References:
+    Niu, Recht, Re and Wright, "Hogwild!: a lock-free approach to parallelizing
+    stochastic gradient descent", arXiv 1106.5730, 2011.
 """
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -25,41 +30,36 @@ from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Vector
 
 
-def view(
-    axis: ReplicaAxis, state: ReferenceState, points: Sequence[Vector]
+def read_parameters(
+    axis: ReplicaAxis, state: ReferenceState, params: Sequence[Vector]
 ) -> list[Vector]:
-    """Returns x' of each member."""
-    histories = versions.past_versions(axis, state, points)
-    return [
-        _mix_versions(axis, state, i, history) for i, history in enumerate(histories)
-    ]
+    """Returns the mixed-age parameters x' at which each member takes its gradient.
+
+    Args:
+        axis: Replica axis that uses this rule.
+        state: Engine state at step t, which holds the parameter history.
+        params: x(t) for every member of the mesh, each of shape `[num_params]`.
+    """
+    age = axis.agreement_at(state.step).age(state.step)
+    shapes = vectors.get_layout(state.params[0]).shapes
+    stale_params = []
+    for member, history in enumerate(versions.get_histories(axis, state, params)):
+        rank, outer_rank = axis.rank_of(member), axis.outer_rank_of(member)
+        seed = noise.derive_seed(Stream.AGES, axis.name, axis.seed, outer_rank)
+        # Sample leaf by leaf, to get the same bits as the compiled program.
+        samples = [
+            noise.uniform(noise.fold_in(seed, leaf), age, rank, math.prod(shape))
+            for leaf, shape in enumerate(shapes)
+        ]
+        u = np.concatenate(samples).astype(history[0].dtype)
+        delays = np.floor(u * len(history)).astype(int)
+        # The stack has shape [T + 1, num_params]. Pick one row per column.
+        stale_params.append(np.stack(history)[delays, np.arange(delays.size)])
+    return stale_params
 
 
 def exchange_gradients(
     axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
 ) -> ExchangeResult:
-    """Returns the mean of the gradients."""
+    """Averages the members' gradients over `axis` and adds x(t) to the history."""
     return exchange.average_over(axis, versions.push_version(axis, state), grads)
-
-
-def _mix_versions(
-    axis: ReplicaAxis, state: ReferenceState, member: int, history: tuple[Vector, ...]
-) -> Vector:
-    u = _draw_uniform(axis, state, member).astype(history[0].dtype)
-    ages = np.floor(u * len(history)).astype(int)
-    mixed: Vector = np.stack(history)[ages, np.arange(ages.size)]
-    return mixed
-
-
-def _draw_uniform(axis: ReplicaAxis, state: ReferenceState, member: int) -> Vector:
-    """Returns u_k for each coordinate, leaf by leaf."""
-    rank, outer_rank = axis.rank_of(member), axis.outer_rank_of(member)
-    seed = noise.derive_seed(Stream.AGES, axis.name, axis.seed, outer_rank)
-    age = axis.agreement_at(state.step).age(state.step)
-    sizes = [int(np.prod(s)) for s in vectors.get_layout(state.params[0]).shapes]
-    return vectors.join_leaves(
-        [
-            noise.uniform(noise.fold_in(seed, leaf), age, rank, n)
-            for leaf, n in enumerate(sizes)
-        ]
-    )

@@ -1,126 +1,121 @@
-"""`local(every = H)`: copies take H steps alone, then exchange parameters.
+"""NumPy reference for `local(every = H)`: local SGD, DiLoCo and their relatives.
 
-At the first step of the rule, a_i = x_i. At the end of every H-th step after it
-    d   = mean_i (a_i - x_i)
-    x_i <- the outer step from a_i by d, see `outer`
-and when all axes have finished the step, a_i <- x_i. Without compression and a
-`quorum`, the outer step `average` is computed as x_i <- mean_j x_j.
+The model replicas along a mesh axis (the members) take H optimizer steps independently
+and then synchronize. Each stores an anchor a_i, its parameters x_i after the previous
+sync or at the rule's first step. After every H-th optimizer update,
 
-After the exchange of parameters, the optimizer's state is changed by
-`keep`     nothing
-`average`  its floating-point arrays are averaged over the axis, uncompressed
-`reset`    it is initialized again, at the new x_i
+    d    = mean_i (a_i - x_i)
+    x_i <- outer_step(a_i, d)    see `reference.outer`
+    a_i <- x_i                   once all axes have synchronized
 
-See `correction` for what members with unequal data do at each step.
-
-Limit: every = 1, `average` and plain sgd are `synchronous`.
+With H = 1, the outer step `average` and plain SGD, this equals `synchronous`.
+`reference.correction` has the per-step corrections for non-IID data.
 """
 
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import jax
-import numpy as np
 import optax
 
-from diamond.dsl.vocabulary import AllReduce, Average, Local, NoCompression
-from diamond.runtime.reference import compute, correction, exchange
+from diamond.dsl.vocabulary import AllReduce, Average, Local, NoCompression, Scaffold
+from diamond.runtime.reference import compute, exchange
+from diamond.runtime.reference.correction import update_drift
 from diamond.runtime.reference.outer import outer_step
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
-from diamond.runtime.reference.vectors import Vector, average
+from diamond.runtime.reference.vectors import Vector
 
 
 class LocalState(NamedTuple):
-    """The state of one member; checkpoints contain the names."""
+    """One member's state under `local`, including the streaming variant.
 
-    anchor: Vector  # [parameters]: a_i, the parameters after the last exchange
-    momentum: Vector  # [parameters]: the buffer of the outer step
-    sent: Vector | None  # [parameters]: d in transit, None without delay
-    left: Vector | None = None  # [parameters]: x_i when sent, for `progress = keep`
-    drift: Vector | None = None  # [parameters]: h_i of the correction `scaffold`
+    All arrays have shape `[num_params]`. The field names are checkpoint keys.
+
+    Attributes:
+        anchor: a_i, the parameters after the last sync.
+        momentum: Momentum buffer of the outer optimizer.
+        sent: Mean delta d that is still in flight. None without a `delay`.
+        left: x_i at the time d was sent. None unless `progress = keep`.
+        drift: SCAFFOLD's per-step drift estimate. None without that correction.
+    """
+
+    anchor: Vector
+    momentum: Vector
+    sent: Vector | None
+    left: Vector | None = None
+    drift: Vector | None = None
 
 
 def init(rule: Local, x: Vector) -> LocalState:
-    """Returns the initial state, with the anchor at x."""
-    left = x if rule.progress == "keep" else None
-    drift = correction.init(rule.correction, x)
-    return LocalState(x, 0 * x, 0 * x if rule.delay else None, left, drift)
+    """Returns a state anchored at the flat parameters `x`, with zero buffers."""
+    return LocalState(
+        anchor=x,
+        momentum=0 * x,
+        sent=0 * x if rule.delay else None,
+        left=x if rule.progress == "keep" else None,
+        drift=0 * x if isinstance(rule.correction, Scaffold) else None,
+    )
 
 
 def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Takes the outer step, if an exchange is due."""
-    agreement, points = axis.agreement_at(state.step), state.flat_params
+    """Takes the outer step along `axis`, if a sync is due at this step.
+
+    The anchors stay unchanged until `finish`, because an outer axis may still change
+    the parameters in the same step.
+    """
+    agreement, params = axis.agreement_at(state.step), state.flat_params
     if not agreement.is_due(state.step):
         return state
-    if _exchanges_parameters(agreement, state.step) and not axis.has_quorum:
-        means, state = exchange.average_over(axis, state, points)
+    # a - mean(a - x) = mean(x) needs equal anchors. Under a quorum, a late member has
+    # an older anchor.
+    if _is_plain_average(agreement, state.step) and not axis.has_quorum:
+        means, state = exchange.average_over(axis, state, params)
         return state.with_flat_params(means)
-    memories = state.rule_states(axis)
-    displacements = [
-        memory.anchor - x for memory, x in zip(memories, points, strict=True)
-    ]
-    displacements, state = exchange.average_over(axis, state, displacements)
-    outer = [
-        outer_step(
-            agreement.consistency.outer, axis.size, memory.anchor, memory.momentum, d
+
+    rule, rule_states = agreement.consistency, list(state.rule_states(axis))
+    deltas = [s.anchor - x for s, x in zip(rule_states, params, strict=True)]
+    mean_deltas, state = exchange.average_over(axis, state, deltas)
+    for i, delta in enumerate(mean_deltas):
+        old = rule_states[i]
+        # `anchor - delta` recovers the members' mean without a second exchange.
+        drift = update_drift(old.drift, params[i], old.anchor - delta, rule.every)
+        params[i], momentum = outer_step(
+            rule.outer, axis.size, old.anchor, old.momentum, delta
         )
-        for memory, d in zip(memories, displacements, strict=True)
-    ]
-    every = agreement.every
-    memory_after = [
-        memory._replace(
-            momentum=b,
-            drift=correction.learn_drift(memory.drift, x, memory.anchor - d, every),
-        )
-        for memory, (_, b), x, d in zip(
-            memories, outer, points, displacements, strict=True
-        )
-    ]
-    state = state.with_rule_states(axis, memory_after)
-    return state.with_flat_params([x for x, _ in outer])
+        rule_states[i] = old._replace(momentum=momentum, drift=drift)
+    return state.with_rule_states(axis, rule_states).with_flat_params(params)
 
 
 def finish(
     axis: ReplicaAxis, state: ReferenceState, optimizer: optax.GradientTransformation
 ) -> ReferenceState:
-    """After an exchange, sets the anchors and updates the optimizer's state."""
-    agreement, points = axis.agreement_at(state.step), state.flat_params
+    """Moves the anchors after a sync, and applies the rule's `state` policy.
+
+    The policy concerns the inner optimizer's state. `keep` leaves it unchanged,
+    `average` averages its floating-point arrays without compression, and `reset`
+    reinitializes it at the new parameters.
+
+    Args:
+        axis: Replica axis that uses this rule.
+        state: Engine state after all axes have exchanged parameters.
+        optimizer: The inner optimizer, needed for `reset`.
+    """
+    agreement = axis.agreement_at(state.step)
     if not agreement.is_due(state.step):
         return state
-    memories = state.rule_states(axis)
-    pairs = zip(memories, points, strict=True)
-    anchored = [memory._replace(anchor=x) for memory, x in pairs]
-    state = state.with_rule_states(axis, anchored)
+    pairs = zip(state.rule_states(axis), state.flat_params, strict=True)
+    state = state.with_rule_states(axis, [s._replace(anchor=x) for s, x in pairs])
     if agreement.consistency.state == "average":
-        averaged = _average_states(axis, state.step, state.optimizer)
-        return state._replace(optimizer=averaged)
+        opt_states = exchange.average_floats(axis, state.step, state.optimizer)
+        return state._replace(optimizer=opt_states)
     if agreement.consistency.state == "reset":
-        begin = compute.cached_jit(optimizer.init)
-        return state._replace(optimizer=tuple(map(begin, state.params)))
+        init_optimizer = compute.cached_jit(optimizer.init)
+        return state._replace(optimizer=tuple(map(init_optimizer, state.params)))
     return state
 
 
-def _exchanges_parameters(agreement: Agreement, step: int) -> bool:
-    """Whether x is averaged directly, not its displacement from the anchor."""
+def _is_plain_average(agreement: Agreement, step: int) -> bool:
+    """Whether the sync reduces to an uncompressed mean of the parameters."""
     term, rule = agreement.centralization, agreement.consistency
-    averages = rule.outer == Average() and rule.correction is None
-    takes_mean = isinstance(term, AllReduce) and term.reduce == "mean"
-    return averages and takes_mean and agreement.codec_at(step) == NoCompression()
-
-
-def _average_states(
-    axis: ReplicaAxis, step: int, states: Sequence[Any]
-) -> tuple[Any, ...]:
-    averaged = list(states)
-    for group in axis.groups:
-        weighed = axis.weigh(step, [states[i] for i in group])
-        mean = jax.tree.map(_mean_of_floats, *weighed)
-        for i in group:
-            averaged[i] = compute.take_floats(states[i], mean)
-    return tuple(averaged)
-
-
-def _mean_of_floats(*leaves: Any) -> Any:
-    arrays = [np.asarray(leaf) for leaf in leaves]
-    return average(arrays) if compute.is_floating(arrays[0]) else leaves[0]
+    is_average = rule.outer == Average() and rule.correction is None
+    is_mean = isinstance(term, AllReduce) and term.reduce == "mean"
+    return is_average and is_mean and agreement.codec_at(step) == NoCompression()

@@ -1,13 +1,15 @@
-"""`pipelined(delay = D)`: averages gradients, and applies them D steps later.
+"""NumPy reference for `pipelined(delay = D)`: gradient averaging with a fixed delay.
 
-    queue of D means, zeros at the beginning
-    g_i <- the oldest;  mean_j g_j joins the queue
+The model replicas along a mesh axis (the members) average their gradients at every
+step, but apply each mean D steps later, so that communication can overlap with compute:
 
-Limit: it equals `synchronous` with a delay of D steps.
+    g_i(t) <- mean_j g_j(t - D), or 0 during the rule's first D steps
 
-Li, Yu, Li, Avestimehr, Kim and Schwing, "Pipe-SGD: a decentralized pipelined SGD
-framework for distributed deep net training", arXiv 1811.03619, 2018; its width K is
-D + 1.
+Apart from the delay, this is `synchronous`. The paper's pipeline width K is D + 1.
+
+References:
+    Li, Yu, Li, Avestimehr, Kim and Schwing, "Pipe-SGD: a decentralized pipelined SGD
+    framework for distributed deep net training", arXiv 1811.03619, 2018.
 """
 
 from collections.abc import Sequence
@@ -22,23 +24,32 @@ from diamond.runtime.reference.vectors import Vector
 
 
 class Queue(NamedTuple):
-    """The state of one member."""
+    """One member's mean gradients that are still in flight."""
 
-    means: tuple[Vector, ...]  # [delay][parameters]: the oldest first
+    means: tuple[Vector, ...]  # D vectors of shape [num_params], oldest first.
 
 
 def init(rule: Pipelined, x: Vector) -> Queue:
-    """Returns a queue of zeros."""
+    """Returns a queue of D zero gradients shaped like the parameters `x`."""
     return Queue((0 * x,) * rule.delay)
 
 
 def exchange_gradients(
     axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
 ) -> ExchangeResult:
-    """Returns the oldest mean of each member's queue."""
+    """Enqueues this step's mean gradient and dequeues the oldest one.
+
+    Args:
+        axis: Replica axis to average over.
+        state: Engine state at the current step, which holds the queues.
+        grads: One `[num_params]` gradient for every member of the mesh.
+
+    Returns:
+        Each member's mean from D steps ago, and the updated engine state.
+    """
     queues = state.rule_states(axis)
     means, state = exchange.average_over(axis, state, grads)
     pairs = zip(queues, means, strict=True)
-    pushed = [Queue((*queue.means[1:], mean)) for queue, mean in pairs]
-    state = state.with_rule_states(axis, pushed)
+    new_queues = [Queue((*queue.means[1:], mean)) for queue, mean in pairs]
+    state = state.with_rule_states(axis, new_queues)
     return [queue.means[0] for queue in queues], state

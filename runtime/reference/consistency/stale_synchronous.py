@@ -1,17 +1,20 @@
-"""`stale_synchronous(bound, delays)`: gradients arrive up to `bound` late.
+"""NumPy reference for `stale_synchronous(bound, delays)`: bounded staleness (SSP).
 
-Each member keeps the sum of its unsent gradients p_i and the number of steps until it
-sends again w_i, both 0 at first. At step t
+Each of N members (model replicas) applies its gradient g_i immediately, but the others
+receive it up to `bound` steps later. A member stores the sum p_i of its unsent
+gradients and a countdown w_i, both initially 0. At every step it sends r_i:
+
     p_i <- p_i + g_i
-    if w_i = 0:  r_i = p_i;  p_i <- 0;  w_i <- a delay drawn at t, at most `bound`
-    else:        r_i = 0;    w_i <- w_i - 1
+    if w_i = 0:  r_i = p_i,  p_i <- 0,  w_i <- a random delay of at most `bound`
+    otherwise:   r_i = 0,    w_i <- w_i - 1
     g_i <- mean_j r_j + (g_i - r_i) (1/N)
-so that a member uses its own gradient at once, and those of others when they arrive.
 
-Limit: bound = 0 is `synchronous`.
+The delays are simulated, and all members step in lockstep. `bound = 0` gives
+`synchronous`.
 
-Ho et al., "More effective distributed ML via a stale synchronous parallel parameter
-server", NIPS 2013. The clocks are simulated: all members take the same steps.
+References:
+    Ho et al., "More effective distributed ML via a stale synchronous parallel parameter
+    server", NIPS 2013.
 """
 
 from collections.abc import Sequence
@@ -21,48 +24,54 @@ import numpy as np
 
 from diamond.dsl.vocabulary import StaleSynchronous
 from diamond.runtime.reference import exchange
-from diamond.runtime.reference.consistency import delays
+from diamond.runtime.reference.consistency.delays import sample_delays
 from diamond.runtime.reference.exchange import ExchangeResult
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Array, Vector
 
 
-class Unsent(NamedTuple):
-    """The state of one member."""
+class Outbox(NamedTuple):
+    """One member's gradients that the other members have not received yet."""
 
-    pending: Vector  # [parameters]: p_i, the sum of the gradients not sent
-    wait: Array  # []: w_i, an int32
+    pending: Vector  # p_i, shape [num_params].
+    wait: Array  # w_i, the steps until the next send, as an int32 scalar.
 
 
-def init(rule: StaleSynchronous, x: Vector) -> Unsent:
-    """Returns the initial state, without unsent gradients."""
-    return Unsent(0 * x, np.zeros((), np.int32))
+def init(rule: StaleSynchronous, x: Vector) -> Outbox:
+    """Returns an empty outbox for parameters `x`, which sends at the first step."""
+    return Outbox(0 * x, np.zeros((), np.int32))
 
 
 def exchange_gradients(
     axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
 ) -> ExchangeResult:
-    """Returns the gradients that have arrived, plus each member's own unsent ones."""
+    """Combines each member's fresh gradient with the gradients that arrive now.
+
+    Args:
+        axis: Replica axis to exchange over.
+        state: Engine state at the current step, which holds the outboxes.
+        grads: One `[num_params]` gradient for every member of the mesh.
+
+    Returns:
+        The gradient that each member applies, and the updated engine state.
+    """
     agreement = axis.agreement_at(state.step)
     rule = agreement.consistency
-    drawn = delays.sample_delays(
-        rule.delays, rule.bound, axis, agreement.age(state.step)
-    )
-    results = [
-        _send_or_wait(memory, g, delay)
-        for memory, g, delay in zip(state.rule_states(axis), grads, drawn, strict=True)
-    ]
-    state = state.with_rule_states(axis, [memory for _, memory in results])
-    sent = [r for r, _ in results]
-    means, state = exchange.average_over(axis, state, sent)
-    own = [(g - r) * (1 / axis.size) for g, r in zip(grads, sent, strict=True)]
-    return [mean + rest for mean, rest in zip(means, own, strict=True)], state
-
-
-def _send_or_wait(memory: Unsent, g: Vector, delay: int) -> tuple[Vector, Unsent]:
-    """Returns r_i, and the member's new state."""
-    pending = memory.pending + g
-    if memory.wait == 0:
-        return pending, Unsent(0 * pending, np.asarray(delay, np.int32))
-    return 0 * pending, Unsent(pending, np.asarray(memory.wait - 1, np.int32))
+    waits = sample_delays(rule.delays, rule.bound, axis, agreement.age(state.step))
+    messages, outboxes = [], []
+    for outbox, g, next_wait in zip(state.rule_states(axis), grads, waits, strict=True):
+        pending = outbox.pending + g
+        if outbox.wait == 0:
+            messages.append(pending)
+            outboxes.append(Outbox(0 * pending, np.asarray(next_wait, np.int32)))
+        else:
+            # A waiting member still takes part in the mean, with zeros.
+            messages.append(0 * pending)
+            outboxes.append(Outbox(pending, np.asarray(outbox.wait - 1, np.int32)))
+    state = state.with_rule_states(axis, outboxes)
+    means, state = exchange.average_over(axis, state, messages)
+    # A member applies its gradients as it computes them, so it must not count them
+    # again in its message r.
+    triples = zip(means, grads, messages, strict=True)
+    return [mean + (g - r) * (1 / axis.size) for mean, g, r in triples], state

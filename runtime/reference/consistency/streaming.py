@@ -1,112 +1,104 @@
-"""Streaming DiLoCo: exchanges P fragments in turn, and merges each D steps later.
+"""NumPy reference for Streaming DiLoCo: `local` with `fragments`, `delay` or `merge`.
 
-x_i are a member's parameters, a is the anchor, and A is the argument `merge`.
-Fragment p of the model (see `fragments`) is sent every H steps, H/P steps after the
-previous fragment. At the end of such a step
-    d_p = mean_i (a_p - x_i,p)
-and D steps later, at once for D = 0,
-    y_p   = the outer step from a_p by d_p, see `outer`
-    a_p   <- y_p
-    x_i,p <- A x_i,p + (1 - A) y_p
-or, with progress = keep and s_i,p the x_i,p when it was sent,
-    x_i,p <- x_i,p + (1 - A) (y_p - s_i,p)
-so that the anchor is equal for all copies, which themselves are only equal if A = 0 and
-D = 0.
+The model is split into P fragments. The model replicas (members) synchronize each
+fragment every H steps, staggered by H/P steps, and keep training for the D steps that
+the message is in flight. Restricted to one fragment, let x_i be the parameters of
+member i, a the anchor (the result of the previous sync), and A the `merge` weight:
 
-Limits: P = 1, D = 0 and A = 0 are plain `local`.
+    on sending:     d    = mean_i (a - x_i)
+                    s_i  = x_i
+    D steps later:  a   <- outer_step(a, d)            see `reference.outer`
+                    x_i <- A x_i + (1 - A) a           by default
+                    x_i <- x_i + (1 - A) (a - s_i)     if progress = keep
 
-Douillard et al., "Streaming DiLoCo with overlapping communication: towards a
-distributed free lunch", arXiv 2501.18512, 2025. Shen et al., "Faster distributed deep
-net training: computation and communication decoupled SGD", arXiv 1906.12043, 2019.
+All members share the anchor, but their parameters generally differ. With P = 1, D = 0
+and A = 0, this is plain `local`.
+
+References:
+    Douillard et al., "Streaming DiLoCo with overlapping communication: towards a
+    distributed free lunch", arXiv 2501.18512, 2025. Shen et al., "Faster distributed
+    deep net training: computation and communication decoupled SGD", arXiv 1906.12043,
+    2019.
 """
 
-from diamond.dsl.vocabulary import Local
 from diamond.runtime.reference import exchange, vectors
 from diamond.runtime.reference.consistency.fragments import assign_fragments
-from diamond.runtime.reference.consistency.local import LocalState
 from diamond.runtime.reference.outer import outer_step
 from diamond.runtime.reference.state import ReferenceState
-from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
+from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import LeafIndices, Vector
 
 
 def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Sends the fragment that is due, and merges the one that has arrived."""
+    """Sends any fragment that is due, and merges any fragment that arrives.
+
+    Args:
+        axis: Replica axis that uses this rule.
+        state: Engine state after the optimizer update. It holds one `LocalState` per
+            member, whose vectors span all fragments.
+
+    Returns:
+        The state with new parameters, rule states and codec states.
+    """
     agreement = axis.agreement_at(state.step)
-    rule: Local = agreement.consistency
-    for fragment, leaves in enumerate(
-        assign_fragments(state.params[0], rule.fragments)
-    ):
-        if not leaves:
+    fragments = assign_fragments(state.params[0], agreement.num_fragments)
+    send_step = state.step - agreement.consistency.delay
+    for fragment, leaves in enumerate(fragments):
+        if not leaves:  # The model has fewer layers than fragments.
             continue
+        # Send first, so that a fragment without a delay is merged in the same step.
         if agreement.is_due(state.step, fragment):
             state = _send(axis, state, fragment, leaves)
-        if _arrives(agreement, state.step, fragment):
+        if send_step >= agreement.rule_start and agreement.is_due(send_step, fragment):
             state = _merge(axis, state, leaves)
     return state
-
-
-def _arrives(agreement: Agreement, step: int, fragment: int) -> bool:
-    sent_at = step - agreement.consistency.delay
-    return sent_at >= agreement.rule_start and agreement.is_due(sent_at, fragment)
 
 
 def _send(
     axis: ReplicaAxis, state: ReferenceState, fragment: int, leaves: LeafIndices
 ) -> ReferenceState:
-    """Stores d_p at each member until it is merged."""
-    indices = _find_indices(state, leaves)
-    memories, points = state.rule_states(axis), state.flat_params
-    displacements = [
-        (memory.anchor - x)[indices] for memory, x in zip(memories, points, strict=True)
-    ]
-    displacements, state = exchange.average_over(
-        axis, state, displacements, fragment, leaves
-    )
-    new_memories = [
-        memory._replace(
-            sent=_replace_at(_sent(memory), indices, d),
-            left=None
-            if memory.left is None
-            else _replace_at(memory.left, indices, x[indices]),
-        )
-        for memory, d, x in zip(memories, displacements, points, strict=True)
-    ]
-    return state.with_rule_states(axis, new_memories)
+    """Stores a fragment's d in `LocalState.sent`, and its s_i in `LocalState.left`."""
+    indices = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaves)
+    rule_states, params = state.rule_states(axis), state.flat_params
+    deltas = [(s.anchor - x)[indices] for s, x in zip(rule_states, params, strict=True)]
+    mean_deltas, state = exchange.average_over(axis, state, deltas, fragment, leaves)
+    new_states = []
+    for old, delta, x in zip(rule_states, mean_deltas, params, strict=True):
+        # Without a delay, the buffer only exists until `_merge` in the same step.
+        in_flight = 0 * old.anchor if old.sent is None else old.sent
+        in_flight = _set_at(in_flight, indices, delta)
+        snapshot = None if old.left is None else _set_at(old.left, indices, x[indices])
+        new_states.append(old._replace(sent=in_flight, left=snapshot))
+    return state.with_rule_states(axis, new_states)
 
 
 def _merge(
     axis: ReplicaAxis, state: ReferenceState, leaves: LeafIndices
 ) -> ReferenceState:
+    """Takes the outer step for a fragment and blends it into every member."""
     rule = axis.agreement_at(state.step).consistency
-    indices = _find_indices(state, leaves)
-    memories, points = list(state.rule_states(axis)), state.flat_params
-    for i, (memory, x) in enumerate(zip(memories, points, strict=True)):
-        a, b, d = (v[indices] for v in (memory.anchor, memory.momentum, _sent(memory)))
-        y, b = outer_step(rule.outer, axis.size, a, b, d)
-        mixed = rule.merge * x[indices] + (1 - rule.merge) * y
-        if memory.left is not None:
-            mixed = x[indices] + (1 - rule.merge) * (y - memory.left[indices])
-        points[i] = _replace_at(x, indices, mixed)
-        memories[i] = LocalState(
-            anchor=_replace_at(memory.anchor, indices, y),
-            momentum=_replace_at(memory.momentum, indices, b),
-            sent=memory.sent if rule.delay else None,
-            left=memory.left,
+    indices = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaves)
+    rule_states, params = list(state.rule_states(axis)), state.flat_params
+    for i, (old, x) in enumerate(zip(rule_states, params, strict=True)):
+        anchor, momentum = old.anchor[indices], old.momentum[indices]
+        delta = old.sent[indices]
+        anchor, momentum = outer_step(rule.outer, axis.size, anchor, momentum, delta)
+        if old.left is None:
+            merged = rule.merge * x[indices] + (1 - rule.merge) * anchor
+        else:
+            # Preserve the local progress made while the message was in flight.
+            merged = x[indices] + (1 - rule.merge) * (anchor - old.left[indices])
+        params[i] = _set_at(x, indices, merged)
+        rule_states[i] = old._replace(
+            anchor=_set_at(old.anchor, indices, anchor),
+            momentum=_set_at(old.momentum, indices, momentum),
+            sent=old.sent if rule.delay else None,
         )
-    return state.with_rule_states(axis, memories).with_flat_params(points)
+    return state.with_rule_states(axis, rule_states).with_flat_params(params)
 
 
-def _sent(memory: LocalState) -> Vector:
-    return 0 * memory.anchor if memory.sent is None else memory.sent
-
-
-def _find_indices(state: ReferenceState, leaves: LeafIndices) -> Vector:
-    return vectors.coordinates(vectors.get_layout(state.params[0]), leaves)
-
-
-def _replace_at(vector: Vector, indices: Vector, values: Vector) -> Vector:
-    """Returns a vector with new values at some coordinates."""
+def _set_at(vector: Vector, indices: Vector, values: Vector) -> Vector:
+    """Returns the NumPy equivalent of `vector.at[indices].set(values)`."""
     result = vector.copy()
     result[indices] = values
     return result

@@ -1,22 +1,12 @@
-"""The hooks of each consistency rule.
+"""Dispatches a scheme's `consistency` clause to its NumPy reference.
 
-In each step the engine calls these hooks of every axis's current rule, in this order:
-
-start                returns a member's state at the first step of the rule
-view                 returns the parameters at which gradients are computed
-exchange_gradients   returns the gradients after the exchange, innermost axis first
-correct_gradients    returns the gradients that the optimizers are given
-                     (then each member's optimizer updates its parameters)
-correct_parameters   changes the parameters of each member by itself
-exchange_parameters  changes the parameters, innermost axis first
-finish               runs when all axes are done, for example to set anchors
-on_outer_move        runs last, if an outer axis has changed the members' parameters
-
-By default a hook changes nothing. Under `gossip` the members' parameters are mixed, and
-the rule only decides at which steps.
+A consistency rule, such as `synchronous` or `local`, decides what the model replicas
+along a mesh axis (the members) exchange, and at which steps. Each rule is implemented
+as a set of hooks, which `ReferenceEngine.step` calls for every replica axis. To add a
+rule, write its hooks and add a row to `RULES`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import optax
@@ -52,56 +42,43 @@ from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import Vector
 
-
-def _remember_nothing(rule: Any, x: Vector) -> None:
-    return None
-
-
-def _keep_vectors(
-    axis: ReplicaAxis, state: ReferenceState, vectors: Sequence[Vector]
-) -> list[Vector]:
-    return list(vectors)
-
-
-def _keep_gradients(
-    axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
-) -> ExchangeResult:
-    return list(grads), state
+# Every list of vectors has one `[num_params]` entry per member of the mesh.
+VectorHook = Callable[[ReplicaAxis, ReferenceState, list[Vector]], list[Vector]]
+ExchangeHook = Callable[[ReplicaAxis, ReferenceState, list[Vector]], ExchangeResult]
+StateHook = Callable[[ReplicaAxis, ReferenceState], ReferenceState]
+FinishHook = Callable[
+    [ReplicaAxis, ReferenceState, optax.GradientTransformation], ReferenceState
+]
 
 
 def _keep_state(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
     return state
 
 
-def _finish_nothing(
-    axis: ReplicaAxis, state: ReferenceState, optimizer: optax.GradientTransformation
-) -> ReferenceState:
-    return state
-
-
 class Rule(NamedTuple):
-    """The hooks of a rule; see the module's docstring."""
+    """The hooks of a consistency rule, in call order. Each defaults to a no-op.
 
-    init: Callable[[Any, Vector], Any] = _remember_nothing
-    view: Callable[[ReplicaAxis, ReferenceState, Sequence[Vector]], list[Vector]] = (
-        _keep_vectors
-    )
-    exchange_gradients: Callable[
-        [ReplicaAxis, ReferenceState, Sequence[Vector]], ExchangeResult
-    ] = _keep_gradients
-    exchange_parameters: Callable[[ReplicaAxis, ReferenceState], ReferenceState] = (
-        _keep_state
-    )
-    finish: Callable[
-        [ReplicaAxis, ReferenceState, optax.GradientTransformation], ReferenceState
-    ] = _finish_nothing
-    on_outer_move: Callable[[ReplicaAxis, ReferenceState], ReferenceState] = _keep_state
-    correct_gradients: Callable[
-        [ReplicaAxis, ReferenceState, Sequence[Vector]], list[Vector]
-    ] = _keep_vectors
-    correct_parameters: Callable[[ReplicaAxis, ReferenceState], ReferenceState] = (
-        _keep_state
-    )
+    Attributes:
+        init: Maps the rule's settings and one member's flat parameters to that member's
+            rule state. Called at the rule's first step.
+        read_parameters: Returns the possibly stale parameters at which gradients are
+            computed. Called for the outermost axis first, unlike the hooks below.
+        exchange_gradients: Returns the exchanged gradients and the new engine state.
+        correct_gradients: Adjusts gradients locally, just before the optimizer update.
+        correct_parameters: Adjusts parameters locally, just after the update.
+        exchange_parameters: Synchronizes parameters between members.
+        finish: Runs once all axes have exchanged, e.g. to record the result.
+        on_outer_move: Runs last, if an outer axis has changed the parameters.
+    """
+
+    init: Callable[[Any, Vector], Any] = lambda rule, x: None
+    read_parameters: VectorHook = lambda axis, state, params: params
+    exchange_gradients: ExchangeHook = lambda axis, state, grads: (grads, state)
+    correct_gradients: VectorHook = lambda axis, state, grads: grads
+    correct_parameters: StateHook = _keep_state
+    exchange_parameters: StateHook = _keep_state
+    finish: FinishHook = lambda axis, state, optimizer: state
+    on_outer_move: StateHook = _keep_state
 
 
 RULES: dict[type, Rule] = {
@@ -111,9 +88,9 @@ RULES: dict[type, Rule] = {
         stale_synchronous.init, exchange_gradients=stale_synchronous.exchange_gradients
     ),
     Asynchronous: Rule(
-        versions.init, asynchronous.view, asynchronous.exchange_gradients
+        versions.init, asynchronous.read_parameters, asynchronous.exchange_gradients
     ),
-    Hogwild: Rule(versions.init, hogwild.view, hogwild.exchange_gradients),
+    Hogwild: Rule(versions.init, hogwild.read_parameters, hogwild.exchange_gradients),
     Local: Rule(
         local.init,
         exchange_parameters=local.exchange_parameters,
@@ -126,8 +103,9 @@ RULES: dict[type, Rule] = {
         exchange_parameters=elastic.exchange_parameters,
         on_outer_move=elastic.on_outer_move,
     ),
-    Ensemble: Rule(),
+    Ensemble: Rule(),  # Ensemble members never communicate.
 }
+# Fails at import time if the language has a rule without a reference.
 check_implementations(
     "consistency", RULES, "RULES of runtime/reference/consistency/tables.py"
 )
@@ -138,8 +116,9 @@ GOSSIP = Rule(
 
 
 def get_rule(agreement: Agreement) -> Rule:
-    """Returns the rule of an agreement."""
+    """Returns the hooks for the clauses that are currently active on an axis."""
     if isinstance(agreement.centralization, Gossip):
+        # Gossip always mixes parameters. The consistency clause only sets the period.
         return GOSSIP
     if is_streaming(agreement.consistency):
         return STREAMING
@@ -147,12 +126,12 @@ def get_rule(agreement: Agreement) -> Rule:
 
 
 def moves_members(axis: ReplicaAxis, step: int) -> bool:
-    """Whether an exchange over an axis changes the parameters at a step."""
+    """Whether `axis` exchanges parameters, as opposed to gradients, at `step`."""
     agreement = axis.agreement_at(step)
-    moves = get_rule(agreement).exchange_parameters is not _keep_state
-    return moves and agreement.is_due(step)
+    exchanges_parameters = get_rule(agreement).exchange_parameters is not _keep_state
+    return exchanges_parameters and agreement.is_due(step)
 
 
 def init(rule: Any, x: Vector) -> Any:
-    """Returns the initial state of a member at x."""
+    """Returns one member's initial state for `rule`, given its flat parameters `x`."""
     return RULES[type(rule)].init(rule, x)

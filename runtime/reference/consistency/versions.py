@@ -1,6 +1,9 @@
-"""The parameters of the last steps, for rules with stale gradients.
+"""Parameter history for the reference rules that simulate stale reads.
 
-These are x(t-1), ..., x(t-T), which all equal x when the rule begins.
+Under `asynchronous` and `hogwild`, a model replica (member) computes its gradient at
+parameters that are up to T = `max_staleness` steps old. At step t, each member
+therefore stores x(t-1), ..., x(t-T). Versions from before the rule's first step are
+defined to equal the parameters at that step.
 """
 
 from collections.abc import Sequence
@@ -13,26 +16,35 @@ from diamond.runtime.reference.vectors import Vector
 
 
 class Versions(NamedTuple):
-    """The state of one member."""
+    """One member's parameters from the previous T steps."""
 
-    past: tuple[Vector, ...]  # [max_staleness][parameters]: the newest first
+    past: tuple[Vector, ...]  # T vectors of shape [num_params], newest first.
 
 
 def init(rule: Asynchronous | Hogwild, x: Vector) -> Versions:
-    """Returns T copies of x."""
+    """Returns a history filled with the current parameters `x`."""
     return Versions((x,) * rule.max_staleness)
 
 
-def past_versions(
-    axis: ReplicaAxis, state: ReferenceState, points: Sequence[Vector]
+def get_histories(
+    axis: ReplicaAxis, state: ReferenceState, params: Sequence[Vector]
 ) -> list[tuple[Vector, ...]]:
-    """Returns x(t), x(t-1), ..., x(t-T) for each member, where x(t) is given."""
-    memories = state.rule_states(axis)
-    return [(x, *memory.past) for x, memory in zip(points, memories, strict=True)]
+    """Returns x(t - delay), indexed `[member][delay]`, for delays 0 to T.
+
+    Args:
+        axis: Replica axis whose current rule stores `Versions`.
+        state: Engine state at step t.
+        params: Each member's flat parameters to use for delay 0.
+    """
+    pairs = zip(params, state.rule_states(axis), strict=True)
+    return [(x, *versions.past) for x, versions in pairs]
 
 
 def push_version(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Adds x(t) to the versions and drops the oldest; called before x(t) is updated."""
-    histories = past_versions(axis, state, state.flat_params)
-    memories = [Versions(history[:-1]) for history in histories]
-    return state.with_rule_states(axis, memories)
+    """Records every member's x(t) and drops its oldest version.
+
+    Must be called once per step, before the optimizer overwrites x(t).
+    """
+    histories = get_histories(axis, state, state.flat_params)
+    versions = [Versions(history[:-1]) for history in histories]
+    return state.with_rule_states(axis, versions)

@@ -1,1 +1,1 @@
-"""Follows the events of a run whose members had clocks of their own."""
+"""Recomputes multi-process (island) runs in NumPy from their event logs."""

@@ -1,14 +1,16 @@
-"""Members that meet in rounds, with losses, latecomers and newcomers.
+"""Replays a round-based island run with the reference engine.
 
-    dealt      takers get the giver's state, but keep their own residuals and drift;
-               with newcomers, whose residuals are 0, all drifts are 0 again; schedules
-               go to the step that the examples so far make; each member takes its steps
-               up to the one with the meeting
-    exchanged  those present take that step as the scheme with so many members does; a
-               late one from its old state, under the number of the others' step
+An island is a process that holds one rank of the outermost replica axis. Islands can be
+late, fail or join, so the result of a run depends on the round coordinator's decisions.
+`diamondc replay` reads them from the event log and recomputes the run here:
 
-Before and after a meeting of m < N members, m s_j is added to chunk j of e_j, and s_j
-is 0 (see `blockwise`).
+    begun      All ranks start from the initial state.
+    dealt      A round starts. Late and new ranks ("takers") adopt the state of the
+               "giver", and the listed ranks train up to the step of the next sync.
+    exchanged  The m ranks present take that step as a scheme with m replicas would.
+    met        The round is complete, and its losses are compared with the log.
+
+The log format calls ranks "places" and the ids of batch shards "lots".
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -17,11 +19,11 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.step.task import EXAMPLE_INDICES, Task
+from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import resize_members
-from diamond.dsl.vocabulary.traits import VERSIONED_RULES, is_loose
-from diamond.runtime.reference.batches import Batch
+from diamond.dsl.vocabulary.traits import VERSIONED_RULES
+from diamond.runtime.reference.batches import Batch, add_example_indices
 from diamond.runtime.reference.compression.blockwise import Residual
 from diamond.runtime.reference.compression.dgc import DgcState
 from diamond.runtime.reference.compute import set_schedule_step
@@ -30,172 +32,186 @@ from diamond.runtime.reference.phases import start_phases
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.vectors import Tree, average
 
-# How deep in each field of a state its tuples of members lie; 0 in the others.
-_DEPTHS = {"rules": 2, "codecs": 3, "push_sums": 2}
+Event = dict[str, Any]  # One line of `events.jsonl`.
+Ranks = tuple[int, ...]
+
+# Levels of nesting above the per-member tuples in a `ReferenceState` field, if not 0.
+_MEMBER_DEPTHS = {"rules": 2, "codecs": 3, "push_sums": 2}
+# State fields that a rank never adopts from another: SCAFFOLD's drift and residuals.
+_PRIVATE_FIELDS = {"drift", "error", "worker", "server"}
 
 
 class RoundsReplay:
-    """Follows a table.
+    """Recomputes a run from the decisions of its round coordinator.
 
     Args:
-        scheme: The scheme.
-        task: Model, loss and optimizer.
-        read_lot: Number -> the examples of one member for one step.
+        scheme: Declaration of the run, with the outermost axis at full size.
+        task: The model, loss and optimizer as pure functions.
+        read_shard: Maps a batch shard id to one rank's examples for one step.
 
     Attributes:
-        params: The mean of the members that were on time at the last meeting.
+        params: Mean parameters of the ranks that were on time in the last round.
     """
 
-    def __init__(self, scheme: Scheme, task: Task, read_lot: Callable[[int], Batch]):
-        self._scheme, self._task, self._read_lot = scheme, task, read_lot
-        self._all = tuple(range(scheme.mesh[0].size))
-        self._engines: dict[
-            tuple[int, ...], tuple[ReferenceEngine, ReferenceState]
-        ] = {}
-        self._states: dict[int, ReferenceState] = {}  # of each place, with its copies
-        self._lots: dict[int, list[int]] = {}
+    def __init__(self, scheme: Scheme, task: Task, read_shard: Callable[[int], Batch]):
+        self._scheme, self._task, self._read_shard = scheme, task, read_shard
+        self._all_ranks = tuple(range(scheme.mesh[0].size))
+        self._engines: dict[Ranks, tuple[ReferenceEngine, ReferenceState]] = {}
+        # The next three are keyed by rank. A rank's state covers all of its replicas
+        # along inner axes. Shard ids and losses belong to the current round.
+        self._states: dict[int, ReferenceState] = {}
+        self._pending_shards: dict[int, list[int]] = {}
         self._losses: dict[int, list[float]] = {}
         self.params: Tree = {}
 
-    def follow(self, events: Sequence[dict[str, Any]]) -> Iterator[list[list[float]]]:
-        """Yields for each event `met` the losses of its places, step by step."""
+    def follow(self, events: Sequence[Event]) -> Iterator[list[list[float]]]:
+        """Replays `events`, yielding each round's losses as `[participant][step]`."""
         for event in events:
-            if event["event"] == "begun":
-                _, initial = self._make_engine(self._all)
-                self._states = dict(enumerate(_split(initial, len(self._all))))
-            if event["event"] == "dealt":
-                self._begin_round(event)
-            if event["event"] == "exchanged":
-                self._meet(tuple(event["places"]), event["clock"])
-            if event["event"] == "met":
-                on_time = [p for p in event["places"] if p not in event["late"]]
-                copies = [x for place in on_time for x in self._states[place].params]
-                self.params = jax.tree.map(lambda *leaves: average(leaves), *copies)
-                yield [self._losses[place] for place in event["places"]]
+            match event["event"]:
+                case "begun":
+                    self._states = dict(enumerate(self._init_ranks(self._all_ranks)))
+                case "dealt":
+                    self._begin_round(event)
+                case "exchanged":
+                    self._synchronize(tuple(event["places"]), event["clock"])
+                case "met":
+                    on_time = [r for r in event["places"] if r not in event["late"]]
+                    replicas = [x for r in on_time for x in self._states[r].params]
+                    self.params = jax.tree.map(lambda *xs: average(xs), *replicas)
+                    yield [self._losses[rank] for rank in event["places"]]
 
-    def _begin_round(self, event: dict[str, Any]) -> None:
-        places, states = event["places"], self._states
-        given = states[event["giver"]]
-        [fresh, *_] = _split(self._make_engine(self._all)[1], len(self._all))
-        for place, lots in zip(places, event["lots"], strict=True):
-            state = states[place]
-            if place in event["takers"]:
-                own = fresh if place in event["newcomers"] else state
-                state = _take_own(given, own, {"drift", "error", "worker", "server"})
+    def _begin_round(self, event: Event) -> None:
+        """Transfers state to late and new ranks, then runs the round's local steps."""
+        ranks, states = event["places"], self._states
+        donor, initial = states[event["giver"]], self._init_ranks(self._all_ranks)[0]
+        for rank, shard_ids in zip(ranks, event["lots"], strict=True):
+            state = states[rank]
+            if rank in event["takers"]:
+                private = initial if rank in event["newcomers"] else state
+                state = _copy_fields(donor, private, _PRIVATE_FIELDS)
             if event["newcomers"]:
-                state = _take_own(state, fresh, {"drift"})
+                # Drifts must sum to zero, so all restart along with the newcomer's.
+                state = _copy_fields(state, initial, {"drift"})
+            # Schedules follow the examples consumed by the run, not a rank's updates.
             optimizer = set_schedule_step(state.optimizer, event["step"])
-            states[place] = state._replace(optimizer=optimizer)
-            self._lots[place], self._losses[place] = list(lots), []
-        # Nothing crosses in these steps, so anybody can stand in for the absent.
-        stand_ins = [place if place in places else places[0] for place in self._all]
+            states[rank] = state._replace(optimizer=optimizer)
+            self._pending_shards[rank], self._losses[rank] = list(shard_ids), []
+        # Ranks do not communicate in these steps, so any rank can fill an absent slot.
+        sources = [rank if rank in ranks else ranks[0] for rank in self._all_ranks]
+        # If the round ends in a sync, its last step waits for the `exchanged` event.
         for _ in range(len(event["lots"][0]) - event["meets"]):
-            state = _join([states[place] for place in stand_ins])
-            self._step(self._all, state, stand_ins)
+            self._step(self._all_ranks, [states[rank] for rank in sources], sources)
 
-    def _meet(self, group: tuple[int, ...], clock: int) -> None:
-        (engine, whole), size = self._make_engine(self._all), len(self._all)
-        members = []
-        for place in group:
-            state = _join([self._states[place]] * size)
-            for step in range(state.step, clock):  # that a late member has missed
+    def _synchronize(self, group: Ranks, sync_step: int) -> None:
+        """Takes step `sync_step`, in which the ranks in `group` exchange."""
+        engine, _ = self._get_engine(self._all_ranks)
+        states = []
+        for rank in group:
+            # A late rank keeps its old state, but skips ahead to the group's step and
+            # starts any scheduled phase that it missed.
+            state = self._states[rank]
+            for step in range(state.step, sync_step):
                 state = start_phases(engine.axes, state)._replace(step=step + 1)
-            members.append(_split(state, size)[place])
-        if group == self._all:
-            self._step(group, _join(members), group)
+            states.append(state)
+        if group == self._all_ranks:
+            self._step(group, states, group)
             return
-        num, smaller = len(group), self._make_engine(group)[1]
-        like = _split(smaller, num)[0]
-        folded = [_fold(s, like, p, num) for s, p in zip(members, group, strict=True)]
-        self._step(group, _join(folded), group)
-        like = _split(whole, size)[0]
-        for rank, place in enumerate(group):
-            self._states[place] = _fold(self._states[place], like, rank, num)
+        # Residual shapes depend on the group size, so convert them there and back.
+        reduced, full = self._init_ranks(group)[0], self._init_ranks(self._all_ranks)[0]
+        for i, rank in enumerate(group):
+            states[i] = _fold_residuals(states[i], reduced, rank, len(group))
+        self._step(group, states, group)
+        for i, rank in enumerate(group):
+            state = self._states[rank]
+            self._states[rank] = _fold_residuals(state, full, i, len(group))
 
     def _step(
-        self, group: tuple[int, ...], state: ReferenceState, members: Sequence[int]
+        self, group: Ranks, states: Sequence[ReferenceState], sources: Sequence[int]
     ) -> None:
-        """Takes a step of a group, for each of whose places some member stands."""
-        engine, _ = self._make_engine(group)
-        shares = [self._read_lot(self._lots[member][0]) for member in members]
-        batch = {name: np.concatenate([s[name] for s in shares]) for name in shares[0]}
-        agreements = engine.axes[0].agreements
-        are_apart = any(is_loose(a.centralization, a.consistency) for a in agreements)
+        """Takes one step and records each rank's new state and loss.
+
+        Args:
+            group: Ranks that make up the outermost axis in this step.
+            states: Input state for each rank in `group`.
+            sources: The rank whose examples each rank in `group` trains on. If the two
+                differ, the slot is only a filler and its result is discarded.
+        """
+        engine, _ = self._get_engine(group)
+        shards = [self._read_shard(self._pending_shards[rank][0]) for rank in sources]
         rules = [rule for axis in engine.axes for rule in axis.rules]
         has_delays = any(isinstance(rule, VERSIONED_RULES) for rule in rules)
-        if state.variables and are_apart and not has_delays:
-            # Such members have drawn their dropout before they know whom they meet.
-            rows = np.arange(len(next(iter(shares[0].values()))), dtype=np.uint32)
-            batch[EXAMPLE_INDICES] = np.concatenate(
-                [p * len(rows) + rows for p in group]
-            )
-        state, metrics = engine.step(state, batch)
-        results = zip(
-            group, members, _split(state, len(group)), metrics["loss"], strict=True
-        )
-        for place, member, own, loss in results:
-            if place == member:
-                self._states[place] = own
-                self._losses[place].append(float(np.mean(loss)))
-                del self._lots[place][0]
+        if states[0].variables and engine.axes[0].is_loose and not has_delays:
+            # These islands compute their gradient before the group is decided, so
+            # dropout depends on their rank in the full mesh.
+            shards = list(map(add_example_indices, shards, group))
+        batch = {name: np.concatenate([s[name] for s in shards]) for name in shards[0]}
+        state, metrics = engine.step(_join_ranks(states), batch)
+        new_states = _split_ranks(state, len(group))
+        for i, rank in enumerate(group):
+            if rank == sources[i]:
+                self._states[rank] = new_states[i]
+                self._losses[rank].append(float(np.mean(metrics["loss"][i])))
+                del self._pending_shards[rank][0]
 
-    def _make_engine(
-        self, group: tuple[int, ...]
-    ) -> tuple[ReferenceEngine, ReferenceState]:
-        """Returns the engine of a group, and its initial state."""
+    def _get_engine(self, group: Ranks) -> tuple[ReferenceEngine, ReferenceState]:
+        """Returns the cached engine and initial state for a mesh of just `group`."""
         if group not in self._engines:
-            examples = self._task.site_examples
+            examples = self._task.site_examples  # Empty unless data is partitioned.
             task = self._task._replace(
-                site_examples=examples and tuple(examples[place] for place in group)
+                site_examples=examples and tuple(examples[rank] for rank in group)
             )
             engine = ReferenceEngine(resize_members(self._scheme, len(group)), task)
             key = jax.random.key(self._scheme.train.seed)
             self._engines[group] = engine, engine.init(key)
         return self._engines[group]
 
+    def _init_ranks(self, group: Ranks) -> list[ReferenceState]:
+        """Returns each rank's initial state in a mesh of just `group`."""
+        return _split_ranks(self._get_engine(group)[1], len(group))
 
-def _map_members(
-    function: Callable[..., Any], *states: ReferenceState
-) -> ReferenceState:
-    """Applies a function to the tuples of members in like places of some states."""
 
-    def descend(depth: int, *parts: Any) -> Any:
+def _map_members(fn: Callable[..., Any], *states: ReferenceState) -> ReferenceState:
+    """Like `jax.tree.map`, but treats the per-member tuples of `states` as leaves."""
+
+    def descend(depth: int, *nodes: Any) -> Any:
         if depth == 0:
-            return function(*parts)
-        return tuple(descend(depth - 1, *each) for each in zip(*parts, strict=True))
+            return fn(*nodes)
+        return tuple(descend(depth - 1, *items) for items in zip(*nodes, strict=True))
 
-    return states[0]._replace(
-        **{
-            name: descend(_DEPTHS.get(name, 0), *(getattr(s, name) for s in states))
-            for name in ReferenceState._fields[1:]
-        }
-    )
+    fields = {
+        name: descend(_MEMBER_DEPTHS.get(name, 0), *(getattr(s, name) for s in states))
+        for name in ReferenceState._fields
+        if name != "step"
+    }
+    return states[0]._replace(**fields)
 
 
-def _split(state: ReferenceState, num: int) -> list[ReferenceState]:
-    size = len(state.params) // num
-    spans = [slice(i * size, (i + 1) * size) for i in range(num)]
+def _split_ranks(state: ReferenceState, num_ranks: int) -> list[ReferenceState]:
+    """Splits a state along the outermost axis, into one state per rank."""
+    size = len(state.params) // num_ranks
+    spans = [slice(i * size, (i + 1) * size) for i in range(num_ranks)]
     return [_map_members(lambda members, s=span: members[s], state) for span in spans]
 
 
-def _join(states: Sequence[ReferenceState]) -> ReferenceState:
-    return _map_members(lambda *parts: sum(parts, ()), *states)
+def _join_ranks(states: Sequence[ReferenceState]) -> ReferenceState:
+    """Concatenates per-rank states, inverting `_split_ranks`."""
+    return _map_members(lambda *members: sum(members, ()), *states)
 
 
-def _take_own(
-    state: ReferenceState, own: ReferenceState, names: set[str]
+def _copy_fields(
+    state: ReferenceState, source: ReferenceState, names: set[str]
 ) -> ReferenceState:
-    """Returns a state with another's values of some names, over the outermost axis."""
+    """Returns `state` with the named rule and codec fields of axis 0 from `source`."""
 
-    def choose(path: Any, value: Any, other: Any) -> Any:
-        # All that `dgc` keeps is error that it has not sent yet.
+    def choose(path: Any, value: Any, source_value: Any) -> Any:
+        # Both of DGC's buffers hold unsent gradients, so they count as a residual.
         name = "error" if isinstance(value, DgcState) else getattr(path[-1], "name", "")
-        return other if name in names else value
+        return source_value if name in names else value
 
     rules, codecs = jax.tree.map_with_path(
         choose,
         (state.rules[0], state.codecs[0]),
-        (own.rules[0], own.codecs[0]),
+        (source.rules[0], source.codecs[0]),
         is_leaf=lambda node: isinstance(node, DgcState),
     )
     return state._replace(
@@ -203,20 +219,32 @@ def _take_own(
     )
 
 
-def _fold(
-    state: ReferenceState, like: ReferenceState, chunk: int, num: int
+def _fold_residuals(
+    state: ReferenceState, template: ReferenceState, chunk: int, group_size: int
 ) -> ReferenceState:
-    """Returns a place's state with residuals of the lengths that another group has."""
+    """Converts one rank's block-codec residuals for a group of a different size.
+
+    The server residual s belongs to one chunk of the mean, and chunks change with the
+    group size. So m s is added to that chunk of the worker residual, and s is cleared.
+    The factor m cancels the 1/m of the mean.
+
+    Args:
+        state: State of one rank.
+        template: A rank's initial state in the new group, with zero residuals.
+        chunk: Index of the chunk that the rank served in the old group.
+        group_size: m, the number of ranks in the reduced group.
+    """
 
     def fold(old: Any, zeros: Any) -> Any:
         if not isinstance(old, Residual) or old.worker is None:
             return old
-        e = np.concatenate([old.worker, zeros.worker])
+        # Extend and then truncate, since the new padding may be longer or shorter.
+        worker = np.concatenate([old.worker, zeros.worker])
         if old.server is not None:
-            e[chunk * old.server.size :][: old.server.size] += num * old.server
-        return Residual(e[: zeros.worker.size], zeros.server)
+            start = chunk * old.server.size
+            worker[start : start + old.server.size] += group_size * old.server
+        return Residual(worker[: zeros.worker.size], zeros.server)
 
-    codecs = jax.tree.map(
-        fold, state.codecs[0], like.codecs[0], is_leaf=lambda n: isinstance(n, Residual)
-    )
+    trees = state.codecs[0], template.codecs[0]
+    codecs = jax.tree.map(fold, *trees, is_leaf=lambda node: isinstance(node, Residual))
     return state._replace(codecs=(codecs, *state.codecs[1:]))

@@ -1,20 +1,22 @@
-"""A real server, to which members push gradients of the versions that they have read.
+"""Replays a parameter-server island run with the reference engine.
 
-With x(v) the parameters after v updates, a member that has read shard k of S at version
-v_k has, of tensor j, r[j] = x(v_(j mod S))[j]. With g its gradient there,
+N worker processes (islands) pull parameters and push gradients in real time. The event
+log records which versions each one read, so `diamondc replay` can recompute the run
+here. The log format calls ranks "places" and the ids of batch shards "lots".
+
+Let x(v) be the parameters after v updates. A worker pulls S parts of the model, part k
+at version v_k, so it reads tensor j as r[j] = x(v_(j mod S))[j]. It pushes its gradient
+g at r through a codec C with error feedback:
 
     p = C(g + e)        e <- g + e - p
 
-Under a stale rule U = N updates make a step, each of one push; else U = 1, and an
-update has the mean of its pushes. At version v, with tau = (v - v_0) / U,
+Under a stale rule, every push is one update, and U = N updates count as a step.
+Otherwise, U = 1 and an update averages its pushes. At version v, with the staleness tau
+= (v - v_0) / U,
 
     damped:  p <- p / max(tau, 1)
     dc:      p <- p + strength p p (x(v) - r)
     x(v + 1) = x(v) + (the optimizer's update for p, at step v div U) / U
-
-Of the model's other variables, numbers move by 1/U of the way to those of the members,
-and integers by what a member has added. No update has floor(tau) > `max_staleness`, nor
-comes from a member that is more than `bound` updates ahead of another.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -23,7 +25,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diamond.compiler.step.task import EXAMPLE_INDICES, Task
+from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Replicas, Scheme
 from diamond.dsl.vocabulary.members import (
     STALE_RULES,
@@ -33,9 +35,10 @@ from diamond.dsl.vocabulary.members import (
     resize_members,
 )
 from diamond.runtime.reference import compression, compute
-from diamond.runtime.reference.batches import Batch
+from diamond.runtime.reference.batches import Batch, add_example_indices
 from diamond.runtime.reference.engine import ReferenceEngine
 from diamond.runtime.reference.state import ReferenceState
+from diamond.runtime.reference.updates import apply_gradients
 from diamond.runtime.reference.vectors import (
     ExchangeContext,
     Tree,
@@ -48,47 +51,58 @@ from diamond.runtime.reference.vectors import (
 
 
 class _Push(NamedTuple):
+    """One worker's contribution to an update."""
+
     loss: float
-    gradient: Vector
-    before: tuple[Tree, ...]  # variables
-    after: tuple[Tree, ...]
+    gradient: Vector  # p, shape [num_params], after compensation and weighting.
+    # Non-parameter variables of the worker's replicas, before and after its pass.
+    old_variables: tuple[Tree, ...]
+    new_variables: tuple[Tree, ...]
 
 
 class ServerReplay:
-    """Follows a server.
+    """Recomputes a run from the order in which its server received pushes.
 
     Args:
-        scheme: The scheme.
-        task: Model, loss and optimizer.
-        read_lot: Number -> the examples of one member for one gradient.
+        scheme: Declaration of the run. The workers span its outermost axis.
+        task: The model, loss and optimizer as pure functions.
+        read_shard: Maps a batch shard id to the examples for one gradient.
     """
 
-    def __init__(self, scheme: Scheme, task: Task, read_lot: Callable[[int], Batch]):
-        self._block, self._read_lot = find_outer_replicas(scheme), read_lot
-        self._rule: Any = self._block.consistency
-        self._size, self._num_shares = scheme.mesh[0].size, count_batch_shards(scheme)
-        self._per_step = self._size if isinstance(self._rule, STALE_RULES) else 1
+    def __init__(self, scheme: Scheme, task: Task, read_shard: Callable[[int], Batch]):
+        self._replicas, self._read_shard = find_outer_replicas(scheme), read_shard
+        self._rule: Any = self._replicas.consistency
+        self._num_workers, self._num_shards = (
+            scheme.mesh[0].size,
+            count_batch_shards(scheme),
+        )
+        self._updates_per_step = (
+            self._num_workers if isinstance(self._rule, STALE_RULES) else 1
+        )
         self._examples, self._seed = task.site_examples, scheme.train.seed
-        # One member, whose inner axes are all exact.
-        alone = replace_outer_replicas(scheme, Replicas(self._block.axis))
-        self._engine = ReferenceEngine(resize_members(alone, 1), task)
+        # The engine simulates a single worker. This class applies the outermost axis's
+        # rule and codec itself, and inner axes average exactly.
+        plain_scheme = replace_outer_replicas(scheme, Replicas(self._replicas.axis))
+        self._engine = ReferenceEngine(resize_members(plain_scheme, 1), task)
         self._version = 0
         self._history = {0: self._engine.init(jax.random.key(self._seed))}
-        self._residuals: dict[int, Any] = {}
+        self._residuals: dict[int, Any] = {}  # Keyed by worker process.
 
     @property
     def params(self) -> Tree:
-        """The newest parameters."""
+        """The server's parameters after the last replayed update."""
         return self._history[self._version].params[0]
 
     def follow(self, events: Sequence[dict[str, Any]]) -> Iterator[list[list[float]]]:
-        """Yields for each event `met` the loss of each of its pushes.
+        """Replays `events`, yielding one `[loss]` per push for every server update.
 
         Raises:
-            ValueError: If an update is staler than the rule allows.
+            ValueError: If a logged push is staler than the rule allows.
         """
+        # Index of the last event that reads each version, after which it is freed.
         last_reads = {v: i for i, e in enumerate(events) for v in e.get("versions", ())}
         pushes: dict[int, _Push] = {}
+        # Accepted pushes per live rank. A newcomer starts level with the slowest.
         clocks: dict[int, int] = {}
         for index, event in enumerate(events):
             match event["event"]:
@@ -99,76 +113,98 @@ class ServerReplay:
                 case "lost":
                     clocks.pop(event["place"], None)
                 case "dropped":
-                    self._push(event)  # for the member's residual
+                    self._compute_push(event)  # Discarded, but updates the residual.
                 case "pushed":
                     self._check_staleness(event, clocks)
                     clocks[event["place"]] += 1
-                    pushes[event["lot"]] = self._push(event)
+                    pushes[event["lot"]] = self._compute_push(event)
                 case "met":
+                    # The server applied an update. Sum in shard order, not arrival
+                    # order.
                     applied = [pushes.pop(lot) for lot in sorted(pushes)]
-                    state = self._update(applied)
+                    state = self._apply_pushes(applied)
                     self._version += 1
-                    kept = [v for v in self._history if last_reads.get(v, 0) > index]
-                    self._history = {v: self._history[v] for v in kept}
+                    live = [v for v in self._history if last_reads.get(v, 0) > index]
+                    self._history = {v: self._history[v] for v in live}
                     self._history[self._version] = state
                     yield [[push.loss] for push in applied]
 
     def _check_staleness(self, event: dict[str, Any], clocks: dict[int, int]) -> None:
+        """Raises ValueError if a push exceeds the rule's `bound` or `max_staleness`."""
         if hasattr(self._rule, "bound"):
+            # `stale_synchronous` limits a worker's lead over the slowest worker.
             staleness = clocks[event["place"]] - min(clocks.values())
-            most = self._rule.bound
+            limit = self._rule.bound
         else:
-            staleness = (self._version - min(event["versions"])) // self._per_step
-            most = getattr(self._rule, "max_staleness", 0)
-        if staleness > most:
+            staleness = (
+                self._version - min(event["versions"])
+            ) // self._updates_per_step
+            limit = getattr(self._rule, "max_staleness", 0)
+        if staleness > limit:
             raise ValueError(
-                f"update {self._version} is {staleness} steps stale, of {most} at most"
+                f"update {self._version} is {staleness} steps stale, of {limit} at most"
             )
 
-    def _push(self, event: dict[str, Any]) -> _Push:
-        layout, lot = get_layout(self.params), event["lot"]
-        read = [self._history[version] for version in event["versions"]]
-        shards = [split_leaves(state.flat_params[0], layout) for state in read]
-        r = join_leaves([shards[j % len(read)][j] for j in range(len(layout.paths))])
-        batch, engine = dict(self._read_lot(lot)), self._engine
-        if read[0].variables:
-            rows = np.arange(len(next(iter(batch.values()))), dtype=np.uint32)
-            batch[EXAMPLE_INDICES] = lot % self._num_shares * len(rows) + rows
-        points = [r] * engine.num_members
-        losses, gradients, after = engine.compute_gradients(read[0], points, batch)
-
-        codec: Any = self._block.compression
-        g = split_leaves(average(gradients), layout)
-        context = ExchangeContext(self._block.axis, layout.paths, lot, seed=self._seed)
-        e = self._residuals.get(event["member"])
-        e = e or compression.init_push(codec, g, 1, context)
-        [sent], self._residuals[event["member"]] = compression.push(
-            codec, [g], e, context
+    def _compute_push(self, event: dict[str, Any]) -> _Push:
+        """Recomputes a logged push and updates the worker's residual."""
+        # Reassemble the parameters r that the worker read, and differentiate there.
+        layout, shard_id, worker = (
+            get_layout(self.params),
+            event["lot"],
+            event["member"],
         )
-        p, compensation = join_leaves(sent), getattr(self._rule, "compensation", "none")
+        pulls = [self._history[version] for version in event["versions"]]
+        leaves = [split_leaves(state.flat_params[0], layout) for state in pulls]
+        r = join_leaves([leaves[j % len(pulls)][j] for j in range(len(layout.paths))])
+        batch = self._read_shard(shard_id)
+        if pulls[0].variables:
+            batch = add_example_indices(batch, shard_id % self._num_shards)
+        params = [r] * self._engine.num_members
+        losses, grads, state = self._engine.compute_gradients(pulls[0], params, batch)
+
+        # Compress the gradient, with the shard id as the counter for rounding noise.
+        codec: Any = self._replicas.compression
+        g, axis = split_leaves(average(grads), layout), self._replicas.axis
+        context = ExchangeContext(axis, layout.paths, shard_id, seed=self._seed)
+        e = self._residuals.get(worker) or compression.init_push(codec, g, 1, context)
+        [decoded], self._residuals[worker] = compression.push(codec, [g], e, context)
+        p = join_leaves(decoded)
+
+        # The server compensates for staleness and weights by the worker's data size.
+        compensation = getattr(self._rule, "compensation", "none")
         if compensation == "damped":
-            p = p / max((self._version - event["versions"][0]) / self._per_step, 1)
+            tau = (self._version - event["versions"][0]) / self._updates_per_step
+            p = p / max(tau, 1)
         if compensation == "dc":
             x = self._history[self._version].flat_params[0]
             p = p + self._rule.strength * p * p * (x - r)
-        if getattr(self._block.centralization, "weights", "equal") == "examples":
-            p = p * (self._size * self._examples[event["place"]] / sum(self._examples))
-        return _Push(float(np.mean(losses)), p, read[0].variables, after.variables)
+        if getattr(self._replicas.centralization, "weights", "equal") == "examples":
+            num_examples = self._examples[event["place"]]
+            p = p * (self._num_workers * num_examples / sum(self._examples))
+        return _Push(float(np.mean(losses)), p, pulls[0].variables, state.variables)
 
-    def _update(self, pushes: Sequence[_Push]) -> ReferenceState:
-        old, weight = self._history[self._version], 1 / self._per_step
-        step = self._version // self._per_step
+    def _apply_pushes(self, pushes: Sequence[_Push]) -> ReferenceState:
+        """Returns the server's next version, given the pushes of one update."""
+        old, weight = self._history[self._version], 1 / self._updates_per_step
+        engine, step = self._engine, self._version // self._updates_per_step
         state = old._replace(optimizer=compute.set_schedule_step(old.optimizer, step))
-        mean = average([push.gradient for push in pushes])
-        state = self._engine.apply_gradients(state, [mean] * len(old.params))
+        grads = [average([push.gradient for push in pushes])] * engine.num_members
+        state = apply_gradients(
+            engine.scheme.train, engine.task.optimizer, engine.axes, state, grads
+        )
+        # Scale the update rather than the gradient, which Adam would normalize.
         pairs = zip(old.flat_params, state.flat_params, strict=True)
-
-        def move(value: Any, before: Any, *after: Any) -> Any:
-            if compute.is_floating(value):
-                return value + weight * (average(after) - value)
-            return value + (after[0] - before)
-
-        afters = [push.after for push in pushes]
-        variables = jax.tree.map(move, old.variables, pushes[0].before, *afters)
         state = state.with_flat_params([x + weight * (y - x) for x, y in pairs])
+
+        def update_variable(current: Any, pulled: Any, *pushed: Any) -> Any:
+            # Statistics move 1/U of the way to the workers' mean. Integer counters
+            # advance by one worker's increment.
+            if compute.is_floating(current):
+                return current + weight * (average(pushed) - current)
+            return current + (pushed[0] - pulled)
+
+        new_variables = [push.new_variables for push in pushes]
+        variables = jax.tree.map(
+            update_variable, old.variables, pushes[0].old_variables, *new_variables
+        )
         return state._replace(variables=variables)

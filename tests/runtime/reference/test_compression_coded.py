@@ -5,7 +5,7 @@ import pytest
 
 from diamond.dsl.vocabulary import Cast, Int4, Int8, NoCompression, Qsgd, Sign
 from diamond.runtime.reference import compression, noise
-from diamond.runtime.reference.compression import int8, qsgd, sign
+from diamond.runtime.reference.compression import absmax, qsgd, sign
 from diamond.runtime.reference.compression.blockwise import Residual
 from diamond.runtime.reference.compression.tables import BLOCK_CODECS
 from diamond.runtime.reference.vectors import ExchangeContext
@@ -75,9 +75,9 @@ def test_the_server_encodes_what_it_averages_once_more():
     values = members(3, (4, 4), seed=3)
     term = Int8(block=4, feedback=False)
     padded = [np.pad(v[0].ravel(), (0, 8)) for v in values]
-    sent = [int8.round_trip(term, p, np.zeros) for p in padded]
+    sent = [absmax.round_trip(term, p, np.zeros) for p in padded]
     mean = (sent[0] + sent[1] + sent[2]) * (1 / 3)
-    want = int8.round_trip(term, mean, np.zeros)[:16].reshape(4, 4)
+    want = absmax.round_trip(term, mean, np.zeros)[:16].reshape(4, 4)
     assert (mean_once(term, values)[0] == want).all()
 
 

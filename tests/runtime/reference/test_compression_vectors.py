@@ -6,7 +6,7 @@ import pytest
 
 from diamond.dsl.vocabulary import Cast, Int4, Int8, Qsgd, Sign
 from diamond.runtime.reference import noise
-from diamond.runtime.reference.compression import cast, int4, int8, qsgd, sign
+from diamond.runtime.reference.compression import absmax, cast, qsgd, sign
 from tests.runtime.reference.exchanges import normal
 
 DTYPES = [np.float32, np.float64]
@@ -45,7 +45,7 @@ def test_a_cast_of_what_is_not_finite_is_not_a_number():
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize(
     ("codec", "term", "top"),
-    [(int8, Int8(block=16), 127), (int4, Int4(block=16), 7)],
+    [(absmax, Int8(block=16), 127), (absmax, Int4(block=16), 7)],
 )
 def test_integers_are_off_by_half_a_level_at_most(codec, term, top, dtype):
     p = normal(160, dtype) * np.exp(normal(160, dtype, seed=1))
@@ -60,14 +60,14 @@ def test_integers_are_off_by_half_a_level_at_most(codec, term, top, dtype):
 
 def test_integers_by_hand():
     p = np.array([7.0, -2.5, 3.5, 0.4, 0.0, 0.0, 0.0, 0.0])
-    got = int4.round_trip(Int4(block=4), p, draw)
+    got = absmax.round_trip(Int4(block=4), p, draw)
     assert got.tolist() == [7, -2, 4, 0, 0, 0, 0, 0]  # halves go to the even level
     p = np.array([254.0, -3.0, 5.0, 1.0])
-    assert int8.round_trip(Int8(block=4), p, draw).tolist() == [254, -4, 4, 0]
+    assert absmax.round_trip(Int8(block=4), p, draw).tolist() == [254, -4, 4, 0]
 
 
 def test_a_scale_has_the_precision_of_float32():
-    got = int4.round_trip(Int4(block=2), np.array([1.0, 0.3]), draw)
+    got = absmax.round_trip(Int4(block=2), np.array([1.0, 0.3]), draw)
     assert got[0] == 7 * float(np.float32(1 / 7))
 
 
@@ -129,8 +129,8 @@ def test_qsgd_is_unbiased_with_the_variance_of_the_paper(bits, dtype):
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_a_block_knows_nothing_of_its_neighbours(dtype):
     for codec, term in [
-        (int8, Int8(block=8)),
-        (int4, Int4(block=8)),
+        (absmax, Int8(block=8)),
+        (absmax, Int4(block=8)),
         (sign, Sign(block=8)),
         (qsgd, Qsgd(bucket=8)),
     ]:

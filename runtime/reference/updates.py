@@ -1,0 +1,96 @@
+"""The communication-free updates of the reference engine.
+
+After the gradient exchange, each member (model replica) runs the optimizer on its
+unsharded parameters. This module applies that update together with the options of the
+scheme's `train` block: low-rank adapters, gradient clipping and a moving average of the
+parameters.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+
+from diamond.dsl.vocabulary import Train
+from diamond.runtime.reference import compute, warmup
+from diamond.runtime.reference.state import ReferenceState
+from diamond.runtime.reference.timeline import ReplicaAxis
+from diamond.runtime.reference.vectors import Vector, flatten, unflatten
+
+
+def apply_gradients(
+    train: Train,
+    optimizer: optax.GradientTransformation,
+    axes: Sequence[ReplicaAxis],
+    state: ReferenceState,
+    grads: Sequence[Vector],
+) -> ReferenceState:
+    """Takes one optimizer step on every member.
+
+    Args:
+        train: Training settings from the scheme.
+        optimizer: Transformation whose states are in `state.optimizer`.
+        axes: Replica axes, consulted because 1-bit Adam freezes the second moment.
+        state: Engine state before the update.
+        grads: One `[num_params]` gradient per member.
+
+    Returns:
+        `state` with new parameters and optimizer states. `step` is not incremented.
+    """
+    update = compute.jit_optimizer_step(optimizer)
+    agreements = [axis.agreement_at(state.step) for axis in axes]
+    is_frozen = any(
+        warmup.is_variance_frozen(a.compression, a.count_exchanges(state.step))
+        for a in agreements
+    )
+    _, b2 = warmup.get_adam_betas(train.optimizer)
+    params, opt_states = [], []
+    for x, opt_state, grad in zip(state.params, state.optimizer, grads, strict=True):
+        # Mask before clipping, so that frozen parameters do not add to the norm.
+        if train.adapt is not None:
+            grad = flatten(_mask_non_adapters(unflatten(grad, x)))
+        if train.clip is not None:
+            grad = _clip_by_norm(grad, train.clip)
+        new_x, new_opt_state = update(unflatten(grad, x), opt_state, x)
+        if is_frozen:
+            new_opt_state = warmup.restore_second_moment(b2, opt_state, new_opt_state)
+        params.append(compute.as_numpy(new_x))
+        opt_states.append(new_opt_state)
+    return state._replace(params=tuple(params), optimizer=tuple(opt_states))
+
+
+def update_moving_average(state: ReferenceState, decay: float) -> ReferenceState:
+    """Updates each member's moving average, a <- d a + (1 - d) x.
+
+    Args:
+        state: Engine state with the final parameters x of step n = `state.step + 1`.
+        decay: Upper bound on the effective decay d = min(decay, (1 + n) / (10 + n)).
+    """
+    # A lower decay early on lets the average forget the initial parameters quickly.
+    n = state.step + 1
+    decay = min(decay, (1 + n) / (10 + n))
+    averages = jax.tree.map(
+        lambda a, x: np.asarray(decay * a + (1 - decay) * x),
+        state.averages,
+        state.params,
+    )
+    return state._replace(averages=averages)
+
+
+def _mask_non_adapters(grads: Any) -> Any:
+    """Zeroes every gradient that is not nested under an "adapter" key.
+
+    Example:
+        >>> _mask_non_adapters({"kernel": 3.0, "adapter": {"a": 2.0}})
+        {'kernel': 0.0, 'adapter': {'a': 2.0}}
+    """
+    if not isinstance(grads, dict):
+        return 0 * grads
+    return {k: v if k == "adapter" else _mask_non_adapters(v) for k, v in grads.items()}
+
+
+def _clip_by_norm(grad: Vector, max_norm: float) -> Vector:
+    norm = np.sqrt(np.sum(grad * grad))
+    return grad if norm < max_norm else grad * (grad.dtype.type(max_norm) / norm)
