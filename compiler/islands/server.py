@@ -114,9 +114,8 @@ class WireFormat:
         self._raw, self._compressed = sent.intersection(raw), sent.difference(raw)
         shapes = tuple(tensors[index].shape for index in sorted(self._compressed))
         self._bucket = make_bucket(shapes, block=codec.block)
-        self._seed = mesh_wire(replicas.axis, 1, seed=plan.seed).seed_for(
-            Stream.ROUNDING
-        )
+        wire = mesh_wire(replicas.axis, 1, seed=plan.seed)
+        self._seed = wire.seed_for(Stream.ROUNDING)
         encoded, _ = jax.eval_shape(self._encode, self._shapes, None, 0)
         self._treedef: Any = jax.tree.structure(encoded)
 

@@ -31,11 +31,7 @@ from diamond.runtime import files
 from diamond.runtime.failures import RunError, SetupError, format_reason
 from diamond.runtime.progress import Progress
 from diamond.runtime.supervisor.report import EVENTS
-from diamond.runtime.training.metrics import (
-    MetricsLog,
-    format_metrics,
-    to_json_line,
-)
+from diamond.runtime.training.metrics import MetricsLog, format_metrics, to_json_line
 from diamond.runtime.training.run_folder import RunFolder
 
 LOG_EVERY = 10  # steps

@@ -5,7 +5,8 @@ collectives of each round's *group*. With a quorum, the group synchronizes witho
 slow members. These *late* members contribute to a later round instead. Afterwards they
 adopt the state of an up-to-date member, the *leader*, as new members do.
 
-Logged events use the on-disk names listed in `journal`.
+Event names and keys are part of the on-disk log format (see `journal`), in which
+"place" means rank and "lot" means batch shard id.
 """
 
 import math
@@ -135,10 +136,9 @@ class RoundCoordinator:
             return []
         if not self._group:
             return self._try_start(now)
-        for rank in self._roster.ranks_of(
-            m for m in self._group if m not in self._arrived
-        ):
-            self._log_event("late", place=rank, step=self.step)
+        for member in self._group:
+            if member not in self._arrived:
+                self._log_event("late", place=self._roster[member], step=self.step)
         return self._shrink_group([m for m in self._group if m in self._arrived], now)
 
     def stop(self) -> None:

@@ -7,8 +7,10 @@
     "push"          as for READY, after handling the attached gradient
 
 Members hold no state that others depend on. Losing one costs only the gradient it was
-computing, and its replacement starts like any other member. Logged events use the
-on-disk names listed in `journal`.
+computing, and its replacement starts like any other member.
+
+Event names and keys are part of the on-disk log format (see `journal`), in which
+"place" means rank and "lot" means batch shard id.
 """
 
 import math
