@@ -20,7 +20,6 @@ from typing import Any
 
 import jax
 import numpy as np
-from numpy.typing import NDArray
 
 from diamond.compiler.step.task import PREDICTED, Task
 from diamond.dsl.vocabulary import Scheme
@@ -40,6 +39,7 @@ from diamond.runtime.reference.shards import make_replica_sharding
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import make_replica_axes
 from diamond.runtime.reference.vectors import (
+    Array,
     Tree,
     Vector,
     average,
@@ -88,7 +88,7 @@ class ReferenceEngine:
         self._has_stepped = False
 
     def init(self, key: jax.Array) -> ReferenceState:
-        """Returns the state at step 0. Only the models of an ensemble differ."""
+        """Returns the state at step 0, with identical members except in an ensemble."""
         keys = [key] * self.num_members
         if self.ensemble is not None:
             ranks = map(self.ensemble.rank_of, range(self.num_members))
@@ -148,7 +148,7 @@ class ReferenceEngine:
 
     def step(
         self, state: ReferenceState, batch: Batch
-    ) -> tuple[ReferenceState, dict[str, NDArray[Any]]]:
+    ) -> tuple[ReferenceState, dict[str, Array]]:
         """Takes one training step on a global batch, without mutating `state`.
 
         Returns:
@@ -328,7 +328,7 @@ class ReferenceEngine:
 
     def _measure_aux(
         self, params: Sequence[Vector], state: ReferenceState, batch: Batch
-    ) -> dict[str, NDArray[Any]]:
+    ) -> dict[str, Array]:
         """Returns the loss's auxiliary outputs, as arrays of shape `sizes`."""
         assert self.task.loss_and_aux is not None
         loss_and_aux = compute.cached_jit(self.task.loss_and_aux)

@@ -1,9 +1,9 @@
 """Error feedback and averaging for codecs that quantize in fixed-size blocks.
 
-A block codec, such as `int8` or `sign`, only defines its round trip C(p) =
-decode(encode(p)). This module builds the NumPy reference exchange around it. Each of N
-members (model replicas) zero-pads its compressed leaves to a multiple of the block size
-and concatenates them into a vector v_i. It then sends C(p_i), where
+A block codec, such as `int8` or `sign`, only defines its round trip
+C(p) = decode(encode(p)). This module builds the NumPy reference exchange around it.
+Each of N members (model replicas) zero-pads its compressed leaves to a multiple of the
+block size and concatenates them into a vector v_i. It then sends C(p_i), where
 
     p_i  = v_i + e_i
     e_i <- p_i - C(p_i)

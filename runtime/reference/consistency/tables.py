@@ -126,7 +126,7 @@ def get_rule(agreement: Agreement) -> Rule:
 
 
 def moves_members(axis: ReplicaAxis, step: int) -> bool:
-    """Whether `axis` exchanges parameters, as opposed to gradients, at `step`."""
+    """Whether `axis` syncs parameters at `step` (if streaming, the last fragment)."""
     agreement = axis.agreement_at(step)
     exchanges_parameters = get_rule(agreement).exchange_parameters is not _keep_state
     return exchanges_parameters and agreement.is_due(step)

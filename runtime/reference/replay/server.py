@@ -11,8 +11,8 @@ g at r through a codec C with error feedback:
     p = C(g + e)        e <- g + e - p
 
 Under a stale rule, every push is one update, and U = N updates count as a step.
-Otherwise, U = 1 and an update averages its pushes. At version v, with the staleness tau
-= (v - v_0) / U,
+Otherwise, U = 1 and an update averages its pushes. At version v, with the staleness
+tau = (v - v_0) / U,
 
     damped:  p <- p / max(tau, 1)
     dc:      p <- p + strength p p (x(v) - r)
@@ -72,13 +72,10 @@ class ServerReplay:
     def __init__(self, scheme: Scheme, task: Task, read_shard: Callable[[int], Batch]):
         self._replicas, self._read_shard = find_outer_replicas(scheme), read_shard
         self._rule: Any = self._replicas.consistency
-        self._num_workers, self._num_shards = (
-            scheme.mesh[0].size,
-            count_batch_shards(scheme),
-        )
-        self._updates_per_step = (
-            self._num_workers if isinstance(self._rule, STALE_RULES) else 1
-        )
+        self._num_workers = scheme.mesh[0].size
+        self._num_shards = count_batch_shards(scheme)
+        is_stale = isinstance(self._rule, STALE_RULES)
+        self._updates_per_step = self._num_workers if is_stale else 1
         self._examples, self._seed = task.site_examples, scheme.train.seed
         # The engine simulates a single worker. This class applies the outermost axis's
         # rule and codec itself, and inner axes average exactly.
@@ -119,9 +116,8 @@ class ServerReplay:
                     clocks[event["place"]] += 1
                     pushes[event["lot"]] = self._compute_push(event)
                 case "met":
-                    # The server applied an update. Sum in shard order, not arrival
-                    # order.
-                    applied = [pushes.pop(lot) for lot in sorted(pushes)]
+                    # A server update. Pushes are summed by shard id, not by arrival.
+                    applied = [pushes.pop(shard_id) for shard_id in sorted(pushes)]
                     state = self._apply_pushes(applied)
                     self._version += 1
                     live = [v for v in self._history if last_reads.get(v, 0) > index]
@@ -136,9 +132,8 @@ class ServerReplay:
             staleness = clocks[event["place"]] - min(clocks.values())
             limit = self._rule.bound
         else:
-            staleness = (
-                self._version - min(event["versions"])
-            ) // self._updates_per_step
+            missed_updates = self._version - min(event["versions"])
+            staleness = missed_updates // self._updates_per_step
             limit = getattr(self._rule, "max_staleness", 0)
         if staleness > limit:
             raise ValueError(
@@ -148,11 +143,8 @@ class ServerReplay:
     def _compute_push(self, event: dict[str, Any]) -> _Push:
         """Recomputes a logged push and updates the worker's residual."""
         # Reassemble the parameters r that the worker read, and differentiate there.
-        layout, shard_id, worker = (
-            get_layout(self.params),
-            event["lot"],
-            event["member"],
-        )
+        shard_id, worker = event["lot"], event["member"]
+        layout = get_layout(self.params)
         pulls = [self._history[version] for version in event["versions"]]
         leaves = [split_leaves(state.flat_params[0], layout) for state in pulls]
         r = join_leaves([leaves[j % len(pulls)][j] for j in range(len(layout.paths))])
