@@ -1,1 +1,1 @@
-"""The compiler: from a scheme to a plan, to a program, to its certificate."""
+"""The compiler: plans a training scheme, lowers it to JAX, and verifies the HLO."""

@@ -1,4 +1,10 @@
-"""Names of jax that move between the versions we accept: 0.10.2 up to 0.12."""
+"""Shims for JAX APIs that are private or differ between JAX 0.10.2 and 0.12.
+
+The compiler inspects jaxprs, and the runtime configures multi-process jobs. Both need
+parts of JAX that have no stability guarantee. Those uses are collected here, so this is
+the first file to check when upgrading JAX. Private modules are imported inside the
+functions that need them, so a change in one cannot break unrelated features.
+"""
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,7 +15,7 @@ from jax.extend import core
 from jax.interpreters.partial_eval import dce_jaxpr as dce_jaxpr
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
-# With jax 0.12 the two are one class, and the second name is on its way out.
+# JAX 0.12 merges `ClosedJaxpr` into `Jaxpr` and is phasing out the old name.
 JAXPR_TYPES: tuple[type, ...] = (core.Jaxpr, getattr(core, "ClosedJaxpr", core.Jaxpr))
 LATENCY_HIDING: dict[str, Any] = {"xla_gpu_enable_latency_hiding_scheduler": True}
 
@@ -17,31 +23,42 @@ LATENCY_HIDING: dict[str, Any] = {"xla_gpu_enable_latency_hiding_scheduler": Tru
 def make_mesh(
     sizes: tuple[int, ...], names: tuple[str, ...], devices: list[jax.Device]
 ) -> Mesh:
-    """Returns a mesh whose axes are Auto, whatever jax's default is."""
+    """Like `jax.make_mesh`, but with `Auto` axes regardless of JAX's default."""
     return jax.make_mesh(
         sizes, names, axis_types=(AxisType.Auto,) * len(names), devices=devices
     )
 
 
 def make_abstract_mesh(axes: dict[str, int]) -> AbstractMesh:
-    """Returns a mesh of axes without devices, to trace with."""
-    kinds = (AxisType.Auto,) * len(axes)
-    return AbstractMesh(tuple(axes.values()), tuple(axes), axis_types=kinds)
+    """Returns a device-free mesh for tracing, given a map of axis names to sizes."""
+    types = (AxisType.Auto,) * len(axes)
+    return AbstractMesh(tuple(axes.values()), tuple(axes), axis_types=types)
 
 
 def inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
-    """Yields the jaxprs that an equation runs, but not its differentiation rules."""
+    """Yields an equation's sub-jaxprs, such as a `scan` body or `cond` branches.
+
+    Custom differentiation rules are not included.
+    """
     for value in equation.params.values():
         for item in value if isinstance(value, tuple | list) else (value,):
             if isinstance(item, JAXPR_TYPES):
                 jaxpr: Any = item
+                # Unwrap a `ClosedJaxpr`.
                 yield getattr(jaxpr, "jaxpr", jaxpr)
 
 
 def run_jaxpr(jaxpr: core.Jaxpr, arguments: Sequence[Any]) -> Sequence[Any]:
-    """Runs a jaxpr without constants, on whatever mesh there is now.
+    """Evaluates a jaxpr under the current mesh.
 
-    That of `jax.extend.core` would go back to the mesh on which it was traced.
+    JAX's built-in evaluator would restore the mesh that was active during tracing.
+
+    Args:
+        jaxpr: A jaxpr without constvars.
+        arguments: One value per input variable.
+
+    Returns:
+        One value per output variable.
     """
     values = dict(zip(jaxpr.invars, arguments, strict=True))
 
@@ -58,62 +75,64 @@ def run_jaxpr(jaxpr: core.Jaxpr, arguments: Sequence[Any]) -> Sequence[Any]:
 
 
 def scan_counts(params: Mapping[str, Any]) -> tuple[int, int]:
-    """Returns how many constants a traced `scan` reads, and how much it carries.
-
-    jax 0.12 has trees of both in place of the two numbers.
-    """
+    """Returns `(num_consts, num_carry)` from the params of a `scan` equation."""
     if "ft_in" not in params:
         return params["num_consts"], params["num_carry"]
+    # JAX 0.12 stores trees of constants, carries and scanned inputs instead of counts.
     constants, carried, _ = (len(part) for part in params["ft_in"].unpack())
     return constants, carried
 
 
 def compiler_options() -> dict[str, Any]:
-    """Returns what XLA is told when a step is compiled.
-
-    With jax 0.10.2 XLA's CPU backend drops the barriers that keep what is computed
-    again apart from what was computed before, finds the two equal and keeps the first:
-    gathers and activations would stay in memory (seen in compiled HLO; not with 0.12).
-    The loop over the microbatches of a tiny model is kept where it is: hoisted, with a
-    barrier in it, it ends the process.
-    On GPUs the scheduler is told to start collectives early and await them late, which
-    it does not do by itself.
-    """
+    """Returns the XLA options for compiling a training step on the default backend."""
     if jax.default_backend() == "cpu":
+        # In JAX 0.10.2 (not 0.12), the first pass removes the barriers around
+        # rematerialized code. CSE then undoes the rematerialization, so gathered
+        # parameters and activations stay in memory. The second pass crashes the process
+        # when it hoists a tiny microbatch loop that contains a barrier.
         passes = "cse_barrier_expander,small-while-loop-hoisting"
         return {"xla_disable_hlo_passes": passes}
     if jax.default_backend() == "gpu":
+        # Start collectives early and await them late, which is not XLA's default.
         return LATENCY_HIDING
     return {}
 
 
 def find_processes(
-    coordinator: str | None, number: int | None, rank: int | None, timeout: int
+    coordinator: str | None, num_processes: int | None, rank: int | None, timeout: int
 ) -> tuple[str, int, int]:
-    """Returns where several processes meet, how many there are, and which this one is.
+    """Auto-detects missing cluster settings as `jax.distributed.initialize` would.
 
-    What is not given is found as `jax.distributed.initialize` would find it.
+    Args:
+        coordinator: The coordinator's `host:port`, or None to detect it.
+        num_processes: Number of processes in the job, or None to detect it.
+        rank: Index of this process, or None to detect it.
+        timeout: Time limit for the detection, in seconds.
+
+    Returns:
+        `(coordinator, num_processes, rank)` with every value filled in.
+
+    Raises:
+        ValueError: If a missing setting cannot be detected.
     """
     from jax._src import clusters
 
-    address, number, rank, _ = clusters.ClusterEnv.auto_detect_unset_distributed_params(
-        coordinator or os.environ.get("JAX_COORDINATOR_ADDRESS"),
-        number,
-        rank,
-        [],  # which devices each has is left to jax
-        None,
-        timeout,
+    detect = clusters.ClusterEnv.auto_detect_unset_distributed_params
+    address = coordinator or os.environ.get("JAX_COORDINATOR_ADDRESS")
+    # The empty list skips detection of local device IDs, which is left to JAX.
+    address, num_processes, rank, _ = detect(
+        address, num_processes, rank, [], None, timeout
     )
-    if address is None or number is None or rank is None:
+    if address is None or num_processes is None or rank is None:
         raise ValueError("jax does not find them")
-    return address, number, rank
+    return address, num_processes, rank
 
 
 def coordination_client() -> Any:
-    """Returns what talks to the coordinator of several processes.
+    """Returns the client of JAX's coordination service, which has a key-value store.
 
     Raises:
-        RuntimeError: If there is one process.
+        RuntimeError: If `jax.distributed.initialize` has not been called.
     """
     from jax._src import distributed
 
@@ -123,7 +142,7 @@ def coordination_client() -> Any:
 
 
 def process_index_and_count() -> tuple[int, int]:
-    """Returns which process this is and how many there are, touching no device."""
+    """Returns the process index and process count without initializing a backend."""
     from jax._src import distributed
 
     state = distributed.global_state
@@ -131,26 +150,25 @@ def process_index_and_count() -> tuple[int, int]:
 
 
 def bind_cpu_collectives(interface: str) -> None:
-    """Makes the CPU backend's gloo talk over a network interface.
+    """Binds the CPU backend's gloo collectives to a network interface, e.g. `eth0`.
 
-    Has to come between `jax.distributed.initialize` and the first use of a device.
-    gloo takes the interface that the host's own name resolves to, or one by its name.
-    JAX has no setting for the latter: the CPU client is made here as JAX makes it, but
-    for the name.
+    By default gloo uses the interface that the hostname resolves to. Call this after
+    `jax.distributed.initialize` and before the first use of a device.
     """
     from jax._src import xla_bridge
     from jax._src.lib import _jax  # type: ignore[attr-defined]
     from jax.extend import backend
 
-    def client() -> Any:
+    def make_client() -> Any:
         gloo = _jax.make_gloo_tcp_collectives(
             distributed_client=coordination_client(), interface=interface
         )
         return xla_bridge.make_cpu_client(collectives=gloo)
 
-    backend.register_backend_factory("cpu", client, priority=0, fail_quietly=False)
+    # JAX has no setting for the interface, so replace its CPU client factory.
+    backend.register_backend_factory("cpu", make_client, priority=0, fail_quietly=False)
 
 
 def varying_axes(array: Any) -> frozenset[str]:
-    """Returns the axes over which `shard_map` knows an array to vary (`check_vma`)."""
+    """Returns the mesh axes an array varies over in `shard_map(check_vma=True)`."""
     return frozenset(jax.typeof(array).manual_axis_type.varying)

@@ -1,45 +1,51 @@
-"""Random bits that every backend draws alike: a function of where they are used.
+"""Counter-based random numbers that are identical on every backend and JAX version.
+
+Exchanges between replicas use these instead of `jax.random` for stochastic rounding,
+simulated delays and random sparsity. There is no generator state, so a resumed run
+reproduces the samples of an uninterrupted one. Each sample is a cheap hash:
 
     bits(key)[k] = mix(k g XOR key)          key = mix(mix(mix(seed) + count) + member)
 
-with g = 2^32 divided by the golden ratio and `mix` a one-to-one finalizer of 32 bits.
-The seed is that of a stream, words mixed in one after the other, from h = 0:
+Here g is 2^32 divided by the golden ratio, `mix` is a bijective 32-bit hash, `count` is
+a step or exchange counter, and `member` is the rank along a mesh axis. A seed is
+derived by folding integers into h = 0, which keeps different uses independent:
 
-    h <- mix(h + word)       words: use, axis, seed of the run, place outside (, leaf)
-
-so that no two uses draw the same numbers, whatever they count. No generator's state is
-carried along: a run that resumes draws what it would have drawn, on every backend and
-in every version of jax, and a draw costs seven operations.
+    h <- mix(h + word)       words: stream, axis, run seed, outer rank (, leaf index)
 
 References: C. Wellons, Prospecting for Hash Functions, 2018 ("lowbias32").
 """
 
+import math
 from enum import IntEnum
-from typing import Any
+from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-_STEP = 0x9E3779B9
-_WORD = 2**32
+_GOLDEN_RATIO = 0x9E3779B9
+_MODULUS = 2**32
+_Words = TypeVar("_Words", jax.Array, np.ndarray)
 
 
 class Stream(IntEnum):
-    """What numbers are drawn for; each use has a stream of its own."""
+    """Identifies the purpose of random numbers, so that no two purposes share any.
 
-    ROUNDING = 1
-    TERNARIES = 2
-    INDICES = 3
-    AGES = 4
-    DELAYS = 5
-    LATENESS = 6
-    FACTORS = 7
-    BASES = 8
+    The values are hashed into seeds, so renumbering them changes training results.
+    """
+
+    ROUNDING = 1  # stochastic rounding, e.g. QSGD
+    TERNARIES = 2  # TernGrad codes
+    INDICES = 3  # random-k indices
+    AGES = 4  # per-coordinate staleness in Hogwild
+    DELAYS = 5  # per-replica staleness
+    LATENESS = 6  # simulated stragglers
+    FACTORS = 7  # initial PowerSGD factors
+    BASES = 8  # initial GradiVeQ bases
 
 
 def seed_from(*words: int) -> int:
-    """Returns the seed that whole numbers make, one after the other.
+    """Hashes a sequence of integers, each taken modulo 2^32, into a seed on the host.
 
     Example:
         >>> seed_from(Stream.AGES, 5) == seed_from(Stream.AGES, 5 + 2**32)
@@ -47,27 +53,27 @@ def seed_from(*words: int) -> int:
         >>> seed_from(Stream.AGES, 5) == seed_from(Stream.DELAYS, 5)
         False
     """
+    # NumPy arrays wrap around silently, whereas scalars warn about overflow.
     seed = np.zeros(1, np.uint32)
     for word in words:
-        seed = _mix(seed + np.uint32(word % _WORD))
+        seed = _mix(seed + np.uint32(word % _MODULUS))
     return int(seed[0])
 
 
 def fold_in(seed: int | jax.Array, word: int | jax.Array) -> jax.Array:
-    """Returns the seed of a part of a stream, such as a leaf, by its number.
+    """Derives a `uint32[]` seed from a seed and an integer; either may be traced.
 
     Example:
         >>> int(fold_in(seed_from(7), 2)) == seed_from(7, 2)
         True
     """
-    mixed: jax.Array = _mix(_word(seed) + _word(word))
-    return mixed
+    return _mix(_to_uint32(seed) + _to_uint32(word))
 
 
 def make_key(
     seed: int | jax.Array, count: int | jax.Array, member: int | jax.Array
 ) -> jax.Array:
-    """Returns the key, `uint32[]`, of a seed, a count of uses and a member.
+    """Returns the `uint32[]` key for one member's `count`-th use of a seed.
 
     Example:
         >>> make_key(1, 0, 0) == make_key(1, 0, 1)
@@ -77,58 +83,58 @@ def make_key(
 
 
 def bits(key: jax.Array, shape: int | tuple[int, ...]) -> jax.Array:
-    """Returns evenly distributed 32-bit numbers, `uint32[shape]`."""
-    dims = (shape,) if isinstance(shape, int) else shape
-    size = 1
-    for dim in dims:
-        size *= dim
-    return _bits_at(key, jnp.arange(size, dtype=jnp.uint32)).reshape(dims)
+    """Samples uniformly distributed `uint32` values of the given shape."""
+    size = shape if isinstance(shape, int) else math.prod(shape)
+    return _bits_at(key, jnp.arange(size, dtype=jnp.uint32)).reshape(shape)
 
 
 def uniform(key: jax.Array, shape: int | tuple[int, ...]) -> jax.Array:
-    """Returns evenly distributed numbers in [0, 1), `f32[shape]`, of 24 bits each.
+    """Samples `float32` values uniformly from [0, 1), with 24 random bits each.
 
     Example:
         >>> bool(abs(uniform(make_key(1, 0, 0), 1000).mean() - 0.5) < 0.05)
         True
     """
-    return _even(bits(key, shape))
+    return _to_unit_interval(bits(key, shape))
 
 
-def uniform_at(key: jax.Array, numbers: jax.Array) -> jax.Array:
-    """Returns some of the numbers that `uniform` draws, `f32`.
+def uniform_at(key: jax.Array, positions: jax.Array) -> jax.Array:
+    """Computes `uniform(key, n)[positions]` without materializing all n samples.
+
+    This lets a device sample only its shard of a global array.
 
     Args:
-        key: The key.
-        numbers: Which ones, `uint32` of any shape.
+        key: A key from `make_key`.
+        positions: Flat `uint32` indices, of any shape.
 
     Example:
         >>> key = make_key(1, 0, 0)
         >>> bool(uniform_at(key, jnp.uint32(7)) == uniform(key, 9)[7])
         True
     """
-    return _even(_bits_at(key, numbers))
+    return _to_unit_interval(_bits_at(key, positions))
 
 
-def _even(drawn: jax.Array) -> jax.Array:
-    even: jax.Array = (drawn >> 8).astype(jnp.float32) * jnp.float32(2.0**-24)
-    return even
+def _to_unit_interval(words: jax.Array) -> jax.Array:
+    # float32 holds 24 bits exactly; with more, a value could round up to 1.
+    samples: jax.Array = (words >> 8).astype(jnp.float32) * jnp.float32(2.0**-24)
+    return samples
 
 
-def _bits_at(key: jax.Array, numbers: jax.Array) -> jax.Array:
-    drawn: jax.Array = _mix(numbers * jnp.uint32(_STEP) ^ key)
-    return drawn
+def _bits_at(key: jax.Array, positions: jax.Array) -> jax.Array:
+    words: jax.Array = _mix(positions * jnp.uint32(_GOLDEN_RATIO) ^ key)
+    return words
 
 
-def _word(number: int | jax.Array) -> jax.Array:
-    """Returns a number modulo 2^32."""
+def _to_uint32(number: int | jax.Array) -> jax.Array:
+    """Converts an integer to `uint32`, wrapping modulo 2^32."""
     if isinstance(number, int):
-        return jnp.asarray(number % _WORD, jnp.uint32)
+        return jnp.asarray(number % _MODULUS, jnp.uint32)
     return jnp.asarray(number).astype(jnp.uint32)
 
 
-def _mix(h: Any) -> Any:
-    """Mixes words of 32 bits, of jax or of NumPy."""
+def _mix(h: _Words) -> _Words:
+    """Applies the lowbias32 hash elementwise to a JAX or NumPy `uint32` array."""
     h = (h ^ (h >> 16)) * np.uint32(0x7FEB352D)
     h = (h ^ (h >> 15)) * np.uint32(0x846CA68B)
     return h ^ (h >> 16)

@@ -1,1 +1,1 @@
-"""Exchanges: how the copies over one mesh axis agree."""
+"""Exchanges: algorithms that synchronize model replicas along one mesh axis."""

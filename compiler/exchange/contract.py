@@ -1,20 +1,16 @@
-"""The interfaces of an exchange: codec, compressor, mixer, rule and outer optimizer.
+"""Interfaces implemented by the algorithms that synchronize model replicas.
 
-A *codec* encodes a vector to a payload and decodes it, block by block. A *compressor*
-forms a mean over members from payloads that may not decode one by one, such as low-rank
-factors; `compressed_mean` builds one from any codec. A *mixer* (centralization) decides
-who talks to whom. A *rule* (consistency) decides what each copy contributes to a mean,
-and how it applies the mean. Each algorithm is a file with a factory that returns one of
-these.
+An *exchange* synchronizes the replicas along one mesh axis, its *members*. As in optax,
+each component is a NamedTuple of pure functions returned by a factory. A `Rule` chooses
+what to average and when, and a `Mixer` does the communication, optionally through a
+`Compressor` or `Codec`. Inside `shard_map`, a training step combines them as follows:
 
-Values are lists of leaves, with None for leaves that are not exchanged this way. Some
-algorithms repeat a cycle of different exchanges (in a gossip, the partner changes). The
-index of an exchange in the cycle, its *pattern*, is static, so each pattern is traced
-without
-branches.
+    contribution = rule.contribute(values, x, rule_state)
+    mean, mixer_state = mixer.mean(contribution, mixer_state, pattern)
+    values, rule_state = rule.apply_mean(values, mean, x, rule_state)
 
-An `ExchangeContext` describes the axis and the tensors. `format_sum` helps to write the
-equations.
+Some algorithms cycle through several communication patterns, such as gossip partners.
+The index `pattern` is a Python int, so each pattern is traced without branches.
 """
 
 import math
@@ -22,6 +18,7 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 import jax
+from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Route, Subject, TensorSpec
@@ -30,32 +27,28 @@ from diamond.dsl.vocabulary import scheme as families
 Tree = Any
 State = Any
 Payload = Any
+# A flattened pytree. None marks a leaf that another component handles.
 Leaves = list[Any]
 Shape = tuple[int, ...]
 OptimizerStatePolicy = Literal["keep", "average", "reset"]
 
 
-def skip_nothing(shape: Shape) -> str:
-    """Returns "": every leaf is compressed."""
-    del shape
-    return ""
+def map_leaves(function: Callable[..., Any], *trees: Leaves | None) -> Leaves:
+    """`jax.tree.map` with a precise return type; None entries are passed through."""
+    return list(jax.tree.map(function, *trees))
 
 
 def skip_vectors(shape: Shape) -> str:
-    """Skips leaves of fewer than two dims, which have few and sensitive values."""
+    """A `skip_reason` for biases and norm scales, which are small and sensitive."""
     return "vectors" if len(shape) < 2 else ""
 
 
 def skip_smaller_than(block: int) -> Callable[[Shape], str]:
-    """Returns the `skip_reason` that skips vectors and leaves smaller than a block.
+    """Returns a `skip_reason` for vectors and tensors with fewer than `block` values.
 
     Example:
-        >>> (
-        ...     skip_smaller_than(8)((3, 3)),
-        ...     skip_smaller_than(8)((2, 3)),
-        ...     skip_smaller_than(8)((99,)),
-        ... )
-        ('', 'smaller than a block of 8', 'vectors')
+        >>> [skip_smaller_than(8)(shape) for shape in [(3, 3), (2, 3), (99,)]]
+        ['', 'smaller than a block of 8', 'vectors']
     """
 
     def find_reason(shape: Shape) -> str:
@@ -67,54 +60,57 @@ def skip_smaller_than(block: int) -> Callable[[Shape], str]:
 
 
 class Codec(NamedTuple):
-    """Encodes vectors for sending, and decodes them.
+    """A blockwise encoding of vectors, such as int8 quantization.
 
     Attributes:
-        encode: (`[n]`, key) -> a pytree of arrays, each with n / c first entries for
-            some c, so that a payload can be cut into chunks like the vector; the key,
-            `uint32[]`, is only used by random codecs (see `random_bits`).
-        decode: (payload, element type) -> `[n]`.
-        block: n must be a multiple of it; blocks are coded independently.
-        equation: The encoding in symbols.
-        feedback: Whether the residual, v - C(v), is added to the next exchange.
-        is_exact: Whether decode(encode(x)) is x.
+        encode: `(vector[n], key) -> payload`, a pytree of arrays whose leading dims are
+            proportional to n, so that it can be split into chunks like the vector. Only
+            stochastic codecs use the `uint32[]` key.
+        decode: `(payload, dtype) -> vector[n]`.
+        block: Number of values encoded together. It must divide n.
+        equation: Definition of C(v) = decode(encode(v)), for display.
+        feedback: Whether the residual v - C(v) is added to the next exchange.
+        is_exact: Whether the encoding is lossless.
         is_random: Whether the encoding depends on the key.
-        skip_reason: Shape -> why leaves of this shape are not compressed, or "".
-        round_trip: (`[n]`, key) -> decode(encode(x)) without forming the payload, if
-            that is faster: XLA would pack each byte once per code in it.
-        with_counts: Counts `int32[n / block]` -> the codec for vectors whose blocks
-            hold this many values and then zero padding; None if padding does not change
-            the encoding.
+        skip_reason: Maps a tensor's shape to the reason for sending it uncompressed, or
+            to "" if it should be compressed.
+        round_trip: Optional fast path for C(v), called like `encode`. When XLA fuses
+            packing with unpacking, it repacks each byte once per code.
+        with_counts: Specializes the codec for zero-padded blocks, given the number of
+            real values in each, `int32[n / block]`. None if padding has no effect.
     """
 
     encode: Callable[[jax.Array, jax.Array], Payload]
-    decode: Callable[[Payload, Any], jax.Array]
+    decode: Callable[[Payload, DTypeLike], jax.Array]
     block: int
     equation: str
     feedback: bool = False
     is_exact: bool = False
     is_random: bool = False
-    skip_reason: Callable[[Shape], str] = skip_nothing
+    skip_reason: Callable[[Shape], str] = lambda shape: ""
     round_trip: Callable[[jax.Array, jax.Array], jax.Array] | None = None
     with_counts: Callable[[jax.Array], "Codec"] | None = None
 
 
 class Compressor(NamedTuple):
-    """Forms the mean of compressed values over the members of an axis.
+    """Computes an approximate mean over an axis from compressed messages.
+
+    This is more general than a `Codec`, because messages such as low-rank factors need
+    not be decodable individually. `compressed_mean` builds one from any codec.
 
     Attributes:
-        init: Leaves -> state on one device.
-        mean: (leaves, state, wire, pattern) -> (their mean, state).
-        equations: The mean `{y}` of `{x}` in symbols.
-        route: How the mean is formed.
-        reason: Why so.
-        skip_reason: As a codec's.
-        is_exact: Whether the mean is exact.
-        cycle: The patterns of successive exchanges, which repeat.
-        fix_optimizer_state: (optimizer's state before, after the update) -> its state,
-            for compressors that work inside the optimizer.
-        dense_momentum: Momentum that the caller applies to the mean of uncompressed
-            leaves, for compressors that apply one to compressed leaves.
+        init: `leaves -> state` for one device.
+        mean: `(leaves, state, wire, pattern) -> (mean, state)`.
+        equations: Display templates that define the output `{y}` from the input `{x}`.
+        route: The collective algorithm, e.g. "sum" or "gather".
+        reason: Explanation of the route, for display.
+        skip_reason: See `Codec`.
+        is_exact: Whether the mean is free of compression error.
+        cycle: Repeating sequence of pattern indices, one per exchange.
+        fix_optimizer_state: Optional `(old_opt_state, new_opt_state) -> opt_state`
+            hook, called after each update. 1-bit Adam uses it to freeze the variance.
+        dense_momentum: Momentum that the caller must apply to uncompressed leaves, to
+            match the momentum that the compressor applies to the others.
     """
 
     init: Callable[[Leaves], State]
@@ -122,7 +118,7 @@ class Compressor(NamedTuple):
     equations: tuple[str, ...]
     route: Route
     reason: str
-    skip_reason: Callable[[Shape], str] = skip_nothing
+    skip_reason: Callable[[Shape], str] = lambda shape: ""
     is_exact: bool = False
     cycle: tuple[int, ...] = (0,)
     fix_optimizer_state: Callable[[Tree, Tree], Tree] | None = None
@@ -130,20 +126,24 @@ class Compressor(NamedTuple):
 
 
 def keep_state(values: Leaves, state: State) -> State:
-    """Returns the state as it is: the default of functions that may change it."""
+    """Returns `state` unchanged; the default for optional hooks."""
     del values
     return state
 
 
-class ServerOps(NamedTuple):
-    """The functions of a parameter server.
+def _keep_values(values: Leaves, *unused: object) -> Leaves:
+    return values
 
-    Its mixer returns this member's shard of the mean as one leaf, since the optimizer
-    updates only this shard.
+
+class ServerOps(NamedTuple):
+    """Converts between full parameters and the flat shards of a parameter server.
+
+    A server's mixer returns a single leaf, this member's shard of the mean gradient,
+    and the optimizer updates only the matching shard of the parameters.
 
     Attributes:
-        local_shard: Leaves -> `[shard]`, this member's shard of equal copies.
-        pull: (`[shard]`, leaves) -> leaves like those, from everyone's shards.
+        local_shard: `leaves -> shard[m]`. Slices locally, without communication.
+        pull: `(shard[m], template) -> leaves`. Gathers the shards of all owners.
     """
 
     local_shard: Callable[[Leaves], jax.Array]
@@ -151,20 +151,20 @@ class ServerOps(NamedTuple):
 
 
 class Mixer(NamedTuple):
-    """Averages values over all members, or with some of them.
+    """Averages values over all members of an axis, or over a member's neighbours.
 
     Attributes:
-        init: Leaves -> the mixer's state on one device.
-        mean: (leaves, state, pattern) -> (mean, state).
-        equations: The mean `{y}` of `{x}` in symbols.
-        route: How the mean is formed.
-        reason: Why so.
-        cycle: As a compressor's.
-        begin: (leaves, state) -> state, at the first step of the mixer's phase.
-        on_outer_move: (leaves, state) -> state, after an exchange over an outer axis
-            has changed the leaves.
-        fix_optimizer_state: As a compressor's.
-        server: Set if the optimizer updates shards of a server.
+        init: `leaves -> state` for one device.
+        mean: `(leaves, state, pattern) -> (mean, state)`.
+        equations: See `Compressor`.
+        route: See `Compressor`.
+        reason: See `Compressor`.
+        cycle: See `Compressor`.
+        begin: `(params, state) -> state`, called when a schedule activates the mixer.
+        on_outer_move: `(params, state) -> state`, called after an exchange over an
+            enclosing mesh axis has changed the parameters.
+        fix_optimizer_state: See `Compressor`.
+        server: Shard operations if this is a parameter server, otherwise None.
     """
 
     init: Callable[[Leaves], State]
@@ -180,70 +180,70 @@ class Mixer(NamedTuple):
 
 
 class PendingMeans(NamedTuple):
-    """Access to means in transit, for rules that apply means with a delay.
+    """Accessors for the in-flight means of a rule that applies them with a delay.
 
-    `detach` and `attach` only move references. So they do not wait for means that
+    `detach` and `attach` only move references, so they never block on a mean that
     another device is still computing.
 
     Attributes:
-        detach: State -> (the means in transit, the oldest first; the state without
-            them).
-        attach: (means in transit, state without them) -> state.
-        apply_oldest: (values, the oldest mean, state without means) -> (values, state
-            without means).
-        on_send: (values, state) -> state, when values are sent to form a mean.
+        detach: `state -> (means, remaining_state)`, with the oldest mean first.
+        attach: `(means, remaining_state) -> state`, the inverse of `detach`.
+        apply_oldest: `(values, mean, remaining_state) -> (values, remaining_state)`.
+        on_send: `(values, state) -> state`, called when values are sent.
     """
 
     detach: Callable[[State], tuple[tuple[Leaves, ...], State]]
     attach: Callable[[tuple[Leaves, ...], State], State]
     apply_oldest: Callable[[Leaves, Leaves, State], tuple[Leaves, State]]
-    on_send: Callable[[Leaves, State], State] = lambda values, state: state
+    on_send: Callable[[Leaves, State], State] = keep_state
 
 
 class DriftCorrection(NamedTuple):
-    """Keeps a copy with unequal data from drifting away between two exchanges.
+    """Counteracts the drift of replicas that take local steps on heterogeneous data.
 
     Attributes:
-        init: Parameters -> its state on one device.
-        equations: The correction in symbols, from the anchor `a`.
-        correct_gradients: (gradients, x, anchor) -> what the optimizer is given.
-        correct_params: (parameters after the optimizer, state) -> parameters.
-        learn: (how much farther this copy has come than the mean of all, state) ->
-            state, at an exchange.
+        init: `params -> state` for one device.
+        equations: The correction in symbols, for display.
+        correct_gradients: `(gradients, params, anchor) -> gradients`, called before the
+            optimizer. The anchor is the parameters after the last exchange.
+        correct_params: `(params, state) -> params`, called after the optimizer.
+        update: `(deviation, state) -> state`, called at each exchange with this
+            replica's parameters minus the mean over replicas.
     """
 
     init: Callable[[Leaves], State]
     equations: tuple[str, ...]
-    correct_gradients: Callable[[Leaves, Leaves, Leaves], Leaves] | None = None
-    correct_params: Callable[[Leaves, State], Leaves] | None = None
-    learn: Callable[[Leaves, State], State] = keep_state
+    correct_gradients: Callable[[Leaves, Leaves, Leaves], Leaves] = _keep_values
+    correct_params: Callable[[Leaves, State], Leaves] = _keep_values
+    update: Callable[[Leaves, State], State] = keep_state
 
 
 class Rule(NamedTuple):
-    """Decides what copies contribute to a mean, when, and how they apply it.
+    """A consistency model: what replicas average, when, and how they use the mean.
 
-    `x` stands for the parameters at the beginning of the step.
+    Below, `values` are gradients or updated parameters, depending on `subject`, and `x`
+    is the parameters at the start of the step.
 
     Attributes:
-        subject: What is exchanged: gradients or parameters.
-        every: Steps from one exchange to the next.
-        init: (parameters, a template of the mean) -> the rule's state on one device.
-        contribute: (values, x, state) -> what this copy puts into the mean.
-        apply_mean: (values, mean, x, state) -> (values, state).
-        equations: The rule in symbols; the mean is written `mean[...]`.
-        begin: (parameters, state) -> state, at the first step of the rule's phase.
-        reset_anchor: (parameters, state) -> state, after all exchanges of a step.
-        on_outer_move: State -> state, after an exchange over an outer axis has changed
-            the copies.
-        view: (x, state) -> the parameters at which the gradient is computed, if not x.
-        pending_means: For rules that apply a mean some steps after computing it.
-        delay: Steps from computing a mean to applying it, for rules that apply it in a
-            separate pattern and not at the next exchange.
-        is_shared: Whether the state is equal along the axis, for gradients.
-        optimizer_state: What happens to the optimizer's state at an exchange.
-        correct_gradients: (gradients, x, state) -> what the optimizer is given, at
-            every step of the rule's phase.
-        correct_params: (parameters after the optimizer, state) -> parameters, likewise.
+        subject: "gradients" (before the optimizer) or "parameters" (after it).
+        every: Number of steps between exchanges.
+        init: `(params, mean_template) -> state` for one device.
+        contribute: `(values, x, state) -> leaves` to be averaged.
+        apply_mean: `(values, mean, x, state) -> (values, state)`.
+        equations: The rule in symbols, with the mean written as `mean[...]`.
+        begin: `(params, state) -> state`, called when a schedule activates the rule.
+        reset_anchor: `(params, state) -> state`, called after all exchanges of a step
+            to record the point from which the next displacement is measured.
+        on_outer_move: `state -> state`, called after an exchange over an enclosing mesh
+            axis has changed the parameters.
+        view: `(x, state) -> params` at which to evaluate the gradient. None means `x`.
+        pending_means: Set if means are applied some steps after they are computed.
+        delay: Steps until a mean is applied, if that happens between exchanges.
+        is_shared: Whether all members hold the same state (gradient rules only).
+        optimizer_state: Whether an exchange keeps, averages or resets that state.
+        correct_gradients: `(gradients, x, state) -> gradients`, called before the
+            optimizer at every step, whether or not an exchange is due.
+        correct_params: `(params, state) -> params`, likewise after the optimizer.
     """
 
     subject: Subject
@@ -260,57 +260,26 @@ class Rule(NamedTuple):
     delay: int = 0
     is_shared: bool = True
     optimizer_state: OptimizerStatePolicy = "keep"
-    correct_gradients: Callable[[Leaves, Leaves, State], Leaves] | None = None
-    correct_params: Callable[[Leaves, State], Leaves] | None = None
+    correct_gradients: Callable[[Leaves, Leaves, State], Leaves] = _keep_values
+    correct_params: Callable[[Leaves, State], Leaves] = _keep_values
 
 
 class OuterOptimizer(NamedTuple):
-    """An outer optimizer: updates the anchor, with the displacement as gradient.
+    """Updates the global parameters of local SGD from a pseudo-gradient.
 
     Attributes:
-        init: Parameters -> the outer optimizer's state.
-        step: (anchor, displacement, state) -> (parameters, state); the displacement is
-            the anchor minus the copies' mean, as a gradient would be.
-        is_mean: Whether the result is the copies' mean.
-        equations: The step in symbols, from `a` and `d`.
+        init: `params -> state`.
+        step: `(anchor, displacement, state) -> (params, state)`. The anchor is the
+            parameters after the last exchange. The displacement is the anchor minus the
+            mean over replicas, so it has the sign of a gradient.
+        is_mean: Whether the step reduces to plain parameter averaging.
+        equations: The step in terms of the anchor `a` and the displacement `d`.
     """
 
     init: Callable[[Tree], State]
     step: Callable[[Tree, Tree, State], tuple[Tree, State]]
     is_mean: bool
     equations: tuple[str, ...]
-
-
-def format_sum(*terms: tuple[float, str]) -> str:
-    """Writes a weighted sum, without weights of 1 and without terms of weight 0.
-
-    Example:
-        >>> format_sum((0.9, "u"), (0.1, "g")), format_sum((1, "a"), (-0.5, "b"))
-        ('0.9 u + 0.1 g', 'a - 0.5 b')
-        >>> format_sum((0.0, "u"), (1.0, "g")), format_sum((0, "u"))
-        ('g', '0')
-    """
-    text = ""
-    for weight, term in terms:
-        if weight == 0:
-            continue
-        factor = f"{abs(weight):g}"
-        product = term if factor == "1" else f"{factor} {term}"
-        if text:
-            text += f" {'-' if weight < 0 else '+'} {product}"
-        else:
-            text = f"-{product}" if weight < 0 else product
-    return text or "0"
-
-
-def is_sum(text: str) -> bool:
-    """Whether a text has several terms, so that it needs parentheses as a factor.
-
-    Example:
-        >>> is_sum("u + g"), is_sum("0.9 u")
-        (True, False)
-    """
-    return " + " in text or " - " in text
 
 
 class AdamBetas(NamedTuple):
@@ -321,11 +290,11 @@ class AdamBetas(NamedTuple):
 
 
 class ShardingAxis(NamedTuple):
-    """An axis over which tensors are sharded: norms and products are summed over it.
+    """A mesh axis that shards tensors, so that their norms must be summed over it.
 
     Attributes:
-        wire: The axis.
-        tensors: Indices of the tensors that are sharded over it.
+        wire: Collectives over the axis.
+        tensors: Indices of the tensors that are sharded over the axis.
     """
 
     wire: Wire
@@ -333,19 +302,17 @@ class ShardingAxis(NamedTuple):
 
 
 class ExchangeContext(NamedTuple):
-    """The axis and the tensors of an exchange, for factories.
+    """Static information that factories need in addition to their hyperparameters.
 
     Attributes:
-        wire: The axis.
-        tensors: What is exchanged, in order: paths and shapes.
-        adam: The optimizer's constants, if it is Adam or AdamW.
-        all_compressions: The compression terms over the axis in all phases of the run,
-            for a layout that works for all of them; if empty, only that of this
-            exchange.
-        sharding_axes: The axes over which a copy's tensors are sharded.
-        global_positions: Index of a tensor -> the positions in the whole tensor of the
-            values in this device's shard, `uint32` of its shape; None if copies are not
-            sharded.
+        wire: Collectives over the replica axis.
+        tensors: Paths and per-device shapes of the exchanged tensors, in leaf order.
+        adam: The optimizer's decay rates if it is Adam or AdamW, otherwise None.
+        all_compressions: Every compression scheduled on this axis during the run, for
+            layouts that must suit all of them. Empty means only the current one.
+        sharding_axes: Mesh axes over which one replica's tensors are sharded.
+        global_positions: Maps a tensor's index to the flat `uint32` positions of the
+            local shard's values in the full tensor. None if replicas are unsharded.
     """
 
     wire: Wire

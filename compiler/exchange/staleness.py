@@ -1,29 +1,21 @@
-"""Staleness: random delays from a seed, and the old parameters that late copies read.
+"""Parameter history and random delays for simulating asynchronous training.
 
-Versions are kept in a ring buffer: the parameters at the beginning of step t replace
-those of step t - T in slot t mod T, so that a step only writes one version.
+Replicas on a mesh run in lockstep, so the asynchronous, Hogwild and stale synchronous
+rules simulate staleness. Past parameters are stored in a ring buffer of depth T. Step t
+overwrites slot t mod T, so each step writes only one version.
 
-Delays are drawn from a seeded distribution:
+Delays are sampled by inverting the CDF c_k = P(delay <= k), truncated at a bound:
 
     delay = number of thresholds c_k <= u,     u uniform in [0, 1)
 
-with c_k = P(delay <= k), so that a delay follows the distribution, truncated at a
-bound:
-
-* uniform: 0, 1, ..., round(2 mean) are equally likely;
-* geometric: P(delay > k) = q^(k+1) with q = mean / (1 + mean);
-* constant: round(mean), always.
-
-u is a hash of the distribution's seed, the axis, the step and the member's rank along
-the axis and the outer axes (see `random_bits`), so that a resumed run draws the same
-delays as one that was never stopped.
+u is a hash of the seed, the axis, the step and the replica's rank along this and all
+outer axes, so a resumed run sees the same delays as an uninterrupted one.
 """
 
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.exchange.wire import Wire
@@ -31,11 +23,11 @@ from diamond.compiler.random_bits import Stream, make_key, uniform
 
 
 class Versions(NamedTuple):
-    """Parameters of the last T steps.
+    """A ring buffer of the parameters at the start of each of the last T steps.
 
     Attributes:
-        clock: `int32[]`, steps so far.
-        past: `[T, ...]` per leaf; None if T is 0.
+        clock: `int32[]`, number of steps so far.
+        past: `[T, *leaf.shape]` per leaf, or None if T is 0.
     """
 
     clock: jax.Array
@@ -43,7 +35,7 @@ class Versions(NamedTuple):
 
 
 def init_versions(params: Leaves, depth: int) -> Versions:
-    """Returns `depth` versions equal to the parameters, the initial state."""
+    """Returns a ring buffer whose `depth` slots all hold the current parameters."""
 
     def repeat(leaf: jax.Array) -> jax.Array:
         return jnp.broadcast_to(leaf, (depth, *leaf.shape))
@@ -55,46 +47,43 @@ def init_versions(params: Leaves, depth: int) -> Versions:
 def leaf_at_age(
     leaf: jax.Array, past: jax.Array, clock: jax.Array, age: jax.Array
 ) -> jax.Array:
-    """Returns a leaf as it was some steps ago.
+    """Returns the value that a parameter had `age` steps ago.
 
     Args:
-        leaf: As it is now.
-        past: `[T, ...]`, its versions.
-        clock: Steps so far.
-        age: Steps, 0 .. T: `int32[]`, or one per coordinate, like the leaf.
+        leaf: Current value of the parameter.
+        past: The parameter's ring buffer, `[T, *leaf.shape]`.
+        clock: Number of steps so far.
+        age: Integer in 0 .. T, either a scalar or one per element of `leaf`.
     """
     slot = (clock - age) % len(past)
     if age.shape == leaf.shape:
-        before = jnp.take_along_axis(past, slot[None], axis=0)[0]
+        stale = jnp.take_along_axis(past, slot[None], axis=0)[0]
     else:
-        before = jax.lax.dynamic_index_in_dim(past, slot, keepdims=False)
+        stale = jax.lax.dynamic_index_in_dim(past, slot, keepdims=False)
     # The current version is not in the ring yet: it is pushed at the end of the step.
-    version: jax.Array = jnp.where(age == 0, leaf, before)
+    version: jax.Array = jnp.where(age == 0, leaf, stale)
     return version
 
 
-def push_version(x: Leaves, versions: Versions) -> Versions:
-    """Returns the versions with the parameters of this step in place of the oldest."""
+def push_version(params: Leaves, versions: Versions) -> Versions:
+    """Overwrites the oldest version with `params` and advances the clock."""
     clock = versions.clock
     if versions.past is None:
         return Versions(clock + 1, None)
 
     def replace_oldest(leaf: jax.Array, past: jax.Array) -> jax.Array:
-        ring: jax.Array = jax.lax.dynamic_update_index_in_dim(
-            past, leaf, clock % len(past), 0
-        )
-        return ring
+        return jax.lax.dynamic_update_index_in_dim(past, leaf, clock % len(past), 0)
 
-    return Versions(clock + 1, jax.tree.map(replace_oldest, x, versions.past))
+    return Versions(clock + 1, jax.tree.map(replace_oldest, params, versions.past))
 
 
 class DelayDistribution(NamedTuple):
-    """A distribution of delays.
+    """A seeded distribution over integer delays.
 
     Attributes:
-        thresholds: c_0 <= c_1 <= ...; their number is the longest delay.
-        seed: Seed of the draws.
-        name: The distribution in words, for equations.
+        thresholds: The CDF c_0 <= c_1 <= ..., whose length is the maximum delay.
+        seed: Seed for sampling, independent of the run's seed.
+        name: Human-readable description for the plan's equations.
     """
 
     thresholds: tuple[float, ...]
@@ -102,23 +91,24 @@ class DelayDistribution(NamedTuple):
     name: str
 
     def sample(self, clock: jax.Array, wire: Wire) -> jax.Array:
-        """Draws this member's delay, `int32[]`, at a step of its own clock."""
+        """Samples this replica's `int32[]` delay at `clock`, inside `shard_map`."""
         seed = wire.seed_for(Stream.DELAYS, seed=self.seed)
-        uniform_draw = uniform(make_key(seed, clock, wire.rank()), 1)
-        reached = jnp.asarray(self.thresholds, jnp.float32) <= uniform_draw
+        quantile = uniform(make_key(seed, clock, wire.rank()), 1)
+        reached = jnp.asarray(self.thresholds, jnp.float32) <= quantile
         return reached.sum(dtype=jnp.int32)
 
 
 def make_distribution(
     *, distribution: str, mean: float, seed: int, bound: int
 ) -> DelayDistribution:
-    """Returns a distribution of delays of at most `bound` steps.
+    """Builds a distribution over delays of at most `bound` steps.
 
     Args:
-        distribution: `uniform`, `geometric` or `constant`.
-        mean: Mean of the distribution, before it is truncated.
-        seed: Seed of the draws.
-        bound: The longest delay.
+        distribution: "uniform" over 0 .. round(2 mean), "constant" at round(mean), or
+            "geometric" with P(delay > k) = (mean / (1 + mean))^(k + 1).
+        mean: Mean delay in steps, before truncation.
+        seed: Seed for sampling.
+        bound: Maximum delay in steps.
 
     Example:
         >>> make_distribution(
@@ -136,14 +126,12 @@ def make_distribution(
     """
     name = f"{distribution}, mean {mean:g}, cut off at {bound}"
     if distribution == "geometric":
-        stays = mean / (1 + mean)
-        return DelayDistribution(
-            tuple(1 - stays ** (k + 1) for k in range(bound)), seed, name
-        )
-    longest = round(2 * mean) if distribution == "uniform" else round(mean)
-    shares = (
-        np.arange(1, longest + 1) / (longest + 1)
-        if distribution == "uniform"
-        else [0.0] * longest
-    )
-    return DelayDistribution(tuple(map(float, shares[:bound])), seed, name)
+        ratio = mean / (1 + mean)
+        cdf = [1 - ratio ** (k + 1) for k in range(bound)]
+    elif distribution == "uniform":
+        max_delay = round(2 * mean)
+        cdf = [(k + 1) / (max_delay + 1) for k in range(max_delay)]
+    else:
+        cdf = [0.0] * round(mean)
+    # Truncating the CDF moves the probability of all longer delays onto `bound`.
+    return DelayDistribution(tuple(cdf[:bound]), seed, name)

@@ -1,6 +1,12 @@
-"""The factory of each term of the language, one row per term.
+"""Registry that maps the terms of the language to their implementations.
 
-A new algorithm needs one file in these folders and one row here.
+A *term* is a frozen dataclass from `dsl.vocabulary` that holds a user's choice, such as
+`Int8(block=256)`. Each table maps a term's class to a factory for one of the interfaces
+in `contract.py`. The compiler calls `make_mixer` (the communication) and `make_rule`
+(what is averaged, and when) for each exchange between replicas.
+
+To add an algorithm, write its module and add one row here; see
+`docs/adding_an_algorithm.md`.
 """
 
 from collections.abc import Callable
@@ -63,14 +69,17 @@ from diamond.compiler.exchange.payloads.uncompressed import (
 from diamond.compiler.exchange.staleness import DelayDistribution, make_distribution
 from diamond.compiler.random_bits import Stream
 from diamond.dsl import vocabulary
+from diamond.dsl.vocabulary.scheme import Centralization, Compression, Consistency
 from diamond.dsl.vocabulary.tables import check_implementations
 from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS, VECTOR_CODECS
 
 T = TypeVar("T")
-Form = TypeVar("Form", Codec, Compressor)
+Encoder = TypeVar("Encoder", Codec, Compressor)
 
 
-def _make_allreduce(term: Any, compression: Any, context: ExchangeContext) -> Mixer:
+def _make_allreduce(
+    term: Any, compression: Compression, context: ExchangeContext
+) -> Mixer:
     if term.reduce == "adasum":
         return adasum(
             wire=context.wire,
@@ -78,7 +87,7 @@ def _make_allreduce(term: Any, compression: Any, context: ExchangeContext) -> Mi
             stacked=frozenset(i for i, t in enumerate(context.tensors) if t.is_stacked),
         )
     if term.reduce == "majority":
-        # A vote replaces the codec, except for the tensors that the term excludes.
+        # Voting works for any shape, so only the `exclude` patterns exempt tensors.
         return majority(
             wire=context.wire,
             uncompressed=_uncompressed_leaves(compression, context, none()),
@@ -90,25 +99,26 @@ def _make_allreduce(term: Any, compression: Any, context: ExchangeContext) -> Mi
     )
 
 
-def _make_server(term: Any, compression: Any, context: ExchangeContext) -> Mixer:
-    codec = make_codec(compression)
-    terms = context.all_compressions or (compression,)
-    blocks = [make_codec(term).block for term in terms]
-    uncompressed = [
-        _uncompressed_leaves(term, context, make_codec(term)) for term in terms
-    ]
+def _make_server(
+    term: vocabulary.ParameterServer, compression: Compression, context: ExchangeContext
+) -> Mixer:
+    # The shard layout is fixed for the run, so it must suit every scheduled codec.
+    schedule = context.all_compressions or (compression,)
+    blocks = [make_codec(phase).block for phase in schedule]
+    uncompressed = [_uncompressed_leaves(phase, context) for phase in schedule]
     return parameter_server(
         wire=context.wire,
-        codec=codec,
+        codec=make_codec(compression),
         groups=group_leaves(blocks, uncompressed, len(context.tensors)),
-        uncompressed=_uncompressed_leaves(compression, context, codec),
+        uncompressed=_uncompressed_leaves(compression, context),
         shards=term.shards,
         backup=term.backup,
     )
 
 
 def _make_local(term: Any, context: ExchangeContext, **options: Any) -> Rule:
-    outer = make_outer(term.outer, context)
+    """Builds plain local SGD, or Streaming DiLoCo if any streaming option is set."""
+    outer = _look_up(OUTERS, term.outer)(term.outer, context)
     if term.fragments == 1 and term.delay == 0 and term.merge == 0:
         correction = NO_CORRECTION
         if term.correction is not None:
@@ -129,6 +139,7 @@ def _make_local(term: Any, context: ExchangeContext, **options: Any) -> Rule:
     )
 
 
+# Blockwise encodings, which do not depend on how the payloads are communicated.
 CODECS: dict[type, Callable[[Any], Codec]] = {
     vocabulary.NoCompression: lambda term: none(),
     vocabulary.Cast: lambda term: cast(to=term.to, feedback=term.feedback),
@@ -137,6 +148,7 @@ CODECS: dict[type, Callable[[Any], Codec]] = {
     vocabulary.Qsgd: lambda term: qsgd(bits=term.bits, bucket=term.bucket),
     vocabulary.Sign: lambda term: sign(block=term.block, feedback=term.feedback),
 }
+# Methods that run their own collectives, and so work only with `allreduce`.
 COMPRESSORS: dict[type, Callable[[Any, ExchangeContext], Compressor]] = {
     vocabulary.TopK: lambda term, context: topk(
         density=term.density, feedback=term.feedback
@@ -156,7 +168,10 @@ COMPRESSORS: dict[type, Callable[[Any, ExchangeContext], Compressor]] = {
         clip=term.clip, size=context.wire.size
     ),
     vocabulary.OneBit: lambda term, context: onebit(
-        warm=term.start > 0, adam=context.adam, size=context.wire.size
+        # The planner splits `onebit` into two stages, the second with `start = 0`.
+        warm=term.start > 0,
+        adam=context.adam,
+        size=context.wire.size,
     ),
     vocabulary.Gradiveq: lambda term, context: gradiveq(
         slice=term.slice,
@@ -172,9 +187,7 @@ MIXERS: dict[type, Callable[[Any, Any, ExchangeContext], Mixer]] = {
     vocabulary.Gossip: lambda term, compression, context: gossip(
         wire=context.wire,
         codec=make_codec(compression),
-        uncompressed=_uncompressed_leaves(
-            compression, context, make_codec(compression)
-        ),
+        uncompressed=_uncompressed_leaves(compression, context),
         topology=term.topology,
         push_sum=term.push_sum,
     ),
@@ -196,6 +209,7 @@ CORRECTIONS: dict[type, Callable[[Any, vocabulary.Local], DriftCorrection]] = {
     vocabulary.Scaffold: lambda term, rule: scaffold(every=rule.every),
     vocabulary.Proximal: lambda term, rule: proximal(mu=term.mu),
 }
+# `options` holds the keyword arguments of `make_rule`, which only `local` uses.
 RULES: dict[type, Callable[..., Rule]] = {
     vocabulary.Synchronous: lambda term, context, **options: synchronous(),
     vocabulary.Pipelined: lambda term, context, **options: pipelined(delay=term.delay),
@@ -232,13 +246,25 @@ assert set(BLOCKWISE_CODECS) <= set(CODECS), (
 )
 
 
-def make_codec(term: Any) -> Codec:
-    """Builds the codec of a compression term in CODECS."""
+def make_codec(term: Compression) -> Codec:
+    """Builds the codec for a blockwise compression term.
+
+    Raises:
+        ValueError: If the term has no row in `CODECS`.
+
+    Example:
+        >>> make_codec(vocabulary.Int8(block=64)).block
+        64
+    """
     return _skip_vectors(_look_up(CODECS, term)(term), term)
 
 
-def make_compressor(term: Any, context: ExchangeContext) -> Compressor:
-    """Builds the compressor of a compression term, which may skip some leaves."""
+def make_compressor(term: Compression, context: ExchangeContext) -> Compressor:
+    """Builds the compressor for any compression term.
+
+    Tensors that match the term's `exclude` patterns, or whose shape the algorithm
+    skips, are averaged uncompressed.
+    """
     if type(term) in CODECS:
         compressor = compressed_mean(make_codec(term), context.wire.size)
     else:
@@ -249,7 +275,7 @@ def make_compressor(term: Any, context: ExchangeContext) -> Compressor:
     return leave_uncompressed(compressor, reasons, len(context.tensors))
 
 
-def _skip_vectors(codec: Form, term: Any) -> Form:
+def _skip_vectors(codec: Encoder, term: Compression) -> Encoder:
     """Makes a codec or compressor skip vectors, unless it `encodes_vectors`."""
     if isinstance(term, VECTOR_CODECS):
         return codec
@@ -259,34 +285,30 @@ def _skip_vectors(codec: Form, term: Any) -> Form:
 
 
 def make_mixer(
-    centralization: Any, compression: Any, context: ExchangeContext
+    centralization: Centralization, compression: Compression, context: ExchangeContext
 ) -> Mixer:
-    """Builds the mixer of a centralization term and a compression term."""
+    """Builds the communication of an exchange: all-reduce, server or gossip."""
     return _look_up(MIXERS, centralization)(centralization, compression, context)
 
 
-def make_outer(term: Any, context: ExchangeContext) -> OuterOptimizer:
-    """Builds the outer step of an outer term."""
-    return _look_up(OUTERS, term)(term, context)
-
-
 def make_rule(
-    consistency: Any,
-    centralization: Any,
+    consistency: Consistency,
+    centralization: Centralization,
     context: ExchangeContext,
     *,
     is_exact: bool,
-    has_anchor: bool | None = None,
+    has_anchor: bool = False,
 ) -> Rule:
-    """Builds the rule of a consistency term.
+    """Builds the rule that determines what replicas average, and when.
 
     Args:
-        consistency: The term.
-        centralization: That of the same axis. Under gossip the rule is always to mix
-            parameters, and the term only says how often.
-        context: Where the exchange takes place.
-        is_exact: Whether the mean is exact.
-        has_anchor: As for `local`.
+        consistency: The consistency term, e.g. `Local(every=8)`.
+        centralization: The centralization term of the same axis. Gossip always averages
+            parameters and takes only the period from `consistency`.
+        context: Axis and tensors of the exchange.
+        is_exact: Whether parameters can be averaged directly; see `is_exact`.
+        has_anchor: Whether `local` must store the parameters of the last exchange even
+            if it averages directly, because another phase of the run needs them.
     """
     if isinstance(centralization, vocabulary.Gossip):
         return average_parameters(every=getattr(consistency, "every", 1))
@@ -295,11 +317,12 @@ def make_rule(
     )
 
 
-def is_exact(compression: Any, centralization: Any) -> bool:
-    """Whether parameters can be averaged directly, instead of their displacements.
+def is_exact(compression: Compression, centralization: Centralization) -> bool:
+    """Returns whether parameters can be averaged directly.
 
-    Gossip always does so. Otherwise codecs, votes and adaptive sums are applied to
-    displacements since the last exchange: these are smaller, so the error is, too.
+    Gossip always mixes parameters. Otherwise lossy codecs, majority votes and Adasum
+    are applied to the displacement since the last exchange, which is smaller than the
+    parameters and so incurs a smaller error.
     """
     if isinstance(centralization, vocabulary.Gossip):
         return True
@@ -309,9 +332,10 @@ def is_exact(compression: Any, centralization: Any) -> bool:
 
 
 def _uncompressed_leaves(
-    compression: Any, context: ExchangeContext, codec: Codec
+    compression: Compression, context: ExchangeContext, codec: Codec | None = None
 ) -> frozenset[int]:
-    """Returns the indices of the leaves that are sent uncompressed."""
+    """Returns the indices of the leaves that the term excludes or the codec skips."""
+    codec = codec or make_codec(compression)
     exclude = getattr(compression, "exclude", ())
     return frozenset(find_uncompressed(context.tensors, codec, exclude))
 
@@ -322,7 +346,7 @@ def _make_delays(term: vocabulary.Delays, bound: int) -> DelayDistribution:
     )
 
 
-def _look_up(table: dict[type, T], term: Any) -> T:
+def _look_up(table: dict[type, T], term: object) -> T:
     """Returns a table's entry for a term's type.
 
     Raises:
@@ -330,5 +354,5 @@ def _look_up(table: dict[type, T], term: Any) -> T:
     """
     if type(term) in table:
         return table[type(term)]
-    built = ", ".join(kind.__name__ for kind in table)
-    raise ValueError(f"expected an instance of {built}, not {term!r}")
+    supported = ", ".join(cls.__name__ for cls in table)
+    raise ValueError(f"expected an instance of {supported}, not {term!r}")

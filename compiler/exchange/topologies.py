@@ -1,18 +1,18 @@
-"""Topologies: who receives from whom in each round of a gossip.
+"""Gossip topologies, as mixing matrices and as sequences of `ppermute` calls.
 
-A round is one mixing matrix W: member i gets w_ii x_i + sum_j w_ij x_j. Its messages
-are hops, in each of which a member sends and receives at most once.
+In one round of gossip, member i of the N replicas along a mesh axis computes sum_j w_ij
+x_j for a mixing matrix W. The off-diagonal entries are decomposed into *hops*,
+permutations in which each member sends and receives at most once.
 
-    complete      1 round: everyone, 1/N each
-    ring          1 round: itself and both neighbours, 1/3 each
-    chain         1 round: a line; j gives equal shares to itself and its neighbours
-    exponential   ceil(log2 N) rounds r: half itself, half i - 2^r
-    hypercube     log2 N rounds r: half itself, half i XOR 2^r
-    pairs         N - 1 rounds of a tournament: half itself, half its partner
+    complete      1 round: weight 1/N for every member
+    ring          1 round: weight 1/3 for itself and for each neighbour
+    chain         1 round: j splits its value equally among itself and its neighbours
+    exponential   ceil(log2 N) rounds r: averages with member i - 2^r
+    hypercube     log2 N rounds r: averages with member i XOR 2^r
+    pairs         N - 1 rounds: averages with its opponent in a round-robin tournament
 
-Equal copies stay equal if the rows of W sum to 1, and the mean of the copies is
-conserved if the columns do. A chain needs push-sum: its ends have one neighbour, so
-only its columns sum to 1.
+Identical replicas stay identical if the rows of W sum to 1, and their mean is preserved
+if the columns do. A chain is only column-stochastic, so it needs push-sum.
 
 References: X. Lian et al., Can Decentralized Algorithms Outperform Centralized
 Algorithms?, arXiv 1705.09056, 2017 (ring, spectral gap); M. Assran et al., Stochastic
@@ -35,17 +35,16 @@ from diamond.compiler.exchange.payloads.uncompressed import uncompressed_mean
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Pairs
 
-_NEGLIGIBLE = 1e-9
-
-Source = Callable[[int], int]
+# Smaller eigenvalues are treated as rounding noise.
+_EIGENVALUE_TOLERANCE = 1e-9
 
 
 class Hop(NamedTuple):
-    """One permutation: each member sends and receives at most once.
+    """One `ppermute` of a gossip round.
 
     Attributes:
-        weights: Each receiver's weight for the value that it receives.
-        pairs: Who sends to whom.
+        weights: Weight of the received value, indexed by the receiver's rank.
+        pairs: `(sender, receiver)` ranks.
     """
 
     weights: tuple[float, ...]
@@ -53,28 +52,29 @@ class Hop(NamedTuple):
 
 
 class Mixing(NamedTuple):
-    """One round of a topology: a mixing matrix, as weights and messages.
+    """The mixing matrix W of one round, decomposed into messages.
 
     Attributes:
-        own: Each member's weight for its own value.
-        hops: The messages, in the order in which they are added.
-        is_mean: Whether every member gets the mean of all; this needs no hops.
+        self_weights: Diagonal of W, indexed by rank.
+        hops: Off-diagonal entries, in summation order.
+        is_mean: Whether all weights are 1/N, so one collective can replace the hops.
     """
 
-    own: tuple[float, ...]
+    self_weights: tuple[float, ...]
     hops: tuple[Hop, ...]
     is_mean: bool = False
 
 
 @functools.cache
 def make_mixings(topology: str, size: int) -> tuple[Mixing, ...]:
-    """Returns the rounds of a topology, which repeat.
+    """Returns the repeating sequence of rounds for a topology of `size` members.
 
     Raises:
-        ValueError: If the topology does not support this number of members.
+        ValueError: If "hypercube" gets a size that is not a power of two, or "pairs" an
+            odd size above 1.
 
     Example:
-        >>> make_mixings("hypercube", 2)[0].own
+        >>> make_mixings("hypercube", 2)[0].self_weights
         (0.5, 0.5)
         >>> [round.hops[0].pairs[0] for round in make_mixings("exponential", 4)]
         [(3, 0), (2, 0)]
@@ -91,7 +91,7 @@ def mixing_matrix(mixing: Mixing) -> np.ndarray:
         >>> mixing_matrix(make_mixings("ring", 2)[0]).tolist()
         [[0.5, 0.5], [0.5, 0.5]]
     """
-    matrix = np.diag(mixing.own)
+    matrix = np.diag(mixing.self_weights)
     for hop in mixing.hops:
         for sender, receiver in hop.pairs:
             matrix[receiver, sender] = hop.weights[receiver]
@@ -100,10 +100,11 @@ def mixing_matrix(mixing: Mixing) -> np.ndarray:
 
 @functools.cache
 def spectral_gap(topology: str, size: int) -> float:
-    """Returns 1 - |lambda_2| of the mixing matrix: the rate at which copies agree.
+    """Returns the consensus rate per round, 1 - |lambda_2| of the mixing matrix.
 
-    At 1 they have the mean after one cycle, at 0 they never reach it. A topology of R
-    rounds has the R-th root of |lambda_2| of their product.
+    A gap of 1 means that one cycle reaches the exact mean, and 0 that the replicas
+    never converge. For a cycle of R rounds, |lambda_2| is the R-th root of the second
+    largest eigenvalue modulus of the matrix product.
 
     Example:
         >>> spectral_gap("complete", 4), round(spectral_gap("ring", 4), 3)
@@ -113,64 +114,60 @@ def spectral_gap(topology: str, size: int) -> float:
     product = np.eye(size)
     for mixing in rounds:
         product = mixing_matrix(mixing) @ product
-    # The sum is that of one value, or of none where there is one member.
-    second = float(np.sort(np.abs(np.linalg.eigvals(product)))[-2:-1].sum())
-    if second <= _NEGLIGIBLE:
+    moduli = np.sort(np.abs(np.linalg.eigvals(product)))
+    second = float(moduli[-2]) if size > 1 else 0.0
+    if second <= _EIGENVALUE_TOLERANCE:
         return 1.0
     per_round: float = second ** (1 / len(rounds))
     return 1.0 - per_round
 
 
-def _make_mixing(size: int, own: float, *sources: Source) -> Mixing:
-    """Returns the round in which each member gives its sources equal weights."""
-    share = (1 - own) / len(sources)
-    hops = [
-        Hop((share,) * size, tuple((source(i), i) for i in range(size)))
-        for source in sources
-    ]
-    return Mixing((own,) * size, tuple(hops))
+def _make_mixing(*senders: Sequence[int]) -> Mixing:
+    """Builds a uniform round in which member i receives `senders[h][i]` in hop h."""
+    size = len(senders[0])
+    self_weight = 1 / (len(senders) + 1)
+    weights = ((1 - self_weight) / len(senders),) * size
+    hops = [Hop(weights, tuple((j, i) for i, j in enumerate(hop))) for hop in senders]
+    return Mixing((self_weight,) * size, tuple(hops))
 
 
-def _behind(distance: int, size: int) -> Source:
-    return lambda i: (i - distance) % size
-
-
-def _across(distance: int) -> Source:
-    return lambda i: i ^ distance
+def _shift_ranks(distance: int, size: int) -> list[int]:
+    return [(i - distance) % size for i in range(size)]
 
 
 def _complete(size: int) -> tuple[Mixing, ...]:
-    sources = [_behind(distance, size) for distance in range(1, size)]
-    return (_make_mixing(size, 1 / size, *sources)._replace(is_mean=True),)
+    senders = [_shift_ranks(distance, size) for distance in range(1, size)]
+    return (_make_mixing(*senders)._replace(is_mean=True),)
 
 
 def _ring(size: int) -> tuple[Mixing, ...]:
-    if size == 2:
+    if size == 2:  # The two neighbours coincide.
         return _hypercube(2)
-    return (_make_mixing(size, 1 / 3, _behind(1, size), _behind(-1, size)),)
+    return (_make_mixing(_shift_ranks(1, size), _shift_ranks(-1, size)),)
 
 
 def _chain(size: int) -> tuple[Mixing, ...]:
     if size == 2:
         return _hypercube(2)
-    share = [1 / (1 + (j > 0) + (j < size - 1)) for j in range(size)]
+    # Sender j uses the weight 1 / (1 + degree), so each column of W sums to 1.
+    weights = [1 / (1 + (j > 0) + (j < size - 1)) for j in range(size)]
     rightward = tuple((j, j + 1) for j in range(size - 1))
     leftward = tuple((j + 1, j) for j in range(size - 1))
     hops = (
-        Hop((0.0, *share[:-1]), rightward),
-        Hop((*share[1:], 0.0), leftward),
+        Hop((0.0, *weights[:-1]), rightward),
+        Hop((*weights[1:], 0.0), leftward),
     )
-    return (Mixing(tuple(share), hops),)
+    return (Mixing(tuple(weights), hops),)
 
 
 def _exponential(size: int) -> tuple[Mixing, ...]:
     distances = [2**r for r in range((size - 1).bit_length())]
-    return tuple(_make_mixing(size, 1 / 2, _behind(d, size)) for d in distances)
+    return tuple(_make_mixing(_shift_ranks(d, size)) for d in distances)
 
 
 def _hypercube(size: int) -> tuple[Mixing, ...]:
     levels = doubling_pairs(size, "topology = hypercube")
-    return tuple(_make_mixing(size, 1 / 2, _across(distance)) for distance, _ in levels)
+    return tuple(_make_mixing([i ^ bit for i in range(size)]) for bit, _ in levels)
 
 
 def _pairs(size: int) -> tuple[Mixing, ...]:
@@ -178,19 +175,13 @@ def _pairs(size: int) -> tuple[Mixing, ...]:
         raise ValueError(
             f"`topology = pairs` needs an even number of members, not {size}"
         )
-    return tuple(_make_mixing(size, 1 / 2, _partner(size, r)) for r in range(size - 1))
-
-
-def _partner(size: int, r: int) -> Source:
-    """The circle method: the last member stays, the others move round by round."""
-
-    def source(i: int) -> int:
-        if i == size - 1:
-            return r
-        other = (2 * r - i) % (size - 1)
-        return size - 1 if other == i else other
-
-    return source
+    # Circle method: in round r, i and j are paired if i + j = 2r modulo N - 1. That
+    # would pair member r with itself, so it takes the last member instead.
+    last, rounds = size - 1, []
+    for r in range(last):
+        partners = [last if i == r else (2 * r - i) % last for i in range(last)]
+        rounds.append(_make_mixing([*partners, r]))
+    return tuple(rounds)
 
 
 _TOPOLOGIES: dict[str, Callable[[int], tuple[Mixing, ...]]] = {
@@ -204,22 +195,20 @@ _TOPOLOGIES: dict[str, Callable[[int], tuple[Mixing, ...]]] = {
 
 
 def apply_mixing(value: jax.Array, mixing: Mixing, wire: Wire) -> jax.Array:
-    """Returns w_ii x_i + sum_j w_ij x_j, for arrays of any shape.
+    """Runs one gossip round on an array of any shape, inside `shard_map`.
 
     Example:
-        >>> from diamond.compiler.exchange.topologies import make_mixings
         >>> from diamond.compiler.exchange.wire import MessageRecorder
-        >>> tape = MessageRecorder()
-        >>> value = apply_mixing(
-        ...     jnp.ones(3), make_mixings("ring", 4)[0], tape.wire("host", 4)
-        ... )
-        >>> [message.elements for message in tape.messages]
+        >>> recorder = MessageRecorder()
+        >>> [ring] = make_mixings("ring", 4)
+        >>> _ = apply_mixing(jnp.ones(3), ring, recorder.wire("host", 4))
+        >>> [message.elements for message in recorder.messages]
         [3, 3]
     """
     if mixing.is_mean:
         mean: jax.Array = uncompressed_mean([value], wire)[0]
         return mean
-    total = value * _local_weight(mixing.own, value.dtype, wire)
+    total = value * _local_weight(mixing.self_weights, value.dtype, wire)
     for hop in mixing.hops:
         received = wire.permute(value, hop.pairs)
         total = total + received * _local_weight(hop.weights, value.dtype, wire)
@@ -229,24 +218,31 @@ def apply_mixing(value: jax.Array, mixing: Mixing, wire: Wire) -> jax.Array:
 def mix_compressed(
     vector: jax.Array, codec: Codec, key: jax.Array, mixing: Mixing, wire: Wire
 ) -> jax.Array:
-    """Returns x_i + sum_j w_ij C(x_j) - (1 - w_ii) C(x_i).
+    """Runs one gossip round with encoded messages, inside `shard_map`.
 
-    The mean is conserved: what other members add of C(x_j), member j subtracts.
+    Args:
+        vector: This member's values x_i, `[n]`.
+        codec: Encoding C, whose block size divides n.
+        key: Key for stochastic rounding.
+        mixing: Weights and hops of the round.
+        wire: Collectives over the replica axis.
+
+    Returns:
+        x_i + sum_{j != i} w_ij C(x_j) - (1 - w_ii) C(x_i).
     """
     payload = codec.encode(vector, key)
-    own = codec.decode(payload, vector.dtype)
+    decoded = codec.decode(payload, vector.dtype)
     if mixing.is_mean:
         payloads = jax.tree.map(wire.all_gather, payload)
-        return vector + average_payloads(payloads, wire.size, codec, vector.dtype) - own
+        return vector + average_payloads(payloads, wire.size, codec, vector.dtype) - decoded
     total = vector
     for hop in mixing.hops:
-        received = jax.tree.map(
-            lambda part, pairs=hop.pairs: wire.permute(part, pairs), payload
-        )
+        received = jax.tree.map(lambda x, hop=hop: wire.permute(x, hop.pairs), payload)
         weight = _local_weight(hop.weights, vector.dtype, wire)
         total = total + codec.decode(received, vector.dtype) * weight
-    weights_of_others = tuple(1 - weight for weight in mixing.own)
-    return total - own * _local_weight(weights_of_others, vector.dtype, wire)
+    # Subtract exactly what the neighbours added, which preserves the global mean.
+    outgoing_weights = tuple(1 - weight for weight in mixing.self_weights)
+    return total - decoded * _local_weight(outgoing_weights, vector.dtype, wire)
 
 
 def _local_weight(
@@ -258,25 +254,28 @@ def _local_weight(
     return jnp.asarray(weights, dtype)[wire.rank()]
 
 
-def doubling_pairs(size: int, user: str) -> Iterator[tuple[int, Pairs]]:
-    """Yields the distance of each level, and the pairs of members that exchange at it.
+def check_power_of_two(size: int, setting: str) -> None:
+    """Raises a ValueError that names `setting` unless `size` is a power of two."""
+    if size & (size - 1):
+        raise ValueError(
+            f"`{setting}` needs a power of two as the number of members, not {size}"
+        )
+
+
+def doubling_pairs(size: int, setting: str) -> list[tuple[int, Pairs]]:
+    """Returns `(distance, ppermute pairs)` for each level of recursive doubling.
 
     Args:
-        size: Members along the axis.
-        user: The setting that needs them, for the error message.
+        size: Number of members along the axis.
+        setting: The user's option that requires doubling, for the error message.
 
     Raises:
-        ValueError: If the number of members is not a power of two.
+        ValueError: If `size` is not a power of two.
 
     Example:
         >>> [distance for distance, _ in doubling_pairs(8, "tree")]
         [1, 2, 4]
     """
-    if size & (size - 1):
-        raise ValueError(
-            f"`{user}` needs a power of two as the number of members, not {size}"
-        )
-    distance = 1
-    while distance < size:
-        yield distance, tuple((i, i ^ distance) for i in range(size))
-        distance *= 2
+    check_power_of_two(size, setting)
+    distances = [2**level for level in range(size.bit_length() - 1)]
+    return [(d, tuple((i, i ^ d) for i in range(size))) for d in distances]

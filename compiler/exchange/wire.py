@@ -1,8 +1,10 @@
-"""The wire: the collectives over one mesh axis, and a recorder for their messages.
+"""The collectives over one mesh axis, behind a replaceable interface.
 
-Algorithms communicate only through a `Wire`. On a mesh its functions are JAX's
-collectives. The wire of a `MessageRecorder` sends nothing and records each call as a
-message of the plan, so the plan lists the messages of the same code that is compiled.
+Exchange algorithms communicate only through a `Wire`, which connects the *members*
+(positions) of one mesh axis. `mesh_wire` implements it with `jax.lax` collectives.
+`MessageRecorder` provides a fake that only logs each call. The planner traces an
+algorithm against the fake, so the predicted traffic comes from the same code that is
+later compiled.
 """
 
 import zlib
@@ -13,13 +15,15 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import DTypeLike
 
 from diamond.compiler.plan import CollectiveKind, Message, Pairs
 from diamond.compiler.random_bits import Stream, fold_in, seed_from
 
+# (name, size) of each mesh axis that encloses a given axis, outermost first.
 OuterAxes = tuple[tuple[str, int], ...]
 
-_NAMES = {
+_HLO_DTYPES = {
     "float64": "f64",
     "float32": "f32",
     "int32": "s32",
@@ -31,34 +35,34 @@ _NAMES = {
 }
 
 
-def hlo_dtype(dtype: Any) -> str:
+def hlo_dtype(dtype: DTypeLike) -> str:
     """Returns the HLO name of an element type.
 
     Example:
         >>> hlo_dtype(jnp.dtype("float32"))
         'f32'
     """
-    return _NAMES[str(dtype)]
+    return _HLO_DTYPES[str(dtype)]
 
 
 class Wire(NamedTuple):
-    """The collectives over one mesh axis, inside `shard_map`.
+    """Collectives over one mesh axis, for use inside `shard_map`.
 
     Attributes:
-        axis: Name of the axis.
-        size: Members along it.
-        rank: () -> `int32[]`, this member's index along the axis.
-        sum: Tree -> its sum over the members, leaf by leaf.
-        max: Array -> its maximum over the members.
-        all_gather: `[...]` -> `[size, ...]`, everyone's.
-        all_to_all: `[size, ...]` -> `[size, ...]`: entry j goes to member j, and entry
-            i of the result came from member i.
-        permute: (array, pairs of sender and receiver) -> what was received, or zeros.
-        outer_rank: () -> `int32[]`, this member's index along all outer axes, flattened
-            to one; None where there are none.
-        seed: The run's.
-        weights: The weight of each member in a mean, with the sum 1; empty where all
-            count the same.
+        axis: Name of the mesh axis.
+        size: Number of members along the axis.
+        rank: Returns this member's index along the axis, `int32[]`.
+        sum: Sums a pytree over the members, like `psum`.
+        max: Takes the elementwise maximum over the members, like `pmax`.
+        all_gather: Stacks every member's array along a new leading dim.
+        all_to_all: Sends row j of a `[size, ...]` array to member j. Row i of the
+            result comes from member i.
+        permute: Sends an array along `(sender, receiver)` pairs, like `ppermute`.
+            Members without a sender receive zeros.
+        outer_rank: Returns the row-major index over all enclosing axes, `int32[]`. None
+            for the outermost axis.
+        seed: Random seed of the training run.
+        weights: Per-member weights that sum to 1, or empty for an unweighted mean.
     """
 
     axis: str
@@ -74,10 +78,7 @@ class Wire(NamedTuple):
     weights: tuple[float, ...] = ()
 
     def weigh(self, values: Any) -> Any:
-        """Scales this member's values, so that their mean is the weighted mean.
-
-        With weights w_i of N members, these are the values times N w_i.
-        """
+        """Scales a pytree by `size * weight`, so a plain mean becomes weighted."""
         if not self.weights:
             return values
         factors = self.size * np.asarray(self.weights)
@@ -85,33 +86,34 @@ class Wire(NamedTuple):
             lambda leaf: leaf * jnp.asarray(factors, leaf.dtype)[self.rank()], values
         )
 
-    def seed_for(self, use: Stream, *, seed: int | None = None) -> int | jax.Array:
-        """Returns the seed of the random numbers for one use over this axis.
+    def seed_for(self, stream: Stream, *, seed: int | None = None) -> int | jax.Array:
+        """Derives the seed of a random stream, shared by the members of this axis.
 
-        It differs along outer axes, so that rounding errors there are independent and
-        average out. Along inner axes it is the same, since copies may have to stay
-        equal there.
+        The seed differs along outer axes, so rounding errors there are independent and
+        average out. It is constant along inner axes, whose replicas may have to stay
+        identical.
 
         Args:
-            use: What the numbers are for.
-            seed: A seed to use instead of the run's.
+            stream: Purpose of the random numbers.
+            seed: Overrides the seed of the run, if given.
 
         Example:
             >>> wire = mesh_wire("host", 2, seed=3)
             >>> wire.seed_for(Stream.AGES) == wire.seed_for(Stream.AGES, seed=4)
             False
         """
-        words = use, self._axis_hash, self.seed if seed is None else seed
+        words = stream, self._axis_hash, self.seed if seed is None else seed
         if self.outer_rank is None:
             return seed_from(*words, 0)
         return fold_in(seed_from(*words), self.outer_rank())
 
-    def shared_seed_for(self, use: Stream) -> int:
-        """Returns the seed of random numbers that all members of the mesh share."""
-        return seed_from(use, self._axis_hash, self.seed, 0)
+    def shared_seed_for(self, stream: Stream) -> int:
+        """Derives a static seed that is the same on every device of the mesh."""
+        return seed_from(stream, self._axis_hash, self.seed, 0)
 
     @property
     def _axis_hash(self) -> int:
+        # The built-in `hash` of a string differs between processes.
         return zlib.crc32(self.axis.encode())
 
 
@@ -119,20 +121,21 @@ WireFactory = Callable[[str, int, OuterAxes], Wire]
 
 
 def mesh_wire(axis: str, size: int, outer: OuterAxes = (), *, seed: int = 0) -> Wire:
-    """Returns the wire over a mesh axis, which must be manual where it is used.
+    """Returns a wire backed by `jax.lax` collectives.
+
+    The wire must be used in a `shard_map` that is manual over `axis` and `outer`.
 
     Args:
-        axis: Its name.
-        size: Members along it.
-        outer: Names and sizes of the axes further out, the outermost first; they are
-            manual too.
-        seed: The run's.
+        axis: Name of the mesh axis.
+        size: Number of members along the axis.
+        outer: Names and sizes of the enclosing axes, outermost first.
+        seed: Random seed of the training run.
     """
 
     def find_outer_rank() -> jax.Array:
         rank = jnp.int32(0)
-        for name, num in outer:
-            rank = rank * num + jax.lax.axis_index(name)
+        for name, outer_size in outer:
+            rank = rank * outer_size + jax.lax.axis_index(name)
         return jnp.asarray(rank)
 
     return Wire(
@@ -150,16 +153,18 @@ def mesh_wire(axis: str, size: int, outer: OuterAxes = (), *, seed: int = 0) -> 
 
 
 class MessageRecorder:
-    """Records messages: its wires send nothing.
+    """Logs the collectives that an algorithm would issue, without a mesh.
+
+    The recorder's wires act as rank 0 and return placeholders of the correct shape.
 
     Attributes:
-        messages: The messages so far, as one device sees them.
+        messages: Collectives issued so far by one device, in call order.
 
     Example:
-        >>> tape = MessageRecorder()
-        >>> tape.wire("host", 4).all_gather(jnp.zeros(3)).shape
+        >>> recorder = MessageRecorder()
+        >>> recorder.wire("host", 4).all_gather(jnp.zeros(3)).shape
         (4, 3)
-        >>> tape.messages[0].kind, tape.messages[0].elements
+        >>> recorder.messages[0].kind, recorder.messages[0].elements
         ('all-gather', 3)
     """
 
@@ -167,7 +172,7 @@ class MessageRecorder:
         self.messages: list[Message] = []
 
     def wire(self, axis: str, size: int, outer: OuterAxes = ()) -> Wire:
-        """Returns a wire that records its messages; with one member there are none."""
+        """Returns a recording wire. An axis of size 1 produces no messages."""
 
         def record(
             kind: CollectiveKind, array: jax.Array, pairs: Pairs = ()
@@ -179,14 +184,14 @@ class MessageRecorder:
             return array
 
         def record_sum(tree: Any) -> Any:
-            """Records one message per element type: XLA merges all-reduces."""
+            """Records one message per dtype, because XLA fuses such all-reduces."""
             sizes: Counter[str] = Counter()
             for leaf in jax.tree.leaves(tree):
                 sizes[hlo_dtype(leaf.dtype)] += int(leaf.size)
             if size > 1:
                 self.messages += [
-                    Message("all-reduce", dtype, num, axis=axis)
-                    for dtype, num in sizes.items()
+                    Message("all-reduce", dtype, elements, axis=axis)
+                    for dtype, elements in sizes.items()
                 ]
             return tree
 

@@ -1,1 +1,1 @@
-"""Centralization: who talks to whom; one file per mixer."""
+"""Communication topologies: all-reduce, parameter server and gossip."""

@@ -1,22 +1,23 @@
-"""Adasum: adds contributions that are orthogonal, and averages those that agree.
+"""Adasum: adds orthogonal gradients and averages parallel ones.
+
+Adasum replaces the mean over the N members (replicas) of a mesh axis with a tree of
+pairwise combinations, applied to each tensor separately:
 
     A(a, b) = a (1 - a.b / 2|a|^2) + b (1 - a.b / 2|b|^2)
 
-for each tensor, over the pairs of a tree: at level l, a is the value of the member
-whose rank has bit l clear, and b that of its partner.
+At level l, a belongs to the member whose rank has bit l clear, and b to its partner.
+The inner products always cover one full layer: they are summed over any axes that shard
+the tensor, and computed per layer if a pipeline stacks layers in one tensor.
 
-If a tensor is sharded over other axes, a.b, |a|^2 and |b|^2 are summed over these axes,
-so that the result is that of whole tensors. Where a pipeline stacks several layers in
-one tensor, each layer has its own sums, as without a pipeline.
+Cost, for n bytes on a device: n log2 N, in log2 N hops. Each sharding axis adds an
+all-gather of three scalars per tensor and level. (The paper halves the vectors at each
+level, which sends less but always needs a reduction of those scalars.)
 
-Cost, for n bytes on a device: n log2 N, in log2 N hops. (The paper halves the vectors
-at each level, which sends less, but also needs a sum of three numbers per tensor and
-level.) For each axis that tensors are sharded over: an all-gather of three numbers per
-tensor and level.
-Special cases: the sum of contributions that are orthogonal; a where all are equal to a.
-The result is not a mean: a learning rate tuned for the mean of N members is too large.
-Pitfalls: N must be a power of two. Where |a|^2 is too small for a reciprocal its
-coefficient is 1. Under `local` displacements are added, never parameters.
+Special cases: A(a, b) = a + b if a and b are orthogonal, and A(a, a) = a.
+
+Pitfalls: N must be a power of two. The result is not a mean, so a learning rate tuned
+for the mean is too large. If |a|^2 underflows, the coefficient of a is 1. Under
+`local`, Adasum combines parameter displacements rather than the parameters themselves.
 
 References: S. Maleki et al., Scaling Distributed Training with Adaptive Summation,
 arXiv 2006.02924, 2020.
@@ -29,23 +30,18 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves, Mixer, ShardingAxis
-from diamond.compiler.exchange.payloads.bucket import (
-    leaf_shapes,
-    make_bucket,
-    pack,
-    unpack,
-)
+from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.sharded_sums import sum_over_shards
 from diamond.compiler.exchange.topologies import doubling_pairs
 from diamond.compiler.exchange.wire import Wire
 
 
-class Products(NamedTuple):
-    """a.b, |a|^2 and |b|^2 of two tensors, or of each pair of their blocks."""
+class InnerProducts(NamedTuple):
+    """a.b, |a|^2 and |b|^2: scalars, or `[num_layers]` for stacked tensors."""
 
-    both: jax.Array
-    first: jax.Array
-    second: jax.Array
+    a_dot_b: jax.Array
+    a_squared: jax.Array
+    b_squared: jax.Array
 
 
 def adasum(
@@ -54,12 +50,12 @@ def adasum(
     sharding_axes: Sequence[ShardingAxis] = (),
     stacked: frozenset[int] = frozenset(),
 ) -> Mixer:
-    """Returns the mixer that forms the adaptive sum over a mesh axis instead of a mean.
+    """Returns a mixer whose `mean` computes the adaptive sum over a mesh axis.
 
     Args:
-        wire: The axis.
-        sharding_axes: The axes over which tensors are sharded.
-        stacked: Indices of the tensors whose first dim stacks several layers.
+        wire: Collectives over the replica axis.
+        sharding_axes: Other mesh axes over which the tensors are sharded.
+        stacked: Indices of the tensors whose leading dim stacks several layers.
 
     Raises:
         ValueError: If the number of members is not a power of two.
@@ -69,34 +65,33 @@ def adasum(
         >>> adasum(wire=mesh_wire("host", 4)).route
         'tree'
     """
-    levels = tuple(doubling_pairs(wire.size, "reduce = adasum"))
+    levels = doubling_pairs(wire.size, "reduce = adasum")
 
     def mean(
         values: Leaves, state: tuple[()], pattern: int
     ) -> tuple[Leaves, tuple[()]]:
         del pattern
         for distance, partners in levels:
-            bucket = make_bucket(leaf_shapes(values), block=1)
-            others = unpack(
-                wire.permute(pack(values, bucket), partners), bucket, values
-            )
-            # Both members of a pair add in the same order, so that they get equal bits.
+            vector, unravel = ravel(values)
+            received = unravel(wire.permute(vector, partners))
+            # Both partners order the operands alike, so their results are bitwise
+            # equal.
             is_first = (wire.rank() & distance) == 0
             pairs = [
-                (jnp.where(is_first, own, other), jnp.where(is_first, other, own))
-                for own, other in zip(values, others, strict=True)
+                (jnp.where(is_first, local, remote), jnp.where(is_first, remote, local))
+                for local, remote in zip(values, received, strict=True)
             ]
             products = [
-                _products(a, b, is_stacked=index in stacked)
+                inner_products(a, b, is_stacked=index in stacked)
                 for index, (a, b) in enumerate(pairs)
             ]
             products = sum_over_shards(products, sharding_axes)
             values = [
-                _combine(*pair, p) for pair, p in zip(pairs, products, strict=True)
+                adaptive_sum(*pair, p) for pair, p in zip(pairs, products, strict=True)
             ]
         return values, state
 
-    axes = " and ".join(cut.wire.axis for cut in sharding_axes)
+    axes = " and ".join(sharding.wire.axis for sharding in sharding_axes)
     note = f", a.b and |.|^2 summed over {axes}" if sharding_axes else ""
     return Mixer(
         init=lambda values: (),
@@ -110,26 +105,29 @@ def adasum(
     )
 
 
-def adaptive_sum(a: jax.Array, b: jax.Array) -> jax.Array:
-    """Returns A(a, b), of the shape of both.
+def inner_products(
+    a: jax.Array, b: jax.Array, is_stacked: bool = False
+) -> InnerProducts:
+    """Reduces over all dims, except the leading one if it stacks layers."""
+    dims = tuple(range(int(is_stacked), a.ndim))
+    return InnerProducts(*(jnp.sum(x * y, dims) for x, y in ((a, b), (a, a), (b, b))))
+
+
+def adaptive_sum(a: jax.Array, b: jax.Array, products: InnerProducts) -> jax.Array:
+    """Computes A(a, b) for local shards, given the full tensors' inner products.
 
     Example:
-        >>> adaptive_sum(jnp.array([1.0, 0.0]), jnp.array([0.0, 2.0]))
+        >>> a, b = jnp.array([1.0, 0.0]), jnp.array([0.0, 2.0])
+        >>> adaptive_sum(a, b, inner_products(a, b))
         Array([1., 2.], dtype=float32)
     """
-    return _combine(a, b, _products(a, b, is_stacked=False))
 
-
-def _products(a: jax.Array, b: jax.Array, is_stacked: bool) -> Products:
-    dims = tuple(range(int(is_stacked), a.ndim))
-    return Products(*(jnp.sum(x * y, dims) for x, y in ((a, b), (a, a), (b, b))))
-
-
-def _combine(a: jax.Array, b: jax.Array, products: Products) -> jax.Array:
     def coefficient(square: jax.Array) -> jax.Array:
+        # The reciprocal of a zero or subnormal squared norm may overflow.
         is_safe = square >= jnp.finfo(a.dtype).tiny
         inverse = 1 / (2 * jnp.where(is_safe, square, 1))
-        factors = jnp.where(is_safe, 1 - products.both * inverse, 1)
+        factors = jnp.where(is_safe, 1 - products.a_dot_b * inverse, 1)
+        # Broadcast per-layer factors over the remaining dims.
         return factors.reshape(factors.shape + (1,) * (a.ndim - factors.ndim))
 
-    return a * coefficient(products.first) + b * coefficient(products.second)
+    return a * coefficient(products.a_squared) + b * coefficient(products.b_squared)

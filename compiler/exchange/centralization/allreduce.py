@@ -1,17 +1,20 @@
-"""All-reduce: every copy gets the mean over all copies of an axis of N members.
+"""All-reduce: every replica receives the mean over all N members of a mesh axis.
 
     y = (1/N) sum_i v_i
     y = sum_i (n_i/n) v_i           with `weights = examples`, n_i of n at member i
 
-formed by a compressor, which decides what is sent; with weights, each member gives it
-(N n_i/n) v_i. The algorithm decides how sums are formed: `auto` leaves it to XLA;
-`ring` and `tree` pass partial sums from member to member; `two_phase` makes each member
-add up one chunk. Ring and tree only work with compressors that use nothing but sums.
+A compressor computes the mean and determines the message format. For a weighted mean,
+member i passes it (N n_i/n) v_i. The `algorithm` option selects how sums are computed:
+`auto` leaves it to XLA, `ring` and `tree` forward partial sums between members, and
+`two_phase` has each member reduce one chunk. Ring and tree require a compressor whose
+only collective is a sum.
 
-Cost, for b bytes: auto, ring and two phases 2b(N-1)/N; tree b log2 N. Two members
-always gather each other's payloads: this sends as many bytes and rounds once less.
-Special cases: N = 1 is the identity, up to the code's rounding; the algorithms differ
-in rounding only. With weights, `local` and its outer step `average` are federated
+Cost, for b bytes: 2b(N-1)/N with auto, ring and two phases, and b log2 N with tree.
+With two members, encoded payloads are always gathered, which sends the same number of
+bytes and avoids one rounding.
+
+Special cases: N = 1 is the identity, up to compression error. The algorithms differ
+only in rounding. With weights, `local` with the outer optimizer `average` is federated
 averaging.
 
 References: P. Patarasuk, X. Yuan, Bandwidth Optimal All-reduce Algorithms for Clusters
@@ -21,8 +24,7 @@ McMahan et al., Communication-Efficient Learning of Deep Networks from Decentral
 Data, arXiv 1602.05629, 2017 (weights).
 """
 
-from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from typing import Literal
 
 import jax
 
@@ -30,70 +32,45 @@ from diamond.compiler.exchange.centralization.ring import ring_sum
 from diamond.compiler.exchange.centralization.tree import tree_sum
 from diamond.compiler.exchange.centralization.two_phase import two_phase_sum
 from diamond.compiler.exchange.contract import Compressor, Leaves, Mixer, State, Tree
-from diamond.compiler.exchange.payloads.bucket import (
-    leaf_shapes,
-    make_bucket,
-    pack,
-    unpack,
-)
-from diamond.compiler.exchange.topologies import doubling_pairs
+from diamond.compiler.exchange.payloads.bucket import ravel
+from diamond.compiler.exchange.topologies import check_power_of_two
 from diamond.compiler.exchange.wire import Wire
-from diamond.compiler.plan import Route
 
 Algorithm = Literal["auto", "ring", "tree", "two_phase"]
 
 
-class _SumAlgorithm(NamedTuple):
-    """A sum of vectors over a wire, and whether it needs N chunks of equal length."""
-
-    sum: Callable[[jax.Array, Wire], jax.Array]
-    has_chunks: bool
-    route: Route
-
-
-_SUM_ALGORITHMS = {
-    "ring": _SumAlgorithm(ring_sum, has_chunks=True, route="ring"),
-    "tree": _SumAlgorithm(tree_sum, has_chunks=False, route="tree"),
-    "two_phase": _SumAlgorithm(two_phase_sum, has_chunks=True, route="two_phase"),
-}
+_VECTOR_SUMS = {"ring": ring_sum, "tree": tree_sum, "two_phase": two_phase_sum}
 
 
 def allreduce(
     *, wire: Wire, compressor: Compressor, algorithm: Algorithm = "auto"
 ) -> Mixer:
-    """Returns the mean over a mesh axis, for use inside `shard_map`.
+    """Returns a mixer that averages over a mesh axis, for use inside `shard_map`.
 
     Args:
-        wire: The axis.
-        compressor: What forms the mean.
-        algorithm: How the compressor's sums are formed.
+        wire: Collectives over the replica axis, and the members' weights, if any.
+        compressor: Computes the mean using the collectives of the wire.
+        algorithm: Implementation of the sums that the compressor requests.
 
     Raises:
-        ValueError: If `tree` does not support this number of members.
+        ValueError: If `algorithm` is "tree" and the axis size is not a power of two.
 
     Example:
-        >>> from diamond.compiler.exchange.payloads.compressed_mean import (
-        ...     compressed_mean,
-        ... )
-        >>> from diamond.compiler.exchange.compression.none import none
+        >>> from diamond.compiler.exchange.compression.powersgd import powersgd
         >>> from diamond.compiler.exchange.wire import mesh_wire
         >>> wire = mesh_wire("host", 4)
-        >>> allreduce(
-        ...     wire=wire, compressor=compressed_mean(none(), 4), algorithm="ring"
-        ... ).route
+        >>> allreduce(wire=wire, compressor=powersgd(), algorithm="ring").route
         'ring'
     """
     route, reason = compressor.route, compressor.reason
     sum_wire = wire
     if algorithm != "auto" and wire.size > 1:
         if algorithm == "tree":
-            list(doubling_pairs(wire.size, "algorithm = tree"))  # for its error
+            check_power_of_two(wire.size, "algorithm = tree")
         # Compressors add with `wire.sum`, so replacing that function is enough.
-        sum_wire = wire._replace(
-            sum=lambda tree: _sum_tree(tree, _SUM_ALGORITHMS[algorithm], wire)
-        )
+        sum_wire = wire._replace(sum=lambda tree: _sum_pytree(tree, algorithm, wire))
         if route == "sum":
-            route, reason = _SUM_ALGORITHMS[algorithm].route, "chosen by the scheme"
+            route, reason = algorithm, "chosen by the scheme"
 
     def mean(values: Leaves, state: State, pattern: int) -> tuple[Leaves, State]:
         return compressor.mean(wire.weigh(values), state, sum_wire, pattern)
@@ -113,18 +90,16 @@ def allreduce(
     )
 
 
-def _sum_tree(tree: Tree, algorithm: _SumAlgorithm, wire: Wire) -> Tree:
-    """Adds up a tree's leaves over the members, as one vector per element type."""
-    leaves, structure = jax.tree.flatten(tree)
-    sums: list[Any] = list(leaves)
+def _sum_pytree(tree: Tree, algorithm: Algorithm, wire: Wire) -> Tree:
+    """Sums a pytree over the members, sending one vector per dtype."""
+    leaves, treedef = jax.tree.flatten(tree)
+    # Ring and two-phase sums split the vector into one chunk per member.
+    chunks = 1 if algorithm == "tree" else wire.size
+    # A dict has a deterministic order, so all processes trace the same collectives.
     for dtype in dict.fromkeys(leaf.dtype for leaf in leaves):
-        indices = [i for i, leaf in enumerate(leaves) if leaf.dtype == dtype]
-        group = [leaves[i] for i in indices]
-        chunks = wire.size if algorithm.has_chunks else 1
-        bucket = make_bucket(leaf_shapes(group), block=1, chunks=chunks)
-        if bucket.elements:
-            total = algorithm.sum(pack(group, bucket), wire)
-            group = unpack(total, bucket, group)
-        for i, leaf in zip(indices, group, strict=True):
-            sums[i] = leaf
-    return jax.tree.unflatten(structure, sums)
+        group = {i: leaf for i, leaf in enumerate(leaves) if leaf.dtype == dtype}
+        vector, unravel = ravel(group, chunks=chunks)
+        if vector.size:
+            for i, total in unravel(_VECTOR_SUMS[algorithm](vector, wire)).items():
+                leaves[i] = total
+    return jax.tree.unflatten(treedef, leaves)

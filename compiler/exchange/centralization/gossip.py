@@ -1,36 +1,40 @@
-"""Gossip: each copy mixes its parameters with its neighbours' only.
+"""Gossip: each replica averages its parameters with its neighbours only.
+
+Member i of the N replicas along a mesh axis updates its parameters x_i as
 
     x_i <- w_ii x_i + sum_{j != i} w_ij x_j
 
-with the mixing matrix W of a topology. If a topology has several rounds, they
-alternate:
+where W is the mixing matrix of a topology. Some topologies cycle through several
+matrices, one per round r:
 
-    complete      everyone, 1/N each
-    ring          itself and both neighbours, 1/3 each
-    exponential   half itself, half i - 2^r, r = 0, 1, ... in turn
-    hypercube     half itself, half i XOR 2^r, r = 0, 1, ... in turn
-    pairs         half itself, half its partner in a round of a tournament
-    chain         a line; each gives equal shares to itself and its neighbours; needs
-                  push_sum, since the ends give larger shares than the others
+    complete      weight 1/N for every member
+    ring          weight 1/3 for itself and for each neighbour
+    exponential   averages with member i - 2^r
+    hypercube     averages with member i XOR 2^r
+    pairs         averages with its opponent in a round-robin tournament
+    chain         a line in which each member splits its value equally between itself
+                  and its neighbours; needs push_sum, as the ends have one neighbour
 
-With a codec, each member keeps its own rounding error, which conserves the copies'
-mean:
+With a lossy codec C, each member retains its rounding error, which preserves the mean
+over replicas:
 
     x_i <- x_i + sum_{j != i} w_ij C(x_j) - (1 - w_ii) C(x_i)
 
-With push-sum only the columns of W must sum to 1, not its rows. Weights o are mixed in
-the same way, and dividing by them makes the copies converge to their mean:
+Push-sum only requires the columns of W to sum to 1. It mixes a scalar weight o along
+with the numerators y, and their ratio converges to the mean:
 
     y_i <- y_i + (x_i - y_i / o_i)     y, o <- W y, W o     x_i <- y_i / o_i
 
-with y_i <- o_i x_i after an outer axis has moved the copies.
+After an exchange over an outer mesh axis has changed x_i, y_i is reset to o_i x_i.
 
-Cost: a hop sends the parameters to one neighbour: one hop per mixing (exponential,
-hypercube, pairs) or two (ring, chain); complete is an all-reduce of them, or an
-all-gather of payloads. Push-sum keeps y, another copy, and sends o, one number per hop.
-Special cases: complete is an all-reduce of the parameters, which with SGD at every step
-equals one of the gradients; exponential and hypercube have the exact mean after log2 N
-mixings where N = 2^k. The spectral gap says how fast the copies agree.
+Cost: each hop sends the parameters to one neighbour. A round takes one hop
+(exponential, hypercube, pairs) or two (ring, chain). Complete uses an all-reduce, or an
+all-gather of encoded payloads. Push-sum stores one extra copy of the parameters and
+sends one extra scalar per hop.
+
+Special cases: complete with SGD at every step equals an all-reduce of the gradients. If
+N is a power of two, exponential and hypercube reach the exact mean after log2 N rounds.
+In general, the spectral gap of W determines the rate of consensus.
 
 References: X. Lian et al., Can Decentralized Algorithms Outperform Centralized
 Algorithms?, arXiv 1705.09056, 2017 (D-PSGD; here the update comes before the mixing);
@@ -46,13 +50,8 @@ from typing import Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Codec, Leaves, Mixer
-from diamond.compiler.exchange.payloads.bucket import (
-    leaf_shapes,
-    make_bucket,
-    pack,
-    unpack,
-)
+from diamond.compiler.exchange.contract import Codec, Leaves, Mixer, map_leaves
+from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.compressed_mean import (
     increment_count,
     rounding_key,
@@ -72,18 +71,23 @@ Topology = Literal["ring", "exponential", "hypercube", "complete", "pairs", "cha
 
 
 class PushSum(NamedTuple):
-    """`numerators` are like the parameters; `weight` is one number of their type."""
+    """Push-sum state, in which the parameters are `numerators / weight`.
+
+    Attributes:
+        numerators: y, shaped like the parameters.
+        weight: The scalar o, in the parameters' dtype.
+    """
 
     numerators: Leaves
     weight: jax.Array
 
 
 class GossipState(NamedTuple):
-    """What a member keeps; None for what it does not need.
+    """Per-member gossip state.
 
     Attributes:
-        uses: `uint32[]`, mixings so far, for random codecs.
-        push: Numerators and weight of push-sum.
+        uses: `uint32[]`, number of rounds so far. None unless the codec is stochastic.
+        push: Push-sum state, or None if push-sum is disabled.
     """
 
     uses: jax.Array | None
@@ -98,18 +102,17 @@ def gossip(
     topology: Topology = "exponential",
     push_sum: bool = False,
 ) -> Mixer:
-    """Returns the mixer that averages parameters with neighbours over a mesh axis.
+    """Returns a mixer that averages parameters with neighbours along a mesh axis.
 
     Args:
-        wire: The axis.
-        codec: Form of the parameters on the wire; it has no feedback.
-        uncompressed: Indices of the leaves that are sent uncompressed.
-        topology: Who the neighbours are.
-        push_sum: Mix weights too, for topologies where members have unequal shares.
+        wire: Collectives over the replica axis.
+        codec: Encoding of the messages. Error feedback is not applied.
+        uncompressed: Indices of the leaves that bypass the codec.
+        topology: Name of the neighbour graph; see the module docstring.
+        push_sum: Whether to correct for a mixing matrix that is not row-stochastic.
 
     Raises:
-        ValueError: If the topology does not support this number of members, or needs
-            `push_sum`.
+        ValueError: If the topology does not support the axis size, or needs `push_sum`.
 
     Example:
         >>> from diamond.compiler.exchange.compression.none import none
@@ -143,7 +146,7 @@ def gossip(
         def mix_plain(vector: jax.Array) -> jax.Array:
             return apply_mixing(vector, mixing, wire)
 
-        def mix_codes(vector: jax.Array) -> jax.Array:
+        def mix_encoded(vector: jax.Array) -> jax.Array:
             return mix_compressed(vector, codec, key, mixing, wire)
 
         if codec.is_exact:
@@ -151,7 +154,7 @@ def gossip(
         key = rounding_key(uses, wire)
         compressed = frozenset(range(len(values))) - uncompressed
         return merge_leaves(
-            _map_as_vector(mix_codes, select_leaves(values, compressed), codec.block),
+            _map_as_vector(mix_encoded, select_leaves(values, compressed), codec.block),
             _map_as_vector(mix_plain, select_leaves(values, uncompressed), block=1),
         )
 
@@ -163,22 +166,25 @@ def gossip(
             return values, state._replace(uses=uses)
         if state.push is None:
             return mix(values, state.uses, rounds[pattern]), GossipState(uses, None)
-        # The numerators first take the updates of x since the last mixing.
+        # Fold the optimizer updates since the last round, x - y / o, into the
+        # numerators.
         inverse = 1 / state.push.weight
         numerators = jax.tree.map(
             lambda y, x: y + (x - y * inverse), state.push.numerators, values
         )
         numerators = mix(numerators, state.uses, rounds[pattern])
+        # The weight is a single scalar and is never compressed.
         weight = apply_mixing(state.push.weight, rounds[pattern], wire)
-        x: Leaves = jax.tree.map(lambda y: y * (1 / weight), numerators)
-        return x, GossipState(uses, PushSum(numerators, weight))
+        params = map_leaves(lambda y: y * (1 / weight), numerators)
+        return params, GossipState(uses, PushSum(numerators, weight))
 
     return Mixer(
         init=init,
         mean=mean,
         equations=_equations(wire.axis, codec, topology, push_sum),
         route="neighbours",
-        reason=_reason(topology, wire.size),
+        reason=_describe_convergence(topology, wire.size),
+        # Each round has different partners and is compiled as a separate pattern.
         cycle=tuple(range(len(rounds))),
         begin=begin,
         on_outer_move=on_outer_move,
@@ -191,12 +197,11 @@ def _map_as_vector(
     """Applies a function to all leaves as one vector, so that a hop is one message."""
     if not jax.tree.leaves(values):
         return values
-    bucket = make_bucket(leaf_shapes(values), block=block)
-    leaves: Leaves = unpack(function(pack(values, bucket)), bucket, values)
-    return leaves
+    vector, unravel = ravel(values, block=block)
+    return unravel(function(vector))
 
 
-def _reason(topology: str, size: int) -> str:
+def _describe_convergence(topology: str, size: int) -> str:
     if size == 1:
         return "one member: nothing is sent"
     gap = spectral_gap(topology, size)

@@ -1,16 +1,20 @@
-"""Majority vote: each value moves by the sign that most members have.
+"""Majority vote: replaces the mean gradient with the sign that most replicas report.
+
+With v_i the gradient of member i of the N replicas along a mesh axis, elementwise:
 
     y = 1 where sum_i sgn(v_i) >= 0, else -1        sgn(0) = 1
 
-Member j counts the votes on chunk j and sends the result to all. Votes and results are
-sent as bits.
+The tally is distributed: member j counts the votes for chunk j of the flattened
+gradient and broadcasts the outcome. Votes and outcomes take one bit per value.
 
 Cost, for n values: 2 (n/8)(N-1)/N bytes, 1/32 of an fp32 all-reduce.
-Special cases: N = 1 is the sign of the gradient. Only the learning rate sets the size
-of a step: use that of Adam, and let it decay to zero.
-Pitfalls: a tie, which an even N may have, counts as 1. NaN votes -1, so an overflow
-only shows in the loss. There is no feedback: training may stall where signs are mostly
-noise.
+
+Special cases: N = 1 is signSGD. The step size depends only on the learning rate, so use
+a rate suitable for Adam and decay it to zero.
+
+Pitfalls: a tie, which is possible for even N, counts as 1. NaN votes -1, so an overflow
+is visible only in the loss. There is no error feedback, and training may stall if the
+signs are mostly noise.
 
 References: J. Bernstein et al., signSGD: Compressed Optimisation for Non-Convex
 Problems, arXiv 1802.04434, 2018; signSGD with Majority Vote is Communication Efficient
@@ -22,12 +26,7 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves, Mixer
 from diamond.compiler.exchange.payloads import integers
-from diamond.compiler.exchange.payloads.bucket import (
-    leaf_shapes,
-    make_bucket,
-    pack,
-    unpack,
-)
+from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.uncompressed import (
     merge_leaves,
     select_leaves,
@@ -37,11 +36,11 @@ from diamond.compiler.exchange.wire import Wire
 
 
 def majority(*, wire: Wire, uncompressed: frozenset[int] = frozenset()) -> Mixer:
-    """Returns the mixer that forms the majority's signs instead of a mean.
+    """Returns a mixer whose `mean` computes the majority sign, +1 or -1 per value.
 
     Args:
-        wire: The axis.
-        uncompressed: Indices of the leaves that are averaged instead.
+        wire: Collectives over the replica axis.
+        uncompressed: Indices of the leaves that are averaged exactly instead.
 
     Example:
         >>> from diamond.compiler.exchange.wire import mesh_wire
@@ -71,17 +70,21 @@ def majority(*, wire: Wire, uncompressed: frozenset[int] = frozenset()) -> Mixer
 
 
 def _majority_signs(values: Leaves, wire: Wire) -> Leaves:
+    """Runs the vote on all leaves at once, with one all-to-all and one all-gather."""
     if not jax.tree.leaves(values):
         return values
-    # Each member counts the votes on one chunk, of whole bytes.
-    bucket = make_bucket(leaf_shapes(values), block=1, chunks=8 * wire.size)
-    vector = pack(values, bucket)
+    # Pad so that each member's chunk fills a whole number of bytes.
+    vector, unravel = ravel(values, chunks=8 * wire.size)
     votes = (vector >= 0).astype(jnp.uint8).reshape(wire.size, -1)
-    chunk = votes.shape[1]
-    received = integers.unpack(wire.all_to_all(integers.pack(votes, 1)), 1, chunk)
+    chunk_size = votes.shape[1]
+    # Row i of `received` holds member i's votes on the local chunk.
+    received = integers.unpack(wire.all_to_all(integers.pack(votes, 1)), 1, chunk_size)
     num_positive = jnp.sum(received, axis=0, dtype=jnp.int32)
     outcome = (2 * num_positive >= wire.size).astype(jnp.uint8)
     outcomes = wire.all_gather(integers.pack(outcome[None], 1)[0])
-    signs = 2 * integers.unpack(outcomes, 1, chunk).reshape(-1).astype(vector.dtype) - 1
-    leaves: Leaves = unpack(signs, bucket, values)
-    return leaves
+    # Map the bits {0, 1} to the signs {-1, +1}.
+    signs = (
+        2 * integers.unpack(outcomes, 1, chunk_size).reshape(-1).astype(vector.dtype)
+        - 1
+    )
+    return unravel(signs)

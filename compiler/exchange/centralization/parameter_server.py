@@ -1,34 +1,35 @@
 """Parameter server: S of N members each own a shard of parameters and optimizer state.
 
+The servers are colocated with the N replicas (members) of a mesh axis. The flattened
+parameters x are split into S equal shards, and member j < S owns shard j. Other members
+hold zeros of the same shape. Gradients v are pushed through a codec C with residual e,
+and updated parameters are pulled uncompressed:
+
     m[j] = (1/N) sum_i C(v_i + e_i)[j]  at its owner    e_i <- v_i + e_i - C(v_i + e_i)
     x[j] <- the optimizer on m[j]                       x <- everyone's shards
 
-The parameters, flattened, are cut into S equal shards, and member j < S owns shard j:
-only it keeps the optimizer's state for it. Members that own nothing hold zeros of the
-same shape. Gradients may be compressed when they are pushed; parameters are pulled
-uncompressed. With `backup = b` the gradients of b members are ignored in each step, as
-if they were late. A seed decides which ones:
+With `backup = b`, the gradients of b randomly chosen stragglers are dropped each step:
 
     v_i <- 0 if i is late, else v_i N / (N - b)
 
-Late gradients are dropped, not pushed at a later step. The residual e_i is kept: a late
-member still pushes C(e_i). Under `asynchronous`, `hogwild` and `pipelined`, which have
-delays of their own, b of the N gradients of a step are ignored whatever their age,
-after `compensation` and before the delay of `pipelined`.
+A late member keeps its residual and still pushes C(e_i). Under `asynchronous`,
+`hogwild` and `pipelined`, gradients are dropped regardless of their staleness, after
+`compensation` and before the delay of `pipelined`.
 
-If all members own a shard, an all-to-all pushes and an all-gather pulls. If only some
-do, a sequence of permutations sends nothing to members that own nothing:
+If S = N, the push is an all-to-all and the pull an all-gather. Otherwise a sequence of
+permutations avoids sending gradients to members that own no shard:
 
     push, in hop h = 1 .. N-1:   owner j receives from member j - h
     pull, in hop h = 1 .. N-1:   member j + h receives from owner j
 
 Cost, for n bytes of parameters and payloads of p bytes: p(N-1)/N pushed and n(N-1)/N
-pulled where S = N; (p + n)(N-1)/S at an owner, the busiest member, where S < N.
-Memory: each owner keeps 1/S of the optimizer's state.
-Special cases: with `none` and no backup it is a synchronous all-reduce, for every
-elementwise optimizer; others are refused.
-Pitfalls: with S < N the owners do more work than the others: S = N is fastest on equal
-links.
+pulled if S = N, and (p + n)(N-1)/S at each owner if S < N. Each owner stores 1/S of the
+optimizer state.
+
+Special cases: without compression or backup workers, this equals a synchronous
+all-reduce. Optimizers that are not elementwise are rejected.
+
+Pitfalls: with S < N the owners are a bottleneck, so S = N is fastest on equal links.
 
 References: M. Li et al., Scaling Distributed Machine Learning with the Parameter
 Server, OSDI 2014; J. Chen et al., Revisiting Distributed Synchronous SGD, arXiv
@@ -67,12 +68,11 @@ from diamond.compiler.random_bits import Stream, bits, fold_in, make_key
 
 
 class ServerState(NamedTuple):
-    """What a member keeps; None for what it does not need.
+    """Per-member state of the gradient push.
 
     Attributes:
-        worker: For each group of leaves, `[n]`, the residual of what this member
-            pushed.
-        uses: `uint32[]`, pushes so far, for random codecs and backup workers.
+        worker: One flat residual per `LeafGroup`, or None without error feedback.
+        uses: `uint32[]`, number of pushes so far. None if nothing is sampled.
     """
 
     worker: tuple[jax.Array | None, ...]
@@ -80,32 +80,32 @@ class ServerState(NamedTuple):
 
 
 class LeafGroup(NamedTuple):
-    """Leaves that are sharded as one vector, in units of a block."""
+    """Indices of leaves that are packed into one vector, aligned to `block`."""
 
     leaves: tuple[int, ...]
     block: int
 
 
 def group_leaves(
-    blocks: Sequence[int], uncompressed: Sequence[frozenset[int]], num: int
+    blocks: Sequence[int], uncompressed: Sequence[frozenset[int]], num_leaves: int
 ) -> tuple[LeafGroup, ...]:
-    """Groups leaves so that all codecs of a run have the same shards.
+    """Chooses a shard layout that is valid for every codec scheduled in a run.
 
-    The optimizer's state of a shard stays with its owner when the codec changes, so the
-    layout must suit all codecs of the run: leaves are grouped by which of them compress
-    them, and the block of a group is a multiple of all of theirs.
+    Optimizer state stays with its owner when the codec changes, so shard boundaries
+    must not move. Leaves are grouped by the set of codecs that compress them, and each
+    group is aligned to the block sizes of all those codecs.
 
     Args:
-        blocks: For each codec of the run, its block.
-        uncompressed: For each codec of the run, the leaves that it does not compress.
-        num: How many leaves there are.
+        blocks: Block size of each codec.
+        uncompressed: For each codec, the indices of the leaves that it skips.
+        num_leaves: Total number of leaves.
 
     Example:
         >>> group_leaves([4, 6], [frozenset(), frozenset({1})], 3)
         (LeafGroup(leaves=(0, 2), block=12), LeafGroup(leaves=(1,), block=4))
     """
     leaves_by_codecs: dict[tuple[bool, ...], list[int]] = {}
-    for leaf in range(num):
+    for leaf in range(num_leaves):
         is_compressed = tuple(leaf not in skipped for skipped in uncompressed)
         leaves_by_codecs.setdefault(is_compressed, []).append(leaf)
     return tuple(
@@ -123,15 +123,18 @@ def parameter_server(
     shards: int | None = None,
     backup: int = 0,
 ) -> Mixer:
-    """Returns the mean at the owners of its shards, over a mesh axis.
+    """Returns a mixer that delivers each shard of the mean gradient to its owner.
+
+    `mean` returns a single flat shard. After the optimizer has updated the matching
+    parameter shard, `server.pull` reassembles the full parameters.
 
     Args:
-        wire: The axis.
-        codec: Form of what is pushed.
-        groups: The layout of the leaves.
-        uncompressed: Indices of the leaves that are pushed uncompressed; whole groups.
-        shards: How many members own a shard; all by default.
-        backup: How many members are late at each step.
+        wire: Collectives over the replica axis.
+        codec: Encoding of the pushed gradients.
+        groups: Shard layout, from `group_leaves`.
+        uncompressed: Indices of the leaves that bypass the codec; a union of groups.
+        shards: Number of owners S. None means every member.
+        backup: Number of stragglers whose gradients are dropped at each step.
 
     Example:
         >>> from diamond.compiler.exchange.wire import mesh_wire
@@ -144,7 +147,7 @@ def parameter_server(
     codecs = [none() if group.leaves[0] in uncompressed else codec for group in groups]
 
     def init(values: Leaves) -> ServerState:
-        rows = [_rows(values, group, shards) for group in groups]
+        rows = [_pack_rows(values, group, shards) for group in groups]
         residuals = [
             jnp.zeros(r.size, r.dtype) if group_codec.feedback else None
             for group_codec, r in zip(codecs, rows, strict=True)
@@ -161,6 +164,7 @@ def parameter_server(
             assert state.uses is not None
             seed = wire.seed_for(Stream.LATENESS)
             is_late = sample_late_members(state.uses, backup, seed, size)[wire.rank()]
+            # Rescale, so that the mean over N members averages the N - b on time.
             scale = size * (1 / (size - backup))
             values = jax.tree.map(lambda v: jnp.where(is_late, 0, v * scale), values)
         shard_parts, residuals = [], []
@@ -169,18 +173,23 @@ def parameter_server(
         ):
             if group_codec.is_random:
                 group_codec = _encode_by_leaf(group_codec, values, group, state, wire)
-            counts = block_counts(group_codec, _bucket(values, group, shards))
+            counts = block_counts(group_codec, _make_layout(values, group, shards))
             row, residual = _push(
-                _rows(values, group, shards), counts, residual, group_codec, key, wire
+                _pack_rows(values, group, shards),
+                counts,
+                residual,
+                group_codec,
+                key,
+                wire,
             )
             shard_parts.append(row)
             residuals.append(residual)
-        shard = zero_unless_owner(jnp.concatenate(shard_parts), shards, wire)
+        shard = _zero_unless_owner(jnp.concatenate(shard_parts), shards, wire)
         return [shard], ServerState(tuple(residuals), increment_count(state.uses))
 
     def local_shard(values: Leaves) -> jax.Array:
-        rows = [_rows(values, group, shards) for group in groups]
-        return own_row(jnp.concatenate(rows, axis=1), wire)
+        rows = [_pack_rows(values, group, shards) for group in groups]
+        return _local_row(jnp.concatenate(rows, axis=1), wire)
 
     def pull(shard: jax.Array, values: Leaves) -> Leaves:
         return _unpack_rows(gather_from_owners(shard, shards, wire), groups, values)
@@ -190,29 +199,29 @@ def parameter_server(
         mean=mean,
         equations=_equations(wire, codec, shards, backup),
         route="server",
-        reason=_reason(shards, size),
+        reason=_describe_owners(shards, size),
         server=ServerOps(local_shard, pull),
     )
 
 
-def _bucket(values: Leaves, group: LeafGroup, shards: int) -> Bucket:
+def _make_layout(values: Leaves, group: LeafGroup, shards: int) -> Bucket:
     shapes = leaf_shapes([values[leaf] for leaf in group.leaves])
     return make_bucket(shapes, block=group.block, chunks=shards)
 
 
-def _rows(values: Leaves, group: LeafGroup, shards: int) -> jax.Array:
-    """Returns a group of leaves as `[S, m]`, a row for each owner."""
+def _pack_rows(values: Leaves, group: LeafGroup, shards: int) -> jax.Array:
+    """Packs a group of leaves into `[S, m]`, with one row per owner."""
     leaves = [values[leaf] for leaf in group.leaves]
-    return pack(leaves, _bucket(values, group, shards)).reshape(shards, -1)
+    return pack(leaves, _make_layout(values, group, shards)).reshape(shards, -1)
 
 
 def _unpack_rows(
     rows: jax.Array, groups: tuple[LeafGroup, ...], template: Leaves
 ) -> Leaves:
-    """Returns the leaves that everyone's shards, `[S, m]`, make up."""
+    """Rebuilds all leaves from `[S, m]` shards, in which groups are side by side."""
     leaves, start = list(template), 0
     for group in groups:
-        bucket = _bucket(template, group, len(rows))
+        bucket = _make_layout(template, group, len(rows))
         stop = start + bucket.elements // len(rows)
         unpacked = unpack(
             rows[:, start:stop].reshape(-1), bucket, [template[i] for i in group.leaves]
@@ -226,10 +235,10 @@ def _unpack_rows(
 def _encode_by_leaf(
     codec: Codec, values: Leaves, group: LeafGroup, state: ServerState, wire: Wire
 ) -> Codec:
-    """Returns a random codec with random numbers of its own for each leaf of a group.
+    """Wraps a stochastic codec so that each leaf is rounded with a separate key.
 
-    How a leaf is rounded must not depend on the leaves and the padding before it, which
-    differ with the other codecs of the run.
+    A leaf's rounding must not depend on its offset in the packed vector, because that
+    offset varies with the other codecs scheduled in the run.
     """
     assert state.uses is not None
     seed, rank = wire.seed_for(Stream.ROUNDING), wire.rank()
@@ -253,7 +262,7 @@ def _push(
     key: jax.Array,
     wire: Wire,
 ) -> tuple[jax.Array, jax.Array | None]:
-    """Returns the mean of everyone's row for this member, and the new residual."""
+    """Pushes `[S, m]` rows; returns the local row's mean and the new residual."""
     payload, residual = encode_with_residual(
         rows.reshape(-1), residual, with_block_counts(codec, counts), key
     )
@@ -261,35 +270,34 @@ def _push(
         lambda part: send_to_owners(part.reshape(len(rows), -1), wire), payload
     )
     row_counts = (
-        None if counts is None else own_row(counts.reshape(len(rows), -1), wire)
+        None if counts is None else _local_row(counts.reshape(len(rows), -1), wire)
     )
     row_codec = with_block_counts(codec, row_counts)
     return average_payloads(payloads, wire.size, row_codec, rows.dtype), residual
 
 
 def sample_late_members(
-    uses: jax.Array, backup: int, seed: int | jax.Array, size: int
+    step: jax.Array, num_late: int, seed: int | jax.Array, size: int
 ) -> jax.Array:
-    """Returns which members are late, `bool[N]`: those that draw the largest numbers.
+    """Samples a `bool[size]` mask of exactly `num_late` simulated stragglers.
 
-    Args:
-        uses: Pushes before this one.
-        backup: How many are late.
-        seed: Seed of the draws.
-        size: Members along the axis.
+    The mask depends only on `seed` and `step`, so members agree without communicating.
 
     Example:
         >>> int(sample_late_members(jnp.uint32(3), 2, 7, 5).sum())
         2
     """
     members = jnp.arange(size)
-    numbers = jax.vmap(lambda member: bits(make_key(seed, uses, member), 1)[0])(members)
-    ties = (numbers == numbers[:, None]) & (members > members[:, None])
-    is_higher = (numbers > numbers[:, None]) | ties
-    return is_higher.sum(axis=1) < backup
+    latencies = jax.vmap(lambda member: bits(make_key(seed, step, member), 1)[0])(
+        members
+    )
+    # is_slower[i, j] is True if member j is slower than member i. Rank breaks ties.
+    ties = (latencies == latencies[:, None]) & (members > members[:, None])
+    is_slower = (latencies > latencies[:, None]) | ties
+    return is_slower.sum(axis=1) < num_late
 
 
-def _reason(shards: int, size: int) -> str:
+def _describe_owners(shards: int, size: int) -> str:
     if size == 1:
         return "one member: nothing is sent"
     if shards == size:
@@ -314,43 +322,37 @@ def _equations(wire: Wire, codec: Codec, shards: int, backup: int) -> tuple[str,
 
 
 def send_to_owners(rows: jax.Array, wire: Wire) -> jax.Array:
-    """Sends rows to their owners; returns what all sent to this one, `[N, m]`.
+    """Sends row j of an `[S, m]` array to member j.
 
-    Args:
-        rows: `[S, m]`, row j for owner j.
-        wire: The axis.
+    Returns:
+        `[N, m]`, the rows received from all members. Meaningful only on owners.
 
     Example:
         >>> from diamond.compiler.exchange.wire import MessageRecorder
-        >>> tape = MessageRecorder()
-        >>> send_to_owners(jnp.ones((1, 6)), tape.wire("host", 3)).shape
+        >>> recorder = MessageRecorder()
+        >>> send_to_owners(jnp.ones((1, 6)), recorder.wire("host", 3)).shape
         (3, 6)
-        >>> [message.elements for message in tape.messages]
+        >>> [message.elements for message in recorder.messages]
         [6, 6]
     """
     size, shards, rank = wire.size, len(rows), wire.rank()
     if shards == size:
         return wire.all_to_all(rows)
-    received = [_row(rows, rank)]
+    received = [_clamped_row(rows, rank)]
     for hop in range(1, size):
         pairs: Pairs = tuple(((j - hop) % size, j) for j in range(shards))
-        received.append(wire.permute(_row(rows, (rank + hop) % size), pairs))
-    # Hop h came from the member h places before this one; rows go by the sender's rank.
+        received.append(wire.permute(_clamped_row(rows, (rank + hop) % size), pairs))
+    # Hop h came from member `rank - h`. Reorder the rows by sender.
     return jnp.stack(received)[(rank - jnp.arange(size)) % size]
 
 
 def gather_from_owners(shard: jax.Array, shards: int, wire: Wire) -> jax.Array:
-    """Returns every owner's shard, `[S, m]`.
-
-    Args:
-        shard: `[m]`, this member's; ignored where it owns none.
-        shards: How many members own one.
-        wire: The axis.
-    """
+    """Gathers the `[m]` shards of the first S members into `[S, m]` on all members."""
     size, rank = wire.size, wire.rank()
     if shards == size:
         return wire.all_gather(shard)
     rows = jnp.zeros((shards, *shard.shape), shard.dtype)
+    # Ranks of non-owners are out of bounds, so "drop" discards their writes.
     rows = rows.at[rank].set(shard, mode="drop")
     for hop in range(1, size):
         pairs: Pairs = tuple((j, (j + hop) % size) for j in range(shards))
@@ -359,20 +361,20 @@ def gather_from_owners(shard: jax.Array, shards: int, wire: Wire) -> jax.Array:
     return rows
 
 
-def own_row(rows: jax.Array, wire: Wire) -> jax.Array:
-    """Returns this member's row of `[S, m]`; zeros where it owns none."""
+def _local_row(rows: jax.Array, wire: Wire) -> jax.Array:
+    """Returns this member's row of `[S, m]`, or zeros if it is not an owner."""
     if len(rows) == wire.size:
         return rows[wire.rank()]
-    return zero_unless_owner(_row(rows, wire.rank()), len(rows), wire)
+    return _zero_unless_owner(_clamped_row(rows, wire.rank()), len(rows), wire)
 
 
-def zero_unless_owner(shard: jax.Array, shards: int, wire: Wire) -> jax.Array:
-    """Returns a shard, or zeros on the members that own none."""
+def _zero_unless_owner(shard: jax.Array, shards: int, wire: Wire) -> jax.Array:
+    """Replaces `shard` with zeros on members that are not owners."""
     if shards == wire.size:
         return shard
     return jnp.where(wire.rank() < shards, shard, 0)
 
 
-def _row(rows: jax.Array, rank: jax.Array) -> jax.Array:
-    """Returns the row of a rank; any row where it owns none."""
+def _clamped_row(rows: jax.Array, rank: jax.Array) -> jax.Array:
+    """Returns `rows[rank]`, or the last row as a placeholder for a non-owner."""
     return rows[jnp.minimum(rank, len(rows) - 1)]

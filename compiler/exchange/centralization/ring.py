@@ -1,11 +1,15 @@
-"""Ring all-reduce: partial sums travel around the ring of members, then the totals.
+"""Ring all-reduce: a reduce-scatter and an all-gather between ring neighbours.
 
-    chunk c of N is added up along c+1, c+2, ..., c, and its total is sent on from there
+Selected by `allreduce(algorithm = ring)`. The vector is split into one chunk for each
+of the N members of a mesh axis, and every member sends only to its successor:
 
-Cost, for n bytes: 2n(N-1)/N, in 2(N-1) hops: the fewest bytes possible, but the latency
-grows with N.
-Special cases: N = 1 is the identity. Every member gets the same bits; the order in
-which values are added differs from chunk to chunk.
+    chunk c is accumulated along members c+1, c+2, ..., c, which then circulates the sum
+
+Cost, for n bytes: 2n(N-1)/N, in 2(N-1) hops. This is bandwidth-optimal, but the latency
+grows linearly with N.
+
+Special cases: N = 1 is the identity. All members get bitwise identical results,
+although the summation order differs between chunks.
 
 References: P. Patarasuk, X. Yuan, Bandwidth Optimal All-reduce Algorithms for Clusters
 of Workstations, JPDC 2009.
@@ -18,28 +22,33 @@ from diamond.compiler.plan import Pairs
 
 
 def ring_sum(vector: jax.Array, wire: Wire) -> jax.Array:
-    """Returns the sum over the members, `[n]`, of vectors that N divides.
+    """Sums a vector over a mesh axis like `psum`. Must run inside `shard_map`.
 
     Args:
-        vector: `[n]`, this member's.
-        wire: The axis.
+        vector: This member's values, `[n]`, where n is a multiple of the axis size.
+        wire: Collectives over the axis.
+
+    Returns:
+        The sum over all members, `[n]`.
 
     Example:
         >>> from diamond.compiler.exchange.wire import MessageRecorder
-        >>> tape = MessageRecorder()
-        >>> ring_sum(jax.numpy.ones(8), tape.wire("host", 4)).shape
+        >>> recorder = MessageRecorder()
+        >>> ring_sum(jax.numpy.ones(8), recorder.wire("host", 4)).shape
         (8,)
-        >>> [message.elements for message in tape.messages]
+        >>> [message.elements for message in recorder.messages]
         [2, 2, 2, 2, 2, 2]
     """
     size, rank = wire.size, wire.rank()
     chunks = vector.reshape(size, -1)
-    next_members: Pairs = tuple((i, (i + 1) % size) for i in range(size))
-    partial = chunks[(rank - 1) % size]
+    successors: Pairs = tuple((i, (i + 1) % size) for i in range(size))
+    # Reduce-scatter: after N - 1 hops, `message` is the total of chunk `rank`.
+    message = chunks[(rank - 1) % size]
     for hop in range(1, size):
-        partial = wire.permute(partial, next_members) + chunks[(rank - 1 - hop) % size]
-    totals = chunks.at[rank].set(partial)
+        message = wire.permute(message, successors) + chunks[(rank - 1 - hop) % size]
+    # All-gather: the total received at hop h originated at member `rank - h`.
+    totals = chunks.at[rank].set(message)
     for hop in range(1, size):
-        partial = wire.permute(partial, next_members)
-        totals = totals.at[(rank - hop) % size].set(partial)
+        message = wire.permute(message, successors)
+        totals = totals.at[(rank - hop) % size].set(message)
     return totals.reshape(-1)

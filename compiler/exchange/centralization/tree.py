@@ -1,11 +1,14 @@
-"""Tree: a sum by recursive doubling, between members whose distance doubles.
+"""Tree: an all-reduce by recursive doubling.
+
+Selected by `allreduce(algorithm = tree)`. At each level, every one of the N members of
+a mesh axis swaps its partial sum with a partner, whose distance doubles each time:
 
     v_i <- v_i + v_j,  j = i XOR 2^l,  at the levels l = 0, 1, ..., log2 N - 1
 
-Cost, for n bytes: n log2 N, in log2 N hops: the fewest hops, so best for small
-messages.
-Special cases: N = 1 is the identity. Every member gets the same bits, since a + b = b +
-a.
+Cost, for n bytes: n log2 N, in log2 N hops. The low latency suits small messages.
+
+Special cases: N = 1 is the identity.
+
 Pitfalls: N must be a power of two.
 
 References: R. Thakur, R. Rabenseifner, W. Gropp, Optimization of Collective
@@ -19,23 +22,27 @@ from diamond.compiler.exchange.wire import Wire
 
 
 def tree_sum(vector: jax.Array, wire: Wire) -> jax.Array:
-    """Returns the sum over the members, `[n]`.
+    """Sums a vector over a mesh axis like `psum`. Must run inside `shard_map`.
 
     Args:
-        vector: `[n]`, this member's.
-        wire: The axis.
+        vector: This member's values, `[n]`.
+        wire: Collectives over the axis.
+
+    Returns:
+        The sum over all members, `[n]`, bitwise identical on each.
 
     Raises:
-        ValueError: If the number of members is not a power of two.
+        ValueError: If the axis size is not a power of two.
 
     Example:
         >>> from diamond.compiler.exchange.wire import MessageRecorder
-        >>> tape = MessageRecorder()
-        >>> tree_sum(jax.numpy.ones(8), tape.wire("host", 4)).shape
+        >>> recorder = MessageRecorder()
+        >>> tree_sum(jax.numpy.ones(8), recorder.wire("host", 4)).shape
         (8,)
-        >>> [message.elements for message in tape.messages]
+        >>> [message.elements for message in recorder.messages]
         [8, 8]
     """
     for _, partners in doubling_pairs(wire.size, "tree"):
+        # Floating-point addition is commutative, so both partners get the same bits.
         vector = vector + wire.permute(vector, partners)
     return vector

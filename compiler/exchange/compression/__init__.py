@@ -1,1 +1,1 @@
-"""Compression: in what form values are sent; one file per codec."""
+"""Gradient compression: quantization, sparsification and low-rank approximation."""

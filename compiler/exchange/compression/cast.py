@@ -1,72 +1,69 @@
 """Cast: sends values in a narrower floating-point type.
 
+Replicas encode their values v before an exchange, and the receiver decodes C(v):
+
     C(v) = the nearest value of the type, ties to even, clipped to its finite range;
-           NaN where v is not finite, so that an overflow does not go unnoticed
+           NaN if v is not finite, so that divergence stays visible
 
-An fp64 value is rounded to fp32 first: XLA's CPU backend does so for 16-bit types and
-not for 8-bit ones, and so the results are the same.
+Values are decoded to their original dtype before they are summed, so no precision is
+lost in a narrow accumulator.
 
-Cost: 2 bytes per value (bf16, fp16) or 1 byte (fp8). The bits are sent as unsigned
-integers: XLA's CPU backend widens 16-bit floats to 32 bits before a collective, which
-would double the bytes. Values are added in their own type after decoding, so the sum
-does not lose precision in a 16-bit accumulator.
-Special cases: exact on values that the type can hold.
-Pitfalls: there is no scale, so small values are lost: `fp8_e4m3` sends 2^-10 (9.8e-4)
-and less as 0, `fp8_e5m2` 2^-17 (7.6e-6), `fp16` 2^-25 (3e-8). Many gradients are
-smaller: use `feedback = true`, which accumulates lost values until they are large
-enough, or `int8`, which has one scale per block.
+Cost: 2 bytes per value (bf16, fp16) or 1 byte (fp8).
+
+Special cases: exact for values that the narrow type can represent.
+
+Pitfalls: there is no scaling, so small values underflow to zero: up to 2^-10 (9.8e-4)
+in `fp8_e4m3`, 2^-17 (7.6e-6) in `fp8_e5m2`, and 2^-25 (3e-8) in `fp16`. Many gradients
+are that small. Use `feedback = true`, which accumulates them until they are
+representable, or `int8`, which has one scale per block.
 
 References: P. Micikevicius et al., FP8 Formats for Deep Learning, arXiv 2209.05433,
 2022, for `fp8_e4m3` and `fp8_e5m2`.
 """
 
-from typing import Any, NamedTuple
-
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.contract import Codec
 
-
-class _Dtypes(NamedTuple):
-    """A floating-point type, and the unsigned integers that carry its bits."""
-
-    value: Any
-    bits: Any
-
-
 _DTYPES = {
-    "bf16": _Dtypes(jnp.bfloat16, jnp.uint16),
-    "fp16": _Dtypes(jnp.float16, jnp.uint16),
-    "fp8_e4m3": _Dtypes(jnp.float8_e4m3fn, jnp.uint8),
-    "fp8_e5m2": _Dtypes(jnp.float8_e5m2, jnp.uint8),
+    "bf16": jnp.bfloat16,
+    "fp16": jnp.float16,
+    "fp8_e4m3": jnp.float8_e4m3fn,
+    "fp8_e5m2": jnp.float8_e5m2,
 }
 
 
 def cast(*, to: str = "bf16", feedback: bool = False) -> Codec:
-    """Returns a codec that rounds to a floating-point type.
+    """Returns a codec (an encode/decode pair) that rounds to a narrow float type.
 
     Args:
-        to: `bf16`, `fp16`, `fp8_e4m3` or `fp8_e5m2`.
-        feedback: Add the rounding error to the next exchange.
+        to: Target type: "bf16", "fp16", "fp8_e4m3" or "fp8_e5m2".
+        feedback: Whether to carry the rounding error over to the next exchange.
 
     Example:
         >>> codec = cast(to="bf16")
         >>> codec.decode(codec.encode(jnp.array([1.0, 1.001])), jnp.float32)
         Array([1., 1.], dtype=float32)
     """
-    dtypes = _DTYPES[to]
-    largest = float(jnp.finfo(dtypes.value).max)
+    narrow_dtype = _DTYPES[to]
+    # Send the bits as integers: XLA's CPU backend widens 16-bit floats to 32 bits
+    # before a collective, which would double the traffic.
+    wire_dtype = jnp.dtype(f"uint{jnp.finfo(narrow_dtype).bits}")
+    max_finite = float(jnp.finfo(narrow_dtype).max)
 
     def encode(vector: jax.Array, key: jax.Array | None = None) -> jax.Array:
         del key
-        clipped = jnp.clip(vector, -largest, largest)
+        clipped = jnp.clip(vector, -max_finite, max_finite)
         representable = jnp.where(jnp.isfinite(vector), clipped, jnp.nan)
-        narrow = representable.astype(jnp.float32).astype(dtypes.value)
-        return jax.lax.bitcast_convert_type(narrow, dtypes.bits)
+        # XLA's CPU backend rounds fp64 via fp32 for 16-bit targets but not for 8-bit
+        # ones. Do so explicitly, so that all targets behave alike.
+        narrow = representable.astype(jnp.float32).astype(narrow_dtype)
+        return jax.lax.bitcast_convert_type(narrow, wire_dtype)
 
-    def decode(payload: jax.Array, dtype: Any) -> jax.Array:
-        return jax.lax.bitcast_convert_type(payload, dtypes.value).astype(dtype)
+    def decode(payload: jax.Array, dtype: DTypeLike) -> jax.Array:
+        return jax.lax.bitcast_convert_type(payload, narrow_dtype).astype(dtype)
 
     return Codec(
         encode=encode,

@@ -1,26 +1,30 @@
-"""Deep gradient compression: top-k of accumulated momentum.
+"""Deep gradient compression: top-k sparsification of accumulated momentum.
+
+Each of the N members (replicas) of a mesh axis processes its gradient v as follows, and
+passes y to the optimizer:
 
     u  <- momentum u + v
     w  <- w + u
     y   = (1/N) sum_i c_i     c = the k largest |w|, ties to the lower index
     u, w <- 0 at this member's own indices
 
-Each member applies momentum before it sends, so that a value that waits grows as it
-would under momentum. Sending a value resets its momentum to 0 (momentum factor
-masking). Vectors and excluded tensors are sent uncompressed. The caller applies the
-same momentum to their mean y (see `dense_momentum`), or they would move by less:
+Momentum is applied before sparsification, so a delayed value grows as it would under
+momentum SGD. The optimizer itself must therefore have no momentum. Vectors and excluded
+tensors are averaged uncompressed, and the same momentum is applied to their mean so
+that they take equally large steps:
 
     u  <- momentum u + y
     y   = u
 
-The optimizer must have no momentum of its own. With `warmup`, the compiler first runs
-stages of density 1/4, 1/16, ..., which share the state.
+With `warmup`, the compiler first runs stages of density 1/4, 1/16, ..., which share the
+state.
 
-Cost: each member sends k values and k indices of 4 bytes to every other member:
-8k(N-1) bytes in fp32. Memory: u and w, each the size of the values; u alone for
-uncompressed tensors.
-Special cases: for compressed tensors, density 1 is the plain mean for any momentum,
-since all of it is reset; momentum 0 is top-k with feedback.
+Cost: each member sends k values and k indices of 4 bytes to every other member: 8k(N-1)
+bytes in fp32. Memory: u and w, each the size of the values; u alone for uncompressed
+tensors.
+
+Special cases: for compressed tensors, density 1 gives the plain mean for any momentum,
+because the momentum is fully reset at each step. Momentum 0 is top-k with feedback.
 
 References: Y. Lin et al., Deep Gradient Compression: Reducing the Communication
 Bandwidth for Distributed Training, arXiv 1712.01887, 2018. We choose exactly k values
@@ -33,11 +37,8 @@ from typing import NamedTuple
 import jax
 
 from diamond.compiler.exchange.compression.topk import GATHER_REASON
-from diamond.compiler.exchange.contract import (
-    Compressor,
-    Leaves,
-    format_sum,
-)
+from diamond.compiler.exchange.contract import Compressor, Leaves
+from diamond.compiler.exchange.equations import format_sum
 from diamond.compiler.exchange.payloads.per_tensor import add_residual, zeros_like
 from diamond.compiler.exchange.payloads.sparse import (
     largest_indices,
@@ -48,18 +49,18 @@ from diamond.compiler.exchange.wire import Wire
 
 
 class DgcState(NamedTuple):
-    """What a member keeps, shaped like the values; checkpoints contain the names."""
+    """Per-member DGC state, shaped like the gradients. Names are checkpoint keys."""
 
     momentum: Leaves  # u
     waiting: Leaves  # w, the residual: accumulated momentum that was not sent
 
 
 def dgc(*, density: float = 0.001, momentum: float = 0.9) -> Compressor:
-    """Returns the mean of each member's largest accumulated momenta.
+    """Returns a compressor that averages each member's largest accumulated momenta.
 
     Args:
-        density: Fraction of each tensor's values that is sent.
-        momentum: The momentum of each member.
+        density: Fraction of each tensor's values to send, in (0, 1].
+        momentum: Decay rate of the local momentum buffer.
 
     Example:
         >>> dgc(density=0.1).route
@@ -74,12 +75,13 @@ def dgc(*, density: float = 0.001, momentum: float = 0.9) -> Compressor:
     ) -> tuple[Leaves, DgcState]:
         del pattern
         momenta = jax.tree.map(lambda u, v: momentum * u + v, state.momentum, values)
-        totals = add_residual(momenta, state.waiting)
-        indices = largest_indices(totals, density)
-        residual = zero_at(totals, indices)
-        return sparse_mean(totals, indices, wire), DgcState(
-            zero_at(momenta, indices), residual
-        )
+        accumulated = add_residual(momenta, state.waiting)
+        indices = largest_indices(accumulated, density)
+        residual = zero_at(accumulated, indices)
+        means = sparse_mean(accumulated, indices, wire)
+        # Momentum factor masking: once a value is sent, its stale momentum must not
+        # keep pushing in the same direction.
+        return means, DgcState(zero_at(momenta, indices), residual)
 
     equations = (
         f"u <- {format_sum((momentum, 'u'), (1, '{x}'))}",

@@ -1,7 +1,8 @@
-"""GradiVeQ: sends coefficients in a basis that is learned from earlier means.
+"""GradiVeQ: sends PCA coefficients in a basis learned from earlier mean gradients.
 
-Each tensor is reshaped into rows X of `slice` values. At every L-th exchange, starting
-with the first, the values are sent uncompressed, and their mean gives a new basis:
+Each tensor v is reshaped into a matrix X(v) with `slice` columns. At every L-th
+exchange (L = `every`), starting with the first, the N members (replicas) of a mesh axis
+average uncompressed and refit the basis U. The residual e is zero without feedback.
 
     y   = (1/N) sum_i p_i         p = v + e
     mu <- mean row of X(y)
@@ -9,27 +10,26 @@ with the first, the values are sent uncompressed, and their mean gives a new bas
           from U, with its initial columns in place of those that are 0
     e  <- 0
 
-At the other exchanges:
+At all other exchanges, only the coefficients are sent:
 
     z   = (1/N) sum_i (X(p_i) - mu) U
     y   = z U^T + mu
     e  <- p - ((X(p) - mu) U U^T + mu)
 
-The map is linear, so an all-reduce can sum the coefficients. Two steps of subspace
-iteration from the last basis replace a full decomposition: the basis follows the means
-for the cost of two thin matrix products.
+The projection is linear, so an all-reduce can sum the coefficients. Two warm-started
+steps of subspace iteration replace a full eigendecomposition.
 
 Cost: an all-reduce of `keep` numbers for every `slice` values, and of all values once
-in L exchanges: 2 b c (N-1)/N bytes for c numbers of b bytes.
-Memory: one copy of the values for e; (`keep` + 1) `slice` values per tensor for U and
-mu.
-Special cases: `every = 1` is the plain mean; so is `keep = slice` for tensors of more
-rows than that. Vectors are sent uncompressed.
-Pitfalls: the rows of a mean span at most R - 1 directions for R rows, so that a tensor
-smaller than `slice` times `keep` sends more coefficients than it can use: use smaller
-slices, or `exclude` it. Feedback, which the paper does not have, accumulates what the
-basis cannot represent and sends all of it at once at the next uncompressed exchange: on
-the digits it broke training (14 % of held-out digits right, against 97 % without).
+in L exchanges: 2 b c (N-1)/N bytes for c numbers of b bytes. Memory: one copy of the
+values for e; (`keep` + 1) `slice` values per tensor for U and mu.
+
+Special cases: `every = 1` is the plain mean, as is `keep = slice` for tensors with more
+than `slice` rows. Vectors are sent uncompressed.
+
+Pitfalls: R centred rows span at most R - 1 directions, so a tensor with fewer than
+`slice` times `keep` values wastes coefficients. Use smaller slices or `exclude` it.
+Feedback releases the entire accumulated error at the next uncompressed exchange, which
+broke training on the digits data (14 % held-out accuracy, against 97 % without).
 
 References: M. Yu et al., GradiVeQ: Vector Quantization for Bandwidth-Efficient Gradient
 Aggregation in Distributed CNN Training, arXiv 1811.03617, 2018. Feedback and subspace
@@ -53,22 +53,28 @@ from diamond.compiler.exchange.payloads.per_tensor import (
 )
 from diamond.compiler.exchange.wire import Wire
 
-LEARNING, CODING = 0, 1
+# The two communication patterns, each of which is compiled separately.
+FIT_BASIS, PROJECT = 0, 1
 
 
 class Basis(NamedTuple):
-    """A tensor's basis: orthonormal `columns`, `[slice, keep]`; `middle`, `[slice]`."""
+    """The affine subspace for one tensor. The field names are checkpoint keys.
+
+    Attributes:
+        columns: Orthonormal directions U, `[slice, keep]`.
+        middle: Mean row mu, `[slice]`.
+    """
 
     columns: jax.Array
     middle: jax.Array
 
 
 class GradiveqState(NamedTuple):
-    """What one device keeps.
+    """Per-device GradiVeQ state. The field names are checkpoint keys.
 
     Attributes:
-        bases: One `Basis` per tensor; equal along the axis.
-        lost: The residual, like the values; None without feedback.
+        bases: One `Basis` per tensor, identical on all members.
+        lost: Residual e, shaped like the values, or None without feedback.
     """
 
     bases: Leaves
@@ -83,17 +89,17 @@ def gradiveq(
     feedback: bool = False,
     seed: int = 0,
 ) -> Compressor:
-    """Returns the mean of coefficients in a learned basis.
+    """Returns a compressor that averages coefficients in a learned basis.
 
     Args:
-        slice: Values per row.
-        keep: Coefficients per row.
-        every: Exchanges from one basis to the next.
-        feedback: Add the error of the coefficients to the next exchange.
-        seed: Seed of the initial bases.
+        slice: Number of values per row.
+        keep: Number of coefficients sent per row.
+        every: Number of exchanges between basis updates.
+        feedback: Whether to carry the projection error over to the next exchange.
+        seed: Seed of the initial bases. Must be the same on all members.
 
     Raises:
-        ValueError: If `keep` is more than `slice`.
+        ValueError: If `keep` exceeds `slice`.
 
     Example:
         >>> gradiveq(slice=8, keep=2, every=3).cycle
@@ -123,21 +129,21 @@ def gradiveq(
     def mean(
         values: Leaves, state: GradiveqState, wire: Wire, pattern: int
     ) -> tuple[Leaves, GradiveqState]:
-        totals = add_residual(values, state.lost)
-        if pattern == LEARNING:
-            means = mean_in_one_message(totals, wire)
+        compensated = add_residual(values, state.lost)
+        if pattern == FIT_BASIS:
+            means = mean_in_one_message(compensated, wire)
             bases = jax.tree.map(
                 _update_basis, means, state.bases, initial_columns(values)
             )
             # All values were sent uncompressed, so the residual is zero.
             return means, GradiveqState(bases, zeros_like(values) if feedback else None)
-        own = jax.tree.map(_encode, totals, state.bases)
-        shared = mean_in_one_message(own, wire)
-        means = jax.tree.map(_decode, totals, shared, state.bases)
+        coefficients = jax.tree.map(_encode, compensated, state.bases)
+        mean_coefficients = mean_in_one_message(coefficients, wire)
+        means = jax.tree.map(_decode, compensated, mean_coefficients, state.bases)
         if not feedback:
             return means, state
-        sent = jax.tree.map(_decode, totals, own, state.bases)
-        residual = jax.tree.map(lambda p, c: p - c, totals, sent)
+        decoded = jax.tree.map(_decode, compensated, coefficients, state.bases)
+        residual = jax.tree.map(lambda p, c: p - c, compensated, decoded)
         return means, GradiveqState(state.bases, residual)
 
     return Compressor(
@@ -146,37 +152,39 @@ def gradiveq(
         equations=_equations(slice, keep, every, feedback),
         route="sum",
         reason="all members use one basis, so an all-reduce can sum the coefficients",
-        cycle=(LEARNING, *[CODING] * (every - 1)),
+        cycle=(FIT_BASIS, *[PROJECT] * (every - 1)),
     )
 
 
-def _rows(leaf: jax.Array, width: int) -> jax.Array:
+def _to_rows(leaf: jax.Array, width: int) -> jax.Array:
     """Returns a leaf's values in rows of `width`, the last one padded with zeros."""
     flat = leaf.reshape(-1)
     return jnp.pad(flat, (0, round_up(flat.size, width) - flat.size)).reshape(-1, width)
 
 
 def _update_basis(leaf: jax.Array, basis: Basis, initial: jax.Array) -> Basis:
-    """Takes two steps of subspace iteration towards the main directions of the rows."""
-    rows = _rows(leaf, basis.middle.size)
-    middle = jnp.sum(rows, axis=0) * (1 / len(rows))
-    centred = rows - middle
-    # Scaled to a largest value of 1, since the squares of small gradients underflow.
+    """Takes two steps of subspace iteration towards the rows' principal components."""
+    rows = _to_rows(leaf, basis.middle.size)
+    mean_row = jnp.sum(rows, axis=0) * (1 / len(rows))
+    centred = rows - mean_row
+    # Normalize to a maximum of 1, because the squares of small gradients underflow.
     largest = jnp.max(jnp.abs(centred))
     is_small = largest < jnp.finfo(rows.dtype).tiny
     centred = jnp.where(is_small, 0, centred * (1 / jnp.where(is_small, 1, largest)))
-    # A column of zeros would stay zeros for good.
+    # A zero column is a fixed point of the iteration, so reinitialize it.
     columns = jnp.where(jnp.any(basis.columns != 0, axis=0), basis.columns, initial)
     for _ in range(2):
         columns = gram_schmidt(matmul(centred.T, matmul(centred, columns)))
-    return Basis(columns, middle)
+    return Basis(columns, mean_row)
 
 
 def _encode(leaf: jax.Array, basis: Basis) -> jax.Array:
-    return matmul(_rows(leaf, basis.middle.size) - basis.middle, basis.columns)
+    """Projects a tensor onto its basis, returning `[num_rows, keep]`."""
+    return matmul(_to_rows(leaf, basis.middle.size) - basis.middle, basis.columns)
 
 
 def _decode(template: jax.Array, coefficients: jax.Array, basis: Basis) -> jax.Array:
+    """Reconstructs a tensor shaped like `template` from its coefficients."""
     rows = matmul(coefficients, basis.columns.T) + basis.middle
     return rows.reshape(-1)[: template.size].reshape(template.shape)
 

@@ -1,15 +1,19 @@
-"""int4: sends values as 4-bit integers, two to a byte, with one scale per block.
+"""int4: sends values as 4-bit integers, two per byte, with one scale per block.
+
+Replicas quantize their values v before an exchange, and the receiver decodes C(v):
 
     s    = max |v| (1/7) over the block, in fp32 (1 where the block is zero)
     q    = round(v (1/s)), ties to even, in -7 .. 7
     C(v) = s q
 
-Cost: half a byte per value and 4 bytes per block. Scales differ from member to member,
-so an all-reduce cannot sum payloads: they are gathered, or averaged in two phases.
-Special cases: exact on blocks of one value up to fp32's rounding; the error is at most
-s/2 per value.
-Defaults: feedback is on, since training suffers from the error of 4 bits; with gossip,
-which allows no feedback, blocks should be small.
+Cost: half a byte per value and 4 bytes per block. Scales differ between replicas, so an
+all-reduce cannot sum the payloads. They are all-gathered, or averaged chunk by chunk.
+
+Special cases: exact for blocks of a single value, up to fp32 rounding. The error is at
+most s/2 per value.
+
+Defaults: error feedback is on, because 4-bit rounding error hurts training. Gossip does
+not support feedback, so use small blocks with it.
 
 References: T. Dettmers, 8-Bit Approximations for Parallelism in Deep Learning, arXiv
 1511.04561, 2015, for block scales; T. Dettmers et al., 8-bit Optimizers via Block-wise
@@ -17,10 +21,11 @@ Quantization, arXiv 2110.02861, 2021, for small blocks (we use linear, not dynam
 codes).
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.contract import Codec
 from diamond.compiler.exchange.payloads.integers import (
@@ -30,16 +35,17 @@ from diamond.compiler.exchange.payloads.integers import (
     unpack,
 )
 
-_LARGEST = 7
-_ZERO = 8
+_MAX_LEVEL = 7
+# Shifts the levels -7 .. 7 to the unsigned codes 1 .. 15 for bit packing.
+_ZERO_POINT = 8
 
 
 class Int4Payload(NamedTuple):
-    """The payload.
+    """An int4-encoded vector of n values.
 
     Attributes:
-        codes: `u8[n / block, block / 2]`.
-        scales: `f32[n / block]`.
+        codes: `uint8[n / block, block / 2]`, two codes per byte.
+        scales: `float32[n / block]`, the step size s of each block.
     """
 
     codes: jax.Array
@@ -47,11 +53,12 @@ class Int4Payload(NamedTuple):
 
 
 def int4(*, block: int = 128, feedback: bool = True) -> Codec:
-    """Returns a codec of 4-bit integers with one scale per block.
+    """Returns a codec (an encode/decode pair) for blockwise 4-bit quantization.
 
     Args:
-        block: Values that share a scale; even.
-        feedback: Add the rounding error to the next exchange.
+        block: Number of values that share a scale. Must be even and divide the length
+            of the encoded vector.
+        feedback: Whether to carry the rounding error over to the next exchange.
 
     Example:
         >>> codec = int4(block=2)
@@ -61,17 +68,19 @@ def int4(*, block: int = 128, feedback: bool = True) -> Codec:
 
     def encode(vector: jax.Array, key: jax.Array | None = None) -> Int4Payload:
         del key
-        steps, scales = quantize(vector.reshape(-1, block), _LARGEST)
-        return Int4Payload(pack((steps + _ZERO).astype(jnp.uint8), 4), scales)
+        levels, scales = quantize(vector.reshape(-1, block), _MAX_LEVEL)
+        return Int4Payload(pack((levels + _ZERO_POINT).astype(jnp.uint8), 4), scales)
 
     def round_trip(vector: jax.Array, key: jax.Array | None = None) -> jax.Array:
+        """Computes C(v) for error feedback, skipping the bit packing."""
         del key
-        return dequantize(*quantize(vector.reshape(-1, block), _LARGEST))
+        return dequantize(*quantize(vector.reshape(-1, block), _MAX_LEVEL))
 
-    def decode(payload: Int4Payload, dtype: Any) -> jax.Array:
+    def decode(payload: Int4Payload, dtype: DTypeLike) -> jax.Array:
+        # The codes may have been flattened in transit, so restore one row per block.
         packed = payload.codes.reshape(len(payload.scales), -1)
         codes = unpack(packed, 4, block)
-        return dequantize(codes.astype(dtype) - _ZERO, payload.scales)
+        return dequantize(codes.astype(dtype) - _ZERO_POINT, payload.scales)
 
     return Codec(
         encode=encode,

@@ -1,42 +1,53 @@
 """int8: sends values as 8-bit integers with one scale per block.
 
+Replicas quantize their values v before an exchange, and the receiver decodes C(v):
+
     s    = max |v| (1/127) over the block, in fp32 (1 where the block is zero)
     q    = round(v (1/s)), ties to even, in -127 .. 127
     C(v) = s q
 
-Cost: 1 byte per value and 4 bytes per block. Scales differ from member to member, so an
-all-reduce cannot sum payloads: they are gathered, or averaged in two phases.
-Special cases: exact on blocks of one value up to fp32's rounding; the error is at most
-s/2 per value.
+Cost: 1 byte per value and 4 bytes per block. Scales differ between replicas, so an
+all-reduce cannot sum the payloads. They are all-gathered, or averaged chunk by chunk.
+
+Special cases: exact for blocks of a single value, up to fp32 rounding. The error is at
+most s/2 per value.
 
 References: T. Dettmers, 8-Bit Approximations for Parallelism in Deep Learning, arXiv
 1511.04561, 2015, for block scales (we use linear, not dynamic, codes).
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.contract import Codec
 from diamond.compiler.exchange.payloads.integers import dequantize, quantize
 
-_LARGEST = 127
+# The code -128 is unused, which keeps the range symmetric around zero.
+_MAX_LEVEL = 127
 
 
 class Int8Payload(NamedTuple):
-    """The payload: `codes` is `s8[n]`, `scales` is `f32[n / block]`."""
+    """An int8-encoded vector of n values.
+
+    Attributes:
+        codes: `int8[n]`, the quantized values q.
+        scales: `float32[n / block]`, the step size s of each block.
+    """
 
     codes: jax.Array
     scales: jax.Array
 
 
 def int8(*, block: int = 256, feedback: bool = True) -> Codec:
-    """Returns a codec of 8-bit integers with one scale per block.
+    """Returns a codec (an encode/decode pair) for blockwise 8-bit quantization.
 
     Args:
-        block: Values that share a scale.
-        feedback: Add the rounding error to the next exchange.
+        block: Number of values that share a scale. Must divide the length of the
+            encoded vector. Smaller blocks limit the effect of outliers.
+        feedback: Whether to carry the rounding error over to the next exchange.
 
     Example:
         >>> codec = int8(block=2)
@@ -45,13 +56,13 @@ def int8(*, block: int = 256, feedback: bool = True) -> Codec:
     """
 
     def encode(vector: jax.Array, key: jax.Array | None = None) -> Int8Payload:
-        del key
-        steps, scales = quantize(vector.reshape(-1, block), _LARGEST)
-        return Int8Payload(steps.astype(jnp.int8).reshape(-1), scales)
+        del key  # Rounding is deterministic.
+        levels, scales = quantize(vector.reshape(-1, block), _MAX_LEVEL)
+        return Int8Payload(levels.astype(jnp.int8).reshape(-1), scales)
 
-    def decode(payload: Int8Payload, dtype: Any) -> jax.Array:
-        steps = payload.codes.reshape(-1, block).astype(dtype)
-        return dequantize(steps, payload.scales)
+    def decode(payload: Int8Payload, dtype: DTypeLike) -> jax.Array:
+        levels = payload.codes.reshape(-1, block).astype(dtype)
+        return dequantize(levels, payload.scales)
 
     return Codec(
         encode=encode,

@@ -1,20 +1,23 @@
-"""No compression: sends values in their own type.
+"""No compression: sends values unchanged.
+
+This is the default codec (encode/decode pair) for exchanges between replicas. It lets
+gossip and the parameter server treat compressed and uncompressed tensors alike:
 
     C(v) = v
 
-Cost: an all-reduce of all values, in the parameters' element type.
+Cost: an all-reduce of all values, in the parameters' dtype.
+
 Special cases: exact.
 """
 
-from typing import Any
-
 import jax
+from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.contract import Codec
 
 
 def none() -> Codec:
-    """Returns the codec that leaves a vector as it is.
+    """Returns the identity codec, whose payload is the vector itself.
 
     Example:
         >>> none().is_exact
@@ -25,7 +28,8 @@ def none() -> Codec:
         del key
         return vector
 
-    def decode(payload: jax.Array, dtype: Any) -> jax.Array:
+    def decode(payload: jax.Array, dtype: DTypeLike) -> jax.Array:
         return payload.astype(dtype)
 
+    # `is_exact` lets callers skip encoding and sum with a plain all-reduce.
     return Codec(encode, decode, block=1, equation="C(v) = v", is_exact=True)

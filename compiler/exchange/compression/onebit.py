@@ -1,41 +1,42 @@
 """1-bit Adam: after a warm-up, Adam's second moment is frozen and only signs are sent.
 
-For `start` steps it is plain Adam, with a momentum u in addition to the optimizer's
-own:
+The compressor turns the gradients v_i of the N members (replicas) of a mesh axis into
+the gradient y that Adam receives. For the first `start` steps y is the exact mean, and
+u mirrors Adam's momentum:
 
     y   = (1/N) sum_i v_i
     u  <- b1 u + (1 - b1) y
 
-From then on each member's momentum is averaged in the form of `sign` with feedback:
+Afterwards the members average their momenta with the `sign` codec C and residual e:
 
     u'  = mean of C(b1 u + (1 - b1) v_i + e_i), 0 where u is 0
     y   = (u' - b1 u) / (1 - b1)
     u  <- u'
 
-so that Adam, when it is given y as the gradient, computes u' as its momentum. Adam's
-second moment n keeps its old value after each update, up to the correction of its bias:
+Given this y, an unmodified Adam arrives at the momentum u'. After each update, its
+second moment n is reset so that the bias-corrected value stays constant:
 
     n  <- n_before (1 - b2^t) / (1 - b2^(t-1))          t = Adam's count
 
-Cost: a dense mean for `start` steps; then as `sign` in blocks of 1024, gathered or in
-two phases: 1 bit per value and 4 bytes per block, the last block of each tensor in
-full; vectors and tensors of fewer than 1024 values are never compressed. Memory: one
-copy of the values for u; the residuals of `sign`, n values at the worker and n/N at the
-server.
-Pitfalls: a parameter whose gradient was 0 throughout the warm-up has a second moment of
-0, and its sign divided by Adam's epsilon would be a huge step: it is not updated. A
-warm-up that is too short leaves second moments too small: of 1000 steps on the digits
-250 were enough, and 200 were not. An `eps` of 1e-6 is less sensitive to this than
-Adam's 1e-8.
-Special cases: with `start` past the end of the run it is Adam.
+Cost: a dense mean for `start` steps, then 1 bit per value and 4 bytes per block of
+1024, with each tensor padded to full blocks. Vectors and tensors smaller than a block
+are never compressed. Memory: one copy of the values for u, one for the worker residual,
+and 1/N of one for the server residual.
+
+Pitfalls: a parameter whose gradient was 0 throughout the warm-up is not updated,
+because dividing its sign by Adam's epsilon would give a huge step. A short warm-up
+leaves the second moments too small: in a 1000-step run on the digits data, 250 steps
+were enough and 200 were not. An `eps` of 1e-6 is more robust than the default 1e-8.
+
+Special cases: if `start` exceeds the length of the run, this is plain Adam.
 
 References: H. Tang et al., 1-bit Adam: Communication Efficient Large-Scale Training
-with Adam's Convergence Speed, arXiv 2102.02888, 2021. We keep Adam's correction of the
-bias; an update uses the second moment with its own y in it, which is removed only
-afterwards; and the scale of a block is the mean size of its values, whose error is
-smaller than that of their root mean square.
+with Adam's Convergence Speed, arXiv 2102.02888, 2021. Unlike the paper, we keep Adam's
+bias correction, reset the second moment only after an update has used it, and scale a
+block by its mean magnitude, which has a smaller error than its root mean square.
 """
 
+import functools
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -50,10 +51,10 @@ from diamond.compiler.exchange.contract import (
     Compressor,
     Leaves,
     Tree,
-    format_sum,
-    is_sum,
+    map_leaves,
     skip_smaller_than,
 )
+from diamond.compiler.exchange.equations import format_sum
 from diamond.compiler.exchange.payloads.compressed_mean import (
     FeedbackState,
     compressed_mean,
@@ -68,11 +69,11 @@ BLOCK = 1024
 
 
 class OneBitState(NamedTuple):
-    """What one device keeps.
+    """Per-device state of 1-bit Adam. The field names are checkpoint keys.
 
     Attributes:
-        momentum: Like the values; equal along the axis.
-        lost: The residuals of the signs, this member's own; zeros during the warm-up.
+        momentum: u, shaped like the gradients and identical on all members.
+        lost: This member's error-feedback residuals, zero during the warm-up.
     """
 
     momentum: Leaves
@@ -80,15 +81,15 @@ class OneBitState(NamedTuple):
 
 
 def onebit(*, warm: bool, adam: AdamBetas | None, size: int) -> Compressor:
-    """Returns the mean of one of the two stages of 1-bit Adam.
+    """Returns the compressor for one of the two stages of 1-bit Adam.
 
     Args:
-        warm: Whether this is the warm-up.
-        adam: The optimizer's constants.
-        size: Members along the axis.
+        warm: True for the uncompressed warm-up stage, False for the 1-bit stage.
+        adam: The optimizer's decay rates, or None if the optimizer is not Adam.
+        size: Number of members along the axis.
 
     Raises:
-        ValueError: If the optimizer is not Adam.
+        ValueError: If `adam` is None.
 
     Example:
         >>> onebit(warm=True, adam=AdamBetas(0.9, 0.999), size=8).route
@@ -108,11 +109,11 @@ def onebit(*, warm: bool, adam: AdamBetas | None, size: int) -> Compressor:
         return OneBitState(zeros_like(values), signs.init(values))
 
     if warm:
-        return _warm_up_stage(init, adam.b1)
-    return _sign_stage(init, signs, adam)
+        return _make_warmup_stage(init, adam.b1)
+    return _make_sign_stage(init, signs, adam)
 
 
-def _warm_up_stage(init: Callable[[Leaves], OneBitState], b1: float) -> Compressor:
+def _make_warmup_stage(init: Callable[[Leaves], OneBitState], b1: float) -> Compressor:
     def mean(
         values: Leaves, state: OneBitState, wire: Wire, pattern: int
     ) -> tuple[Leaves, OneBitState]:
@@ -134,7 +135,7 @@ def _warm_up_stage(init: Callable[[Leaves], OneBitState], b1: float) -> Compress
     )
 
 
-def _sign_stage(
+def _make_sign_stage(
     init: Callable[[Leaves], OneBitState], signs: Compressor, adam: AdamBetas
 ) -> Compressor:
     b1 = adam.b1
@@ -142,67 +143,63 @@ def _sign_stage(
     def mean(
         values: Leaves, state: OneBitState, wire: Wire, pattern: int
     ) -> tuple[Leaves, OneBitState]:
-        own = _update_momentum(state.momentum, values, b1)
+        local_momentum = _update_momentum(state.momentum, values, b1)
         momentum, residual = signs.mean(
-            _zero_without_gradients(own, state.momentum), state.lost, wire, pattern
+            _mask_inactive(local_momentum, state.momentum), state.lost, wire, pattern
         )
-        # Again, since a decoded sign is never 0.
-        momentum = _zero_without_gradients(momentum, state.momentum)
-        # The optimizer is Adam, which applies its own momentum: this is the gradient
-        # for which the result is `momentum`.
+        # Mask again, because the sign codec cannot represent an individual zero.
+        momentum = _mask_inactive(momentum, state.momentum)
+        # Invert Adam's momentum update, so that the optimizer reproduces `momentum`.
         gradients = jax.tree.map(
             lambda new, old: (new - b1 * old) * (1 / (1 - b1)), momentum, state.momentum
         )
         return gradients, OneBitState(momentum, residual)
 
-    own_momentum = format_sum((b1, "u"), (1 - b1, "{x}"))
-    if is_sum(own_momentum):
-        own_momentum = f"({own_momentum})"
-    gradient = format_sum((1, "u'"), (-b1, "u"))
-    gradient = f"({gradient}) / {1 - b1:g}" if b1 else gradient
+    # The remainder only builds the equations for display.
+    momentum_text = format_sum((b1, "u"), (1 - b1, "{x}"))
+    if " + " in momentum_text:
+        momentum_text = f"({momentum_text})"
+    gradient_text = format_sum((1, "u'"), (-b1, "u"))
+    gradient_text = f"({gradient_text}) / {1 - b1:g}" if b1 else gradient_text
     lines = [
-        line.replace("{y}", "u'").replace("{x}", own_momentum)
+        line.replace("{y}", "u'").replace("{x}", momentum_text)
         for line in signs.equations
     ]
     return Compressor(
         init=init,
         mean=mean,
-        equations=(*lines, f"{{y}} = {gradient}", "u <- u'"),
+        equations=(*lines, f"{{y}} = {gradient_text}", "u <- u'"),
         route=signs.route,
         reason=signs.reason,
         skip_reason=skip_smaller_than(BLOCK),
-        fix_optimizer_state=lambda before, after: freeze_second_moment(
-            before, after, adam.b2
-        ),
+        fix_optimizer_state=functools.partial(freeze_second_moment, b2=adam.b2),
     )
 
 
-def _zero_without_gradients(values: Leaves, momentum: Leaves) -> Leaves:
-    """Returns values, with 0 where all gradients were 0 so far: see "Pitfalls" above.
-
-    It is `0 * v`, so that NaN stays NaN and a diverged run does not go unnoticed.
-    """
-    masked: Leaves = jax.tree.map(
-        lambda v, u: jnp.where(u == 0, 0 * v, v), values, momentum
-    )
-    return masked
+def _mask_inactive(values: Leaves, momentum: Leaves) -> Leaves:
+    """Zeroes the coordinates that have never had a gradient; see "Pitfalls" above."""
+    # `0 * v` preserves NaN, so that divergence stays visible.
+    return map_leaves(lambda v, u: jnp.where(u == 0, 0 * v, v), values, momentum)
 
 
 def freeze_second_moment(before: Tree, after: Tree, b2: float) -> Tree:
-    """Undoes an update of Adam's second moment, except for its bias correction.
+    """Reverts an update of Adam's bias-corrected second moment.
 
-    Adam divides the second moment by 1 - b2^t, and its count t still increases. So the
-    old moment is multiplied by the growth of the divisor.
+    Adam divides the second moment by 1 - b2^t, and the step count t keeps increasing.
+    The old moment is therefore multiplied by the growth of that divisor.
 
     Args:
-        before: The optimizer's state before the update.
-        after: The same after it.
+        before: Optimizer state before the update.
+        after: Optimizer state after the update.
         b2: Decay rate of the second moment.
 
+    Returns:
+        `after`, with `nu` replaced in every `optax.ScaleByAdamState`.
+
     Raises:
-        ValueError: If the optimizer's state has no Adam state.
+        ValueError: If the state contains no `optax.ScaleByAdamState`.
     """
-    # Uses expm1, since 1 - b2^t would lose digits for b2 close to 1.
+    # Compute b2^t - 1 as expm1(t log b2) to avoid cancellation for b2 close to 1.
     log_b2 = math.log(b2) if b2 > 0 else -math.inf
 
     def is_adam(node: Any) -> bool:
@@ -229,5 +226,4 @@ def freeze_second_moment(before: Tree, after: Tree, b2: float) -> Tree:
 
 
 def _update_momentum(momentum: Leaves, values: Leaves, b1: float) -> Leaves:
-    updated: Leaves = jax.tree.map(lambda m, v: b1 * m + (1 - b1) * v, momentum, values)
-    return updated
+    return map_leaves(lambda m, v: b1 * m + (1 - b1) * v, momentum, values)

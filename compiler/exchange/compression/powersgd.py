@@ -1,4 +1,7 @@
-"""PowerSGD: sends low-rank factors, from one power iteration per exchange.
+"""PowerSGD: sends low-rank factors, refined by one power iteration per exchange.
+
+The N members (replicas) of a mesh axis approximate the mean y of their gradients v_i by
+a product of rank r:
 
     M_i = v_i + e_i          each tensor as a matrix of n by m values
     P   = orthonormal columns of (1/N) sum_i M_i Q
@@ -6,18 +9,17 @@
     y   = P Q^T
     e_i <- M_i - P (M_i^T P)^T
 
-Q is kept from one exchange to the next, so that the power iteration continues; it
-starts as noise that is equal on all members. The residual e_i is that of a member's own
-matrix, not of the mean (both have the same mean over members, but the former stays
-bounded on each). A tensor of three dims or more is folded to a matrix where n + m is
-smallest.
+Q starts as noise shared by all members and warm-starts the next exchange. The residual
+e_i is measured against the member's local approximation rather than against y. Both
+choices have the same mean, but only the former stays bounded on each member. A tensor
+with more than two dims is reshaped to the matrix that minimizes n + m.
 
-Cost: r (n + m) values per tensor instead of n m, in two all-reduces for all tensors: 2
-b r (n + m) (N-1)/N bytes for values of b bytes. Memory: one copy of the values for e,
-and r m values for Q.
-Special cases: exact if the mean of M has at most rank r. A tensor for which the factors
-would not be at most half as large, 2 r (n + m) >= n m, is sent uncompressed, and so are
-vectors.
+Cost: r (n + m) values per tensor instead of n m. Two all-reduces cover all tensors and
+send 2 b r (n + m) (N-1)/N bytes for values of b bytes. Memory: one copy of the values
+for e, and r m values for Q.
+
+Special cases: exact if the mean of M has rank at most r. Vectors, and tensors with 2 r
+(n + m) >= n m, are sent uncompressed.
 
 References: T. Vogels, S. Karimireddy, M. Jaggi, PowerSGD: Practical Low-Rank Gradient
 Compression for Distributed Optimization, arXiv 1905.13727, 2019.
@@ -42,11 +44,11 @@ from diamond.compiler.exchange.wire import Wire
 
 
 class PowerSgdState(NamedTuple):
-    """What one device keeps.
+    """Per-device PowerSGD state. The field names are checkpoint keys.
 
     Attributes:
-        right: `[m, r]` per tensor, the factor Q; equal along the axis.
-        lost: The residual, like the values; None without feedback.
+        right: The factor Q, `[m, r]` per tensor, identical on all members.
+        lost: Residual e, shaped like the values, or None without feedback.
     """
 
     right: Leaves
@@ -54,18 +56,16 @@ class PowerSgdState(NamedTuple):
 
 
 def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compressor:
-    """Returns the mean as a product of two thin matrices.
+    """Returns a compressor that approximates each tensor's mean at low rank.
 
     Args:
-        rank: Columns of the factors.
-        feedback: Add the approximation error to the next exchange.
-        seed: Seed of the initial factors.
+        rank: Rank r of the approximation.
+        feedback: Whether to carry the approximation error over to the next exchange.
+        seed: Seed of the initial Q. Must be the same on all members.
 
     Example:
-        >>> (
-        ...     powersgd(rank=2).skip_reason((30, 40)),
-        ...     powersgd(rank=2).skip_reason((4, 40)),
-        ... )
+        >>> compressor = powersgd(rank=2)
+        >>> compressor.skip_reason((30, 40)), compressor.skip_reason((4, 40))
         ('', 'less than twice as large as factors of rank 2')
     """
 
@@ -73,15 +73,16 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
         if len(shape) < 2:
             return skip_vectors(shape)
         n, m = _matrix_shape(shape)
-        pays = 2 * min(rank, n, m) * (n + m) < n * m
-        return "" if pays else f"less than twice as large as factors of rank {rank}"
+        if 2 * min(rank, n, m) * (n + m) < n * m:
+            return ""
+        return f"less than twice as large as factors of rank {rank}"
 
     def init(values: Leaves) -> PowerSgdState:
-        def draw_factor(index: int, leaf: jax.Array) -> jax.Array:
+        def init_factor(index: int, leaf: jax.Array) -> jax.Array:
             n, m = _matrix_shape(leaf.shape)
             return noise_matrix(seed, index, (m, min(rank, n, m)), leaf.dtype)
 
-        right = [v if v is None else draw_factor(i, v) for i, v in enumerate(values)]
+        right = [v if v is None else init_factor(i, v) for i, v in enumerate(values)]
         return PowerSgdState(right, zeros_like(values) if feedback else None)
 
     def mean(
@@ -92,22 +93,23 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
             lambda v: v.reshape(_matrix_shape(v.shape)),
             add_residual(values, state.lost),
         )
+        # The first all-reduce yields P, `[n, r]`, and the second Q, `[m, r]`.
         products = jax.tree.map(matmul, matrices, state.right)
         left = jax.tree.map(gram_schmidt, mean_in_one_message(products, wire))
-        own_right = jax.tree.map(lambda m, p: matmul(m.T, p), matrices, left)
-        # A column of P that is 0 gives one of Q, which would stay 0 in all later
-        # iterations: there the old column of Q is kept.
+        local_right = jax.tree.map(lambda m, p: matmul(m.T, p), matrices, left)
+        # A zero column of P would zero the same column of Q for all later iterations,
+        # so keep the previous column in that case.
         right = jax.tree.map(
             lambda p, q, old_q: jnp.where(jnp.any(p != 0, axis=0), q, old_q),
             left,
-            mean_in_one_message(own_right, wire),
+            mean_in_one_message(local_right, wire),
             state.right,
         )
-        means = jax.tree.map(_multiply, left, right, values)
+        means = jax.tree.map(_reconstruct, left, right, values)
         if not feedback:
             return means, PowerSgdState(right, None)
-        sent = jax.tree.map(_multiply, left, own_right, values)
-        residual = jax.tree.map(lambda m, c: m.reshape(c.shape) - c, matrices, sent)
+        decoded = jax.tree.map(_reconstruct, left, local_right, values)
+        residual = jax.tree.map(lambda m, c: m.reshape(c.shape) - c, matrices, decoded)
         return means, PowerSgdState(right, residual)
 
     return Compressor(
@@ -121,13 +123,14 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
 
 
 def _matrix_shape(shape: Shape) -> tuple[int, int]:
-    """Returns the shape of the squarest matrix that a tensor folds into."""
-    cuts = range(1, len(shape))
-    shapes = [(math.prod(shape[:cut]), math.prod(shape[cut:])) for cut in cuts]
+    """Returns the most nearly square `(n, m)` obtainable by merging adjacent dims."""
+    splits = range(1, len(shape))
+    shapes = [(math.prod(shape[:dim]), math.prod(shape[dim:])) for dim in splits]
     return min(shapes, key=sum)
 
 
-def _multiply(left: jax.Array, right: jax.Array, template: jax.Array) -> jax.Array:
+def _reconstruct(left: jax.Array, right: jax.Array, template: jax.Array) -> jax.Array:
+    """Returns P Q^T in the shape of `template`."""
     return matmul(left, right.T).reshape(template.shape)
 
 

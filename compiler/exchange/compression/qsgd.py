@@ -1,29 +1,35 @@
-"""QSGD: values are rounded at random to a few levels of their bucket's norm.
+"""QSGD: rounds values stochastically to a few levels of their bucket's norm.
+
+Replicas split their values v into buckets and quantize them before an exchange. The
+receiver decodes C(v):
 
     |v|  = sqrt(sum v_k^2) over the bucket, in fp32
     l_k  = floor(|v_k| (s / |v|) + u_k), at most s       s = 2^(bits - 1) - 1
     C(v) = sgn(v_k) l_k (|v| / s)                        u_k uniform in [0, 1)
 
-The expectation over u is v: unlike the rounding of int8 and int4, it needs no feedback.
-Members draw independently, along this axis and along outer ones, so that errors average
-out.
+C is unbiased, so unlike int8 and int4 it needs no error feedback. The noise is
+independent between replicas, including along outer mesh axes, so errors average out.
 
-Cost: `bits` bits per value and 4 bytes per bucket. Payloads are gathered, or averaged
-in two phases, where the server's rounding draws numbers of its own.
-Special cases: exact on buckets with one value that is not zero, up to fp32's rounding.
-The expected squared error is at most min(d / s^2, sqrt(d) / s) |v|^2 in buckets of d.
-Defaults: 4 bits in buckets of 512; with 2 bits s = 1 and the error is several times
-the gradient: smaller buckets make it less.
+Cost: `bits` bits per value and 4 bytes per bucket. Payloads are all-gathered, or
+averaged chunk by chunk and requantized with independent noise.
+
+Special cases: exact for buckets with one nonzero value, up to fp32 rounding. For
+buckets of d values, the expected squared error is at most min(d / s^2, sqrt(d) / s)
+|v|^2.
+
+Defaults: 4 bits and buckets of 512. With 2 bits, s = 1 and the error is several times
+larger than the gradient, unless the buckets are made smaller.
 
 References: D. Alistarh et al., QSGD: Communication-Efficient SGD via Gradient
 Quantization and Encoding, arXiv 1610.02132, 2017 (we send codes of fixed width, not
 Elias codes).
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.contract import Codec
 from diamond.compiler.exchange.payloads.finite_sums import power_of_two_below
@@ -38,11 +44,11 @@ from diamond.compiler.random_bits import uniform
 
 
 class QsgdPayload(NamedTuple):
-    """The payload.
+    """A QSGD-encoded vector of n values.
 
     Attributes:
-        codes: `u8[n / bucket, bucket bits / 8]`, rounded up.
-        norms: `f32[n / bucket]`.
+        codes: `uint8[n / bucket, ceil(bucket * bits / 8)]`, bit-packed signed levels.
+        norms: `float32[n / bucket]`, the L2 norm of each bucket.
     """
 
     codes: jax.Array
@@ -50,11 +56,11 @@ class QsgdPayload(NamedTuple):
 
 
 def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
-    """Returns a codec of stochastic rounding.
+    """Returns a codec (an encode/decode pair) for unbiased stochastic quantization.
 
     Args:
-        bits: Bits per value, its sign included: 2, 4 or 8.
-        bucket: Values that share a norm.
+        bits: Bits per value including the sign: 2, 4 or 8.
+        bucket: Number of values that share a norm.
 
     Example:
         >>> codec = qsgd(bits=2, bucket=2)
@@ -62,33 +68,37 @@ def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
         >>> codec.decode(payload, jnp.float32)
         Array([ 0., -4.], dtype=float32)
     """
-    top = 2 ** (bits - 1) - 1
-    zero = top + 1
+    max_level = 2 ** (bits - 1) - 1
+    # This offset makes the signed levels non-negative for bit packing.
+    zero_point = max_level + 1
 
     def encode(vector: jax.Array, key: jax.Array) -> QsgdPayload:
         buckets, dtype = vector.reshape(-1, bucket), vector.dtype
-        # Scaled first, since the squares of large values overflow.
+        # Scale by a power of two first, because the squares of large values overflow.
         unit = power_of_two_below(max_abs(buckets))
         scaled = buckets * (1 / unit)[:, None]
         norms = (jnp.sqrt(sum_blocks(scaled * scaled)) * unit).astype(jnp.float32)
-        # A norm that overflows fp32 becomes the largest number, which no value exceeds.
-        is_beyond = jnp.isinf(norms) & jnp.isfinite(jnp.sum(scaled, axis=1))
-        norms = jnp.where(is_beyond, jnp.finfo(jnp.float32).max, norms)
-        wide = norms.astype(dtype)
-        levels_per_value = jnp.where(
-            wide < SMALLEST_SCALE, 0, top * (1 / (wide * (1 / unit)))
+        # Clamp a norm that overflows fp32 although the bucket's values are finite.
+        overflowed = jnp.isinf(norms) & jnp.isfinite(jnp.sum(scaled, axis=1))
+        norms = jnp.where(overflowed, jnp.finfo(jnp.float32).max, norms)
+        # Quantize against the fp32 norm that the receiver sees, to stay unbiased.
+        decoded_norms = norms.astype(dtype)
+        level_scale = jnp.where(
+            decoded_norms < SMALLEST_SCALE,
+            0,
+            max_level * (1 / (decoded_norms * (1 / unit))),
         )
         noise = uniform(key, buckets.shape).astype(dtype)
-        levels = jnp.floor(jnp.abs(scaled) * levels_per_value[:, None] + noise)
-        levels = jnp.minimum(levels, top)
-        codes = jnp.where(buckets < 0, -levels, levels) + zero
+        levels = jnp.floor(jnp.abs(scaled) * level_scale[:, None] + noise)
+        levels = jnp.minimum(levels, max_level)
+        codes = jnp.where(buckets < 0, -levels, levels) + zero_point
         return QsgdPayload(pack(codes.astype(jnp.uint8), bits), norms)
 
-    def decode(payload: QsgdPayload, dtype: Any) -> jax.Array:
+    def decode(payload: QsgdPayload, dtype: DTypeLike) -> jax.Array:
         packed = payload.codes.reshape(len(payload.norms), -1)
-        levels = unpack(packed, bits, bucket).astype(dtype) - zero
-        steps = payload.norms.astype(dtype) * (1 / top)
-        values: jax.Array = levels * steps[:, None]
+        levels = unpack(packed, bits, bucket).astype(dtype) - zero_point
+        step_sizes = payload.norms.astype(dtype) * (1 / max_level)
+        values: jax.Array = levels * step_sizes[:, None]
         return values.reshape(-1)
 
     return Codec(
@@ -96,7 +106,7 @@ def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
         decode=decode,
         block=bucket,
         equation=(
-            f"C(v) = sgn(v) floor(|v| {top}/|b| + u) |b|/{top}, "
+            f"C(v) = sgn(v) floor(|v| {max_level}/|b| + u) |b|/{max_level}, "
             f"|b| the norm of a bucket of {bucket}"
         ),
         is_random=True,

@@ -1,24 +1,27 @@
-"""Random-k: sends values at random indices, which are the same on every member.
+"""Random-k: sends the values at random indices that all replicas share.
+
+With v_i a tensor on member i of the N replicas along a mesh axis, and e the residual:
 
     P = k indices, drawn for each exchange, equal on all members
     p   = v + e
     y   = (1/N) sum_i p_i at P, 0 elsewhere
     e  <- p with zeros at P
 
-Without feedback, y = (size/k) (1/N) sum_i v_i at P, which is unbiased. With k = density
-times the tensor's n values, rounded, and at least 1, there is one index in each of k
-runs of n // k values, all shifted by one offset:
+Without error feedback, the values are scaled by n/k instead, which makes y unbiased.
+For a tensor of n values, k = max(1, round(density n)). Sampling is stratified, with one
+index in each of k strata and a common cyclic shift:
 
     P_j = (j (n // k) + r_j + offset) mod n          r_j < n // k, offset < n
 
-so that all differ and each index is equally likely, without sorting.
+This gives distinct, equally likely indices without sorting.
 
 Cost: an all-reduce of k values: 2 b k (N-1)/N bytes for values of b bytes; no indices
 are sent. Memory: one copy of the values for e.
+
 Special cases: density 1 is the plain mean. Vectors are sent uncompressed.
 
 References: S. Stich, J.-B. Cordonnier, M. Jaggi, Sparsified SGD with Memory, arXiv
-1809.07599, 2018, whose indices are any k of n.
+1809.07599, 2018, which samples uniformly from all subsets of size k.
 """
 
 from typing import NamedTuple
@@ -33,7 +36,7 @@ from diamond.compiler.exchange.payloads.per_tensor import (
     zeros_like,
 )
 from diamond.compiler.exchange.payloads.sparse import (
-    num_kept,
+    count_selected,
     scatter,
     take,
     zero_at,
@@ -43,19 +46,24 @@ from diamond.compiler.random_bits import Stream, bits, fold_in, make_key
 
 
 class RandomKState(NamedTuple):
-    """`lost` is the residual or None; `uses` is `uint32[]`, exchanges so far."""
+    """Per-device random-k state. The field names are checkpoint keys.
+
+    Attributes:
+        lost: Residual e, shaped like the values, or None without feedback.
+        uses: `uint32[]`, number of exchanges so far, which seeds the indices.
+    """
 
     lost: Leaves | None
     uses: jax.Array
 
 
 def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
-    """Returns the mean of values at shared random indices.
+    """Returns a compressor that averages a random subset of each tensor.
 
     Args:
-        density: Fraction of each tensor's values that is sent.
-        feedback: Add the values that were not sent to those of the next exchange;
-            otherwise, scale up the values that are sent.
+        density: Fraction of each tensor's values to send, in (0, 1].
+        feedback: If True, carry unsent values over to the next exchange. If False, drop
+            them and scale up the values that are sent.
 
     Example:
         >>> randomk(density=0.1).route
@@ -69,24 +77,28 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
         values: Leaves, state: RandomKState, wire: Wire, pattern: int
     ) -> tuple[Leaves, RandomKState]:
         del pattern
-        totals = add_residual(values, state.lost)
+        compensated = add_residual(values, state.lost)
         seed = wire.seed_for(Stream.INDICES)
 
-        def draw_indices(number: int, leaf: jax.Array) -> jax.Array:
-            # Drawn as member 0, since all members must have the same indices.
-            key = make_key(fold_in(seed, number), state.uses, 0)
-            return random_indices(key, num_kept(density, leaf.size), leaf.size)
+        def sample_indices(leaf_index: int, leaf: jax.Array) -> jax.Array:
+            # All members use the same key, so the indices need not be sent.
+            key = make_key(fold_in(seed, leaf_index), state.uses, member=0)
+            return random_indices(key, count_selected(density, leaf.size), leaf.size)
 
         indices = [
-            None if leaf is None else draw_indices(number, leaf)
-            for number, leaf in enumerate(totals)
+            None if leaf is None else sample_indices(leaf_index, leaf)
+            for leaf_index, leaf in enumerate(compensated)
         ]
-        sent = jax.tree.map(take, totals, indices)
+        selected = jax.tree.map(take, compensated, indices)
         if not feedback:
             # Without feedback, scaling keeps the mean unbiased.
-            sent = jax.tree.map(lambda s, v: s * (v.size / s.size), sent, totals)
-        means = jax.tree.map(scatter, mean_in_one_message(sent, wire), indices, totals)
-        residual = zero_at(totals, indices) if feedback else None
+            selected = jax.tree.map(
+                lambda s, v: s * (v.size / s.size), selected, compensated
+            )
+        means = jax.tree.map(
+            scatter, mean_in_one_message(selected, wire), indices, compensated
+        )
+        residual = zero_at(compensated, indices) if feedback else None
         return means, RandomKState(residual, state.uses + 1)
 
     return Compressor(
@@ -98,20 +110,21 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
     )
 
 
-def random_indices(key: jax.Array, num: int, size: int) -> jax.Array:
-    """Returns `num` different indices below `size`, `int32[num]`.
+def random_indices(key: jax.Array, k: int, size: int) -> jax.Array:
+    """Samples `k` distinct indices from `range(size)`, as `int32[k]`.
 
     Example:
         >>> indices = random_indices(make_key(1, 0, 0), 3, 10)
         >>> len(set(indices.tolist())), all(0 <= index < 10 for index in indices)
         (3, True)
     """
-    numbers = bits(key, num + 1)
-    run = size // num
-    starts = jnp.arange(num, dtype=jnp.uint32) * jnp.uint32(run)
-    inside = numbers[:num] % jnp.uint32(run)
-    offset = numbers[num] % jnp.uint32(size)
-    indices: jax.Array = (starts + inside + offset) % jnp.uint32(size)
+    samples = bits(key, k + 1)
+    stratum = size // k
+    starts = jnp.arange(k, dtype=jnp.uint32) * jnp.uint32(stratum)
+    jitter = samples[:k] % jnp.uint32(stratum)
+    # The shift gives the `size % k` positions beyond the last stratum an equal chance.
+    offset = samples[k] % jnp.uint32(size)
+    indices: jax.Array = (starts + jitter + offset) % jnp.uint32(size)
     return indices.astype(jnp.int32)
 
 

@@ -1,17 +1,21 @@
 """Top-k: sends only the largest values of each tensor, with their indices.
 
+The N members (replicas) of a mesh axis approximate the mean y of a tensor v, each with
+an error-feedback residual e:
+
     p   = v + e
     c   = the k largest |p|, ties to the lower index; 0 elsewhere
     y   = (1/N) sum_i c_i
     e  <- p - c
 
-with k = density times the tensor's values, rounded, and 1 at least.
+For a tensor of n values, k = max(1, round(density n)).
 
-Cost: each member sends k values and k indices of 4 bytes to every other member:
-8k(N-1) bytes in fp32, which is less than a dense mean only if density < 1/N. Memory: e,
-the size of the values.
-Special cases: density 1 is the plain mean. What is sent and the residual e add up to p,
-so nothing is lost. Vectors are sent uncompressed.
+Cost: each member sends k values and k indices of 4 bytes to every other member: 8k(N-1)
+bytes in fp32, which is less than a dense mean only if density < 1/N. Memory: e, the
+size of the values.
+
+Special cases: density 1 is the plain mean. With feedback, c + e = p, so small values
+are delayed rather than lost. Vectors are sent uncompressed.
 
 References: S. Stich, J.-B. Cordonnier, M. Jaggi, Sparsified SGD with Memory, arXiv
 1809.07599, 2018; D. Alistarh et al., The Convergence of Sparsified Gradient Methods,
@@ -33,17 +37,17 @@ GATHER_REASON = "each member sends other indices, so an all-reduce cannot sum th
 
 
 class TopKState(NamedTuple):
-    """The residual, shaped like the values; None without feedback."""
+    """Holds the residual e, shaped like the values, or None without feedback."""
 
-    lost: Leaves | None  # e; checkpoints contain the name
+    lost: Leaves | None  # The field name is a checkpoint key.
 
 
 def topk(*, density: float = 0.01, feedback: bool = True) -> Compressor:
-    """Returns the mean of each member's largest values.
+    """Returns a compressor that averages each member's largest-magnitude values.
 
     Args:
-        density: Fraction of each tensor's values that is sent.
-        feedback: Add the values that were not sent to those of the next exchange.
+        density: Fraction of each tensor's values to send, in (0, 1].
+        feedback: Whether to carry unsent values over to the next exchange.
 
     Example:
         >>> topk(density=0.1).route
@@ -57,15 +61,17 @@ def topk(*, density: float = 0.01, feedback: bool = True) -> Compressor:
         values: Leaves, state: TopKState, wire: Wire, pattern: int
     ) -> tuple[Leaves, TopKState]:
         del pattern
-        totals = add_residual(values, state.lost)
-        indices = largest_indices(totals, density)
-        residual = zero_at(totals, indices) if feedback else None
-        return sparse_mean(totals, indices, wire), TopKState(residual)
+        compensated = add_residual(values, state.lost)
+        # Select after adding the residual, so that small values eventually get sent.
+        indices = largest_indices(compensated, density)
+        residual = zero_at(compensated, indices) if feedback else None
+        return sparse_mean(compensated, indices, wire), TopKState(residual)
 
-    chosen = f"the largest {density:g} of each tensor, 0 elsewhere"
-    without_feedback = (f"{{y}} = mean of c({{x}}), c(p) = {chosen}",)
+    # Equations for display. The caller substitutes the input {x} and the output {y}.
+    selection = f"the largest {density:g} of each tensor, 0 elsewhere"
+    without_feedback = (f"{{y}} = mean of c({{x}}), c(p) = {selection}",)
     with_feedback = (
-        f"c(p) = {chosen}",
+        f"c(p) = {selection}",
         "{y} = mean of c({x} + e)",
         "e <- {x} + e - c({x} + e)",
     )

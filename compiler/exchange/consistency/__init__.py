@@ -1,1 +1,1 @@
-"""Consistency: what the copies exchange, and when; one file per rule."""
+"""Consistency rules: synchronous, stale and periodic synchronization of replicas."""

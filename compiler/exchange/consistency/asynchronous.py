@@ -1,18 +1,22 @@
-"""Asynchronous: gradients are taken at parameters that are some steps old.
+"""Asynchronous: evaluates gradients at stale parameters.
+
+This simulates asynchronous SGD, in which replica i read the parameters x some tau_i
+steps before its gradient arrives. With T = `max_staleness`, the options for
+`compensation` are:
 
     g_i = gradient at x(t - tau_i)         tau_i drawn, 0 .. T
     none:    g <- mean of g_i
     damped:  g <- mean of g_i / max(tau_i, 1)
     dc:      g <- mean of g_i + strength g_i g_i (x(t) - x(t - tau_i))
 
-as if each copy had read the parameters tau_i steps before its gradient arrived. `dc`
-corrects the gradient to first order, with g g as an estimate of the Hessian. All copies
-apply the same mean and stay equal.
+`dc` (delay compensation) is a first-order correction that uses g g as a diagonal
+estimate of the Hessian. All replicas apply the same mean and stay identical.
 
-Cost: one mean of the gradients per step; T copies of the parameters in memory. Nothing
-runs asynchronously: the copies step together, and a seed determines the simulated
-delays.
+Cost: one gradient mean per step, and T copies of the parameters in memory. The replicas
+run in lockstep, and a seed determines the simulated delays.
+
 Special cases: `max_staleness = 0` is `synchronous`, for any compensation.
+
 Pitfalls: at curvature h and a constant delay tau the learning rate must be less than
 (2/h) sin(pi / (4 tau + 2)): 2, 1, 0.62, 0.45 over h for tau = 0, 1, 2, 3.
 
@@ -22,10 +26,10 @@ W. Zhang et al., Staleness-aware Async-SGD for Distributed Deep Learning, arXiv
 with Delay Compensation, arXiv 1609.08326, 2016 (dc; strength 0.04).
 """
 
-import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Leaves, Rule, format_sum
+from diamond.compiler.exchange.contract import Leaves, Rule, map_leaves
+from diamond.compiler.exchange.equations import format_sum
 from diamond.compiler.exchange.staleness import (
     DelayDistribution,
     Versions,
@@ -44,14 +48,14 @@ def asynchronous(
     distribution: DelayDistribution,
     wire: Wire,
 ) -> Rule:
-    """Returns the rule that averages gradients taken at old parameters.
+    """Returns a consistency rule that averages gradients of stale parameters.
 
     Args:
-        max_staleness: Largest delay, in steps.
-        compensation: `none`, `damped` or `dc`.
-        strength: Strength of `dc`.
-        distribution: Distribution of the delays, cut off at `max_staleness`.
-        wire: The axis.
+        max_staleness: Largest delay in steps, and the number of stored versions.
+        compensation: Staleness correction: "none", "damped" or "dc".
+        strength: Coefficient of the "dc" correction; otherwise unused.
+        distribution: Distribution of the delays, truncated at `max_staleness`.
+        wire: The replica axis, whose rank gives each replica different delays.
 
     Example:
         >>> from diamond.compiler.exchange.staleness import make_distribution
@@ -64,10 +68,8 @@ def asynchronous(
         'g <- mean[g]'
     """
 
-    def begin(params: Leaves, state: Versions) -> Versions:
-        return init_versions(params, max_staleness)
-
     def view(x: Leaves, state: Versions) -> Leaves:
+        """Returns the stale parameters at which this replica evaluates its gradient."""
         if state.past is None:
             return x
         age = distribution.sample(state.clock, wire)
@@ -78,10 +80,11 @@ def asynchronous(
 
     def contribute(gradients: Leaves, x: Leaves, state: Versions) -> Leaves:
         if compensation == "damped":
+            # Sampling is a pure function of the clock, so this is the age `view` used.
             age = distribution.sample(state.clock, wire)
             return [g * (1 / jnp.maximum(age, 1).astype(g.dtype)) for g in gradients]
         if compensation == "dc":
-            return jax.tree.map(  # type: ignore[no-any-return]
+            return map_leaves(
                 lambda g, new, old: g + strength * g * g * (new - old),
                 gradients,
                 x,
@@ -92,6 +95,7 @@ def asynchronous(
     def apply_mean(
         gradients: Leaves, mean: Leaves, x: Leaves, state: Versions
     ) -> tuple[Leaves, Versions]:
+        # `x` precedes this step's update, so it has age 1 at the next step.
         return mean, push_version(x, state)
 
     correction = "g g (x - x of tau steps ago)"
@@ -111,6 +115,6 @@ def asynchronous(
             *compensations[compensation],
             "g <- mean[g]",
         ),
-        begin=begin,
+        begin=lambda params, state: init_versions(params, max_staleness),
         view=view,
     )

@@ -1,19 +1,24 @@
-"""Elastic averaging: pulls copies and a centre towards each other.
+"""Elastic averaging: pulls the replicas and a centre variable towards each other.
+
+The N replicas x_i along a mesh axis train independently and are coupled only through
+the centre c:
 
     at every H-th step:   m = mean of (x_i - c)
                           x_i <- x_i - (rho/N) (x_i - c)
                           c <- c + rho m
 
-where both right-hand sides use the values before the pull. The sum of all x_i and c is
-conserved. If an exchange over an outer axis has moved the copies, the old centre would
-pull them back, so the next pull begins with
+Both right-hand sides use the values before the pull, so the sum of c and all x_i is
+conserved. If an exchange over an outer mesh axis has moved the replicas, the stale
+centre would pull them back. The next pull therefore starts with
 
     c <- mean of x_i
 
-Evaluation uses the mean of the copies, as for every rule, and not the paper's centre.
+Evaluation uses the mean of the replicas, as for every rule, rather than the centre.
 
 Cost: one mean of the parameters every H steps; one copy of the parameters for c.
-Special cases: `rho = 0` leaves the copies alone.
+
+Special cases: with `rho = 0` the replicas train independently.
+
 Pitfalls: under SGD at curvature h and learning rate e, with q = (1 - e h)^H, it is
 stable only if 2 q rho/N < (1 + q)(2 - rho). For e h < 2, rho <= 1 is sufficient.
 
@@ -27,19 +32,20 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Leaves, Rule, format_sum
+from diamond.compiler.exchange.contract import Leaves, Rule, map_leaves
+from diamond.compiler.exchange.equations import format_sum
 from diamond.compiler.exchange.wire import Wire
 
 _RECENTRING = "c <- c + m, m <- 0 if an outer axis has moved x since the last pull"
 
 
 class ElasticState(NamedTuple):
-    """State of one copy; checkpoints contain the names.
+    """Per-replica state of elastic averaging. The field names are checkpoint keys.
 
     Attributes:
-        centre: Like the parameters.
-        is_left: `bool[]`, whether an outer axis has moved the copies since the last
-            pull; None where there is no outer axis.
+        centre: The centre variable c, shaped like the parameters.
+        is_left: `bool[]`, whether the centre was left behind by an exchange over an
+            outer axis since the last pull. None if there is no outer axis.
     """
 
     centre: Leaves
@@ -47,12 +53,12 @@ class ElasticState(NamedTuple):
 
 
 def elastic(*, every: int = 10, rho: float = 0.9, wire: Wire) -> Rule:
-    """Returns the rule that pulls copies and a centre towards each other.
+    """Returns the consistency rule of synchronous elastic averaging SGD.
 
     Args:
-        every: Steps between two pulls.
-        rho: Total pull on the centre.
-        wire: The axis.
+        every: Number of steps H between pulls.
+        rho: Moving rate of the centre. Each replica moves at the rate `rho / N`.
+        wire: The replica axis, which provides N.
 
     Example:
         >>> from diamond.compiler.exchange.wire import mesh_wire
@@ -60,29 +66,28 @@ def elastic(*, every: int = 10, rho: float = 0.9, wire: Wire) -> Rule:
         >>> rule.apply_mean([4.0], [6.0], [0.0], ElasticState([0.0]))
         ([3.0], ElasticState(centre=[3.0], is_left=None))
     """
-    pull = rho * (1 / wire.size)
+    replica_rate = rho * (1 / wire.size)
     has_outer_axes = wire.outer_rank is not None
 
     def begin(params: Leaves) -> ElasticState:
         return ElasticState(params, jnp.bool(False) if has_outer_axes else None)
 
     def contribute(params: Leaves, x: Leaves, state: ElasticState) -> Leaves:
-        distances: Leaves = jax.tree.map(lambda x, c: x - c, params, state.centre)
-        return distances
+        return map_leaves(lambda x, c: x - c, params, state.centre)
 
     def apply_mean(
         params: Leaves, mean: Leaves, x: Leaves, state: ElasticState
     ) -> tuple[Leaves, ElasticState]:
-        centre, is_left = state.centre, state.is_left
-        if is_left is not None:
-            # An outer axis has moved the copies: the centre first moves to their mean,
-            # from where the mean distance is 0.
-            shift = jax.tree.map(lambda m: jnp.where(is_left, m, 0), mean)
+        centre, is_stale = state.centre, state.is_left
+        if is_stale is not None:
+            # Move a stale centre to the replicas' mean, which makes the mean distance
+            # zero. The flag is traced, hence `where` rather than `if`.
+            shift = jax.tree.map(lambda m: jnp.where(is_stale, m, 0), mean)
             centre = jax.tree.map(lambda c, s: c + s, centre, shift)
             mean = jax.tree.map(lambda m, s: m - s, mean, shift)
-        pulled = jax.tree.map(lambda x, c: x - pull * (x - c), params, centre)
+        pulled = jax.tree.map(lambda x, c: x - replica_rate * (x - c), params, centre)
         centre = jax.tree.map(lambda c, m: c + rho * m, centre, mean)
-        cleared = None if is_left is None else jnp.zeros_like(is_left)
+        cleared = None if is_stale is None else jnp.zeros_like(is_stale)
         return pulled, ElasticState(centre, cleared)
 
     def on_outer_move(state: ElasticState) -> ElasticState:

@@ -1,25 +1,30 @@
-"""Local SGD: each copy takes `every` steps alone, then the copies exchange parameters.
+"""Local SGD: replicas train independently and synchronize every H steps.
+
+The *anchor* a is the parameters after the last exchange. An outer optimizer treats the
+mean displacement d of the replicas x_i from the anchor as a gradient:
 
     at every H-th step:   d = mean of (a - x_i)
                           x_i <- outer(a, d)
                           a <- x_i
 
-with the anchor a: the parameters after the last exchange. If the mean is exact and the
-outer step is `average`, x_i <- mean of x_i needs no anchor. By default each copy keeps
-its own optimizer state. If an outer axis exchanges in the same step, a is the result of
-that exchange, so that the next displacement does not undo it. Copies with unequal data
-drift apart on their own steps; a `correction` counters it at each of them.
+If the mean is exact and the outer optimizer is `average`, the parameters are averaged
+directly and no anchor is needed. If an outer mesh axis synchronizes in the same step,
+the anchor is taken afterwards, so that the next displacement does not undo that update.
+By default the inner optimizer state stays local. An optional `correction` counteracts
+drift on heterogeneous data at every step.
 
 Cost: one mean of the parameters every H steps; one copy of the parameters for a, and
 the outer optimizer's state.
-Special cases: `every = 1` with `average` and SGD inside is synchronous data
-parallelism.
+
+Special cases: `every = 1` with `average` and SGD as the inner optimizer is synchronous
+data parallelism.
 
 References: H. B. McMahan et al., arXiv 1602.05629, 2017 (federated averaging); S.
 Stich, arXiv 1805.09767, 2018 (local SGD); A. Douillard et al., arXiv 2311.08105, 2023
 (DiLoCo).
 """
 
+import operator
 from typing import NamedTuple
 
 import jax
@@ -32,13 +37,20 @@ from diamond.compiler.exchange.contract import (
     OuterOptimizer,
     Rule,
     State,
+    map_leaves,
 )
 
 NO_CORRECTION = DriftCorrection(init=lambda params: (), equations=())
 
 
 class LocalState(NamedTuple):
-    """`anchor` is like the parameters, or None; the others are of their own forms."""
+    """Per-replica state of local SGD.
+
+    Attributes:
+        anchor: Parameters after the last exchange, or None if they are not needed.
+        outer: State of the outer optimizer.
+        correction: State of the drift correction.
+    """
 
     anchor: Leaves | None
     outer: State
@@ -50,24 +62,26 @@ def local(
     every: int,
     outer: OuterOptimizer,
     is_exact: bool,
-    has_anchor: bool | None = None,
+    has_anchor: bool = False,
     optimizer_state: OptimizerStatePolicy = "keep",
     correction: DriftCorrection = NO_CORRECTION,
 ) -> Rule:
-    """Returns the rule of local steps.
+    """Returns the consistency rule of local SGD.
 
     Args:
-        every: Steps between two exchanges.
-        outer: The outer optimizer.
-        is_exact: Whether the mean is exact, so that parameters themselves may be
-            averaged; otherwise displacements are.
-        has_anchor: Whether to keep an anchor that only a later phase of the run needs.
-        optimizer_state: What happens to the optimizer's state at an exchange.
-        correction: What copies with unequal data do at each step.
+        every: Number of steps H between exchanges.
+        outer: Optimizer that applies the mean displacement to the anchor.
+        is_exact: Whether the mean is lossless, so that parameters can be averaged
+            directly. Otherwise displacements are sent, which compress with less error.
+        has_anchor: Whether to store an anchor even when averaging directly, because a
+            codec scheduled for another part of the run needs one.
+        optimizer_state: Whether an exchange keeps, averages or resets the state of the
+            inner optimizer.
+        correction: Drift correction to apply at every step.
     """
     if is_exact and outer.is_mean and correction is NO_CORRECTION:
         return average_parameters(
-            every=every, has_anchor=bool(has_anchor), optimizer_state=optimizer_state
+            every=every, has_anchor=has_anchor, optimizer_state=optimizer_state
         )
 
     def init(params: Leaves, mean: Leaves) -> LocalState:
@@ -78,22 +92,28 @@ def local(
         return LocalState(params, state.outer, correction.init(params))
 
     def contribute(params: Leaves, x: Leaves, state: LocalState) -> Leaves:
-        displacements: Leaves = jax.tree.map(lambda a, x: a - x, state.anchor, params)
-        return displacements
+        return map_leaves(lambda a, x: a - x, state.anchor, params)
 
     def apply_mean(
         params: Leaves, displacements: Leaves, x: Leaves, state: LocalState
     ) -> tuple[Leaves, LocalState]:
-        own = contribute(params, x, state)
-        ahead = jax.tree.map(lambda d, own: d - own, displacements, own)
-        learned = correction.learn(ahead, state.correction)
+        # mean(a - x) - (a - x_i) = x_i - mean(x), which needs no extra communication.
+        local_displacements = contribute(params, x, state)
+        deviation = map_leaves(operator.sub, displacements, local_displacements)
+        correction_state = correction.update(deviation, state.correction)
         params, outer_state = outer.step(state.anchor, displacements, state.outer)
-        return params, LocalState(state.anchor, outer_state, learned)
+        # `reset_anchor` updates the anchor later, once all outer axes have exchanged.
+        return params, LocalState(state.anchor, outer_state, correction_state)
 
     def reset_anchor(params: Leaves, state: LocalState) -> LocalState:
         return state._replace(anchor=params)
 
-    gradient_hook, params_hook = correction.correct_gradients, correction.correct_params
+    def correct_gradients(gradients: Leaves, x: Leaves, state: LocalState) -> Leaves:
+        assert state.anchor is not None
+        return correction.correct_gradients(gradients, x, state.anchor)
+
+    def correct_params(params: Leaves, state: LocalState) -> Leaves:
+        return correction.correct_params(params, state.correction)
 
     return Rule(
         subject="parameters",
@@ -110,10 +130,8 @@ def local(
         begin=begin,
         reset_anchor=reset_anchor,
         optimizer_state=optimizer_state,
-        correct_gradients=gradient_hook
-        and (lambda gradients, x, state: gradient_hook(gradients, x, state.anchor)),
-        correct_params=params_hook
-        and (lambda params, state: params_hook(params, state.correction)),
+        correct_gradients=correct_gradients,
+        correct_params=correct_params,
     )
 
 
@@ -123,7 +141,10 @@ def average_parameters(
     has_anchor: bool = False,
     optimizer_state: OptimizerStatePolicy = "keep",
 ) -> Rule:
-    """Returns the rule that replaces parameters by the mixer's result."""
+    """Returns a rule that replaces the parameters with their mean, as in FedAvg.
+
+    Gossip also uses this rule, with a mean over neighbours. See `local` for arguments.
+    """
 
     def init(params: Leaves, mean: Leaves) -> LocalState:
         return LocalState(jax.tree.map(jnp.copy, params) if has_anchor else None, ())
@@ -131,17 +152,12 @@ def average_parameters(
     def reset_anchor(params: Leaves, state: LocalState) -> LocalState:
         return LocalState(params, ()) if has_anchor else state
 
-    def apply_mean(
-        params: Leaves, mean: Leaves, x: Leaves, state: LocalState
-    ) -> tuple[Leaves, LocalState]:
-        return mean, state
-
     return Rule(
         subject="parameters",
         every=every,
         init=init,
         contribute=lambda params, x, state: params,
-        apply_mean=apply_mean,
+        apply_mean=lambda params, mean, x, state: (mean, state),
         equations=("x <- mean[x]",),
         begin=reset_anchor,
         reset_anchor=reset_anchor,

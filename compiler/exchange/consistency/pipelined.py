@@ -1,17 +1,20 @@
-"""Pipelined: applies the mean of the gradients some steps after it was computed.
+"""Pipelined: applies each mean gradient a fixed number of steps late.
+
+With g_i the gradient of replica i and D the delay, the optimizer at step t receives
 
     m(t) = mean of g_i(t)
     g <- m(t - D)                          0 for t < D
 
-so that an exchange can overlap with the next steps. All copies apply the same delayed
-mean and stay equal.
+The all-reduce can then overlap with the next D steps. All replicas apply the same
+delayed mean and stay identical.
 
-Cost: one mean of the gradients per step, and D of them in memory.
+Cost: one gradient mean per step, and D copies of the gradients in memory.
+
 Special cases: the gradients of `synchronous`, D steps later.
-Pitfalls: a delay lowers the largest stable learning rate: at curvature h to (2/h)
-sin(pi / (4 D + 2)), half of that of `synchronous` for D = 1. The paper's K is D + 1. At
-the end of the rule's phase the last D means are dropped, and those gradients are never
-used.
+
+Pitfalls: at curvature h, the largest stable learning rate drops to (2/h) sin(pi / (4 D
++ 2)), which for D = 1 is half the synchronous limit. The paper's K is D + 1. When the
+run ends or switches to another rule, the last D means are discarded.
 
 References: Y. Li et al., Pipe-SGD: A Decentralized Pipelined SGD Framework for
 Distributed Deep Net Training, arXiv 1811.03619, 2018.
@@ -26,15 +29,17 @@ from diamond.compiler.exchange.contract import Leaves, PendingMeans, Rule
 
 
 class PipelinedState(NamedTuple):
-    """Means in transit.
+    """A FIFO queue of mean gradients that have not been applied yet.
 
     Attributes:
-        means: D times leaves like the mean, the oldest first.
+        means: D lists of leaves, oldest first. Initially all zeros.
     """
 
     means: tuple[Leaves, ...]
 
 
+# Lets the runtime remove in-flight means from the state, so that a step blocks only on
+# the mean that it applies.
 PENDING_MEANS = PendingMeans(
     detach=lambda state: (state.means, state._replace(means=())),
     attach=lambda means, state: state._replace(means=means),
@@ -43,10 +48,10 @@ PENDING_MEANS = PendingMeans(
 
 
 def pipelined(*, delay: int = 1) -> Rule:
-    """Returns the rule that applies a mean `delay` steps after it was computed.
+    """Returns a consistency rule that applies each mean gradient `delay` steps late.
 
     Args:
-        delay: Steps from computing a mean to applying it, at least 1.
+        delay: Number of steps between computing a mean and applying it, at least 1.
 
     Example:
         >>> rule = pipelined(delay=1)
@@ -56,6 +61,7 @@ def pipelined(*, delay: int = 1) -> Rule:
     """
 
     def init(params: Leaves, mean: Leaves) -> PipelinedState:
+        # Use the shapes of `mean`, which is a flat shard under a parameter server.
         return PipelinedState(
             tuple(jax.tree.map(jnp.zeros_like, mean) for _ in range(delay))
         )

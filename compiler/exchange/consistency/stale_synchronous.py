@@ -1,25 +1,28 @@
-"""Stale synchronous: a copy's gradients reach the others with a bounded delay.
+"""Stale synchronous: a replica's gradients reach the others with a bounded delay.
+
+Each of the N replicas accumulates its gradients g_i in a buffer p_i. It sends the
+buffer, then waits a random number of steps (0 .. bound) before sending again:
 
     p_i <- p_i + g_i
-    r_i = p_i if copy i sends, else 0
+    r_i = p_i if replica i sends, else 0
     p_i <- p_i - r_i
     g <- mean of r_i + (g_i - r_i) / N
 
-After sending, a copy waits for a random number of steps (0 .. bound), and then sends
-the sum of all gradients since. Each copy uses its own gradients at once, so the copies
-differ by the gradients that are not sent yet, and never become equal.
+A replica applies its local gradient immediately. The replicas therefore differ by the
+gradients that are still buffered, and never become identical.
 
-Cost: one mean of the gradients per step, to which waiting copies contribute zeros; one
-copy of the gradients in memory. The copies step together, and a seed determines the
-simulated delays.
+Cost: one mean of the gradients per step, to which waiting replicas contribute zeros;
+one copy of the gradients in memory. The replicas step together, and a seed determines
+the simulated delays.
+
 Special cases: `bound = 0` is `synchronous`.
+
 Pitfalls: with an optimizer that rescales gradients (Adam), one step with the sum of
 late gradients differs from a step with each.
 
-References: Q. Ho et al., More Effective Distributed ML via a Stale Synchronous
-Parallel Parameter Server, NIPS 2013: reads see all updates older than the bound, and
-the reader's own. There updates add up at a server; here the gradients do, before each
-copy's own optimizer.
+References: Q. Ho et al., More Effective Distributed ML via a Stale Synchronous Parallel
+Parameter Server, NIPS 2013. The paper accumulates updates on a server, whereas we
+accumulate gradients ahead of each replica's optimizer.
 """
 
 from typing import NamedTuple
@@ -27,18 +30,18 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Leaves, Rule
+from diamond.compiler.exchange.contract import Leaves, Rule, map_leaves
 from diamond.compiler.exchange.staleness import DelayDistribution
 from diamond.compiler.exchange.wire import Wire
 
 
 class StaleSynchronousState(NamedTuple):
-    """The gradients that one copy has not sent.
+    """One replica's buffer of unsent gradients.
 
     Attributes:
-        clock: `int32[]`, steps so far.
-        wait: `int32[]`, steps until it sends.
-        gradients: Sum of the gradients since it last sent.
+        clock: `int32[]`, number of steps so far, which seeds the delays.
+        wait: `int32[]`, steps until the next send; 0 means the current step.
+        gradients: Sum of the gradients since the last send.
     """
 
     clock: jax.Array
@@ -47,12 +50,12 @@ class StaleSynchronousState(NamedTuple):
 
 
 def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
-    """Returns the rule under which copies send with a bounded delay.
+    """Returns a consistency rule that simulates stale synchronous parallelism.
 
     Args:
-        distribution: Distribution of the number of steps without sending between two
-            sends, cut off at the bound.
-        wire: The axis.
+        distribution: Distribution of the number of silent steps between two sends,
+            truncated at the staleness bound.
+        wire: The replica axis, which provides N and this replica's rank.
 
     Example:
         >>> from diamond.compiler.exchange.staleness import make_distribution
@@ -71,18 +74,18 @@ def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
     def contribute(
         gradients: Leaves, x: Leaves, state: StaleSynchronousState
     ) -> Leaves:
-        sent: Leaves = jax.tree.map(
+        # Every replica must join the collective, so waiting replicas send zeros.
+        return map_leaves(
             lambda g, p: jnp.where(state.wait == 0, p + g, 0),
             gradients,
             state.gradients,
         )
-        return sent
 
     def apply_mean(
         gradients: Leaves, mean: Leaves, x: Leaves, state: StaleSynchronousState
     ) -> tuple[Leaves, StaleSynchronousState]:
-        # A copy uses its own gradient of this step at once: its share of the mean,
-        # which holds what it sent, is replaced by that.
+        # This replica has already applied its older gradients. Replace its contribution
+        # r / N to the mean with the current gradient g / N.
         updates = jax.tree.map(
             lambda m, g, r: m + (g - r) * (1 / wire.size),
             mean,

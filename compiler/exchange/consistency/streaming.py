@@ -1,4 +1,8 @@
-"""Streaming DiLoCo: exchanges fragments of the model at different steps.
+"""Streaming DiLoCo: synchronizes fragments of the model at staggered steps.
+
+This is local SGD with lower peak bandwidth. The parameters are split into P fragments,
+which are exchanged H/P steps apart. Each fragment has an *anchor* a, its global value,
+which is identical on all replicas even if their parameters x_i differ:
 
     for each of P fragments, every H steps:
                           d = mean of (a - x_i)
@@ -7,22 +11,21 @@
     or, with `progress = keep` and p_i the x_i at the time of sending:
                           x_i <- x_i + (1 - merge) (a - p_i)
 
-with the anchor a: the fragment's outer parameters, which are equal on all copies even
-if the copies differ. Two fragments are exchanged H/P steps apart. With a delay, the
-exchange can overlap with the steps before its mean is applied.
+With a delay, communication can overlap with the steps before the mean is applied.
 
-Cost: as for `local`, but at most 1/P of it in a step; one copy of the parameters for a,
-one for d with a delay, one for p with `progress = keep`, and the outer optimizer's
-state.
-Special cases: one fragment, no delay and no merging is `local`; `merge = 1` never moves
-a copy.
-Pitfalls: there is no step after which the copies are equal as a whole.
+Cost: the same traffic as `local`, but at most 1/P of it in any step. Memory: one copy
+of the parameters for a, one for d if there is a delay, one for p with
+`progress = keep`, and the outer optimizer's state.
+
+Special cases: one fragment with no delay and `merge = 0` is `local`. With `merge = 1`
+the replicas train independently.
+
+Pitfalls: the replicas never agree on all fragments at the same step.
 
 References: A. Douillard et al., Streaming DiLoCo with overlapping communication, arXiv
-2501.18512, 2025. Its fragments are strided layers, as here; it advises a delay of
-5 steps or fewer. S. Shen et al., Computation and communication decoupled SGD, arXiv
-1906.12043, 2019, keeps the progress: there an exchange of the whole model is always in
-flight.
+2501.18512, 2025, which also uses strided layers as fragments and recommends a delay of
+at most 5 steps. S. Shen et al., Computation and communication decoupled SGD, arXiv
+1906.12043, 2019, for `progress = keep`, with the full model always in flight.
 """
 
 from typing import Literal, NamedTuple
@@ -36,19 +39,20 @@ from diamond.compiler.exchange.contract import (
     PendingMeans,
     Rule,
     State,
-    format_sum,
+    map_leaves,
 )
+from diamond.compiler.exchange.equations import format_sum
 
 
 class StreamingState(NamedTuple):
-    """State of one fragment.
+    """Per-replica state of one fragment. The field names are checkpoint keys.
 
     Attributes:
-        anchor: The outer parameters.
-        moved: The mean displacement that is not applied yet; None without a delay.
-        outer: The outer step's own state.
-        sent: This copy's parameters at the time of sending; None where progress is not
-            kept.
+        anchor: Global parameters a of the fragment.
+        moved: Pending mean displacement d, or None without a delay.
+        outer: State of the outer optimizer.
+        sent: Snapshot p of the parameters at send time, or None unless local progress
+            is kept.
     """
 
     anchor: Leaves
@@ -65,15 +69,15 @@ def streaming(
     merge: float = 0.0,
     progress: Literal["merge", "keep"] = "merge",
 ) -> Rule:
-    """Returns the rule of one fragment of the model.
+    """Returns the consistency rule for one fragment of the model.
 
     Args:
-        every: Steps between two exchanges of the fragment.
-        outer: The outer optimizer, which updates the anchor.
-        delay: Steps from sending to merging.
-        merge: Weight of the local value at merging, in 0 .. 1.
-        progress: What happens to updates between sending and merging: `merge` weights
-            them like the rest of the copy, and `keep` keeps them in full.
+        every: Number of steps H between exchanges of this fragment.
+        outer: Optimizer that applies the mean displacement to the anchor.
+        delay: Number of steps between sending and merging.
+        merge: Weight of the local parameters in the merge, in [0, 1].
+        progress: Treatment of local updates made during the delay. "merge" weights them
+            like the rest of the local parameters, and "keep" preserves them in full.
 
     Example:
         >>> from diamond.compiler.exchange.outer.average import average
@@ -84,25 +88,24 @@ def streaming(
     keeps_progress = progress == "keep" and delay > 0
 
     def init(params: Leaves, mean: Leaves) -> StreamingState:
-        moved = jax.tree.map(jnp.zeros_like, params) if delay else None
+        pending_mean = jax.tree.map(jnp.zeros_like, params) if delay else None
         anchor = jax.tree.map(jnp.copy, params)
-        sent = jax.tree.map(jnp.copy, params) if keeps_progress else None
-        return StreamingState(anchor, moved, outer.init(params), sent)
+        snapshot = jax.tree.map(jnp.copy, params) if keeps_progress else None
+        return StreamingState(anchor, pending_mean, outer.init(params), snapshot)
 
     def contribute(params: Leaves, x: Leaves, state: StreamingState) -> Leaves:
-        displacements: Leaves = jax.tree.map(lambda a, x: a - x, state.anchor, params)
-        return displacements
+        return map_leaves(lambda a, x: a - x, state.anchor, params)
 
     def merge_mean(
         params: Leaves, mean: Leaves, state: StreamingState
     ) -> tuple[Leaves, StreamingState]:
-        # The anchor is the fragment's global value: it takes the outer step and equals
-        # that of all copies, even if `merge` keeps the copies themselves apart.
+        # Unlike in `local`, the anchor is never reset to the merged parameters, which
+        # may differ between replicas.
         anchor, outer_state = outer.step(state.anchor, mean, state.outer)
         state = state._replace(anchor=anchor, outer=outer_state)
         if keeps_progress:
-            # The copy moves by the distance from what it sent to the new anchor. Its
-            # updates since then are not in the mean, and are kept.
+            # Correct only the snapshot's distance to the new anchor. Later updates
+            # are not part of the mean, so they are preserved.
             params = jax.tree.map(
                 lambda x, a, sent: x + (1 - merge) * (a - sent),
                 params,
@@ -122,8 +125,8 @@ def streaming(
         params: Leaves, mean: Leaves, x: Leaves, state: StreamingState
     ) -> tuple[Leaves, StreamingState]:
         if delay:
-            # Only stored here: `merge_mean` applies it `delay` steps later, so that the
-            # exchange can overlap with the steps between.
+            # Only store the mean. The training step calls `merge_mean` through
+            # `pending_means` after `delay` steps.
             return params, on_send(params, state)._replace(moved=mean)
         return merge_mean(params, mean, state)
 
@@ -153,13 +156,13 @@ def streaming(
 def _equations(
     outer: OuterOptimizer, delay: int, merge: float, keeps_progress: bool
 ) -> tuple[str, ...]:
-    sends = ("d = mean[a - x]", *(["p = x"] if keeps_progress else []))
+    send_lines = ("d = mean[a - x]", *(["p = x"] if keeps_progress else []))
     when = "the next step" if delay == 1 else f"{delay} steps later"
-    waits = (f"{when}, with this d:",) if delay else ()
+    delay_lines = (f"{when}, with this d:",) if delay else ()
     outer_step = tuple(line.replace("x <-", "a <-") for line in outer.equations)
     merged = (
         format_sum((1, "x"), (1 - merge, "(a - p)"))
         if keeps_progress
         else format_sum((merge, "x"), (1 - merge, "a"))
     )
-    return (*sends, *waits, *outer_step, f"x <- {merged}")
+    return (*send_lines, *delay_lines, *outer_step, f"x <- {merged}")

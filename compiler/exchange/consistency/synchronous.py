@@ -1,37 +1,38 @@
-"""Synchronous: gradients are averaged over the axis at every step.
+"""Synchronous: averages the gradients of all replicas at every step.
+
+This is standard data parallelism and the default consistency rule. Every replica i
+along a mesh axis passes the same gradient to its optimizer, so all stay identical:
 
     g <- mean of g_i
 
 Cost: one mean of the gradients per step.
-Special cases: with `none` and equal shares of the batch, it equals training on one
-device with the whole batch.
+
+Special cases: without compression and with equal batch shards, this equals training on
+one device with the global batch.
 
 References: J. Dean et al., Large Scale Distributed Deep Networks, NIPS 2012; S. Li et
 al., PyTorch Distributed, arXiv 2006.15704, 2020.
 """
 
-from diamond.compiler.exchange.contract import Leaves, Rule
+from diamond.compiler.exchange.contract import Rule
 
 
 def synchronous() -> Rule:
-    """Returns the rule that averages gradients at every step.
+    """Returns a stateless rule that replaces each gradient with the replicas' mean.
+
+    The training step averages the result of `contribute` over the replicas and passes
+    it to `apply_mean`. Both also receive the current parameters `x`, unused here.
 
     Example:
         >>> rule = synchronous()
         >>> rule.apply_mean([4.0], [2.0], [0.0], ())
         ([2.0], ())
     """
-
-    def apply_mean(
-        gradients: Leaves, mean: Leaves, x: Leaves, state: tuple[()]
-    ) -> tuple[Leaves, tuple[()]]:
-        return mean, state
-
     return Rule(
         subject="gradients",
         every=1,
         init=lambda params, mean: (),
         contribute=lambda gradients, x, state: gradients,
-        apply_mean=apply_mean,
+        apply_mean=lambda gradients, mean, x, state: (mean, state),
         equations=("g <- mean[g]",),
     )

@@ -1,1 +1,1 @@
-"""Corrections of `local` for copies with unequal data."""
+"""Drift corrections for local SGD on heterogeneous data."""

@@ -1,53 +1,55 @@
-"""SCAFFOLD: each copy removes the drift that it showed before the last exchange.
+"""SCAFFOLD: subtracts an estimate of each replica's drift from its local steps.
+
+In local SGD on heterogeneous data, local gradients pull replica x_i away even from the
+global optimum. The control variate h_i, initially zero, estimates this drift per step
+and cancels it:
 
     after each step:      x_i <- x_i - h_i
     at every H-th step:   h_i <- h_i + (x_i - mean of x_i) / H
 
-with h = 0 at first. At the optimum of all data, a copy with unequal data would be
-pulled away by its own gradients. There h_i is what its optimizer does in a step on
-average, so that the copy stays.
+Cost: no communication beyond the mean that `local` computes. Memory: one copy of the
+parameters for h, and one for the parameters after the last exchange.
 
-Cost: no message beside the mean that `local` forms; one copy of the parameters for h,
-and one for the anchor.
-Special cases: with SGD at a constant learning rate e, h_i = e (c - c_i) with the
-control variates c and c_i of the paper's option II, where all members take part.
-Pitfalls: where the learning rate falls fast, h is too large until the next exchange.
+Special cases: for SGD with a constant learning rate e, h_i = e (c - c_i), where c and
+c_i are the control variates of the paper's option II with full participation.
+
+Pitfalls: if the learning rate decays quickly, h is too large until the next exchange.
 
 References: S. P. Karimireddy et al., SCAFFOLD: Stochastic Controlled Averaging for
-Federated Learning, arXiv 1910.06378, 2020. There c_i is subtracted from gradients, and
-is exchanged beside the parameters. Here parameters are corrected: this works for any
-optimizer, and h follows from the mean that the members have already.
+Federated Learning, arXiv 1910.06378, 2020. The paper corrects gradients and exchanges
+c_i along with the parameters. We correct parameters instead, which works with any
+optimizer and needs no extra messages.
 """
 
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import DriftCorrection, Leaves
+from diamond.compiler.exchange.contract import DriftCorrection, Leaves, map_leaves
 
 
 def scaffold(*, every: int) -> DriftCorrection:
-    """Returns the correction by the drift before the last exchange.
+    """Returns the SCAFFOLD correction, whose state is the drift estimate h.
 
     Args:
-        every: Steps between two exchanges.
+        every: Number of steps H between exchanges.
 
     Example:
         >>> correction = scaffold(every=10)
-        >>> correction.learn([5.0], [0.5])
+        >>> correction.update([5.0], [0.5])
         [1.0]
     """
 
     def correct_params(params: Leaves, drift: Leaves) -> Leaves:
-        corrected: Leaves = jax.tree.map(lambda x, h: x - h, params, drift)
-        return corrected
+        return map_leaves(lambda x, h: x - h, params, drift)
 
-    def learn(ahead: Leaves, drift: Leaves) -> Leaves:
-        learned: Leaves = jax.tree.map(lambda d, h: h + d * (1 / every), ahead, drift)
-        return learned
+    def update(deviation: Leaves, drift: Leaves) -> Leaves:
+        # `deviation` is x_i - mean(x) after H corrected steps. It measures only the
+        # drift that h missed, so it is added to h rather than replacing it.
+        return map_leaves(lambda d, h: h + d * (1 / every), deviation, drift)
 
     return DriftCorrection(
         init=lambda params: jax.tree.map(jnp.zeros_like, params),
         equations=("each step: x <- x - h", f"h <- h + (d - (a - x))/{every}"),
         correct_params=correct_params,
-        learn=learn,
+        update=update,
     )

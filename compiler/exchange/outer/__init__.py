@@ -1,1 +1,1 @@
-"""Outer optimizers, which apply the copies' mean; one file per optimizer."""
+"""Outer optimizers, which apply the replicas' mean displacement in local SGD."""

@@ -1,13 +1,14 @@
-"""Nesterov: an outer momentum step on the copies' mean displacement (DiLoCo).
+"""Nesterov: an outer momentum step on the replicas' mean displacement (DiLoCo).
+
+This outer optimizer for local SGD runs once per exchange. It receives the *anchor* a,
+the parameters after the last exchange, and treats the mean displacement
+`d = mean(a - x_i)` of the replicas x_i as a gradient:
 
     b <- momentum b + d
     x <- a - lr (d + momentum b)
 
-with the anchor a, the parameters after the last exchange, and the displacement d = mean
-(a - x_i),
-old minus new, like a gradient.
-
 Cost: none beyond the mean itself. Memory: one copy of the parameters for b.
+
 Special cases: `nesterov(lr = 1, momentum = 0)` is `average`.
 
 References: A. Douillard et al., DiLoCo: Distributed Low-Communication Training of
@@ -19,21 +20,22 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import OuterOptimizer, Tree, format_sum
+from diamond.compiler.exchange.contract import OuterOptimizer, Tree
+from diamond.compiler.exchange.equations import format_sum
 
 
 class NesterovState(NamedTuple):
-    """`momentum` is like the parameters."""
+    """Holds the momentum buffer b, a pytree shaped like the parameters."""
 
     momentum: Tree
 
 
 def nesterov(*, lr: float = 0.7, momentum: float = 0.9) -> OuterOptimizer:
-    """Returns the outer optimizer of DiLoCo.
+    """Returns DiLoCo's outer optimizer, SGD with Nesterov momentum.
 
     Args:
-        lr: Outer learning rate.
-        momentum: Outer momentum, in 0 .. 1.
+        lr: Outer learning rate, which scales displacements rather than gradients.
+        momentum: Decay rate of the buffer per exchange, between 0 and 1.
 
     Example:
         >>> outer = nesterov(lr=1.0, momentum=0.5)
@@ -50,15 +52,17 @@ def nesterov(*, lr: float = 0.7, momentum: float = 0.9) -> OuterOptimizer:
         momenta = jax.tree.map(
             lambda b, d: momentum * b + d, state.momentum, displacement
         )
+        # The lookahead uses the updated buffer, as in `optax.trace(nesterov=True)`.
         params = jax.tree.map(
             lambda a, d, b: a - lr * (d + momentum * b), anchor, displacement, momenta
         )
         return params, NesterovState(momenta)
 
-    update = format_sum((1, "d"), (momentum, "b"))
-    update = f"({update})" if momentum else update
+    # Equations for `diamondc explain`, with the hyperparameters filled in.
+    direction = format_sum((1, "d"), (momentum, "b"))
+    direction = f"({direction})" if momentum else direction
     equations = (
         f"b <- {format_sum((momentum, 'b'), (1, 'd'))}",
-        f"x <- {format_sum((1, 'a'), (-lr, update))}",
+        f"x <- {format_sum((1, 'a'), (-lr, direction))}",
     )
     return OuterOptimizer(init, step, is_mean=False, equations=equations)

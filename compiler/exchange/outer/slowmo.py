@@ -1,16 +1,19 @@
-"""SlowMo: slow momentum on the copies' mean displacement.
+"""SlowMo: slow momentum on the replicas' mean displacement.
+
+This outer optimizer for local SGD runs once per exchange. It receives the *anchor* a,
+the parameters after the last exchange, and treats the mean displacement
+`d = mean(a - x_i)` of the replicas x_i as a gradient:
 
     b <- momentum b + d
     x <- a - lr b
 
-with the anchor a, the parameters after the last exchange, and the displacement d = mean
-(a - x_i). Here b has the units of the parameters. The paper divides d by the inner
-learning rate and multiplies b by it again, which is the same while that rate is
-constant.
+Here b has the units of the parameters. The paper divides d by the inner learning rate
+and multiplies b by it again, which is equivalent as long as that rate is constant.
 
 Cost: none beyond the mean itself. Memory: one copy of the parameters for b.
-Special cases: `slowmo(lr = 1, momentum = 0)` is `average`; with `lr = 1` it is `bmuf(lr
-= 1, nesterov = false)` of the same momentum.
+
+Special cases: `slowmo(lr = 1, momentum = 0)` is `average`. With `lr = 1`, it equals
+`bmuf(lr = 1, nesterov = false)` with the same momentum.
 
 References: J. Wang et al., SlowMo: Improving Communication-Efficient Distributed SGD
 with Slow Momentum, arXiv 1910.00643, 2019.
@@ -21,26 +24,23 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import OuterOptimizer, Tree, format_sum
+from diamond.compiler.exchange.contract import OuterOptimizer, Tree
+from diamond.compiler.exchange.equations import format_sum
 
 
 class SlowMoState(NamedTuple):
-    """State of the outer optimizer.
-
-    Attributes:
-        momentum: b, a tree like the parameters. The argument `momentum` is its factor.
-    """
+    """Holds the momentum buffer b, a pytree shaped like the parameters."""
 
     momentum: Tree
 
 
 def slowmo(*, lr: float = 1.0, momentum: float = 0.5) -> OuterOptimizer:
-    """Returns the outer optimizer with slow momentum.
+    """Returns the SlowMo outer optimizer, SGD with heavy-ball momentum.
 
     Args:
-        lr: Slow learning rate.
-        momentum: Factor of b in each exchange, in 0 .. 1; the paper uses 0.4 to 0.8,
-            the least for few copies.
+        lr: Slow learning rate, which scales displacements rather than gradients.
+        momentum: Decay rate of the buffer per exchange, between 0 and 1. The paper uses
+            0.4 to 0.8, with smaller values for fewer replicas.
 
     Example:
         >>> slowmo(lr=1.0, momentum=0.5).step(5.0, 2.0, SlowMoState(2.0))
@@ -59,6 +59,7 @@ def slowmo(*, lr: float = 1.0, momentum: float = 0.5) -> OuterOptimizer:
         params = jax.tree.map(lambda a, b: a - lr * b, anchor, momenta)
         return params, SlowMoState(momenta)
 
+    # Equations for `diamondc explain`, with the hyperparameters filled in.
     equations = (
         f"b <- {format_sum((momentum, 'b'), (1, 'd'))}",
         f"x <- {format_sum((1, 'a'), (-lr, 'b'))}",

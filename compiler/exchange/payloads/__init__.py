@@ -1,1 +1,1 @@
-"""Payloads: vectors in the form in which they are sent."""
+"""Building blocks for packing, encoding and averaging the values that are sent."""

@@ -1,14 +1,26 @@
-"""Buckets: a tree of arrays packed into one vector. No block spans two leaves."""
+"""Packs a pytree of arrays into one vector, so that it can be sent as one message.
+
+This is like `jax.flatten_util.ravel_pytree` with two kinds of zero padding. Each leaf
+is padded to a multiple of the block size, so that a quantization block never mixes
+values from two tensors. The end is padded so that the vector splits into equal chunks,
+typically one per device.
+
+Use `ravel` for a single round trip, or `make_bucket`, `pack` and `unpack` if the layout
+itself is needed.
+"""
 
 import math
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar, cast
 
 import jax
 import jax.numpy as jnp
 
+T = TypeVar("T")
+
 
 def round_up(size: int, multiple: int) -> int:
-    """Rounds a size up to a multiple.
+    """Returns the smallest multiple of `multiple` that is at least `size`.
 
     Example:
         >>> round_up(10, 8)
@@ -34,30 +46,37 @@ class Bucket(NamedTuple):
 def make_bucket(
     shapes: tuple[tuple[int, ...], ...], *, block: int, chunks: int = 1
 ) -> Bucket:
-    """Returns a layout whose vector divides into `chunks` equal runs of whole blocks.
+    """Computes the layout for leaves of the given shapes.
+
+    Args:
+        shapes: Shape of each leaf, in pytree order.
+        block: Alignment of each leaf, in elements.
+        chunks: Number of equal, block-aligned chunks that the vector must split into.
 
     Example:
         >>> make_bucket(((3,), (2, 5)), block=4, chunks=3).elements
         24
     """
-    leaves = sum(round_up(math.prod(shape), block) for shape in shapes)
-    return Bucket(shapes, block, round_up(leaves, block * chunks))
+    padded_size = sum(round_up(math.prod(shape), block) for shape in shapes)
+    return Bucket(shapes, block, round_up(padded_size, block * chunks))
 
 
 def count_block_values(bucket: Bucket, block: int) -> jax.Array | None:
-    """Returns how many values each block holds, `int32[elements / block]`.
-
-    Blocks of only padding count as full, since nothing reads them. Returns None if all
-    blocks are full.
+    """Counts the non-padding values in each block of a packed vector.
 
     Args:
-        bucket: The layout.
-        block: Values per block; it divides the layout's.
+        bucket: Layout of the vector.
+        block: Block size, which must divide `bucket.block`.
+
+    Returns:
+        `int32[bucket.elements / block]`, or None if all blocks are full. Blocks of pure
+        padding count as full, because `unpack` discards them.
 
     Example:
         >>> count_block_values(make_bucket(((3,), (2, 5)), block=4), 4)
         Array([3, 4, 4, 2], dtype=int32)
     """
+    # Only the last block of each leaf can be partial. `start` counts blocks.
     partial_blocks, counts, start = [], [], 0
     for shape in bucket.shapes:
         full, remainder = divmod(math.prod(shape), block)
@@ -72,7 +91,7 @@ def count_block_values(bucket: Bucket, block: int) -> jax.Array | None:
 
 
 def pack(tree: Any, bucket: Bucket) -> jax.Array:
-    """Returns a tree's leaves as one vector `[bucket.elements]`."""
+    """Concatenates the leaves of a non-empty pytree into `[bucket.elements]`."""
     pieces, length = [], 0
     for leaf in jax.tree.leaves(tree):
         size = round_up(leaf.size, bucket.block)
@@ -82,14 +101,27 @@ def pack(tree: Any, bucket: Bucket) -> jax.Array:
     return jnp.concatenate(pieces)
 
 
-def unpack(vector: jax.Array, bucket: Bucket, template: Any) -> Any:
-    """Returns the arrays of a vector, in a tree of the template's structure."""
+def unpack(vector: jax.Array, bucket: Bucket, template: T) -> T:
+    """Inverts `pack`. Only the pytree structure of `template` is used."""
     leaves, start = [], 0
     for shape in bucket.shapes:
         size = math.prod(shape)
         leaves.append(vector[start : start + size].reshape(shape))
         start += round_up(size, bucket.block)
-    return jax.tree.unflatten(jax.tree.structure(template), leaves)
+    return cast(T, jax.tree.unflatten(jax.tree.structure(template), leaves))
+
+
+def ravel(
+    tree: T, *, block: int = 1, chunks: int = 1
+) -> tuple[jax.Array, Callable[[jax.Array], T]]:
+    """Packs a non-empty pytree into a vector; see `make_bucket` for the options.
+
+    Returns:
+        The vector, and a function that unpacks any vector of that length into a pytree
+        shaped like `tree`.
+    """
+    bucket = make_bucket(leaf_shapes(tree), block=block, chunks=chunks)
+    return pack(tree, bucket), lambda vector: unpack(vector, bucket, tree)
 
 
 def leaf_shapes(tree: Any) -> tuple[tuple[int, ...], ...]:

@@ -1,34 +1,38 @@
-"""The mean of encoded values: by an all-reduce, by gathering, or in two phases.
+"""Turns a codec, such as int8 quantization, into an all-reduce with error feedback.
+
+With C the codec's round trip and v_i the values of member i of N along a mesh axis:
 
     y = (1/N) sum_i C(v_i + e_i)            e_i <- v_i + e_i - C(v_i + e_i)
 
-with e = 0 without feedback. There are three routes, of which the one that sends least
-is taken:
+The residual e_i is zero without feedback. Encoded payloads cannot be summed in transit,
+so the cheapest applicable route out of three is used:
 
-* sum: an all-reduce sums an exact codec's values, multiplied by 1/N;
-* gather: everyone sends its payload to all and averages what it decodes;
-* two phases: the vector is cut into N chunks; member j averages everyone's chunk j,
-  adds the error of its own last encoding, encodes the result and sends it to all:
+* sum: a lossless codec needs only a plain all-reduce.
+* gather: every member all-gathers the payloads, then decodes and averages them.
+* two phases: member j acts as the server for chunk j of N. It averages that chunk,
+  re-encodes the result with a second residual s_j, and broadcasts it:
 
       m_j = (1/N) sum_i C(v_i + e_i)[j] + s_j     y[j] = C(m_j)     s_j <- m_j - C(m_j)
 
 Cost, for a payload of p bytes: sum 2p(N-1)/N; gather p(N-1); two phases 2p(N-1)/N. At N
 = 2, gather and two phases send the same bytes, and gather rounds once less.
-Special cases: with `none` it is the plain mean of data parallelism; with N = 1 only the
-codec's rounding is left.
+
+Special cases: with the codec `none` this is the plain data-parallel mean. With N = 1
+only the codec's rounding remains.
 
 References: S. Zheng, Z. Huang, J. Kwok, Communication-Efficient Distributed Blockwise
-Momentum SGD with Error-Feedback, arXiv 1905.10936, 2019, for feedback at the worker
-and at the server. Each member serves one chunk, as in H. Tang et al., 1-bit Adam,
-arXiv 2102.02888, 2021.
+Momentum SGD with Error-Feedback, arXiv 1905.10936, 2019, for feedback at the worker and
+at the server. Each member serves one chunk, as in H. Tang et al., 1-bit Adam, arXiv
+2102.02888, 2021.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
-from diamond.compiler.exchange.contract import Codec, Compressor, Leaves
+from diamond.compiler.exchange.contract import Codec, Compressor, Leaves, Payload
 from diamond.compiler.exchange.payloads.bucket import (
     Bucket,
     count_block_values,
@@ -43,18 +47,18 @@ from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Route
 from diamond.compiler.random_bits import Stream, make_key
 
-# Members whose payloads are added without a loop, so that XLA fuses the additions. More
-# would make programs large.
+# Unrolling the loop over members lets XLA fuse the additions. The limit bounds the
+# program size on large axes.
 MAX_UNROLLED = 16
 
 
 class FeedbackState(NamedTuple):
-    """State of a codec on one device; None where the codec needs none.
+    """Per-device error-feedback state. Fields that a codec does not need are None.
 
     Attributes:
-        worker: `[n]`, the residual of what this member sends.
-        server: `[n / N]`, the residual of the chunk that this member averages.
-        uses: `uint32[]`, exchanges so far, for random codecs.
+        worker: `[n]`, the residual e of this member's packed values.
+        server: `[n / N]`, the residual s of the chunk that this member averages.
+        uses: `uint32[]`, number of exchanges so far, which seeds stochastic codecs.
     """
 
     worker: jax.Array | None
@@ -63,20 +67,17 @@ class FeedbackState(NamedTuple):
 
 
 def compressed_mean(codec: Codec, size: int) -> Compressor:
-    """Returns the compressor that averages encoded values over `size` members.
+    """Returns a compressor that averages values encoded with `codec`.
 
     Args:
-        codec: Encodes the values.
-        size: Members along the axis.
+        codec: Encoding applied to all leaves, packed into one vector.
+        size: Number of members along the axis, which determines the route.
     """
     route, reason = _choose_route(codec, size)
     if route == "sum":
         return Compressor(
             init=lambda values: (),
-            mean=lambda values, state, wire, pattern: (
-                uncompressed_mean(values, wire),
-                state,
-            ),
+            mean=lambda values, _, wire, pattern: (uncompressed_mean(values, wire), ()),
             equations=("{y} = mean of {x}",),
             route="sum",
             reason=reason,
@@ -91,7 +92,7 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
         uses = jnp.uint32(0) if codec.is_random else None
         if not codec.feedback:
             return FeedbackState(None, None, uses)
-        bucket, dtype = make_layout(values), _dtype_of(values)
+        bucket, dtype = make_layout(values), jax.tree.leaves(values)[0].dtype
         worker = jnp.zeros(bucket.elements, dtype)
         server = None
         if route == "two_phase":
@@ -102,15 +103,11 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
         values: Leaves, state: FeedbackState, wire: Wire, pattern: int
     ) -> tuple[Leaves, FeedbackState]:
         del pattern
-        bucket, dtype = make_layout(values), _dtype_of(values)
+        bucket, dtype = make_layout(values), jax.tree.leaves(values)[0].dtype
         counts = block_counts(codec, bucket)
         vector_codec = with_block_counts(codec, counts)
-        payload, worker = encode_with_residual(
-            pack(values, bucket),
-            state.worker,
-            vector_codec,
-            rounding_key(state.uses, wire),
-        )
+        vector, key = pack(values, bucket), rounding_key(state.uses, wire)
+        payload, worker = encode_with_residual(vector, state.worker, vector_codec, key)
         if route == "gather":
             payloads = jax.tree.map(wire.all_gather, payload)
             vector = average_payloads(payloads, size, vector_codec, dtype)
@@ -119,21 +116,21 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
             chunk, chunk_codec = average_local_chunk(
                 payload, counts, codec, wire, dtype
             )
-            # The server uses a member number above those of all workers, so that its
-            # rounding errors are independent of theirs.
-            key = rounding_key(state.uses, wire, wire.size)
+            # Offset the rank, so that the server's rounding noise is independent of
+            # every worker's.
+            key = rounding_key(state.uses, wire, offset=size)
             payload, server = encode_with_residual(
                 chunk, state.server, chunk_codec, key
             )
-            # Every member decodes all chunks, so the codec is not that of its own
-            # chunk. It may decode padding to any value: unpacking drops it.
+            # The gathered payload spans all chunks, so `chunk_codec` does not apply.
+            # The generic codec may decode padding to nonzero values, which `unpack`
+            # drops.
             payload = jax.tree.map(
                 lambda part: wire.all_gather(part).reshape(-1, *part.shape[1:]), payload
             )
             vector = codec.decode(payload, dtype)
-        return unpack(vector, bucket, values), FeedbackState(
-            worker, server, increment_count(state.uses)
-        )
+        state = FeedbackState(worker, server, increment_count(state.uses))
+        return unpack(vector, bucket, values), state
 
     equations = _equations(codec, route)
     return Compressor(
@@ -142,32 +139,35 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
 
 
 def block_counts(codec: Codec, bucket: Bucket) -> jax.Array | None:
-    """Returns how many values a codec's blocks hold; None if it does not matter."""
+    """Counts the non-padding values per block, or returns None if padding is moot."""
     return count_block_values(bucket, codec.block) if codec.with_counts else None
 
 
 def with_block_counts(codec: Codec, counts: jax.Array | None) -> Codec:
-    """Returns the codec for blocks with these counts of values; None: all full."""
+    """Specializes a codec to the result of `block_counts`."""
     if codec.with_counts is None or counts is None:
         return codec
     return codec.with_counts(counts)
 
 
-def _dtype_of(values: Leaves) -> Any:
-    return jax.tree.leaves(values)[0].dtype
-
-
 def increment_count(uses: jax.Array | None) -> jax.Array | None:
-    """Returns the count of exchanges plus one; None if there is no count."""
+    """Increments an optional counter, passing None through."""
     return None if uses is None else uses + 1
 
 
 def encode_with_residual(
     vector: jax.Array, residual: jax.Array | None, codec: Codec, key: jax.Array
-) -> tuple[Any, jax.Array | None]:
-    """Encodes a vector plus the residual of earlier ones; returns the new residual.
+) -> tuple[Payload, jax.Array | None]:
+    """Encodes a vector with error feedback.
 
-    Without feedback, the residual is None.
+    Args:
+        vector: `[n]`, the values to send.
+        residual: `[n]`, error carried over from earlier calls, or None for no feedback.
+        codec: Encoding whose block size divides n.
+        key: Key for stochastic rounding, from `rounding_key`.
+
+    Returns:
+        The payload of `vector + residual`, and the new residual (or None).
     """
     if residual is None:
         return codec.encode(vector, key), None
@@ -179,19 +179,23 @@ def encode_with_residual(
 
 
 def average_local_chunk(
-    payload: Any, counts: jax.Array | None, codec: Codec, wire: Wire, dtype: Any
+    payload: Payload,
+    counts: jax.Array | None,
+    codec: Codec,
+    wire: Wire,
+    dtype: DTypeLike,
 ) -> tuple[jax.Array, Codec]:
-    """Returns the mean of this member's chunk over all members: phase one of two.
+    """Reduce-scatters encoded values, which is the first of the two phases.
 
     Args:
-        payload: What this member sends, chunk after chunk.
-        counts: How many values its blocks hold; see `block_counts`.
-        codec: Its codec.
-        wire: The axis, of as many members as there are chunks.
-        dtype: Element type of the mean.
+        payload: This member's encoded vector, divisible into `wire.size` chunks.
+        counts: Result of `block_counts` for the full vector.
+        codec: Codec that produced the payload, before `with_block_counts`.
+        wire: Collectives over the axis.
+        dtype: Dtype to decode and accumulate in.
 
     Returns:
-        The mean, and the codec for the blocks of this member's chunk.
+        The mean of this member's chunk, `[n / N]`, and the codec specialized to it.
     """
     chunk_counts = (
         None if counts is None else counts.reshape(wire.size, -1)[wire.rank()]
@@ -204,23 +208,27 @@ def average_local_chunk(
     return average_payloads(payloads, wire.size, chunk_codec, dtype), chunk_codec
 
 
-def average_payloads(payloads: Any, size: int, codec: Codec, dtype: Any) -> jax.Array:
-    """Returns the mean of everyone's payloads, `[size, ...]` each, decoded.
+def average_payloads(
+    payloads: Payload, size: int, codec: Codec, dtype: DTypeLike
+) -> jax.Array:
+    """Decodes and averages `size` payloads that are stacked along the leading dim.
 
-    They are added in the order of the members, so that all get equal bits.
+    The sum runs in rank order, so every member computes a bitwise identical result.
     """
-    share, power = overflow_safe_scale(size)
+    prescale, power = overflow_safe_scale(size)
 
-    def add(total: jax.Array, payload: Any) -> tuple[jax.Array, None]:
-        return total + codec.decode(payload, dtype) * share, None
+    def add(total: jax.Array, payload: Payload) -> tuple[jax.Array, None]:
+        return total + codec.decode(payload, dtype) * prescale, None
 
-    first = codec.decode(jax.tree.map(lambda part: part[0], payloads), dtype) * share
+    # Decoding inside the scan avoids materializing all `size` decoded vectors.
+    first = codec.decode(jax.tree.map(lambda part: part[0], payloads), dtype) * prescale
     rest = jax.tree.map(lambda part: part[1:], payloads)
     total, _ = jax.lax.scan(add, first, rest, unroll=min(size, MAX_UNROLLED))
     return (total * (power * (1 / size))).astype(dtype)
 
 
 def _choose_route(codec: Codec, size: int) -> tuple[Route, str]:
+    """Returns the cheapest route and an explanation for display."""
     if codec.is_exact:
         return "sum", "an all-reduce can sum the values"
     if size == 1:
@@ -235,12 +243,13 @@ def _choose_route(codec: Codec, size: int) -> tuple[Route, str]:
 
 
 def rounding_key(uses: jax.Array | None, wire: Wire, offset: int = 0) -> jax.Array:
-    """Returns this member's key of an exchange; any key if the codec is not random.
+    """Returns this member's stochastic-rounding key for the current exchange.
 
     Args:
-        uses: Exchanges so far; None if the codec is not random.
-        wire: The axis.
-        offset: Added to the member's number, for a second draw in one exchange.
+        uses: Number of exchanges so far. None yields a dummy key, for deterministic
+            codecs.
+        wire: The replica axis, which supplies the seed and the rank.
+        offset: Added to the rank to get a second, independent key.
     """
     if uses is None:
         return jnp.zeros((), jnp.uint32)

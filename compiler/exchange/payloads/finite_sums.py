@@ -1,39 +1,51 @@
-"""Means without overflow: values are divided by a power of two before they are added.
+"""Power-of-two scaling that keeps means and norms from overflowing.
 
-Dividing by a power of two is exact. So the mean has the same bits as if the sum were
-divided, and it is finite whenever its values are.
+A sum or a square of finite values can overflow even if their mean or norm is
+representable. Compression code therefore scales values down first and scales the result
+back up. Scaling by a power of two only changes the exponent, so it adds no rounding
+error unless a value underflows.
 """
 
 import jax
 import jax.numpy as jnp
 
 
-def overflow_safe_scale(num: int) -> tuple[jax.Array, float]:
-    """Returns 1/p, a factor for each of `num` values before they are added up, and p.
+def overflow_safe_scale(num_terms: int) -> tuple[jax.Array, float]:
+    """Returns `(1 / p, p)`, where p is the smallest power of two >= `num_terms`.
 
-    p is a power of two and at least `num`, so that the sum is no larger than a value.
+    Multiply each term by `1 / p`, so that the sum cannot exceed the largest term in
+    magnitude. Then multiply the sum by `p / num_terms` to get the mean.
 
     Example:
         >>> overflow_safe_scale(3)
         (Array(0.25, dtype=float32), 4.0)
     """
-    power = 2.0 ** (num - 1).bit_length()
-    # Not a constant: XLA would move it out of the sum, which then overflows.
+    power = 2.0 ** (num_terms - 1).bit_length()
+    # Without the barrier, XLA factors the constant out of the sum, which then
+    # overflows.
     return jax.lax.optimization_barrier(jnp.float32(1 / power)), power
 
 
-def power_of_two_below(sizes: jax.Array) -> jax.Array:
-    """Returns the largest power of two below or equal to each size, at most 2^125.
+def power_of_two_below(magnitudes: jax.Array) -> jax.Array:
+    """Rounds magnitudes down to a power of two, for use as a safe divisor.
 
-    Values are divided by it before they are squared or inverted, which could overflow
-    otherwise. For 0, subnormal numbers, infinity and NaN it is 1.
+    Args:
+        magnitudes: Non-negative floating-point values of any shape.
+
+    Returns:
+        Powers of two up to 2^125, in the input's shape and dtype. The result is 1 for
+        inputs that are zero, subnormal, infinite or NaN in float32.
 
     Example:
         >>> power_of_two_below(jnp.array([1.0, 3.9, 0.0])).tolist()
         [1.0, 2.0, 1.0]
     """
-    exponent = jnp.uint32(0x7F800000)
-    bits = jax.lax.bitcast_convert_type(sizes.astype(jnp.float32), jnp.uint32)
-    power = jax.lax.bitcast_convert_type(bits & exponent, jnp.float32)
+    # Clearing the sign and mantissa bits of a float32 leaves 2^exponent.
+    exponent_mask = jnp.uint32(0x7F800000)
+    bits = jax.lax.bitcast_convert_type(magnitudes.astype(jnp.float32), jnp.uint32)
+    power = jax.lax.bitcast_convert_type(bits & exponent_mask, jnp.float32)
     is_normal = (power > 0) & jnp.isfinite(power)
-    return jnp.where(is_normal, jnp.minimum(power, 2.0**125), 1).astype(sizes.dtype)
+    # The cap keeps the reciprocal a normal number, which is not flushed to zero.
+    return jnp.where(is_normal, jnp.minimum(power, 2.0**125), 1).astype(
+        magnitudes.dtype
+    )

@@ -1,11 +1,12 @@
-"""Blocks of integers with a scale, and small codes packed into bytes.
+"""Blockwise integer quantization and bit packing, shared by the low-bit codecs.
 
-Maxima and sums over blocks are written so that XLA's CPU backend vectorizes them:
-reductions of absolute values or squares take five to ten times as long there.
+Inputs have shape `[num_blocks, block]`, and each row has a separate scale. Reductions
+are written in a form that XLA's CPU backend vectorizes: directly reducing absolute
+values or squares is five to ten times slower there.
 
-A block of B codes of w = 1, 2 or 4 bits becomes B w / 8 bytes: its first B w / 8 codes
-are the lowest w bits of these bytes, the next B w / 8 codes the bits above, and so on.
-So packing shifts whole vectors, and no byte holds codes of two blocks.
+Packing is planar. A block of B codes of w bits takes m = B w / 8 bytes. The first m
+codes fill the lowest w bits of those bytes, the next m codes the bits above, and so on.
+Packing thus needs only vector shifts, and no byte spans two blocks.
 """
 
 import functools
@@ -16,58 +17,61 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.payloads.bucket import round_up
 
-# The reciprocal of a smaller scale overflows fp32; such scales count as 0.
+# Smallest normal float32. Smaller scales count as zero, as 1 / scale may overflow.
 SMALLEST_SCALE = 2.0**-126
-# With more foldings per fusion, XLA's CPU backend first writes the operands to memory.
-_FOLDS = 4
+# With more halvings in one fusion, XLA's CPU backend materializes the operands.
+_MAX_HALVINGS = 4
 
 
 def max_abs(blocks: jax.Array) -> jax.Array:
-    """Returns max |v| of each block, `[blocks]`; NaN where a value is not finite.
-
-    XLA's CPU backend drops NaN from the maximum of a row (seen with jax 0.10.2 and
-    0.12.0), which would hide that a run has diverged. A sum keeps it.
+    """Returns max |v| per block, or NaN for blocks that contain a NaN or an infinity.
 
     Example:
         >>> max_abs(jnp.array([[1.0, -3.0], [0.5, 0.0]]))
         Array([3. , 0.5], dtype=float32)
     """
     largest = jnp.maximum(jnp.max(blocks, axis=1), -jnp.min(blocks, axis=1))
+    # XLA's CPU backend drops NaNs from a row maximum (JAX 0.10.2 and 0.12.0), which
+    # would hide divergence. This sum is 0 for finite rows and NaN otherwise.
     return largest + jnp.sum(0 * blocks, axis=1)
 
 
-def quantize(blocks: jax.Array, max_steps: int) -> tuple[jax.Array, jax.Array]:
-    """Rounds each block to whole steps of its own scale.
+def quantize(blocks: jax.Array, max_level: int) -> tuple[jax.Array, jax.Array]:
+    """Applies symmetric absmax quantization to each block, rounding ties to even.
+
+    Args:
+        blocks: Floating-point values, `[num_blocks, block]`.
+        max_level: Integer that the largest magnitude maps to, e.g. 127 for int8.
 
     Returns:
-        Steps in -max_steps .. max_steps, in the blocks' type; scales, `f32[blocks]`.
+        Integer levels in `[-max_level, max_level]` with the shape and dtype of
+        `blocks`, and the scales, `float32[num_blocks]`. An all-zero block has scale 1.
 
     Example:
         >>> quantize(jnp.array([[1.0, -0.5]]), 2)[0]
         Array([[ 2., -1.]], dtype=float32)
     """
-    # Products with reciprocals, not divisions: XLA's CPU backend rewrites some
-    # divisions as such products, and then the backend would decide how a tie is
-    # rounded.
-    scales = (max_abs(blocks) * (1 / max_steps)).astype(jnp.float32)
+    # Multiply by reciprocals explicitly. XLA's CPU backend rewrites only some divisions
+    # this way, which would make the rounding of ties backend-dependent.
+    scales = (max_abs(blocks) * (1 / max_level)).astype(jnp.float32)
     scales = jnp.where(scales < SMALLEST_SCALE, jnp.float32(1), scales)
-    steps = jnp.round(blocks * (1 / scales.astype(blocks.dtype))[:, None])
-    return jnp.clip(steps, -max_steps, max_steps), scales
+    levels = jnp.round(blocks * (1 / scales.astype(blocks.dtype))[:, None])
+    return jnp.clip(levels, -max_level, max_level), scales
 
 
-def dequantize(steps: jax.Array, scales: jax.Array) -> jax.Array:
-    """Returns steps times their blocks' scales, `[n]`, in the steps' type."""
-    return jnp.ravel(steps * scales[:, None].astype(steps.dtype))
+def dequantize(levels: jax.Array, scales: jax.Array) -> jax.Array:
+    """Inverts `quantize`, returning a flat vector in the dtype of `levels`."""
+    return jnp.ravel(levels * scales[:, None].astype(levels.dtype))
 
 
 def sum_blocks(blocks: jax.Array) -> jax.Array:
-    """Returns the sum of each block, `[blocks]`, folded in halves first.
+    """Sums each block, first adding its halves elementwise so that XLA vectorizes.
 
     Example:
         >>> sum_blocks(jnp.array([[1.0, -3.0], [0.5, 0.0]]))
         Array([-2. ,  0.5], dtype=float32)
     """
-    for _ in range(_FOLDS):
+    for _ in range(_MAX_HALVINGS):
         size = blocks.shape[1]
         if size % 2 == 0:
             blocks = blocks[:, : size // 2] + blocks[:, size // 2 :]
@@ -75,35 +79,36 @@ def sum_blocks(blocks: jax.Array) -> jax.Array:
 
 
 def pack(codes: jax.Array, width: int) -> jax.Array:
-    """Packs codes into bytes.
+    """Packs small unsigned codes into bytes.
 
     Args:
-        codes: `uint8[blocks, block]`, each below 2^width.
+        codes: `uint8[num_blocks, block]`, each less than `2**width`.
         width: Bits per code: 1, 2, 4 or 8.
 
     Returns:
-        `uint8[blocks, bytes]`.
+        `uint8[num_blocks, ceil(block * width / 8)]`.
 
     Example:
         >>> pack(jnp.array([[1, 2, 3, 4]], jnp.uint8), 4)
         Array([[49, 66]], dtype=uint8)
     """
-    blocks, block = codes.shape
+    num_blocks, block = codes.shape
     codes_per_byte = 8 // width
     padded = jnp.pad(codes, ((0, 0), (0, round_up(block, codes_per_byte) - block)))
-    runs = padded.reshape(blocks, codes_per_byte, -1)
-    shifted = [runs[:, index] << (width * index) for index in range(codes_per_byte)]
+    planes = padded.reshape(num_blocks, codes_per_byte, -1)
+    shifted = [planes[:, index] << (width * index) for index in range(codes_per_byte)]
     return functools.reduce(operator.or_, shifted)
 
 
 def unpack(packed: jax.Array, width: int, block: int) -> jax.Array:
-    """Returns the codes, `uint8[blocks, block]`, that `pack` packed.
+    """Inverts `pack`, returning `uint8[num_blocks, block]`.
 
     Example:
         >>> unpack(jnp.array([[49, 66]], jnp.uint8), 4, 4)
         Array([[1, 2, 3, 4]], dtype=uint8)
     """
     shifts = jnp.arange(0, 8, width, dtype=jnp.uint8)
-    runs = (packed[:, None, :] >> shifts[:, None]) & jnp.uint8(2**width - 1)
-    codes: jax.Array = runs.reshape(len(packed), -1)[:, :block]
+    # Shape: [num_blocks, codes_per_byte, num_bytes].
+    planes = (packed[:, None, :] >> shifts[:, None]) & jnp.uint8(2**width - 1)
+    codes: jax.Array = planes.reshape(len(packed), -1)[:, :block]
     return codes

@@ -1,8 +1,8 @@
-"""Sums over whole tensors, such as norms, where each device has only a shard.
+"""Reductions such as norms and dot products over tensors that are sharded.
 
-Partial sums are gathered and added in the same order on all devices, so that copies
-stay equal to the last bit. (XLA might also merge an all-reduce with others over the
-same axis, such as that of the loss, and the certificate could not distinguish them.)
+Gradient clipping and Adasum need sums over full tensors, but under ZeRO or tensor
+parallelism a device holds only a shard. Each device reduces its shard, and
+`sum_over_shards` combines the partial sums over the mesh axes that shard each tensor.
 """
 
 from collections.abc import Sequence
@@ -11,23 +11,18 @@ from typing import Any
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import ShardingAxis
-from diamond.compiler.exchange.payloads.bucket import (
-    leaf_shapes,
-    make_bucket,
-    pack,
-    unpack,
-)
+from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.wire import Wire
 
 
 def find_sharding_axes(
-    wires: Sequence[Wire], axes: Sequence[Sequence[str]]
+    wires: Sequence[Wire], tensor_axes: Sequence[Sequence[str]]
 ) -> tuple[ShardingAxis, ...]:
-    """Returns which tensors are sharded over which wires.
+    """Groups tensors by the mesh axes that shard them, omitting unused axes.
 
     Args:
-        wires: The axes.
-        axes: For each tensor, the names of the axes that it is sharded over.
+        wires: Collectives over each candidate mesh axis.
+        tensor_axes: For each tensor, the names of the axes that it is sharded over.
 
     Example:
         >>> from diamond.compiler.exchange.wire import mesh_wire
@@ -38,31 +33,34 @@ def find_sharding_axes(
         >>> [(axis.wire.axis, axis.tensors) for axis in sharding]
         [('chip', (0, 2))]
     """
-    sharding_axes = (
-        ShardingAxis(
-            wire, tuple(i for i, names in enumerate(axes) if wire.axis in names)
-        )
-        for wire in wires
-    )
-    return tuple(axis for axis in sharding_axes if axis.tensors)
+    sharding_axes = []
+    for wire in wires:
+        indices = tuple(i for i, names in enumerate(tensor_axes) if wire.axis in names)
+        if indices:
+            sharding_axes.append(ShardingAxis(wire, indices))
+    return tuple(sharding_axes)
 
 
 def sum_over_shards(
     partial_sums: Sequence[Any], sharding_axes: Sequence[ShardingAxis]
 ) -> list[Any]:
-    """Returns the sums over whole tensors of what each device summed over its shard.
+    """Combines per-shard sums into sums over full tensors, inside `shard_map`.
 
     Args:
-        partial_sums: For each tensor, this device's sums: a tree of arrays.
-        sharding_axes: The axes over which tensors are sharded. A tensor that is whole
-            along an axis is not added up over it.
+        partial_sums: For each tensor, a pytree of sums over this device's shard.
+        sharding_axes: Result of `find_sharding_axes`. A tensor is not summed over axes
+            along which it is replicated.
+
+    Returns:
+        The totals, structured like `partial_sums`.
     """
     sums = list(partial_sums)
     for axis in sharding_axes:
-        selected = [sums[index] for index in axis.tensors]
-        bucket = make_bucket(leaf_shapes(selected), block=1)
-        vector = jnp.sum(axis.wire.all_gather(pack(selected, bucket)), axis=0)
-        totals = unpack(vector, bucket, selected)
+        vector, unravel = ravel([sums[index] for index in axis.tensors])
+        # Gathering and adding locally gives every device the same summation order, so
+        # replicas stay bitwise equal. XLA could also fuse a `psum` with an unrelated
+        # one, and the compiled collectives could no longer be checked against the plan.
+        totals = unravel(jnp.sum(axis.wire.all_gather(vector), axis=0))
         for index, total in zip(axis.tensors, totals, strict=True):
             sums[index] = total
     return sums

@@ -1,38 +1,34 @@
-"""Sparse values: some values of each tensor, with their indices in it.
+"""Selection and averaging of sparse tensors, for top-k, random-k and DGC.
 
-An index counts the values of its own tensor, and so fits in 32 bits where an index into
-the whole model would not.
+A sparse tensor is a set of k values and their flat indices. Indices are relative to one
+tensor, so they fit in int32 even if the model has more than 2^31 parameters. Functions
+that take `Leaves` work on a list of tensors and pass None entries through.
 """
 
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Leaves
-from diamond.compiler.exchange.payloads.bucket import (
-    leaf_shapes,
-    make_bucket,
-    pack,
-    unpack,
-)
+from diamond.compiler.exchange.contract import Leaves, map_leaves
+from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.compressed_mean import MAX_UNROLLED
 from diamond.compiler.exchange.payloads.finite_sums import overflow_safe_scale
 from diamond.compiler.exchange.wire import Wire
 
 
-def num_kept(density: float, size: int) -> int:
-    """Returns how many of `size` values are kept: at least one.
+def count_selected(density: float, size: int) -> int:
+    """Returns k, the number of values sent for a tensor of `size`; at least 1.
 
     Example:
-        >>> num_kept(0.01, 250), num_kept(0.01, 10)
+        >>> count_selected(0.01, 250), count_selected(0.01, 10)
         (2, 1)
     """
     return max(1, round(density * size))
 
 
 def largest_indices(values: Leaves, density: float) -> Leaves:
-    """Returns the indices of each leaf's largest values, `int32[k]` per leaf.
+    """Returns the flat indices of each leaf's k largest magnitudes, `int32[k]`.
 
-    Of values of equal size the first ones are taken; NaN counts as the largest.
+    Ties go to the lower index. NaN ranks highest, so divergence is not hidden.
 
     Example:
         >>> largest_indices([jnp.array([1.0, -3.0, 3.0, 0.0])], 0.5)
@@ -40,20 +36,19 @@ def largest_indices(values: Leaves, density: float) -> Leaves:
     """
 
     def find_largest(leaf: jax.Array) -> jax.Array:
-        sizes = jnp.abs(leaf.reshape(-1))
-        return jax.lax.top_k(sizes, num_kept(density, leaf.size))[1]
+        magnitudes = jnp.abs(leaf.reshape(-1))
+        return jax.lax.top_k(magnitudes, count_selected(density, leaf.size))[1]
 
-    indices: Leaves = jax.tree.map(find_largest, values)
-    return indices
+    return map_leaves(find_largest, values)
 
 
 def take(leaf: jax.Array, indices: jax.Array) -> jax.Array:
-    """Returns a leaf's values at some indices, `[k]`."""
+    """Returns the values of a leaf at the given flat indices."""
     return leaf.reshape(-1)[indices]
 
 
 def zero_at(values: Leaves, indices: Leaves) -> Leaves:
-    """Returns leaves with zeros at the indices of each.
+    """Zeroes each leaf at its flat indices, which must be unique.
 
     Example:
         >>> zero_at([jnp.array([1.0, 2.0, 3.0])], [jnp.array([1])])
@@ -64,46 +59,52 @@ def zero_at(values: Leaves, indices: Leaves) -> Leaves:
         flat = leaf.reshape(-1).at[indices].set(0, unique_indices=True)
         return flat.reshape(leaf.shape)
 
-    cleared: Leaves = jax.tree.map(clear, values, indices)
-    return cleared
+    return map_leaves(clear, values, indices)
 
 
 def scatter(values: jax.Array, indices: jax.Array, template: jax.Array) -> jax.Array:
-    """Returns an array like the template with values at some indices, else 0."""
+    """Scatters values to unique flat indices of a zero array shaped like `template`."""
     flat = jnp.zeros(template.size, values.dtype)
     return flat.at[indices].set(values, unique_indices=True).reshape(template.shape)
 
 
 def sparse_mean(values: Leaves, indices: Leaves, wire: Wire) -> Leaves:
-    """Returns the mean over members of each one's values at its own indices.
+    """Averages sparse tensors whose indices differ between the members of an axis.
 
-    The values of all leaves are sent in one message and their indices in another.
+    Must run inside `shard_map`. Uses two all-gathers in total, one for the values of
+    all leaves and one for their indices.
+
+    Args:
+        values: This member's dense tensors.
+        indices: Unique flat indices of the values to send, `int32[k]` per leaf.
+        wire: Collectives over the replica axis.
+
+    Returns:
+        Dense means shaped like `values`, in which unsent values count as zero.
     """
-    share, power = overflow_safe_scale(wire.size)
-    sent = jax.tree.map(take, values, indices)
-    bucket = make_bucket(leaf_shapes(sent), block=1)
-    payloads = (
-        wire.all_gather(pack(sent, bucket)),
-        wire.all_gather(pack(indices, bucket)),
-    )
+    prescale, power = overflow_safe_scale(wire.size)
+    selected = jax.tree.map(take, values, indices)
+    packed_values, unravel = ravel(selected)
+    packed_indices, _ = ravel(indices)
+    # Both arrays have shape [num_members, sum of k over leaves].
+    payloads = wire.all_gather(packed_values), wire.all_gather(packed_indices)
 
     def add(total: Leaves, payload: tuple[jax.Array, jax.Array]) -> tuple[Leaves, None]:
-        member_values, member_indices = (unpack(p, bucket, values) for p in payload)
+        member_values, member_indices = map(unravel, payload)
         total = jax.tree.map(
-            lambda flat, v, i: flat.at[i].add(v * share, unique_indices=True),
+            lambda flat, v, i: flat.at[i].add(v * prescale, unique_indices=True),
             total,
             member_values,
             member_indices,
         )
         return total, None
 
-    # One member at a time, whose indices all differ: a scatter of all members at once
-    # would add duplicates in an order that the backend chooses.
+    # Accumulate one member at a time, so each scatter has unique indices. A single
+    # scatter would add duplicates in a backend-dependent order.
     zeros = jax.tree.map(lambda leaf: jnp.zeros(leaf.size, leaf.dtype), values)
     unroll = min(wire.size, MAX_UNROLLED)
     total, _ = jax.lax.scan(add, zeros, payloads, unroll=unroll)
     scale = power * (1 / wire.size)
-    mean: Leaves = jax.tree.map(
+    return map_leaves(
         lambda flat, leaf: (flat * scale).reshape(leaf.shape), total, values
     )
-    return mean

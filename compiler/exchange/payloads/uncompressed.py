@@ -1,43 +1,48 @@
-"""Tensors that a compressor skips, which are averaged in their own type.
+"""Exempts selected tensors from compression and averages them at full precision.
 
-A pattern of the scheme may exclude tensors. Most compressors skip vectors too: biases
-and norms have few values, but are sensitive to errors.
+A tensor is exempt if its path matches one of the user's `exclude` globs, or if the
+compressor skips its shape. Most compressors skip biases and norm scales, which are
+cheap to send and sensitive to error. `leave_uncompressed` wraps a compressor much as
+`optax.masked` wraps an optimizer: the compressor sees None for each exempt leaf.
 """
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Codec, Compressor, Leaves
+from diamond.compiler.exchange.contract import (
+    Codec,
+    Compressor,
+    Leaves,
+    State,
+    map_leaves,
+)
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import TensorSpec
 
 
 class DenseMomentum(NamedTuple):
-    """State of a compressor with a momentum for uncompressed leaves.
+    """State of a wrapped compressor that applies momentum itself, such as DGC.
 
-    Checkpoints name arrays by these fields, so they keep their names.
+    The field names are checkpoint keys.
 
     Attributes:
-        dense: The momentum of the uncompressed leaves; equal along the axis.
-        coded: The compressor's own state, for the other leaves.
+        dense: Momentum of the uncompressed leaves, identical on all members.
+        coded: State of the wrapped compressor.
     """
 
     dense: Leaves
-    coded: Any
+    coded: State
 
 
 def uncompressed_mean(values: Leaves, wire: Wire) -> Leaves:
-    """Returns the mean of values in their own type.
-
-    They are divided before they are added, so that the sum does not overflow.
-    """
-    shares = jax.tree.map(lambda leaf: leaf * (1 / wire.size), values)
-    return wire.sum(shares)  # type: ignore[no-any-return]
+    """Averages leaves over the wire's mesh axis, keeping their dtypes."""
+    # Unlike `pmean`, divide first, so that the sum cannot overflow.
+    return list(wire.sum(map_leaves(lambda leaf: leaf * (1 / wire.size), values)))
 
 
 def find_uncompressed(
@@ -45,15 +50,20 @@ def find_uncompressed(
     compressor: Compressor | Codec,
     exclude: tuple[str, ...],
 ) -> dict[int, str]:
-    """Returns why tensors are not compressed, by the index of each such tensor.
+    """Finds the tensors that are exempt from compression.
+
+    Args:
+        tensors: Paths and shapes of the exchanged tensors.
+        compressor: Provides `skip_reason`, which exempts tensors by shape.
+        exclude: Glob patterns that exempt tensors by path.
+
+    Returns:
+        A map from the index of each exempt tensor to a human-readable reason.
 
     Example:
-        >>> from diamond.compiler.exchange.payloads.compressed_mean import (
-        ...     compressed_mean,
-        ... )
         >>> from diamond.compiler.exchange.compression.cast import cast
         >>> tensors = [TensorSpec("norm/scale", (3,), "float32")]
-        >>> find_uncompressed(tensors, compressed_mean(cast(), 2), ("norm*",))
+        >>> find_uncompressed(tensors, cast(), ("norm*",))
         {0: 'excluded'}
     """
     reasons = {}
@@ -66,22 +76,22 @@ def find_uncompressed(
 
 
 def leave_uncompressed(
-    compressor: Compressor, reasons: Mapping[int, str], num: int
+    compressor: Compressor, reasons: Mapping[int, str], num_leaves: int
 ) -> Compressor:
-    """Returns a compressor that does not compress some of `num` leaves.
+    """Wraps a compressor so that exempt leaves are averaged exactly.
 
     Args:
-        compressor: Forms the mean of the other leaves.
-        reasons: As from `find_uncompressed`.
-        num: How many leaves there are.
+        compressor: Averages the remaining leaves.
+        reasons: The exempt leaves, from `find_uncompressed`.
+        num_leaves: Total number of leaves.
     """
     if not reasons or compressor.is_exact:
         return compressor
     uncompressed = frozenset(reasons)
-    compressed = frozenset(range(num)) - uncompressed
+    compressed = frozenset(range(num_leaves)) - uncompressed
     decay = compressor.dense_momentum
 
-    def init(values: Leaves) -> Any:
+    def init(values: Leaves) -> State:
         state = compressor.init(select_leaves(values, compressed)) if compressed else ()
         if not decay:
             return state
@@ -89,57 +99,60 @@ def leave_uncompressed(
         return DenseMomentum(zeros, state)
 
     def mean(
-        values: Leaves, state: Any, wire: Wire, pattern: int
-    ) -> tuple[Leaves, Any]:
-        inner = state.coded if decay else state
-        plain = uncompressed_mean(select_leaves(values, uncompressed), wire)
-        others = [None] * num
+        values: Leaves, state: State, wire: Wire, pattern: int
+    ) -> tuple[Leaves, State]:
+        inner_state = state.coded if decay else state
+        exact_means = uncompressed_mean(select_leaves(values, uncompressed), wire)
+        lossy_means = [None] * num_leaves
         if compressed:
-            others, inner = compressor.mean(
-                select_leaves(values, compressed), inner, wire, pattern
+            lossy_means, inner_state = compressor.mean(
+                select_leaves(values, compressed), inner_state, wire, pattern
             )
         if not decay:
-            return merge_leaves(others, plain), inner
-        momentum = jax.tree.map(lambda u, y: decay * u + y, state.dense, plain)
-        return merge_leaves(others, momentum), DenseMomentum(momentum, inner)
+            return merge_leaves(lossy_means, exact_means), inner_state
+        # The optimizer has no momentum in this case, so the exempt leaves would
+        # otherwise take smaller steps than the compressed ones.
+        momentum = jax.tree.map(lambda u, y: decay * u + y, state.dense, exact_means)
+        return merge_leaves(lossy_means, momentum), DenseMomentum(momentum, inner_state)
 
-    notes = [describe_uncompressed(reasons, num)]
+    notes = [describe_uncompressed(reasons, num_leaves)]
     if decay:
         notes.append(f"there {{y}} <- u <- {decay:g} u + {{y}}")
-    mixed = compressor._replace(
+    wrapped = compressor._replace(
         init=init, mean=mean, equations=(*compressor.equations, *notes)
     )
     if compressed:
-        return mixed
-    return mixed._replace(
+        return wrapped
+    # Every leaf is exempt, so report the exchange as a plain all-reduce.
+    return wrapped._replace(
         equations=("{y} = mean of {x}", *notes),
         route="sum",
         reason="nothing is compressed, so an all-reduce can sum the values",
     )
 
 
-def describe_uncompressed(reasons: Mapping[int, str], num: int) -> str:
-    """Says how many of `num` tensors are sent uncompressed, and why.
+def describe_uncompressed(reasons: Mapping[int, str], num_leaves: int) -> str:
+    """Summarizes the result of `find_uncompressed` in one line.
 
     Example:
         >>> describe_uncompressed({0: "vectors", 3: "vectors"}, 8)
         '2 of 8 tensors are sent uncompressed: 2 vectors'
     """
     counts = Counter(reasons.values())
-    kinds = ", ".join(f"{count} {reason}" for reason, count in counts.items())
-    return f"{len(reasons)} of {num} tensors are sent uncompressed: {kinds}"
+    summary = ", ".join(f"{count} {reason}" for reason, count in counts.items())
+    return f"{len(reasons)} of {num_leaves} tensors are sent uncompressed: {summary}"
 
 
 def select_leaves(values: Leaves, indices: frozenset[int]) -> Leaves:
-    """Returns the leaves at some indices, None elsewhere."""
+    """Keeps the leaves at `indices` and replaces all others with None."""
     return [leaf if index in indices else None for index, leaf in enumerate(values)]
 
 
-def merge_leaves(some: Leaves, others: Leaves) -> Leaves:
-    """Merges two lists of leaves, in which exactly one has a leaf at each index.
+def merge_leaves(first: Leaves, second: Leaves) -> Leaves:
+    """Fills the None entries of `first` with the corresponding leaves of `second`.
 
     Example:
         >>> merge_leaves([1, None], [None, 2])
         [1, 2]
     """
-    return [a if a is not None else b for a, b in zip(some, others, strict=True)]
+    return [a if a is not None else b for a, b in zip(first, second, strict=True)]

@@ -1,1 +1,1 @@
-"""Work that is done more than once, so that late members are not needed."""
+"""Redundant computation that lets a step tolerate stragglers."""

@@ -1,22 +1,24 @@
-"""Gradient coding: the whole batch's gradient from any N - s of N members.
+"""Gradient coding: recovers the full-batch gradient from any N - s of N replicas.
 
-Members r with equal r // (s + 1) form a group, and each of them takes the s + 1 shares
-of the batch that are the group's (fractional repetition). With s members late, every
-group has one that is on time:
+The members (replicas) of a mesh axis form groups of s + 1 consecutive ranks r. Every
+member of a group processes the same s + 1 shards of the batch (fractional repetition).
+With at most s stragglers, each group has a member that is on time:
 
     g_r <- (s + 1) g_r    at the first member of each group that is on time
     g_r <- 0              at the others
     g   <- mean of g_r
 
-Cost: s + 1 times the compute and the activations; the bytes of `synchronous`. Examples
-are not sent: each host reads those of its members' groups.
-Special cases: whoever is late, it is `synchronous` over N/(s + 1) members, up to the
-order of sums, and to the random numbers of codecs and rules further inside, which each
-member draws for itself.
-Pitfalls: on a mesh, lateness is simulated: s members are drawn from the seed at each
-step, and they send zeros. The all-reduce still waits for them, so no time is saved.
-Whatever else needs all members is refused there: batch normalization, a loss that is
-divided by the batch's weight, and one that compares examples.
+Cost: s + 1 times the compute and activation memory, and the same traffic as
+`synchronous`. Examples are not sent, since each host reads the data for its groups.
+
+Special cases: for any set of stragglers, this equals `synchronous` over N/(s + 1)
+members, up to summation order and the per-member randomness of codecs and rules on
+inner axes.
+
+Pitfalls: on a mesh, stragglers are only simulated. At each step, s randomly chosen
+members send zeros, but the all-reduce still waits for them, so no time is saved.
+Features that need every member are rejected: batch normalization, weighted losses, and
+losses that compare examples.
 
 References: R. Tandon, Q. Lei, A. G. Dimakis, N. Karampatziakis, Gradient Coding:
 Avoiding Stragglers in Distributed Learning, arXiv 1612.03301, 2017 (without its cyclic
@@ -41,21 +43,21 @@ from diamond.compiler.random_bits import Stream
 
 
 class CodedState(NamedTuple):
-    """What all members keep.
+    """State of gradient coding, identical on all members.
 
     Attributes:
-        clock: `uint32[]`, steps so far, by which the late members are drawn.
+        clock: `uint32[]`, number of steps so far, which seeds the choice of stragglers.
     """
 
     clock: jax.Array
 
 
 def coded(*, stragglers: int, wire: Wire) -> Rule:
-    """Returns the rule that averages the gradients of one member of each group.
+    """Returns a consistency rule that uses one on-time gradient from each group.
 
     Args:
-        stragglers: Members that are late at each step.
-        wire: The axis, whose size is a multiple of `stragglers + 1`.
+        stragglers: Number of members s that are late at each step.
+        wire: The replica axis, whose size must be a multiple of `stragglers + 1`.
 
     Example:
         >>> from diamond.compiler.exchange.wire import mesh_wire
@@ -67,10 +69,11 @@ def coded(*, stragglers: int, wire: Wire) -> Rule:
     def contribute(gradients: Leaves, x: Leaves, state: CodedState) -> Leaves:
         seed = wire.seed_for(Stream.LATENESS)
         is_late = sample_late_members(state.clock, stragglers, seed, wire.size)
-        group, place = jnp.divmod(wire.rank(), repeats)
-        first = jnp.argmin(is_late.reshape(-1, repeats)[group]).astype(place.dtype)
-        # Not a product with 0, which would let a late member's NaN through.
-        return [jnp.where(place == first, repeats * leaf, 0) for leaf in gradients]
+        group, index = jnp.divmod(wire.rank(), repeats)
+        # The argmin of a boolean mask is the first False, i.e. the first on time.
+        first = jnp.argmin(is_late.reshape(-1, repeats)[group]).astype(index.dtype)
+        # Multiplying by 0 instead would let a straggler's NaN through.
+        return [jnp.where(index == first, repeats * leaf, 0) for leaf in gradients]
 
     def apply_mean(
         gradients: Leaves, mean: Leaves, x: Leaves, state: CodedState
@@ -92,17 +95,24 @@ def coded(*, stragglers: int, wire: Wire) -> Rule:
     )
 
 
-def repeat_rows(axes: Sequence[MeshAxis], examples: int) -> np.ndarray:
-    """Returns the rows of a batch that the devices take, one device after another.
+def repeat_rows(axes: Sequence[MeshAxis], batch_size: int) -> np.ndarray:
+    """Returns row indices that duplicate a batch for the members of each group.
+
+    Sharding `batch[indices]` evenly over the mesh gives all members of a group the same
+    examples.
+
+    Args:
+        axes: Mesh axes, outermost first. `repeats` is the group size along each.
+        batch_size: Number of distinct examples in the global batch.
 
     Example:
         >>> repeat_rows([MeshAxis("host", 4, repeats=2)], 4).tolist()
         [0, 1, 0, 1, 2, 3, 2, 3]
     """
-    splitting = [axis for axis in axes if axis.splits_batch]
-    groups = [axis.size // axis.repeats for axis in splitting]
-    rows = np.arange(examples).reshape(*groups, -1)
-    for dim, axis in enumerate(splitting):
+    batch_axes = [axis for axis in axes if axis.splits_batch]
+    num_groups = [axis.size // axis.repeats for axis in batch_axes]
+    rows = np.arange(batch_size).reshape(*num_groups, -1)
+    for dim, axis in enumerate(batch_axes):
         rows = rows.repeat(axis.repeats, dim)
     return rows.reshape(-1)
 
@@ -110,7 +120,7 @@ def repeat_rows(axes: Sequence[MeshAxis], examples: int) -> np.ndarray:
 def repeat_shapes(
     axes: Sequence[MeshAxis], shapes: Mapping[str, jax.ShapeDtypeStruct]
 ) -> dict[str, jax.ShapeDtypeStruct]:
-    """Returns the shapes of a batch, or of a share, with the rows that are repeated."""
+    """Returns the shapes of a batch after its rows are duplicated by `repeat_rows`."""
     repeats = math.prod(axis.repeats for axis in axes)
     return {
         name: jax.ShapeDtypeStruct((repeats * x.shape[0], *x.shape[1:]), x.dtype)
