@@ -20,7 +20,7 @@ Gradient Push, arXiv 1811.10792, 2019 (exponential).
 """
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import jax
@@ -28,9 +28,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.compiler.exchange.contract import Codec
-from diamond.compiler.exchange.payloads.compressed_mean import (
-    average_payloads,
-)
+from diamond.compiler.exchange.payloads.compressed_mean import average_payloads
 from diamond.compiler.exchange.payloads.uncompressed import uncompressed_mean
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Pairs
@@ -234,7 +232,11 @@ def mix_compressed(
     decoded = codec.decode(payload, vector.dtype)
     if mixing.is_mean:
         payloads = jax.tree.map(wire.all_gather, payload)
-        return vector + average_payloads(payloads, wire.size, codec, vector.dtype) - decoded
+        return (
+            vector
+            + average_payloads(payloads, wire.size, codec, vector.dtype)
+            - decoded
+        )
     total = vector
     for hop in mixing.hops:
         received = jax.tree.map(lambda x, hop=hop: wire.permute(x, hop.pairs), payload)

@@ -1,1 +1,1 @@
-"""One training step, as one device takes it."""
+"""The training step of one device, and its lowering to `shard_map` over the mesh."""

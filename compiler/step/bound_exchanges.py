@@ -1,4 +1,11 @@
-"""Builds the rules and mixers that carry out a plan's exchanges."""
+"""Binds the exchanges of a plan to the functions that implement them.
+
+The plan (the compiler's IR) is pure data. Each *exchange* in it synchronizes replicas
+along one mesh axis, and belongs to an *agreement*: a range of steps over which that
+axis's settings are constant. This module builds each exchange's *rule* (what is
+averaged, and when) and *mixer* (the communication). Planning passes bind against a
+recording wire to predict traffic, and lowering binds against real collectives.
+"""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -14,22 +21,20 @@ from diamond.compiler.parallelism.sharding import axes_within_layers, global_ind
 from diamond.compiler.plan import Agreement, Exchange, Plan
 from diamond.dsl.vocabulary import Call, Local
 
-ADAM = {"adam", "adamw"}
-
 
 class BoundExchange(NamedTuple):
-    """An exchange with the functions that carry it out, and the keys of their state.
+    """A planned exchange together with its implementation.
 
     Attributes:
-        exchange: The exchange.
-        rule: Its rule.
-        mixer: Its mixer.
-        wire: The axis.
-        rule_key: Key of the rule's state; exchanges of one clause share it.
-        mixer_key: Key of the mixer's state; stages of one codec share it.
-        carries_variables: Whether copies that may differ also take the mean of the
-            model's other variables, such as batch statistics. Of the exchanges of
-            fragments it is the last.
+        exchange: Schedule and leaf indices, from the plan.
+        rule: Selects the values to average and applies their mean.
+        mixer: Computes the mean.
+        wire: Collectives over the replica axis.
+        rule_key: Key into `State.rules`, shared by agreements with the same rule.
+        mixer_key: Key into `State.mixers`, shared by the warm-up stages of a codec.
+        carries_variables: Whether the exchange also averages non-parameter variables,
+            such as batch statistics, of replicas that may differ. If the model is
+            exchanged in fragments, only the last fragment does.
     """
 
     exchange: Exchange
@@ -42,13 +47,13 @@ class BoundExchange(NamedTuple):
 
 
 ActiveExchanges = Sequence[tuple[BoundExchange, int]]
-"""Exchanges that are due, with their patterns, in the plan's order."""
+"""(exchange, communication pattern) for each exchange due in a step, in plan order."""
 
 
 def bind_exchanges(
     plan: Plan, make_wire: WireFactory = mesh_wire
 ) -> tuple[BoundExchange, ...]:
-    """Builds the rule and the mixer of each exchange, in the plan's order."""
+    """Binds every exchange of a plan, preserving their order."""
     return tuple(
         bind_exchange(plan, exchange, make_wire) for exchange in plan.exchanges
     )
@@ -57,7 +62,14 @@ def bind_exchanges(
 def bind_exchange(
     plan: Plan, exchange: Exchange, make_wire: WireFactory = mesh_wire
 ) -> BoundExchange:
-    """Builds the rule and the mixer of an exchange."""
+    """Builds the rule and the mixer of one exchange.
+
+    Args:
+        plan: Provides the mesh, the tensors and the other agreements of the axis.
+        exchange: The exchange to implement.
+        make_wire: Creates the collectives for an axis. Pass `MessageRecorder().wire` to
+            trace without a mesh.
+    """
     agreement = exchange.agreement
 
     def find_positions(index: int) -> jax.Array:
@@ -66,6 +78,7 @@ def bind_exchange(
 
     wire = _bind_wire(plan, agreement.axis, make_wire)
     if getattr(agreement.centralization, "weights", "equal") == "examples":
+        # Weight each member by the size of its dataset, as in federated averaging.
         examples = plan.axis(agreement.axis).examples
         wire = wire._replace(weights=tuple(num / sum(examples) for num in examples))
     context = ExchangeContext(
@@ -83,6 +96,7 @@ def bind_exchange(
         ),
         global_positions=find_positions if plan.shard_axes else None,
     )
+    # The state keys appear in checkpoints, so their format must not change.
     fragment = f".{exchange.fragment}" if exchange.fragment else ""
     subject = f"{agreement.axis}.{exchange.subject}"
     return BoundExchange(
@@ -99,7 +113,7 @@ def bind_exchange(
 
 
 def count_fragments(agreement: Agreement) -> int:
-    """Returns the parts of the model that are exchanged in turn; 1 for the whole."""
+    """Returns the number of separately exchanged model parts; 1 unless streaming."""
     rule = agreement.consistency
     return rule.fragments if isinstance(rule, Local) else 1
 
@@ -111,49 +125,50 @@ def _bind_wire(plan: Plan, name: str, make_wire: WireFactory) -> Wire:
 
 
 def bind_rule(plan: Plan, agreement: Agreement, context: ExchangeContext) -> Rule:
-    """Builds the rule of an agreement."""
+    """Builds the consistency rule of an agreement."""
     repeats = plan.axis(agreement.axis).repeats
-    if repeats > 1:  # in place of `synchronous`, the only rule that `coded` goes with
+    if repeats > 1:
+        # Gradient coding replaces `synchronous`, the only rule it is legal with.
         return coded(stragglers=repeats - 1, wire=context.wire)
     return make_rule(
         agreement.consistency,
         agreement.centralization,
         context,
-        # A late member adds how far it has come. Its parameters themselves are old, and
-        # their mean would undo what the others have learned since.
+        # With a quorum, a late member must send its displacement. Averaging in its
+        # stale parameters would undo the other members' progress.
         is_exact=is_exact(agreement.compression, agreement.centralization)
         and not plan.axis(agreement.axis).has_quorum,
-        has_anchor=not _are_exact(plan, agreement),
+        has_anchor=_needs_anchor(plan, agreement),
     )
 
 
 def clause_key(agreement: Agreement) -> str:
-    """Names a consistency clause of an axis."""
+    """Returns the state key of an agreement's consistency rule, e.g. `host.0`."""
     return f"{agreement.axis}.{agreement.rule_index}"
 
 
 def find_adam_betas(optimizer: Call | None) -> AdamBetas | None:
-    """Returns the decay rates of an optimizer, if it is Adam.
+    """Returns the decay rates of an Adam or AdamW call, or None for anything else.
 
     Example:
         >>> find_adam_betas(Call("adamw", (("learning_rate", 0.001), ("b1", 0.8))))
         AdamBetas(b1=0.8, b2=0.999)
     """
-    if optimizer is None or optimizer.name not in ADAM:
+    if optimizer is None or optimizer.name not in ("adam", "adamw"):
         return None
     arguments: dict[str, Any] = dict(optimizer.arguments)
+    # The fallbacks are the defaults of optax.
     return AdamBetas(float(arguments.get("b1", 0.9)), float(arguments.get("b2", 0.999)))
 
 
-def _are_exact(plan: Plan, agreement: Agreement) -> bool:
-    """Whether all agreements of a clause have exact means.
+def _needs_anchor(plan: Plan, agreement: Agreement) -> bool:
+    """Returns whether any agreement that shares this rule's state has a lossy mean.
 
-    They share the rule's state, so that an anchor must be there if one of them needs
-    it.
+    Lossy means are taken of displacements from an *anchor*, the parameters after the
+    last exchange. The shared state has a fixed structure, so all must then store one.
     """
-    key = clause_key(agreement)
-    return all(
-        is_exact(other.compression, other.centralization)
+    return any(
+        not is_exact(other.compression, other.centralization)
         for other in plan.agreements
-        if clause_key(other) == key
+        if clause_key(other) == clause_key(agreement)
     )

@@ -1,23 +1,17 @@
-"""Clipping by the global norm, and accumulation over microbatches.
+"""Gradient clipping and gradient accumulation for sharded models.
 
-    g <- g c/|g|  where |g| >= c,  |g|^2 = sum of squares over all parameters
+Clipping runs after gradients are averaged over replicas and before the optimizer. It
+matches `optax.clip_by_global_norm` on the full gradient, even if each device holds only
+a shard. That costs an all-gather of one scalar per sharded parameter and mesh axis:
 
-Each copy clips its gradient after the exchanges of gradients and before the optimizer.
-The norm is that of the whole gradient, also where it is sharded.
+    g <- g c/|g|  if |g| >= c,   |g|^2 = sum of squares over all parameters
 
-Cost: over each axis that parameters are sharded over, an all-gather of one number a
-sharded parameter.
-Special cases: `optax.clip_by_global_norm` on one device.
+Accumulation splits a device's batch into K microbatches and averages their gradients in
+a `scan`. Only one microbatch's activations are live at a time, but any collectives in
+the gradient computation run K times.
 
 References: R. Pascanu, T. Mikolov and Y. Bengio, "On the difficulty of training
 recurrent neural networks", arXiv 1211.5063, 2012.
-
-A device may take its share of the batch in K microbatches, one after another:
-
-    g = sum over k of g_k (1/K)
-
-with g_k the gradient of the mean loss of microbatch k. Only the activations of one
-microbatch are in memory, and collectives that belong to the gradient are sent K times.
 """
 
 from collections.abc import Callable, Sequence
@@ -37,6 +31,7 @@ from diamond.compiler.plan import MeshAxis, TensorSpec
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.task import Batch, Metrics, Params
 
+# Suffix of the named scope that identifies the clipping collectives in compiled HLO.
 CLIP_SCOPE = "clip"
 
 
@@ -44,33 +39,30 @@ def with_clipping(
     optimizer: optax.GradientTransformation,
     max_norm: float | None,
     sharding_axes: Sequence[ShardingAxis],
-    are_read: Sequence[bool] | None = None,
+    needs_gradient: Sequence[bool] | None = None,
 ) -> optax.GradientTransformation:
-    """Returns an optimizer that clips gradients before it uses them.
+    """Wraps an optimizer to clip gradients by their global norm.
 
-    It is no `optax.chain`, since that would change the optimizer's state, and with it
-    the checkpoints.
+    Unlike `optax.chain`, this preserves the structure of the optimizer state, and hence
+    of checkpoints.
 
     Args:
-        optimizer: The optimizer.
-        max_norm: The largest norm, or None.
-        sharding_axes: The axes over which parameters are sharded.
-        are_read: Whether each gradient counts, which those of frozen parameters beside
-            adapters do not; all do by default.
+        optimizer: Receives the clipped gradients.
+        max_norm: Clipping threshold, or None to return `optimizer` unchanged.
+        sharding_axes: Result of `find_sharded_parameters`.
+        needs_gradient: One flag per leaf. Leaves marked False, such as frozen weights,
+            are zeroed and do not count towards the norm. None includes all leaves.
     """
     if max_norm is None:
         return optimizer
 
-    def update(gradients: Any, state: Any, params: Any = None) -> tuple[Any, Any]:
+    def update(gradients: Params, state: optax.OptState, params: Params = None) -> Any:
         leaves, tree = jax.tree.flatten(gradients)
-        if are_read is not None:
-            pairs = zip(leaves, are_read, strict=True)
-            leaves = [x if is_read else jnp.zeros_like(x) for x, is_read in pairs]
+        if needs_gradient is not None:
+            pairs = zip(leaves, needs_gradient, strict=True)
+            leaves = [x if is_needed else jnp.zeros_like(x) for x, is_needed in pairs]
         clipped = clip_by_global_norm(leaves, sharding_axes, max_norm)
-        updates, state = optimizer.update(
-            jax.tree.unflatten(tree, clipped), state, params
-        )
-        return updates, state
+        return optimizer.update(jax.tree.unflatten(tree, clipped), state, params)
 
     return optax.GradientTransformation(optimizer.init, update)
 
@@ -80,31 +72,34 @@ def clip_by_global_norm(
     sharding_axes: Sequence[ShardingAxis],
     max_norm: float,
 ) -> list[jax.Array]:
-    """Scales a device's shards of gradients down if their global norm is too large.
+    """Rescales local gradient shards so that the global norm is at most `max_norm`.
+
+    Must run inside `shard_map` unless `sharding_axes` is empty.
 
     Example:
         >>> clip_by_global_norm([jnp.array([6.0, 8.0])], (), 5.0)
         [Array([3., 4.], dtype=float32)]
     """
     squares = [jnp.sum(gradient * gradient) for gradient in gradients]
+    # Reduce one axis at a time, so that each collective is labelled with its axis.
     for axis in sharding_axes:
         with jax.named_scope(f"{SCOPE}{axis.wire.axis}.{CLIP_SCOPE}"):
             squares = sum_over_shards(squares, [axis])
     norm = jnp.sqrt(sum(squares))
-    is_short = norm < max_norm
-    return [jnp.where(is_short, x, x / norm * max_norm) for x in gradients]
+    is_within_limit = norm < max_norm
+    return [jnp.where(is_within_limit, x, x / norm * max_norm) for x in gradients]
 
 
 def find_sharded_parameters(
     axes: Sequence[MeshAxis], tensors: Sequence[TensorSpec]
 ) -> tuple[ShardingAxis, ...]:
-    """Returns the axes over which parameters are sharded, with those parameters."""
+    """Lists each mesh axis that shards parameters, with those parameters' indices."""
     wires = [mesh_wire(axis.name, axis.size) for axis in axes]
     return find_sharding_axes(wires, [tensor.axes for tensor in tensors])
 
 
 Gradients = tuple[Metrics, Params, Any]
-"""A loss, its gradient, and the model's other variables afterwards."""
+"""(metrics including "loss", gradients, updated non-parameter variables)."""
 
 
 def accumulate_gradients(
@@ -114,15 +109,17 @@ def accumulate_gradients(
     batch: Batch,
     microbatches: int,
 ) -> Gradients:
-    """Takes a batch in microbatches, one after another, and averages over them.
+    """Averages metrics and gradients over sequential microbatches.
 
     Args:
-        value_and_grad: (parameters, variables, batch) -> (metrics, the loss's gradient,
-            variables).
-        params: The parameters.
-        variables: The model's other variables, handed on from one to the next.
-        batch: The batch.
-        microbatches: Equal parts of the batch.
+        value_and_grad: `(params, variables, batch) -> (metrics, gradients, variables)`.
+        params: Parameters, the same for every microbatch.
+        variables: Non-parameter state such as batch statistics, threaded through.
+        batch: Arrays whose leading dim is divisible by `microbatches`.
+        microbatches: Number of equal microbatches.
+
+    Returns:
+        The mean metrics, the mean gradients, and the final variables.
 
     Example:
         >>> def step(x, count, batch):
@@ -135,8 +132,8 @@ def accumulate_gradients(
     stacked = split_microbatches(batch, microbatches)
 
     def add(carry: Any, microbatch: Batch) -> tuple[Any, None]:
-        # The barrier makes the parameters depend on the microbatch. Otherwise XLA moves
-        # their all-gather out of the loop, and holds them whole during all of it.
+        # Make the parameters depend on the microbatch. Otherwise XLA hoists ZeRO's
+        # all-gather out of the loop, and the full parameters stay in memory throughout.
         tied_params, microbatch = jax.lax.optimization_barrier((params, microbatch))
         total, variables = carry
         *result, variables = value_and_grad(tied_params, variables, microbatch)
@@ -145,15 +142,18 @@ def accumulate_gradients(
         )
         return (total, variables), None
 
+    # Trace for the accumulator's shapes: gradients may be sharded unlike `params`.
     first = {name: array[0] for name, array in stacked.items()}
     *shapes, _ = jax.eval_shape(value_and_grad, params, variables, first)
     zeros = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), shapes)
-    ((loss, gradients), variables), _ = jax.lax.scan(add, (zeros, variables), stacked)
-    return loss, gradients, variables
+    ((metrics, gradients), variables), _ = jax.lax.scan(
+        add, (zeros, variables), stacked
+    )
+    return metrics, gradients, variables
 
 
 def split_microbatches(batch: Batch, microbatches: int) -> Batch:
-    """Returns a batch whose arrays have the microbatches as their first dim."""
+    """Reshapes each array from `[B, ...]` to `[K, B / K, ...]` for K microbatches."""
     return {
         name: array.reshape(microbatches, -1, *array.shape[1:])
         for name, array in batch.items()

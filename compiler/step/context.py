@@ -1,9 +1,13 @@
-"""What all functions of a program share: plan, task, mesh, and where arrays lie on it.
+"""The static context shared by all compiled functions of a training program.
 
-Each function is one `shard_map`, manual over every mesh axis: inside it a device sees
-its own copy and its own share of the batch, and an exchange is the collectives that the
-plan lists and nothing else. The one exception is the loss of a caller's own model over
-a tensor axis (`xla_partition.py`).
+`make_context` combines a *plan* (the compiler's IR), a *task* (model, loss and
+optimizer) and a device mesh. Lowering then builds each function as one `shard_map` that
+is manual over every mesh axis, so XLA inserts no collectives beyond those in the plan.
+The exception is tensor parallelism for user-defined models; see `xla_partition.py`.
+
+State that differs between replicas has one leading *replica dim* per mesh axis along
+which it differs. Inside `shard_map` these dims have size 1, so function bodies drop
+them on entry and restore them on exit.
 """
 
 from collections.abc import Callable
@@ -12,6 +16,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import AbstractMesh, Mesh
 
+from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.step.bound_exchanges import (
@@ -38,18 +43,17 @@ from diamond.compiler.step.xla_partition import XlaPartition, find_partition
 
 
 class StepContext(NamedTuple):
-    """A plan and a task on a mesh.
+    """Everything needed to trace a training step on a given mesh.
 
     Attributes:
-        plan: The plan.
-        task: What is trained, by an optimizer that clips if the plan says so.
-        mesh: The devices.
-        exchanges: The plan's exchanges, with their rules and mixers.
-        replica_dims: The leading dims of the state.
-        model: How the devices that hold one copy compute with it; without the axis of
-            `partition`.
-        specs: Where the arrays lie.
-        partition: The axis that XLA's partitioner cuts layers over, if there is one.
+        plan: Mesh axes, tensor shardings and the schedule of exchanges.
+        task: Model, loss and optimizer, with gradient clipping already applied.
+        mesh: Device mesh, or an abstract mesh if the step is only traced.
+        exchanges: Implementations of the plan's synchronizations between replicas.
+        replica_dims: Mesh axes of the leading dims of each part of the state.
+        model: Computes a replica's gradient over all manual axes.
+        specs: Partition specs of the state, the batch and the losses.
+        partition: The tensor axis delegated to XLA's partitioner, or None.
     """
 
     plan: Plan
@@ -64,7 +68,7 @@ class StepContext(NamedTuple):
     def shard_map(
         self, body: Callable[..., Any], in_specs: Any, out_specs: Any
     ) -> Callable[..., Any]:
-        """Returns a function of global arrays that runs the body on each device."""
+        """Applies `jax.shard_map` over the full mesh, without replication checks."""
         return jax.shard_map(
             body,
             mesh=self.mesh,
@@ -74,7 +78,7 @@ class StepContext(NamedTuple):
         )
 
     def select_due(self, due: DueExchanges) -> ActiveExchanges:
-        """Returns the exchanges that are due, with patterns, in the plan's order."""
+        """Resolves `(name, pattern)` pairs to bound exchanges, in execution order."""
         patterns = dict(due)
         return [
             (bound, patterns[bound.exchange.name])
@@ -83,61 +87,58 @@ class StepContext(NamedTuple):
         ]
 
     def drop_replica_dims(self, arrays: StateArrays) -> StateArrays:
-        """Drops the leading dims, each of size 1, that a device sees in `shard_map`."""
-        return self._change_dims(arrays, drop_dims)
+        """Removes the size-1 replica dims from a state inside `shard_map`."""
+        return self._reshape_state(arrays, drop_dims)
 
     def add_replica_dims(self, arrays: StateArrays) -> StateArrays:
-        """Adds the leading dims again."""
-        return self._change_dims(arrays, add_dims)
+        """Inverts `drop_replica_dims`."""
+        return self._reshape_state(arrays, add_dims)
 
-    def _change_dims(
-        self, arrays: StateArrays, change: Callable[[Any, int], Any]
+    def _reshape_state(
+        self, arrays: StateArrays, reshape: Callable[[Tree, int], Tree]
     ) -> StateArrays:
-        layout = self.replica_dims
+        dims = self.replica_dims
         return StateArrays(
-            params=change(arrays.params, len(layout.params)),
-            optimizer=change(arrays.optimizer, len(layout.optimizer)),
-            rules={
-                key: change(state, len(layout.rules[key]))
-                for key, state in arrays.rules.items()
-            },
+            params=reshape(arrays.params, len(dims.params)),
+            optimizer=reshape(arrays.optimizer, len(dims.optimizer)),
+            rules={k: reshape(v, len(dims.rules[k])) for k, v in arrays.rules.items()},
             mixers={
-                key: change(state, len(layout.mixers[key]))
-                for key, state in arrays.mixers.items()
+                k: reshape(v, len(dims.mixers[k])) for k, v in arrays.mixers.items()
             },
-            variables=change(arrays.variables, len(layout.params)),
+            # Variables differ between replicas along the same axes as the parameters.
+            variables=reshape(arrays.variables, len(dims.params)),
         )
 
 
 def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepContext:
-    """Returns what the functions of a program have in common."""
+    """Binds a plan and a task to a mesh, without compiling or allocating any state.
+
+    Raises:
+        ValueError: If the task does not support the plan's parallelism strategies.
+    """
     exchanges = bind_exchanges(plan)
     replica_dims = find_replica_dims(plan, exchanges)
     partition = find_partition(plan.axes, plan.tensors, task)
-    params = jax.eval_shape(task.init, jax.eval_shape(lambda: jax.random.key(0)))
     sharding_axes = find_sharded_parameters(plan.axes, plan.tensors)
+    needs_gradient = [tensor.needs_gradient for tensor in plan.tensors]
+    optimizer = with_clipping(task.optimizer, plan.clip, sharding_axes, needs_gradient)
+    # XLA handles the partitioned axis, so the manually sharded model must not see it.
+    manual_axes = [a for a in plan.axes if not partition or a.name != partition.axis]
     return StepContext(
         plan=plan,
-        task=task._replace(
-            optimizer=with_clipping(
-                task.optimizer,
-                plan.clip,
-                sharding_axes,
-                [tensor.needs_gradient for tensor in plan.tensors],
-            )
-        ),
+        task=task._replace(optimizer=optimizer),
         mesh=mesh,
         exchanges=exchanges,
         replica_dims=replica_dims,
         model=shard_model(
-            [a for a in plan.axes if partition is None or a.name != partition.axis],
+            manual_axes,
             plan.tensors,
             task,
-            plan.accumulate,
-            plan.remat,
-            plan.precision,
-            plan.seed,
+            microbatches=plan.accumulate,
+            remat=plan.remat,
+            precision=plan.precision,
+            seed=plan.seed,
         ),
-        specs=make_specs(plan, replica_dims, task, params),
+        specs=make_specs(plan, replica_dims, task),
         partition=partition,
     )

@@ -1,5 +1,11 @@
-"""Ensembles: how members begin, and the metrics of their joint predictions."""
+"""Initialization and evaluation of ensembles.
 
+An `ensemble` mesh axis trains independent models, its *members*, whose parameters are
+stacked along a leading dim. Members never synchronize. They start from different random
+weights, and evaluation combines their predictions by averaging or by majority vote.
+"""
+
+import functools
 from collections.abc import Callable, Mapping, Sequence
 
 import jax
@@ -11,61 +17,53 @@ from diamond.compiler.parallelism.ensemble import (
     find_ensemble_axis,
 )
 from diamond.compiler.plan import MeshAxis
-from diamond.compiler.step.task import PREDICTED, Batch, Params, Predictions, Task
+from diamond.compiler.step.task import PREDICTED, Batch, Params, Task
 from diamond.dsl import vocabulary
 
-Draw = Callable[[jax.Array], Params]
-Measure = Callable[[Params, Batch], dict[str, jax.Array]]
+InitFn = Callable[[jax.Array], Params]
+MeasureFn = Callable[[Params, Batch], dict[str, jax.Array]]
 
 
-def draw_members(draw: Draw, members: int) -> Draw:
-    """Returns a function that draws all members' parameters, each with its own key."""
+def init_per_member(init: InitFn, num_members: int) -> InitFn:
+    """Vectorizes an initializer so that each member gets a different key."""
 
-    def draw_all(key: jax.Array) -> Params:
-        indices = jnp.arange(members)
-        keys = jax.vmap(lambda index: jax.random.fold_in(key, index))(indices)
-        return jax.vmap(draw)(keys)
+    def init_all(key: jax.Array) -> Params:
+        keys = jax.vmap(lambda i: jax.random.fold_in(key, i))(jnp.arange(num_members))
+        return jax.vmap(init)(keys)
 
-    return draw_all
+    return init_all
 
 
-def make_measure(axes: Sequence[MeshAxis], task: Task) -> Measure:
-    """Returns the function that computes metrics, for an ensemble those of all members.
+def make_measure(axes: Sequence[MeshAxis], task: Task) -> MeasureFn:
+    """Returns the evaluation function, `(params, batch) -> per-example metrics`.
+
+    Without an ensemble axis this is `task.measure`. Otherwise the function takes
+    stacked parameters and scores the combined prediction. It also reports the mean of
+    each metric over the individual members as `member_<name>`.
 
     Args:
-        axes: The mesh.
-        task: What is trained.
+        axes: Mesh axes, of which at most one is an ensemble.
+        task: Model and metrics, already validated by `check_consolidation`.
     """
     axis = find_ensemble_axis(axes)
     if axis is None:
         return task.measure
     assert isinstance(axis.strategy, vocabulary.Ensemble)
     assert task.predictions is not None
-    return measure_ensemble(task.predictions, axis.strategy.consolidation)
-
-
-def measure_ensemble(predictions: Predictions, consolidation: str) -> Measure:
-    """Returns metrics of the joint prediction, and the members' own on average.
-
-    Args:
-        predictions: How one member predicts, and how that is judged.
-        consolidation: `average_predictions` or `vote`.
-
-    Returns:
-        A function of parameters with a leading dim of members, and a batch.
-    """
+    predictions, consolidation = task.predictions, axis.strategy.consolidation
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        outputs = jax.vmap(predictions.predict, (0, None))(params, batch)
-        member_metrics = jax.vmap(predictions.output_metrics, (0, None))(outputs, batch)
-        member_metrics |= jax.vmap(predictions.model_metrics, (0, None))(params, batch)
-        metrics = predictions.output_metrics(
-            average_predictions(outputs, predictions.are_logits), batch
-        )
+        # All members see the same batch. `outputs` is [members, examples, ...].
+        over_members = functools.partial(jax.vmap, in_axes=(0, None))
+        outputs = over_members(predictions.predict)(params, batch)
+        member_metrics = over_members(predictions.output_metrics)(outputs, batch)
+        member_metrics |= over_members(predictions.model_metrics)(params, batch)
+        mean_outputs = average_predictions(outputs, predictions.are_logits)
+        metrics = predictions.output_metrics(mean_outputs, batch)
         if consolidation == "vote":
-            metrics["accuracy"] = predictions.output_metrics(
-                count_votes(outputs), batch
-            )["accuracy"]
+            # Vote counts are not probabilities, so they determine only the accuracy.
+            vote_metrics = predictions.output_metrics(count_votes(outputs), batch)
+            metrics["accuracy"] = vote_metrics["accuracy"]
         means = {
             f"member_{name}": jnp.mean(value, 0)
             for name, value in member_metrics.items()
@@ -79,26 +77,28 @@ def measure_ensemble(predictions: Predictions, consolidation: str) -> Measure:
 def check_consolidation(
     axes: Sequence[MeshAxis], task: Task, batch: Mapping[str, jax.ShapeDtypeStruct]
 ) -> None:
-    """Checks that the predictions of a task can become one.
+    """Checks that an ensemble, if there is one, can combine the task's predictions.
 
     Raises:
-        ValueError: If the loss is the caller's own, or there is nothing to vote on.
+        ValueError: If a user-defined loss hides the predictions, or if voting is
+            requested for a task that is not classification.
     """
     axis = find_ensemble_axis(axes)
     if axis is None:
         return
     assert isinstance(axis.strategy, vocabulary.Ensemble)
-    over = f"`ensemble over {axis.name}`"
+    clause = f"`ensemble over {axis.name}`"
     if task.predictions is None:
         raise ValueError(
-            f"{over} joins what its members predict, and a loss of your own does not "
+            f"{clause} joins what its members predict, and a loss of your own does not "
             "say what that is: use `cross_entropy` or `mean_squared_error`"
         )
     if axis.strategy.consolidation == "vote":
-        params = jax.eval_shape(task.init, jax.eval_shape(lambda: jax.random.key(0)))
-        measured = jax.eval_shape(task.measure, params, dict(batch))
-        if "accuracy" not in measured:
+        params = task.abstract_params()
+        metrics = jax.eval_shape(task.measure, params, dict(batch))
+        # Only classification tasks report an accuracy.
+        if "accuracy" not in metrics:
             raise ValueError(
-                f"{over} votes on classes, and what is predicted here is none: use "
+                f"{clause} votes on classes, but the model does not predict any: use "
                 "`consolidation = average`"
             )

@@ -1,23 +1,20 @@
-"""The whole batch for losses that compare its examples, such as contrastive ones.
+"""Implements `gather_batch` for losses that compare examples, e.g. contrastive ones.
 
-    outputs of the batch = all-gather of each device's outputs
-    gradient by a device's outputs = sum of those that all devices have for them
+Without microbatches, `gather_batch` is an all-gather whose transpose sums the
+cotangents of all devices. The mean of the devices' gradients is then the gradient of
+their mean loss, even if every device computes the loss of the global batch.
 
-A device computes its loss L_i with its own outputs and those of all others. The mean of
-L_i over the devices is the loss that is trained, and the mean of their gradients is its
-gradient, also where each device computes the loss of the whole batch.
+With K microbatches, the outputs o never exist in one forward pass. Gradient caching
+obtains the gradient with respect to the parameters x in three passes:
 
-With microbatches, the outputs of all of them are computed first, then the gradient of
-the loss by these, and then the gradients of the microbatches:
+    1. o_k = outputs of microbatch k, without gradients; o = all-gather of o_1 .. o_K
+    2. dL/do, where L = mean over k of L_k(o)
+    3. dL/dx = sum over k of (dL/do_k) (do_k/dx) + mean over k of dL_k/dx at fixed o
 
-    o_k  = outputs of microbatch k, without a gradient
-    L    = mean over k of L_k(o), o = all-gather of o_1 .. o_K
-    dL/dx = sum over k of (dL/do_k) (do_k/dx) + mean over k of dL_k/dx, with constant o
-
-Cost: an all-gather of a device's outputs over each axis whose copies are equal after
-each step, or whose members share the examples of one copy; and the same backwards.
-Along a loose axis a copy compares the examples of its own share. Microbatches take one
-more forward pass, and two if the loss uses outputs that it does not gather.
+Cost: an all-gather and a reduce-scatter of the outputs over each mesh axis that splits
+the batch of one synchronously trained model. Replicas that train independently compare
+only their local examples. Microbatching adds one forward pass, or two if the loss also
+uses outputs that it does not gather.
 
 References: L. Gao, Y. Zhang, J. Han, J. Callan, "Scaling deep contrastive learning
 batch size under memory limited setup", arXiv 2101.06983, 2021.
@@ -39,17 +36,18 @@ from diamond.compiler.step.clip_and_accumulate import (
     split_microbatches,
 )
 from diamond.compiler.step.local_loss import Loss
-from diamond.compiler.step.model_variables import Variables
+from diamond.compiler.step.model_variables import Variables, is_float
 from diamond.compiler.step.task import Batch, Metrics, Params, override_gather
 
-EXAMPLES_SCOPE = "examples"
-_GRADIENT = "diamond.gradient"  # begins the names of gradients in a batch
-Outputs = dict[int, jax.Array]  # what a loss gathers, by the number of the call
+EXAMPLES_SCOPE = "examples"  # suffix of the named scope of the gathers
+_GRADIENT = "diamond.gradient"  # prefix of the batch keys of cached cotangents
+Outputs = dict[int, jax.Array]  # arrays passed to `gather_batch`, in call order
 ScaledLoss = Callable[[Variables, Batch], tuple[jax.Array, tuple[Metrics, Variables]]]
 
 
 def gather_over_mesh(x: jax.Array, axes: Sequence[str]) -> jax.Array:
-    """Gathers an array over axes of the mesh, the outermost first, by its first dim."""
+    """All-gathers the leading dim of `x` over mesh axes listed outermost first."""
+    # Gathering the innermost axis first puts the rows in global batch order.
     for axis in reversed(axes):
         x = _gather_axis(x, axis)
     return x
@@ -64,36 +62,37 @@ def make_gradient_cached_loss(
     axes: Sequence[str],
     have_gradients: Sequence[bool],
 ) -> tuple[Loss, Batch]:
-    """Lets the loss of one microbatch compare the examples of all of them.
+    """Runs passes 1 and 2 inside `shard_map` and returns the loss for pass 3.
 
     Args:
-        loss: The loss.
-        scaled_loss: The same at the current parameters, scaled for the gradient.
-        variables: The model's other variables.
-        batch: This device's share.
-        microbatches: Number of equal parts that the batch is split into.
-        axes: Mesh axes to gather over, the outermost first.
-        have_gradients: For each gathered array, whether it depends on the parameters.
+        loss: Per-device loss that calls `gather_batch`.
+        scaled_loss: `loss` bound to the current parameters and scaled for the gradient.
+        variables: Non-parameter model state at the start of the step.
+        batch: This device's shard of the batch.
+        microbatches: Number of equal microbatches K.
+        axes: Mesh axes to gather over, outermost first.
+        have_gradients: For each gathered array, whether it is differentiable.
 
     Returns:
-        The loss of one microbatch, and the batch with the cotangents of the outputs
-        added to it, so that they are split along with the examples.
+        A microbatch loss for ordinary gradient accumulation, and the batch to use with
+        it. That batch includes dL/do, so the cotangents are split with the examples.
     """
 
     def gather(outputs: Outputs) -> Outputs:
         return {i: gather_over_mesh(x, axes) for i, x in outputs.items()}
 
-    def loss_by_outputs(
+    def loss_of_outputs(
         differentiable: Outputs, variables: Variables, batch: Batch
     ) -> tuple[jax.Array, tuple[Metrics, Variables]]:
-        known = iter({**gathered, **differentiable}.values())
-        with override_gather(lambda _: next(known)):
+        # The loss gathers in the same order on every trace, so replay by position.
+        cached = iter({**gathered, **differentiable}.values())
+        with override_gather(lambda _: next(cached)):
             return scaled_loss(variables, batch)
 
     def differentiate(
         differentiable: Outputs, variables: Variables, batch: Batch
     ) -> Gradients:
-        gradient, (metrics, variables) = jax.grad(loss_by_outputs, has_aux=True)(
+        gradient, (metrics, variables) = jax.grad(loss_of_outputs, has_aux=True)(
             differentiable, variables, batch
         )
         return metrics, gradient, variables
@@ -103,8 +102,8 @@ def make_gradient_cached_loss(
     ) -> tuple[Any, Variables]:
         examples = dict(batch)
         gradients = [examples.pop(f"{_GRADIENT}.{i}", None) for i in gathered]
-        known = iter(zip(gathered.values(), gradients, strict=True))
-        with override_gather(lambda output: _replace_output(output, *next(known))):
+        cached = iter(zip(gathered.values(), gradients, strict=True))
+        with override_gather(lambda output: _replace_output(output, *next(cached))):
             return loss(params, variables, examples)
 
     # Pass 1: the outputs of all microbatches, without keeping activations.
@@ -113,14 +112,14 @@ def make_gradient_cached_loss(
     gathered = gather(outputs)
     # Pass 2: the gradient of the loss with respect to these outputs.
     differentiable = {i: x for i, x in gathered.items() if have_gradients[i]}
-    _, mean, _ = accumulate_gradients(
+    _, cotangents, _ = accumulate_gradients(
         differentiate, differentiable, variables, batch, microbatches
     )
     _, transpose = jax.vjp(gather, {i: outputs[i] for i in differentiable})
-    # A sum again: pass 3, the caller's, takes the mean over microbatches itself.
-    [gradients] = transpose({i: x * microbatches for i, x in mean.items()})
-    own = {f"{_GRADIENT}.{i}": gradient for i, gradient in gradients.items()}
-    return loss_of_microbatch, {**batch, **own}
+    # Undo the mean over microbatches, because pass 3 divides by K again.
+    [gradients] = transpose({i: x * microbatches for i, x in cotangents.items()})
+    cache = {f"{_GRADIENT}.{i}": gradient for i, gradient in gradients.items()}
+    return loss_of_microbatch, {**batch, **cache}
 
 
 def _collect_outputs(
@@ -130,14 +129,9 @@ def _collect_outputs(
     microbatches: int,
     num_parts: int,
 ) -> Outputs:
-    """Returns what a loss gathers, for all microbatches of this device.
+    """Records the arguments of `gather_batch`, concatenated over local microbatches.
 
-    Args:
-        loss: The loss at the current parameters.
-        variables: The model's other variables.
-        batch: This device's share.
-        microbatches: Number of equal parts that the batch is split into.
-        num_parts: Microbatches of all devices.
+    `num_parts` is the total number of microbatches on all devices.
     """
 
     def collect(variables: Variables, batch: Batch) -> tuple[Variables, Outputs]:
@@ -145,6 +139,7 @@ def _collect_outputs(
 
         def record(x: jax.Array) -> jax.Array:
             outputs[len(outputs)] = x
+            # The loss value is discarded, so only the gathered shape matters.
             return jnp.zeros((num_parts * len(x), *x.shape[1:]), x.dtype)
 
         with override_gather(record):
@@ -160,7 +155,7 @@ def _collect_outputs(
 def _replace_output(
     output: jax.Array, gathered: jax.Array, gradient: jax.Array | None
 ) -> jax.Array:
-    """Returns `gathered`; the backward pass gives `gradient` to `output`."""
+    """Returns `gathered`, injecting `gradient` as the cotangent of `output`."""
     if gradient is None:
         return gathered
     replace = custom_vjp(lambda output, gathered, gradient: gathered)
@@ -175,16 +170,16 @@ def _replace_output(
 def find_gathered(
     loss: Callable[..., Any], params: Params, batch: Any
 ) -> tuple[tuple[bool, ...], bool]:
-    """Finds what a loss gathers. It is traced, and not computed.
+    """Traces a loss, without running it, to analyze its calls to `gather_batch`.
 
     Args:
-        loss: (parameters, batch) -> loss.
-        params: The parameters' shapes.
-        batch: Shapes of a batch.
+        loss: `(params, batch) -> loss`.
+        params: Abstract parameters.
+        batch: Abstract batch.
 
     Returns:
-        For each array whether it has a gradient by the parameters, and whether any
-        depends on another gathered one.
+        A flag per gathered array that is True if gradients flow through it to the
+        parameters, and whether any gathered array depends on another one.
     """
 
     def gather(params: Params, marker: Any, batch: Batch) -> list[jax.Array]:
@@ -201,24 +196,21 @@ def find_gathered(
 
     def differentiate(params: Params, batch: Batch, cotangents: list[Any]) -> Params:
         def gather_floats(params: Params) -> list[jax.Array]:
-            return [x for x in gather(params, True, batch) if _is_float(x)]
+            return [x for x in gather(params, True, batch) if is_float(x)]
 
         return jax.vjp(gather_floats, params)[1](cotangents)
 
     traced = jax.make_jaxpr(gather)(params, True, batch)
-    floats = [x for x in traced.out_avals if _is_float(x)]
+    floats = [x for x in traced.out_avals if is_float(x)]
     _, is_used = dce_jaxpr(traced.jaxpr, [True] * len(traced.out_avals))
+    # The marker is the first jaxpr input after the parameter leaves.
     is_nested = is_used[len(jax.tree.leaves(params))]
+    # An output is differentiable if the VJP uses its cotangent (the last inputs).
     gradient = jax.make_jaxpr(differentiate)(params, batch, floats)
     _, is_used = dce_jaxpr(gradient.jaxpr, [True] * len(gradient.out_avals))
-    are_learned = iter(is_used[len(is_used) - len(floats) :])
-    return tuple(
-        _is_float(x) and next(are_learned) for x in traced.out_avals
-    ), is_nested
-
-
-def _is_float(x: Any) -> bool:
-    return bool(jnp.issubdtype(x.dtype, jnp.floating))
+    is_live = iter(is_used[len(is_used) - len(floats) :])
+    have_gradients = tuple(is_float(x) and next(is_live) for x in traced.out_avals)
+    return have_gradients, is_nested
 
 
 def _gather_axis(x: jax.Array, axis: str) -> jax.Array:
@@ -229,7 +221,7 @@ def _gather_axis(x: jax.Array, axis: str) -> jax.Array:
         with jax.named_scope(scope):
             return move_as_bits(lambda x: jax.lax.all_gather(x, axis, tiled=True), x)
 
-    if not _is_float(x):
+    if not is_float(x):
         return all_gather(x)
 
     def backward(_: None, cotangent: jax.Array) -> tuple[jax.Array]:

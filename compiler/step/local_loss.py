@@ -1,18 +1,29 @@
-"""The loss of a device's share of a batch, by the device's part of the parameters."""
+"""Selects the loss function that one device differentiates.
+
+A `Task` provides its loss in several variants: plain, rewritten for model parallelism,
+weighted, or with mutable variables such as batch statistics. `make_local_loss` picks
+the variant that fits the mesh and adapts it to one signature, so that the gradient code
+in `replica_gradient.py` handles only a single case.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.plan import MeshAxis
-from diamond.compiler.step.model_variables import Variables, make_training_loss
-from diamond.compiler.step.task import Batch, Params, Task
-from diamond.compiler.step.weighted_loss import make_part_loss
+from diamond.compiler.step.model_variables import (
+    Variables,
+    find_pooled_axes,
+    with_statistics_scope,
+)
+from diamond.compiler.step.task import Batch, Params, Task, split_aux
+from diamond.compiler.step.weighted_loss import pop_weight_factor
 
 Loss = Callable[[Params, Variables, Batch], tuple[Any, Variables]]
-"""(parameters, variables, batch) -> (loss, or that and numbers to log; variables)."""
+"""(params, variables, batch) -> (`loss` or `(loss, aux)`, updated variables)."""
 
-_CUT_PARTS = {
+# The part of the model that each strategy shards, for error messages.
+_SHARDED_PARTS = {
     "tensor": "layers",
     "sequence": "tokens",
     "expert": "experts",
@@ -21,37 +32,48 @@ _CUT_PARTS = {
 
 
 def make_local_loss(axes: Sequence[MeshAxis], groups: ModelAxes, task: Task) -> Loss:
-    """Returns the loss as a function of this device's part of the parameters.
+    """Returns the loss of one device's parameters and batch, for use in `shard_map`.
+
+    For a weighted loss, the batch must first pass through `add_weight_factor`.
 
     Args:
-        axes: The mesh.
-        groups: The devices that cut layers up.
-        task: What is trained.
+        axes: Mesh axes, outermost first.
+        groups: Device groups for tensor, sequence, expert and feature parallelism.
+        task: Provides the variants of the loss.
 
     Raises:
-        ValueError: If an axis cuts layers and the task cannot say how.
+        ValueError: If `groups` shards a model that has no sharded implementation.
     """
-    if groups == UNSHARDED and task.variables is None:
-        if task.weighted_loss is not None:
-            part_loss = make_part_loss(task.loss_and_aux or task.weighted_loss)
-            return _without_variables(part_loss)
-        return _without_variables(task.loss_and_aux or task.loss)
     if groups != UNSHARDED and task.sharded_loss is None:
-        [first, *_] = [group for group in groups if group is not None]
-        word = first.scope.rpartition(".")[2]
+        group = next(group for group in groups if group is not None)
+        strategy = group.scope.rpartition(".")[2]  # Scopes end in `axis.strategy`.
         raise ValueError(
-            f"`{word} over {first.axis}` cuts the {_CUT_PARTS[word]} of "
-            "a built-in model, and this model is the caller's own: use `zero`, or a "
-            "model of the language"
+            f"`{strategy} over {group.axis}` cuts the {_SHARDED_PARTS[strategy]} of "
+            "a built-in model, but this model is user-defined: use `zero`, or a "
+            "built-in model"
         )
+    loss: Loss
     if task.variables is not None:
-        return make_training_loss(task, axes, groups)
-    assert task.sharded_loss is not None
-    loss: Callable[..., Any] = task.sharded_loss(groups)
-    return _without_variables(
-        loss if task.weighted_loss is None else make_part_loss(loss)
-    )
+        pooled_axes = find_pooled_axes(task, axes)
+        loss = with_statistics_scope(
+            task.variables.loss(pooled_axes, groups), pooled_axes
+        )
+    elif groups != UNSHARDED and task.sharded_loss is not None:
+        loss = _pass_variables(task.sharded_loss(groups))
+    else:
+        loss = _pass_variables(task.loss_and_aux or task.weighted_loss or task.loss)
+
+    def normalized_loss(params: Params, variables: Variables, batch: Batch) -> Any:
+        # A weighted loss returns a sum and a local weight. Normalize by the global
+        # batch's weight instead, so the result does not depend on the sharding.
+        factor, batch = pop_weight_factor(batch)
+        value, variables = loss(params, variables, batch)
+        mean, aux = split_aux(value)
+        return (mean.sum * factor, aux), variables
+
+    return loss if task.weighted_loss is None else normalized_loss
 
 
-def _without_variables(loss: Callable[[Params, Batch], Any]) -> Loss:
+def _pass_variables(loss: Callable[[Params, Batch], Any]) -> Loss:
+    """Adapts a stateless loss to the `Loss` signature."""
     return lambda params, variables, batch: (loss(params, batch), variables)

@@ -1,14 +1,15 @@
-"""Lowering: a plan and a task -> the functions that run on every device.
+"""Lowers a plan (the compiler's IR) to JAX functions over global arrays.
 
-Which exchanges happen at a step is known before tracing, so a rule with a period makes
-two programs, and no collective stands inside a `cond`.
+This wraps the per-device code of `member_step.py` in `shard_map`, ready for `jax.jit`.
+The host knows which *exchanges* (synchronizations between replicas) are due at each
+step, so every distinct set gets a separate function and no collective needs a `cond`.
 
-If XLA's partitioner cuts the layers of a model (`xla_partition.py`), a step is three
-functions in one program, which differ in the axes that are manual:
+If a tensor axis is delegated to XLA's partitioner (`xla_partition.py`), the step
+consists of three `shard_map` calls:
 
-    find_point     where rules view the parameters         manual over every axis
-    differentiate  the gradient of each copy's own loss    manual over all but one
-    update         exchanges and updates of shards         manual over every axis
+    find_point     looks up stale parameters, if needed    manual over every axis
+    differentiate  computes each replica's gradient        automatic over that axis
+    update         runs the exchanges and the optimizer    manual over every axis
 """
 
 from collections.abc import Callable
@@ -21,7 +22,7 @@ from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.step.bound_exchanges import ActiveExchanges
 from diamond.compiler.step.context import StepContext
-from diamond.compiler.step.ensembles import draw_members
+from diamond.compiler.step.ensembles import init_per_member
 from diamond.compiler.step.member_step import (
     apply_gradients,
     find_gradient_point,
@@ -42,22 +43,21 @@ Step = Callable[[StateArrays, Batch], tuple[StateArrays, Any]]
 
 
 class Lowering(NamedTuple):
-    """The functions of a program, over global arrays, ready for `jax.jit`.
+    """The uncompiled functions of a training program.
+
+    In an ensemble, parameters and variables have a leading dim of members throughout.
 
     Attributes:
-        init_params: Key -> the initial parameters; in an ensemble, those of each
-            member. It is a function of its own since JAX then compiles it once for all
-            programs of a task.
-        init_variables: Key -> the model's other variables, likewise.
-        init_state: Initial parameters and variables -> arrays of the state before
-            step 0.
-        step: Exchanges that are due, with their patterns -> a function (arrays, batch)
-            ->
-            (arrays, one loss a share of the batch).
-        start_agreements: Names of exchanges whose agreements begin -> a function of
-            arrays, run before their first step.
-        consolidate: Parameters and variables -> the mean of the copies; in an ensemble,
-            of each member.
+        init_params: `key -> params`. Separate from `init_state`, so that JAX compiles
+            it only once for all programs of a task.
+        init_variables: `key -> variables`, the non-parameter state, or None.
+        init_state: `(params, variables) -> state` before step 0.
+        step: Maps the exchanges that are due to a function
+            `(state, batch) -> (state, metrics)`, with one metric value per batch shard.
+        start_agreements: Maps the names of newly scheduled exchanges to a function
+            `state -> state`, to be run before the first step of their phase.
+        consolidate: `(params, variables) -> (params, variables)`, averaged over the
+            replicas.
     """
 
     init_params: Callable[[jax.Array], Params]
@@ -68,7 +68,7 @@ class Lowering(NamedTuple):
     consolidate: Callable[[Params, Variables], tuple[Params, Variables]]
 
     def shapes(self) -> StateArrays:
-        """Returns shapes and element types of a state's arrays."""
+        """Returns the shapes and dtypes of the state without allocating it."""
         key = jax.eval_shape(lambda: jax.random.key(0))
         params = jax.eval_shape(self.init_params, key)
         variables = jax.eval_shape(self.init_variables, key)
@@ -76,14 +76,14 @@ class Lowering(NamedTuple):
 
 
 def lower(context: StepContext) -> Lowering:
-    """Returns the functions that carry a plan out on a mesh."""
+    """Builds the initialization, step and consolidation functions for a context."""
     plan, task, model = context.plan, context.task, context.model
     specs = context.specs
     ensemble = find_ensemble_axis(plan.axes)
-    # The members of an ensemble are never averaged: their dim stays.
+    # Ensemble members are never averaged, so their leading dim is preserved.
     member_dims = 1 if ensemble else 0
 
-    def init_copies(params: Params, variables: Variables) -> StateArrays:
+    def init_replicas(params: Params, variables: Variables) -> StateArrays:
         params = drop_dims(params, member_dims)
         variables = drop_dims(variables, member_dims)
         local = init_state(params, variables, task, model, context.exchanges)
@@ -97,17 +97,19 @@ def lower(context: StepContext) -> Lowering:
         def body(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Any]:
             local = context.drop_replica_dims(arrays)
             local, loss = member_step(local, batch, task, model, active)
+            # Return one loss per batch shard, so that logging needs no collective.
             losses = add_dims(loss, len(specs.losses))
             return context.add_replica_dims(local), losses
 
         def step(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Any]:
+            # The specs depend on the batch's keys, which are known only at call time.
             in_specs = (specs.state, specs.for_batch(batch))
             run = context.shard_map(body, in_specs, (specs.state, specs.losses))
             return run(arrays, batch)  # type: ignore[no-any-return]
 
         return step
 
-    def start(names: frozenset[str]) -> Callable[[StateArrays], StateArrays]:
+    def make_start(names: frozenset[str]) -> Callable[[StateArrays], StateArrays]:
         starting = [b for b in context.exchanges if b.exchange.name in names]
 
         def body(arrays: StateArrays) -> StateArrays:
@@ -122,49 +124,55 @@ def lower(context: StepContext) -> Lowering:
         return means, consolidate_variables(variables, dims)
 
     def for_members(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]:
-        return draw_members(init, ensemble.size) if ensemble else init
+        return init_per_member(init, ensemble.size) if ensemble else init
 
     in_specs = specs.one_replica, specs.one_replica_variables
     return Lowering(
-        for_members(task.init),
-        for_members(init_variables(task)),
-        context.shard_map(init_copies, in_specs, specs.state),
-        make_step,
-        start,
-        consolidate,
+        init_params=for_members(task.init),
+        init_variables=for_members(init_variables(task)),
+        init_state=context.shard_map(init_replicas, in_specs, specs.state),
+        step=make_step,
+        start_agreements=make_start,
+        consolidate=consolidate,
     )
 
 
 def make_partitioned_gradient(
     context: StepContext, partition: XlaPartition, active: ActiveExchanges
 ) -> Callable[[StateArrays, Batch], tuple[Any, Params]]:
-    """Returns (arrays, batch) -> (losses, gradients), cut by XLA's partitioner."""
-    specs, model, copies = context.specs, context.model, context.plan.replica_axes
+    """Builds the gradient computation for a model sharded by XLA's partitioner.
+
+    Returns:
+        A function `(state, batch) -> (metrics, gradients)`. The gradients are not yet
+        averaged, and have one leading dim per replica axis.
+    """
+    specs, model, replica_axes = context.specs, context.model, context.plan.replica_axes
     has_views = any(bound.rule.view is not None for bound, _ in active)
-    # The copies of a tight axis have equal parameters, which have no dim for it. But
-    # each copy may view them at another age.
-    leading = copies if has_views else context.replica_dims.params
+    # Replicas that stay identical share one set of parameters in the state. Under a
+    # stale rule each may read a different version, which needs a dim for every axis.
+    leading_axes = replica_axes if has_views else context.replica_dims.params
 
     def find_point(arrays: StateArrays) -> Params:
         local = context.drop_replica_dims(arrays)
-        return add_dims(find_gradient_point(local, model, active), len(copies))
+        return add_dims(find_gradient_point(local, model, active), len(replica_axes))
 
     def differentiate(params: Params, batch: Batch) -> tuple[Any, Params]:
-        params = drop_dims(params, len(leading))
-        loss, gradients, _ = model.value_and_grad(params, None, None, batch)
-        return add_dims(loss, len(specs.losses)), add_dims(gradients, len(copies))
+        params = drop_dims(params, len(leading_axes))
+        loss, gradients, _ = model.value_and_grad(
+            params, variables=None, point=None, batch=batch
+        )
+        return add_dims(loss, len(specs.losses)), add_dims(gradients, len(replica_axes))
 
     def run(arrays: StateArrays, batch: Batch) -> tuple[Any, Params]:
         params = arrays.params
         if has_views:
-            params = context.shard_map(find_point, (specs.state,), specs.per_replica)(
-                arrays
-            )
+            view = context.shard_map(find_point, (specs.state,), specs.per_replica)
+            params = view(arrays)
         losses, gradients = partition.shard_map(
             differentiate,
             context.mesh,
-            (PartitionSpec(*leading), specs.for_batch(batch)),
-            (specs.losses, PartitionSpec(*copies)),
+            (PartitionSpec(*leading_axes), specs.for_batch(batch)),
+            (specs.losses, PartitionSpec(*replica_axes)),
         )(params, batch)
         return losses, gradients
 
@@ -174,10 +182,10 @@ def make_partitioned_gradient(
 def _make_partitioned_step(
     context: StepContext, partition: XlaPartition, active: ActiveExchanges
 ) -> Step:
-    """Returns a step whose loss XLA's partitioner cuts.
+    """Builds a step in which only the gradient is left to XLA's partitioner.
 
-    The exchanges are not left to the partitioner: it would gather a compressed shard
-    over its own axis before it crosses another one, which multiplies the bytes.
+    Exchanges stay manual. The partitioner would gather a compressed shard over the
+    tensor axis before sending it over a replica axis, which multiplies the traffic.
     """
     specs = context.specs
     differentiate = make_partitioned_gradient(context, partition, active)

@@ -1,18 +1,22 @@
-"""What one member does in one step: the body of the lowered program.
+"""One device's training step: the body of the program's `shard_map`.
 
-1. take the gradient, at the parameters or where a stale rule views them
-2. exchange gradients, from the innermost axis outwards
-3. update the parameters, or one shard of them under a parameter server; rules with a
-   correction change the gradients before, and the parameters after
-4. exchange parameters, from the innermost axis outwards
-5. take the result as the new anchor of each rule that exchanged parameters
+An *exchange* synchronizes replicas along one mesh axis. Its *rule* selects the values
+to average and applies the mean, and its *mixer* does the communication. A step is:
+
+1. Compute the gradient, at the current parameters or at a stale version.
+2. Exchange gradients, from the innermost axis outwards.
+3. Run the optimizer (on one shard under a parameter server), with drift corrections.
+4. Exchange parameters, from the innermost axis outwards.
+5. Store the result as each rule's *anchor*, from which it measures the next update.
+
+The phases are public because overlapped execution compiles them separately.
 """
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from diamond.compiler.exchange.contract import Leaves, Tree
@@ -27,12 +31,12 @@ from diamond.compiler.step.task import Batch, Metrics, Params, Task
 
 
 class StepValues(NamedTuple):
-    """What the exchanges of a step pass from one to the next.
+    """The values threaded through the exchanges of a step.
 
     Attributes:
-        leaves: Gradients; after the update, parameters.
-        rules: As in the state.
-        mixers: As in the state.
+        leaves: Flattened gradients, or parameters once the optimizer has run.
+        rules: Rule states, as in `StateArrays`.
+        mixers: Mixer states, as in `StateArrays`.
     """
 
     leaves: Leaves
@@ -47,250 +51,244 @@ def init_state(
     model: ShardedModel,
     exchanges: tuple[BoundExchange, ...],
 ) -> StateArrays:
-    """Returns a device's state before the first step."""
+    """Initializes one device's optimizer, rule and mixer states from its parameters."""
     owned = model.to_owned(params)
     leaves = jax.tree.leaves(owned)
     rules: dict[str, Tree] = {}
     mixers = model.init_residuals(params)
     for bound in exchanges:
         selected, server = select_leaves(leaves, bound), bound.mixer.server
-        # Agreements that follow each other may share a key, and with it their state.
+        # Consecutive phases of a schedule may share a key, and hence a state.
         mixers.setdefault(bound.mixer_key, bound.mixer.init(selected))
-        # Under a server a mean is one shard; a rule that keeps means has to know.
+        # Rules that buffer means need their shape, which is one shard under a server.
         mean = selected if server is None else [server.local_shard(selected)]
         rules.setdefault(bound.rule_key, bound.rule.init(selected, mean))
-    updated = _select_updated(owned, find_served_exchange(exchanges))
-    return StateArrays(params, task.optimizer.init(updated), rules, mixers, variables)
+    opt_params = _optimizer_params(owned, exchanges)
+    return StateArrays(
+        params, task.optimizer.init(opt_params), rules, mixers, variables
+    )
 
 
 def start_agreements(
-    local: StateArrays, model: ShardedModel, exchanges: Sequence[BoundExchange]
+    state: StateArrays, model: ShardedModel, exchanges: Sequence[BoundExchange]
 ) -> StateArrays:
-    """Returns a device's state at the first step of some exchanges' agreements."""
-    leaves = jax.tree.leaves(model.to_owned(local.params))
-    rules, mixers = dict(local.rules), dict(local.mixers)
+    """Runs the `begin` hooks of exchanges whose phase in the schedule starts now."""
+    leaves = jax.tree.leaves(model.to_owned(state.params))
+    rules, mixers = dict(state.rules), dict(state.mixers)
     for bound in exchanges:
         params, agreement = select_leaves(leaves, bound), bound.exchange.agreement
         mixers[bound.mixer_key] = bound.mixer.begin(params, mixers[bound.mixer_key])
-        # A change of codec begins an agreement too, but the rule's phase goes on.
+        # A change of codec also starts a phase, but must not restart the rule.
         if agreement.start == agreement.rule_start:
             rules[bound.rule_key] = bound.rule.begin(params, rules[bound.rule_key])
-    return local._replace(rules=rules, mixers=mixers)
+    return state._replace(rules=rules, mixers=mixers)
 
 
 def member_step(
-    local: StateArrays,
+    state: StateArrays,
     batch: Batch,
     task: Task,
     model: ShardedModel,
     active: ActiveExchanges,
 ) -> tuple[StateArrays, Metrics]:
-    """Takes one device's step.
+    """Runs one training step on one device. Must be called inside `shard_map`.
 
     Args:
-        local: The device's state.
-        batch: Its share of the batch.
-        task: What is trained.
-        model: How the devices that hold one copy compute with it.
-        active: The exchanges that are due, with their patterns, in the plan's order.
+        state: This device's state, without leading replica dims.
+        batch: This device's shard of the batch.
+        task: Provides the optimizer.
+        model: Computes the gradient of this device's replica.
+        active: Exchanges due in this step with their patterns, in execution order.
 
     Returns:
-        The next state, and the loss before the update, with what stands beside it.
+        The new state, and the local loss and auxiliary metrics before the update.
     """
-    metrics, gradients, variables = compute_gradients(local, batch, model, active)
-    local = local._replace(variables=variables)
-    return apply_gradients(local, gradients, task, model, active), metrics
+    metrics, gradients, variables = compute_gradients(state, batch, model, active)
+    state = state._replace(variables=variables)
+    return apply_gradients(state, gradients, task, model, active), metrics
 
 
 def compute_gradients(
-    local: StateArrays, batch: Batch, model: ShardedModel, active: ActiveExchanges
+    state: StateArrays, batch: Batch, model: ShardedModel, active: ActiveExchanges
 ) -> Gradients:
-    """Returns the loss and its gradient, taken where the active rules say.
-
-    The third result are the model's other variables after it has computed the loss.
-    """
-    point = find_gradient_point(local, model, active)
-    return model.value_and_grad(local.params, local.variables, point, batch)
+    """Runs phase 1, returning metrics, gradients and the updated model variables."""
+    point = find_gradient_point(state, model, active)
+    return model.value_and_grad(state.params, state.variables, point, batch)
 
 
 def find_gradient_point(
-    local: StateArrays, model: ShardedModel, active: ActiveExchanges
+    state: StateArrays, model: ShardedModel, active: ActiveExchanges
 ) -> Params | None:
-    """Returns where the gradient is taken, as owned; None: at the parameters."""
-    leaves, tree = jax.tree.flatten(model.to_owned(local.params))
+    """Returns this device's shard of the stale parameters, or None if not stale."""
+    leaves, tree = jax.tree.flatten(model.to_owned(state.params))
     point = leaves
     for bound, _ in select_exchanges(active, "gradients"):
         if bound.rule.view is not None:
             selected = select_leaves(point, bound)
-            viewed = bound.rule.view(selected, local.rules[bound.rule_key])
+            viewed = bound.rule.view(selected, state.rules[bound.rule_key])
             if viewed is not selected:
                 point = _replace_leaves(point, bound, viewed)
-    # None spares stages 1 and 2 of `zero` a gather of what they keep whole anyway.
+    # With None, ZeRO-1/2 need not gather parameters that it already stores in full.
     return None if point is leaves else jax.tree.unflatten(tree, point)
 
 
 def apply_gradients(
-    local: StateArrays,
+    state: StateArrays,
     gradients: Params,
     task: Task,
     model: ShardedModel,
     active: ActiveExchanges,
 ) -> StateArrays:
-    """Returns a device's next state, given the gradients of its copy."""
-    values = reduce_compressed(local, gradients, model)
+    """Runs phases 2 to 5 on the gradients from `compute_gradients`."""
+    values = reduce_compressed(state, gradients, model)
     gradient_exchanges = select_exchanges(active, "gradients")
-    values = exchange_gradients(values, local, model, gradient_exchanges)
-    return update_and_exchange(values, local, task, model, active)
+    values = exchange_gradients(values, state, model, gradient_exchanges)
+    return update_and_exchange(values, state, task, model, active)
 
 
 def select_exchanges(active: ActiveExchanges, subject: Subject) -> ActiveExchanges:
-    """Returns the exchanges of gradients, or those of parameters."""
-    return [pair for pair in active if pair[0].exchange.subject == subject]
+    """Filters exchanges by whether they average "gradients" or "parameters"."""
+    return [(b, pattern) for b, pattern in active if b.exchange.subject == subject]
 
 
 def reduce_compressed(
-    local: StateArrays, gradients: Params, model: ShardedModel
+    state: StateArrays, gradients: Params, model: ShardedModel
 ) -> StepValues:
-    """Reduces gradients to this device's shards, where `zero` sends them in a code."""
-    gradients, residuals = model.reduce_compressed(gradients, local.mixers)
-    mixers = {**local.mixers, **residuals}
-    return StepValues(jax.tree.leaves(gradients), local.rules, mixers)
+    """Runs ZeRO's compressed reduce-scatter, if any, and flattens the gradients."""
+    gradients, residuals = model.reduce_compressed(gradients, state.mixers)
+    mixers = {**state.mixers, **residuals}
+    return StepValues(jax.tree.leaves(gradients), state.rules, mixers)
 
 
 def exchange_gradients(
-    values: StepValues, local: StateArrays, model: ShardedModel, active: ActiveExchanges
+    values: StepValues, state: StateArrays, model: ShardedModel, active: ActiveExchanges
 ) -> StepValues:
-    """Replaces gradients by their exchange, from the innermost axis outwards."""
-    x = jax.tree.leaves(model.to_owned(local.params))
+    """Runs phase 2. `active` must contain only gradient exchanges."""
+    old_leaves = jax.tree.leaves(model.to_owned(state.params))
     for bound, pattern in active:
-        with jax.named_scope(f"{SCOPE}{bound.exchange.name}"):
-            values = _exchange(values, x, bound, pattern)
+        with _scope(bound):
+            values = _exchange(values, old_leaves, bound, pattern)
     return values
 
 
 def update_and_exchange(
     values: StepValues,
-    local: StateArrays,
+    state: StateArrays,
     task: Task,
     model: ShardedModel,
     active: ActiveExchanges,
 ) -> StateArrays:
-    """Updates the parameters with exchanged gradients, then exchanges parameters."""
-    gradient_exchanges = [bound for bound, _ in select_exchanges(active, "gradients")]
-    parameter_exchanges = select_exchanges(active, "parameters")
-    rules = [bound for bound, _ in parameter_exchanges]
-    owned = model.to_owned(local.params)
-    x, tree = jax.tree.flatten(owned)
-    pushed = find_served_exchange(gradient_exchanges)
-    values = values._replace(leaves=_correct_gradients(values.leaves, x, local, rules))
+    """Runs phases 3 to 5 on the exchanged gradients and returns the new state."""
+    owned = model.to_owned(state.params)
+    old_leaves, tree = jax.tree.flatten(owned)
+    leaves, opt_state = _run_optimizer(values.leaves, owned, state, task, active)
+    values = values._replace(leaves=leaves)
 
-    # 3. Under a server the exchange has left the mean gradient of one shard.
-    gradients = values.leaves if pushed else jax.tree.unflatten(tree, values.leaves)
-    updated = _select_updated(owned, pushed)
-    updates, opt_state = task.optimizer.update(gradients, local.optimizer, updated)
-    leaves = jax.tree.leaves(optax.apply_updates(updated, updates))
-    for bound in gradient_exchanges:
-        if bound.mixer.fix_optimizer_state is not None:
-            opt_state = bound.mixer.fix_optimizer_state(local.optimizer, opt_state)
-    if pushed and pushed.mixer.server:
-        # Under the exchange's name, since the plan lists the pull among its messages.
-        with jax.named_scope(f"{SCOPE}{pushed.exchange.name}"):
-            shard = jnp.asarray(leaves[0])
-            pulled = pushed.mixer.server.pull(shard, select_leaves(x, pushed))
-            leaves = _replace_leaves(x, pushed, pulled)
-    values = values._replace(leaves=_correct_params(leaves, local, rules))
-    # At a correcting pattern nothing crosses, and the anchor stays.
-    parameter_exchanges = [p for p in parameter_exchanges if p[1] != CORRECT_DRIFT]
-
-    # 4. `x` is where the step began: rules measure from there how far a copy came.
-    for index, (bound, pattern) in enumerate(parameter_exchanges):
-        with jax.named_scope(f"{SCOPE}{bound.exchange.name}"):
-            values = _exchange(values, x, bound, pattern)
-            # If an outer axis resets the optimizer's state in this step, a mean over
-            # this one would be thrown away.
-            outer = [other for other, _ in parameter_exchanges[index + 1 :]]
-            if any(other.exchange.resets_optimizer for other in outer):
+    # Phase 4. A step that only corrects drift sends nothing and keeps its anchor.
+    due = [
+        (bound, pattern)
+        for bound, pattern in select_exchanges(active, "parameters")
+        if pattern != CORRECT_DRIFT
+    ]
+    for index, (bound, pattern) in enumerate(due):
+        with _scope(bound):
+            values = _exchange(values, old_leaves, bound, pattern)
+            # Do not average optimizer state that an outer axis is about to reset.
+            if any(outer.exchange.resets_optimizer for outer, _ in due[index + 1 :]):
                 continue
             if bound.rule.optimizer_state == "average":
                 opt_state = average_floats(opt_state, bound.wire)
             if bound.rule.optimizer_state == "reset":
                 params = jax.tree.unflatten(tree, values.leaves)
-                opt_state = task.optimizer.init(_select_updated(params, pushed))
+                exchanges = [exchange for exchange, _ in active]
+                opt_state = task.optimizer.init(_optimizer_params(params, exchanges))
 
-    # 5. Only now is it known where the copy stands. An inner axis that took its anchor
-    # at 4 would find the outer one's step in its next displacement, and undo it.
-    states, mixers = dict(values.rules), dict(values.mixers)
-    for index, (bound, pattern) in enumerate(parameter_exchanges):
+    # Phase 5 must follow all of phase 4. With an earlier anchor, an inner axis would
+    # count the outer axis's update in its next displacement, and undo it.
+    rules, mixers = dict(values.rules), dict(values.mixers)
+    for index, (bound, pattern) in enumerate(due):
         params = select_leaves(values.leaves, bound)
-        rule, mixer = bound.rule_key, bound.mixer_key
-        # At a landing the copies have moved on since they met: that is no new anchor.
+        rule_key, mixer_key = bound.rule_key, bound.mixer_key
+        # Replicas diverge while a delayed mean is in flight, so they yield no anchor.
         if pattern != APPLY_PENDING:
-            states[rule] = bound.rule.reset_anchor(params, states[rule])
-        outer = [other for other, _ in parameter_exchanges[index:]]
-        if any(other.wire.axis != bound.wire.axis for other in outer):
-            states[rule] = bound.rule.on_outer_move(states[rule])
-            mixers[mixer] = bound.mixer.on_outer_move(params, mixers[mixer])
+            rules[rule_key] = bound.rule.reset_anchor(params, rules[rule_key])
+        # Later exchanges over the same axis are model fragments, not outer moves.
+        if any(later.wire.axis != bound.wire.axis for later, _ in due[index + 1 :]):
+            rules[rule_key] = bound.rule.on_outer_move(rules[rule_key])
+            mixers[mixer_key] = bound.mixer.on_outer_move(params, mixers[mixer_key])
     params = model.to_stored(jax.tree.unflatten(tree, values.leaves))
-    variables = exchange_variables(local.variables, active)
-    return StateArrays(params, opt_state, states, mixers, variables)
 
-
-def _correct_gradients(
-    leaves: Leaves, x: Leaves, local: StateArrays, rules: Sequence[BoundExchange]
-) -> Leaves:
-    """Returns gradients after the corrections of the rules that change them."""
-    for bound in rules:
-        correct = bound.rule.correct_gradients
-        if correct is not None:
-            selected, at = select_leaves(leaves, bound), select_leaves(x, bound)
-            corrected = correct(selected, at, local.rules[bound.rule_key])
-            leaves = _replace_leaves(leaves, bound, corrected)
-    return leaves
-
-
-def _correct_params(
-    leaves: Leaves, local: StateArrays, rules: Sequence[BoundExchange]
-) -> Leaves:
-    """Returns updated parameters after the corrections of the rules."""
-    for bound in rules:
-        correct = bound.rule.correct_params
-        if correct is not None:
-            selected = select_leaves(leaves, bound)
-            corrected = correct(selected, local.rules[bound.rule_key])
-            leaves = _replace_leaves(leaves, bound, corrected)
-    return leaves
-
-
-def exchange_variables(variables: Variables, active: ActiveExchanges) -> Variables:
-    """Averages the copies' other variables over the loose axes that exchange now."""
+    # Variables such as batch statistics are averaged only in steps that communicate.
+    variables = state.variables
     for bound, pattern in active:
         if bound.carries_variables and pattern not in (APPLY_PENDING, CORRECT_DRIFT):
-            with jax.named_scope(f"{SCOPE}{bound.exchange.name}"):
+            with _scope(bound):
                 variables = average_floats(variables, bound.wire)
-    return variables
+    return StateArrays(params, opt_state, rules, mixers, variables)
 
 
-def find_served_exchange(exchanges: Sequence[BoundExchange]) -> BoundExchange | None:
-    """Returns the exchange with a server that keeps the optimizer's state, if any."""
-    return next((bound for bound in exchanges if bound.mixer.server), None)
+def _run_optimizer(
+    gradients: Leaves,
+    owned: Params,
+    state: StateArrays,
+    task: Task,
+    active: ActiveExchanges,
+) -> tuple[Leaves, optax.OptState]:
+    """Runs phase 3, returning the new parameter leaves and optimizer state."""
+    gradient_exchanges = [bound for bound, _ in select_exchanges(active, "gradients")]
+    parameter_exchanges = [bound for bound, _ in select_exchanges(active, "parameters")]
+    old_leaves, tree = jax.tree.flatten(owned)
+    # Under a server, `gradients` is one flat shard. The scheme checker rejects gradient
+    # corrections in that case.
+    if not any(bound.mixer.server for bound in gradient_exchanges):
+        for bound in parameter_exchanges:
+            corrected = bound.rule.correct_gradients(
+                select_leaves(gradients, bound),
+                select_leaves(old_leaves, bound),
+                state.rules[bound.rule_key],
+            )
+            gradients = _replace_leaves(gradients, bound, corrected)
+        gradients = jax.tree.unflatten(tree, gradients)
+
+    params = _optimizer_params(owned, gradient_exchanges)
+    updates, opt_state = task.optimizer.update(gradients, state.optimizer, params)
+    leaves = jax.tree.leaves(optax.apply_updates(params, updates))
+    for bound in gradient_exchanges:
+        if bound.mixer.fix_optimizer_state is not None:
+            opt_state = bound.mixer.fix_optimizer_state(state.optimizer, opt_state)
+        if server := bound.mixer.server:
+            # The plan counts the pull among this exchange's messages.
+            with _scope(bound):
+                pulled = server.pull(leaves[0], select_leaves(old_leaves, bound))
+            leaves = _replace_leaves(old_leaves, bound, pulled)
+
+    for bound in parameter_exchanges:
+        selected = select_leaves(leaves, bound)
+        corrected = bound.rule.correct_params(selected, state.rules[bound.rule_key])
+        leaves = _replace_leaves(leaves, bound, corrected)
+    return leaves, opt_state
 
 
-def _select_updated(owned: Params, pushed: BoundExchange | None) -> Params:
-    """Returns what this member's optimizer updates: all, or its shard for a server."""
-    if pushed is None or pushed.mixer.server is None:
-        return owned
-    return [
-        pushed.mixer.server.local_shard(select_leaves(jax.tree.leaves(owned), pushed))
-    ]
+def _optimizer_params(owned: Params, exchanges: Sequence[BoundExchange]) -> Params:
+    """Returns the parameters to optimize: `owned`, or one flat shard under a server."""
+    for bound in exchanges:
+        if server := bound.mixer.server:
+            return [server.local_shard(select_leaves(jax.tree.leaves(owned), bound))]
+    return owned
+
+
+def _scope(bound: BoundExchange) -> AbstractContextManager[None]:
+    """Labels an exchange's collectives, so the HLO can be checked against the plan."""
+    return jax.named_scope(f"{SCOPE}{bound.exchange.name}")
 
 
 def select_leaves(leaves: Leaves, bound: BoundExchange) -> Leaves:
-    """Returns the leaves that an exchange is about."""
+    """Returns the subset of the model's leaves that an exchange covers."""
     return [leaves[index] for index in bound.exchange.leaves]
 
 
 def _replace_leaves(leaves: Leaves, bound: BoundExchange, selected: Leaves) -> Leaves:
-    """Returns all leaves, with other values for those that an exchange is about."""
+    """Writes `selected` back to the positions that `select_leaves` reads."""
     replaced = list(leaves)
     for index, leaf in zip(bound.exchange.leaves, selected, strict=True):
         replaced[index] = leaf
@@ -298,27 +296,27 @@ def _replace_leaves(leaves: Leaves, bound: BoundExchange, selected: Leaves) -> L
 
 
 def _exchange(
-    values: StepValues, x: Leaves, bound: BoundExchange, pattern: int
+    values: StepValues, old_leaves: Leaves, bound: BoundExchange, pattern: int
 ) -> StepValues:
-    """Forms a mean and applies it, or applies one that was formed steps before."""
-    rule, mixer = values.rules[bound.rule_key], values.mixers[bound.mixer_key]
-    selected, old_params = select_leaves(values.leaves, bound), select_leaves(x, bound)
+    """Computes and applies a mean, or applies one that is pending from earlier."""
+    rule, rule_state = bound.rule, values.rules[bound.rule_key]
+    mixer, mixer_state = bound.mixer, values.mixers[bound.mixer_key]
+    selected = select_leaves(values.leaves, bound)
+    old_params = select_leaves(old_leaves, bound)
     if pattern == APPLY_PENDING:
-        pending = bound.rule.pending_means
+        pending = rule.pending_means
         assert pending is not None
-        (oldest, *others), rule = pending.detach(rule)
-        selected, rule = pending.apply_oldest(selected, oldest, rule)
-        # A state must keep its shape, so the mean that was used stays in it until the
-        # next one takes its place.
-        rule = pending.attach((*others, oldest), rule)
+        (oldest, *others), rule_state = pending.detach(rule_state)
+        selected, rule_state = pending.apply_oldest(selected, oldest, rule_state)
+        # The state's structure is fixed, so the used mean stays as a placeholder.
+        rule_state = pending.attach((*others, oldest), rule_state)
     else:
-        contribution = bound.rule.contribute(selected, old_params, rule)
-        mean, mixer = bound.mixer.mean(contribution, mixer, pattern)
-        selected, rule = bound.rule.apply_mean(selected, mean, old_params, rule)
+        contribution = rule.contribute(selected, old_params, rule_state)
+        mean, mixer_state = mixer.mean(contribution, mixer_state, pattern)
+        selected, rule_state = rule.apply_mean(selected, mean, old_params, rule_state)
     # With a server, `selected` is one shard of all leaves.
-    has_server = bound.mixer.server is not None
     return StepValues(
-        selected if has_server else _replace_leaves(values.leaves, bound, selected),
-        {**values.rules, bound.rule_key: rule},
-        {**values.mixers, bound.mixer_key: mixer},
+        selected if mixer.server else _replace_leaves(values.leaves, bound, selected),
+        {**values.rules, bound.rule_key: rule_state},
+        {**values.mixers, bound.mixer_key: mixer_state},
     )

@@ -1,19 +1,20 @@
-"""Averages the parameters over the steps: evaluations and results use this average.
+"""An exponential moving average (EMA) of the parameters, for evaluation and export.
 
-With x the parameters after step n = 1, 2, ... and the decay d:
+With x the parameters after step n = 1, 2, ... and d the configured decay:
 
     d_n = min(d, (1 + n)/(10 + n))
     a <- d_n a + (1 - d_n) x
 
-So a run with fewer steps than 1/(1 - d) is not dominated by its initial parameters.
-Each copy averages its own parameters, after its exchanges.
+The decay warms up so that the initial parameters do not dominate a run shorter than
+1/(1 - d) steps. With d = 0, the average is simply x.
 
-Cost: nothing is sent; a device holds another copy of the parameters that it updates.
-Special cases: d = 0 gives x after each step, up to the first steps.
+The update is compiled separately and runs after the training step. Each replica
+averages its local parameters without communication, and each device stores one extra
+copy of the shards that it updates.
 
 References: B. Polyak and A. Juditsky, "Acceleration of stochastic approximation by
-averaging", SIAM Journal on Control and Optimization 30 (4), 1992. The growing decay is
-that of TensorFlow's `tf.train.ExponentialMovingAverage`.
+averaging", SIAM Journal on Control and Optimization 30 (4), 1992. The warm-up follows
+TensorFlow's `tf.train.ExponentialMovingAverage`.
 """
 
 from typing import Any
@@ -25,15 +26,16 @@ Params = Any
 
 
 class ParameterAverage:
-    """The compiled functions of an average, sharded like the optimizer's state.
+    """Jitted functions that create and update an EMA. The caller holds the state.
 
     Args:
-        decay: The largest weight of the average in the next one.
-        shardings: A tree like the parameters.
+        decay: Weight of the previous average once the warm-up is over.
+        shardings: Sharding of each leaf of the average, structured like the parameters.
+            Programs shard the average like the optimizer state.
 
     Example:
-        >>> home = jax.sharding.SingleDeviceSharding(jax.devices()[0])
-        >>> average = ParameterAverage(0.5, {"w": home})
+        >>> sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+        >>> average = ParameterAverage(0.5, {"w": sharding})
         >>> a = average.start({"w": jnp.ones(1)})
         >>> average.update(a, {"w": jnp.zeros(1)}, 98)["w"]
         Array([0.5], dtype=float32)
@@ -41,14 +43,15 @@ class ParameterAverage:
 
     def __init__(self, decay: float, shardings: Params) -> None:
         def update(average: Params, params: Params, step: jax.Array) -> Params:
-            def move(a: jax.Array, x: jax.Array) -> jax.Array:
+            def update_leaf(a: jax.Array, x: jax.Array) -> jax.Array:
                 n = step.astype(a.dtype)
                 d = jnp.minimum(decay, (1 + n) / (10 + n))
                 return d * a + (1 - d) * x
 
-            return jax.tree.map(move, average, params)
+            return jax.tree.map(update_leaf, average, params)
 
         def copy(params: Params) -> Params:
+            # `update` donates the average, so it must not alias the parameters.
             return jax.tree.map(jnp.copy, params)
 
         self._shardings = shardings
@@ -56,7 +59,7 @@ class ParameterAverage:
         self._update = jax.jit(update, out_shardings=shardings, donate_argnums=0)
 
     def shapes(self, params: Params) -> Params:
-        """Returns shapes and shardings of the average, given those of parameters."""
+        """Returns the average as sharded `ShapeDtypeStruct` leaves."""
         return jax.tree.map(
             lambda leaf, sharding: jax.ShapeDtypeStruct(
                 leaf.shape, leaf.dtype, sharding=sharding
@@ -70,5 +73,11 @@ class ParameterAverage:
         return self._start(params)
 
     def update(self, average: Params, params: Params, step: int) -> Params:
-        """Returns the average after a step, counted from 1; donates the old one."""
+        """Returns the updated average.
+
+        Args:
+            average: Previous average. Its buffers are donated and must not be reused.
+            params: Parameters after the step.
+            step: Number of completed steps n, starting at 1.
+        """
         return self._update(average, params, jnp.int32(step))

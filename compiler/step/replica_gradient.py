@@ -1,16 +1,16 @@
-"""The gradient of one copy of the model, which several devices may hold together.
+"""Computes the gradient of one model replica that is sharded over several devices.
 
-A device has parameters in three forms: as they are *kept* in the state between steps,
-as it *owns* them where they are exchanged and updated, and *whole* where the loss uses
-them (except for layers that are sharded in the loss too). Without strategies the three
-are the same.
+`ShardedModel` hides ZeRO and model parallelism from the rest of the training step. A
+device sees parameters in three layouts, which coincide without ZeRO: *stored* in the
+state between steps, *owned* (the shard that it updates), and *full* (gathered over the
+ZeRO axis for the loss, though still split by tensor parallelism and the like).
 
-    stage of `zero`   kept     when gradients are reduced to the owners' shards
-    1                 whole    once, after all microbatches
-    2                 whole    after each microbatch
-    3                 shards   during the backward pass of each microbatch
+    ZeRO stage   stored   gradients are reduce-scattered to their owners
+    1            full     once, after all microbatches
+    2            full     after each microbatch
+    3            owned    during the backward pass of each microbatch
 
-With a codec gradients stay whole at every stage, until `reduce_compressed`.
+If ZeRO compresses gradients, they stay full at every stage until `reduce_compressed`.
 """
 
 import functools
@@ -41,11 +41,11 @@ from diamond.compiler.step.global_batch import (
 from diamond.compiler.step.local_loss import Loss, make_local_loss
 from diamond.compiler.step.model_variables import (
     Variables,
-    add_example_places,
-    average_over_copies,
+    add_example_indices,
     find_pooled_axes,
     find_tight_axes,
-    name_statistics,
+    synchronize_variables,
+    with_statistics_scope,
 )
 from diamond.compiler.step.task import (
     Batch,
@@ -58,28 +58,26 @@ from diamond.compiler.step.task import (
 from diamond.compiler.step.weighted_loss import add_weight_factor
 
 Residuals = dict[str, Any]
+_LossWithAux = tuple[jax.Array, tuple[Metrics, Variables]]
 
 
 class ShardedModel(NamedTuple):
-    """One device's part of a copy of the model, inside `shard_map`.
+    """One device's view of a model replica. Methods must run inside `shard_map`.
 
     Attributes:
-        axes: The mesh.
-        tensors: The parameters, with their cuts.
-        task: What is trained.
-        microbatches: Equal parts of its share of the batch that a device takes one
-            after another; their gradients are added up.
-        remat: What the backward pass computes again instead of keeping it.
-        precision: `bf16` if the loss rounds parameters to that, so that `zero` can
-            gather them rounded.
-        groups: The devices that share layers, tokens and experts.
-        zero: The devices that own a shard of each parameter, if there are any.
-        compressed: How gradients reach the owners of their shards, if compressed.
-        scale: Weight of a device's loss, such that gradients only have to be summed.
-        loss: (whole parameters, variables, batch) -> (mean loss, or that and numbers to
-            log; variables). None in a pipeline.
-        pipeline: (whole parameters, variables, batch) -> (mean loss, gradient,
-            variables), in a pipeline.
+        axes: Manual mesh axes, outermost first.
+        tensors: Shape and sharding of each parameter, in leaf order.
+        task: Model and loss.
+        microbatches: Number of gradient accumulation steps.
+        remat: Name of the rematerialization policy.
+        precision: Compute precision. With "bf16", ZeRO-3 gathers rounded parameters.
+        groups: Device groups for tensor, sequence, expert and feature parallelism.
+        zero: The ZeRO group, or None.
+        compressed: Compressed replacement for ZeRO's reduce-scatter, or None.
+        scale: Loss factor that turns the sum of the devices' gradients into a mean.
+        loss: Local loss of the full parameters. None under pipeline parallelism.
+        pipeline: `(params, variables, batch) -> (loss, gradients, variables)` under
+            pipeline parallelism, otherwise None.
     """
 
     axes: tuple[MeshAxis, ...]
@@ -98,13 +96,13 @@ class ShardedModel(NamedTuple):
     )
 
     def to_owned(self, params: Params) -> Params:
-        """Returns the shards that this device owns of parameters as they are kept."""
+        """Converts stored parameters to the owned layout, without communication."""
         if self.zero is None or self.zero.stage == 3:
             return params
         return self.zero.select_shards(params)
 
     def to_stored(self, owned: Params) -> Params:
-        """Returns parameters as they are kept, from the shards that devices own."""
+        """Converts owned shards to the stored layout, all-gathering for ZeRO-1/2."""
         if self.zero is None or self.zero.stage == 3:
             return owned
         return self.zero.all_gather(owned)
@@ -112,39 +110,40 @@ class ShardedModel(NamedTuple):
     def value_and_grad(
         self, params: Params, variables: Variables, point: Params | None, batch: Batch
     ) -> Gradients:
-        """Returns the mean loss of a share of the batch, and the copy's gradient.
+        """Computes the local loss and the replica's gradient.
 
         Args:
-            params: The parameters as they are kept.
-            variables: The model's other variables.
-            point: Other parameters to take the gradient at, as they are owned; or None.
-            batch: This device's share.
+            params: Parameters in the stored layout.
+            variables: Non-parameter state such as batch statistics, or None.
+            point: Stale parameters to use instead of `params` (owned layout), or None.
+            batch: This device's shard of the batch.
 
         Returns:
-            Metrics, the gradient in the form in which parameters are owned (with a
-            codec whole, for `reduce_compressed`), and the variables afterwards.
+            Metrics, gradients and updated variables. Gradients are in the owned layout,
+            or full if they still have to pass through `reduce_compressed`.
         """
         if self.task.weighted_loss is not None:
-            parts = self.microbatches * count_microbatches(self.axes)
-            batch = add_weight_factor(batch, self.axes, self.task, parts)
+            num_parts = self.microbatches * count_microbatches(self.axes)
+            batch = add_weight_factor(batch, self.axes, self.task, num_parts)
         if self.task.variables is not None:
-            batch = add_example_places(batch, self.axes)
+            batch = add_example_indices(batch, self.axes)
         if point is not None:
             params = self.to_stored(point)
         if not self.task.gathered:
             return self._sum_gradients(params, variables, batch)
+        # The loss calls `gather_batch` to compare examples, e.g. a contrastive loss.
         axes = [axis.name for axis in find_tight_axes(self.axes)]
         if self.microbatches == 1:
             with override_gather(lambda x: gather_over_mesh(x, axes)):
                 return self._sum_gradients(params, variables, batch)
         # A microbatch is compared with all others, so their outputs are needed first.
-        whole = params
+        full_params = params
         if self.zero is not None and self.zero.stage == 3:
-            whole = self.zero.all_gather(params)
+            full_params = self.zero.all_gather(params)
         assert self.loss is not None
         loss, batch = make_gradient_cached_loss(
             self.loss,
-            functools.partial(self._scaled_loss, whole),
+            functools.partial(self._scaled_loss, full_params),
             variables,
             batch,
             self.microbatches,
@@ -156,154 +155,103 @@ class ShardedModel(NamedTuple):
     def _sum_gradients(
         self, params: Params, variables: Variables, batch: Batch
     ) -> Gradients:
-        """Returns the gradients of `value_and_grad`, for a batch that is prepared."""
-        if self.zero is not None and self.zero.stage == 3:
-            result = self._zero_3(self.zero, params, variables, batch)
-        elif self.zero is not None and self.compressed is None:
-            result = self._zero_1_or_2(self.zero, params, variables, batch)
-        else:  # with a codec, `reduce_compressed` reduces them later
-            result = self._whole_gradients(params, variables, batch)
-        loss, gradients, variables = result
+        """Reduces gradients over microbatches and over the replica's devices."""
+        zero, grad_fn = self.zero, self._microbatch_gradients
+        gathers_in_loss = zero is not None and zero.stage == 3 and not self.pipeline
+        if zero and gathers_in_loss:
+            grad_fn = functools.partial(self._zero_3_gradients, zero)
+        elif zero and zero.stage == 3:
+            # A pipeline stage uses its parameters at every tick, so gather them once.
+            params = zero.all_gather(params)
+        metrics, gradients, variables = accumulate_gradients(
+            grad_fn, params, variables, batch, self.microbatches
+        )
+        if zero and self.compressed is None:
+            if gathers_in_loss:
+                # Replicated parameters bypassed the gather, and thus its transpose.
+                gradients = zero.sum_unsharded(gradients)
+            elif zero.stage != 2:  # Stage 2 has already reduced each microbatch.
+                gradients = zero.reduce_scatter(gradients)
         if self.groups.sequence is not None:
-            # Each device has seen a part of the tokens; `scale` makes the sum a mean.
+            # Each device saw only some of the tokens. `scale` makes this sum a mean.
             gradients = self.groups.sequence.sum(gradients)
         if self.groups.expert is not None:
-            # An expert's gradient is complete: the all-to-all has brought it the tokens
-            # of all devices. Other layers have seen those of this device only.
+            # Expert gradients are complete, because the all-to-all delivered the tokens
+            # of every device. All other layers saw only the local tokens.
             is_expert = [self.groups.expert.axis in t.axes for t in self.tensors]
             gradients = self.groups.expert.sum_unsharded(is_expert, gradients)
         if self.task.variables is not None:
-            # XLA joins all-reduces that do not wait for each other, and then nobody can
-            # tell which is that of the statistics, the variables or the gradients.
+            # XLA fuses independent all-reduces. The barriers keep these separate, so
+            # that each compiled collective can be matched to its entry in the plan.
             gradients, variables = jax.lax.optimization_barrier((gradients, variables))
-            variables = average_over_copies(variables, self.task.variables, self.axes)
+            variables = synchronize_variables(variables, self.task.variables, self.axes)
             gradients, variables = jax.lax.optimization_barrier((gradients, variables))
-        return loss, gradients, variables
-
-    def _whole_gradients(
-        self, params: Params, variables: Variables, batch: Batch
-    ) -> Gradients:
-        return accumulate_gradients(
-            self._microbatch_gradients, params, variables, batch, self.microbatches
-        )
-
-    def _zero_1_or_2(
-        self, zero: ZeroGroup, params: Params, variables: Variables, batch: Batch
-    ) -> Gradients:
-        """Returns gradients of stages 1 and 2, where parameters are kept whole."""
-        if zero.stage == 1:
-            loss, gradients, variables = self._whole_gradients(params, variables, batch)
-            return loss, zero.reduce_scatter(gradients), variables
-
-        def shard_gradients(
-            params: Params, variables: Variables, batch: Batch
-        ) -> Gradients:
-            loss, gradients, variables = self._microbatch_gradients(
-                params, variables, batch
-            )
-            return loss, zero.reduce_scatter(gradients), variables
-
-        # Stage 2 sends more than stage 1, and needs memory for shards of the sum only.
-        return accumulate_gradients(
-            shard_gradients, params, variables, batch, self.microbatches
-        )
-
-    def _zero_3(
-        self, zero: ZeroGroup, shards: Params, variables: Variables, batch: Batch
-    ) -> Gradients:
-        """Returns gradients of stage 3, where parameters are kept in shards too."""
-        if self.pipeline is not None:
-            # Gathered once, since a stage uses its parameters at each of its ticks.
-            params = zero.all_gather(shards)
-            loss, gradients, variables = self._whole_gradients(params, variables, batch)
-            is_whole = self.compressed is not None
-            gradients = gradients if is_whole else zero.reduce_scatter(gradients)
-            return loss, gradients, variables
-        gather = zero.all_gather_bf16 if self.precision == "bf16" else zero.all_gather
-
-        def loss_of_shards(
-            shards: Params, variables: Variables, batch: Batch
-        ) -> tuple[jax.Array, tuple[Metrics, Variables]]:
-            return self._scaled_loss(
-                gather(self._hold_unread(shards)), variables, batch
-            )
-
-        def shard_gradients(
-            shards: Params, variables: Variables, batch: Batch
-        ) -> Gradients:
-            # The reduce-scatter is the transpose of the all-gather, so JAX adds it.
-            function = zero.checkpoint(loss_of_shards, self.remat)
-            gradients, (loss, variables) = jax.grad(function, has_aux=True)(
-                shards, variables, batch
-            )
-            return loss, gradients, variables
-
-        if self.compressed is None:
-            loss, gradients, variables = accumulate_gradients(
-                shard_gradients, shards, variables, batch, self.microbatches
-            )
-            # Parameters that are whole on all devices took no part in the gather.
-            return loss, zero.sum_unsharded(gradients), variables
-
-        # A codec needs this device's own gradient, before any reduction. So it must not
-        # go back through the gather: it is taken with respect to `slots`, arrays of the
-        # whole parameters' shapes on whose values nothing depends.
-        def loss_of_slots(
-            slots: list[Any], shards: Params, variables: Variables, batch: Batch
-        ) -> tuple[jax.Array, tuple[Metrics, Variables]]:
-            params = zero.all_gather_without_transpose(gather, shards, slots)
-            return self._scaled_loss(params, variables, batch)
-
-        def whole_gradients(
-            shards: Params, variables: Variables, batch: Batch
-        ) -> Gradients:
-            leaves, tree = jax.tree.flatten(shards)
-            # Whole along the axis of `zero` only: other strategies still cut them.
-            sizes = {axis.name: axis.size for axis in self.axes} | {zero.axis: 1}
-            slots = [
-                jnp.zeros(local_tensor(tensor, sizes).shape, leaf.dtype)
-                for tensor, leaf in zip(self.tensors, leaves, strict=True)
-            ]
-            function = zero.checkpoint(loss_of_slots, self.remat)
-            gradients, (loss, variables) = jax.grad(function, has_aux=True)(
-                slots, shards, variables, batch
-            )
-            return loss, jax.tree.unflatten(tree, gradients), variables
-
-        return accumulate_gradients(
-            whole_gradients, shards, variables, batch, self.microbatches
-        )
+        return metrics, gradients, variables
 
     def _microbatch_gradients(
         self, params: Params, variables: Variables, batch: Batch
     ) -> Gradients:
-        """Returns the loss and gradients of one microbatch, given whole parameters."""
+        """Differentiates one microbatch, given full parameters."""
         if self.pipeline is not None:
             loss, gradients, variables = self.pipeline(params, variables, batch)
-            return {"loss": loss}, gradients, variables
-        gradients, (metrics, variables) = jax.grad(self._scaled_loss, has_aux=True)(
-            params, variables, batch
-        )
+            metrics = {"loss": loss}
+        else:
+            grad_fn = jax.grad(self._scaled_loss, has_aux=True)
+            gradients, (metrics, variables) = grad_fn(params, variables, batch)
+        if self.zero and self.zero.stage == 2 and self.compressed is None:
+            # This sends more than stage 1, but the accumulator holds only shards.
+            gradients = self.zero.reduce_scatter(gradients)
         return metrics, gradients, variables
+
+    def _zero_3_gradients(
+        self, zero: ZeroGroup, shards: Params, variables: Variables, batch: Batch
+    ) -> Gradients:
+        """Differentiates one microbatch, gathering the parameters inside the loss."""
+        gather = zero.all_gather_bf16 if self.precision == "bf16" else zero.all_gather
+
+        def loss_of_shards(shards: Params, *inputs: Any) -> _LossWithAux:
+            return self._scaled_loss(gather(self._stop_frozen(shards)), *inputs)
+
+        if self.compressed is None:
+            # Autodiff inserts the reduce-scatter, as the transpose of the all-gather.
+            grad_fn = jax.grad(
+                zero.checkpoint(loss_of_shards, self.remat), has_aux=True
+            )
+            gradients, (metrics, variables) = grad_fn(shards, variables, batch)
+            return metrics, gradients, variables
+
+        # A codec needs the local gradient before any reduction, so the gather must not
+        # be transposed. Differentiate with respect to `slots` instead: placeholders
+        # shaped like the full parameters, whose values are never read.
+        def loss_of_slots(slots: Params, shards: Params, *inputs: Any) -> _LossWithAux:
+            params = zero.all_gather_without_transpose(gather, shards, slots)
+            return self._scaled_loss(params, *inputs)
+
+        leaves, tree = jax.tree.flatten(shards)
+        # Undo only ZeRO's sharding; the other strategies still split the tensors.
+        sizes = {axis.name: axis.size for axis in self.axes} | {zero.axis: 1}
+        slots = [
+            jnp.zeros(local_tensor(tensor, sizes).shape, leaf.dtype)
+            for tensor, leaf in zip(self.tensors, leaves, strict=True)
+        ]
+        grad_fn = jax.grad(zero.checkpoint(loss_of_slots, self.remat), has_aux=True)
+        gradients, (metrics, variables) = grad_fn(slots, shards, variables, batch)
+        return metrics, jax.tree.unflatten(tree, gradients), variables
 
     def _scaled_loss(
         self, params: Params, variables: Variables, batch: Batch
-    ) -> tuple[jax.Array, tuple[Metrics, Variables]]:
-        """Returns the loss scaled for the gradient; metrics, and variables."""
+    ) -> _LossWithAux:
+        """Returns the loss times `scale`, with unscaled metrics and new variables."""
         assert self.loss is not None
-        value, variables = self.loss(self._hold_unread(params), variables, batch)
+        value, variables = self.loss(self._stop_frozen(params), variables, batch)
         loss, aux = split_aux(value)
-        # Like the loss, so that counts and truth values have means, too.
-        metrics = {
-            name: jnp.asarray(number, loss.dtype) for name, number in aux.items()
-        }
+        # Cast to the loss's dtype, so that counts and booleans can be averaged too.
+        metrics = {name: jnp.asarray(x, loss.dtype) for name, x in aux.items()}
         scaled = loss * self.scale if self.scale != 1 else loss
         return scaled, ({"loss": loss, **metrics}, variables)
 
-    def _hold_unread(self, params: Params) -> Params:
-        """Stops gradients that the optimizer ignores, so that none are sent."""
-        if all(tensor.needs_gradient for tensor in self.tensors):
-            return params
+    def _stop_frozen(self, params: Params) -> Params:
+        """Stops the gradients of frozen parameters, so that they are never sent."""
         leaves, tree = jax.tree.flatten(params)
         pairs = zip(leaves, self.tensors, strict=True)
         return jax.tree.unflatten(
@@ -312,7 +260,7 @@ class ShardedModel(NamedTuple):
         )
 
     def init_residuals(self, params: Params) -> Residuals:
-        """Returns the initial residuals of the codec of `zero`, by its key."""
+        """Returns ZeRO's initial error-feedback state, as entries of `State.mixers`."""
         if self.compressed is None:
             return {}
         dtype = jax.tree.leaves(params)[0].dtype
@@ -321,7 +269,11 @@ class ShardedModel(NamedTuple):
     def reduce_compressed(
         self, gradients: Params, residuals: Residuals
     ) -> tuple[Params, Residuals]:
-        """Reduces whole gradients to owned shards; returns these and the residuals."""
+        """Runs ZeRO's compressed reduce-scatter; a no-op without compression.
+
+        Returns:
+            Gradients in the owned layout, and the entries of `residuals` that changed.
+        """
         if self.compressed is None:
             return gradients, {}
         key = self.compressed.key
@@ -339,25 +291,18 @@ def shard_model(
     precision: str = "fp32",
     seed: int = 0,
 ) -> ShardedModel:
-    """Returns how a device computes with its part of a copy, by the axes' strategies.
+    """Builds the `ShardedModel` for the parallelism strategies of the mesh axes.
 
-    Args:
-        axes: The mesh.
-        tensors: The parameters, with their cuts.
-        task: What is trained.
-        microbatches: As in `ShardedModel`.
-        remat: Likewise.
-        precision: Likewise.
-        seed: Seed of the random codecs of `zero`.
+    `seed` seeds ZeRO's stochastic codecs. See `ShardedModel` for the other arguments.
 
     Raises:
-        ValueError: If an axis cuts layers and the task cannot say how.
+        ValueError: If the task's model or loss does not support a strategy.
     """
     groups = find_model_axes(axes)
     zero = next((z for axis in axes if (z := make_zero_group(axis, tensors))), None)
     compressed = make_compressed_reduce_scatter(axes, tensors, seed)
-    # Devices along these axes have the mean loss of different examples or tokens, and
-    # their gradients are summed. A codec forms the mean of gradients by itself.
+    # Devices in these groups see different examples or tokens, and their gradients are
+    # summed. A compressed reduce-scatter already computes a mean.
     summing_groups = (None if compressed else zero, groups.sequence, groups.expert)
     scale = 1 / math.prod(group.size for group in summing_groups if group)
     stage_axis, loss, pipeline = find_pipeline_axis(axes), None, None
@@ -370,27 +315,27 @@ def shard_model(
         loss = make_local_loss(axes, groups, task)
     elif task.pipeline_parts is None:
         raise ValueError(
-            f"`pipeline over {stage_axis.name}` takes a model of the language apart "
-            "together with its loss, and this loss is the caller's own: leave the loss "
-            "to the scheme, pass a model of your own too, or use `zero`"
+            f"`pipeline over {stage_axis.name}` cannot combine a built-in model with "
+            "a user-defined loss: name the loss in the scheme, pass a user-defined "
+            "model too, or use `zero`"
         )
     else:
-        names = find_pooled_axes(task, axes)
-        parts = task.pipeline_parts(groups, names)
+        pooled_axes = find_pooled_axes(task, axes)
+        parts = task.pipeline_parts(groups, pooled_axes)
         pipeline = pipeline_value_and_grad(stage_axis, parts, scale)
-        if names:
-            pipeline = name_statistics(pipeline, names)
+        if pooled_axes:
+            pipeline = with_statistics_scope(pipeline, pooled_axes)
     return ShardedModel(
-        tuple(axes),
-        tuple(tensors),
-        task,
-        microbatches,
-        remat,
-        precision,
-        groups,
-        zero,
-        compressed,
-        scale,
-        loss,
-        pipeline,
+        axes=tuple(axes),
+        tensors=tuple(tensors),
+        task=task,
+        microbatches=microbatches,
+        remat=remat,
+        precision=precision,
+        groups=groups,
+        zero=zero,
+        compressed=compressed,
+        scale=scale,
+        loss=loss,
+        pipeline=pipeline,
     )

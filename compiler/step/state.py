@@ -1,9 +1,11 @@
-"""A program's state, and how its parts lie on the mesh.
+"""The training state and its sharding over the device mesh.
 
-An array whose copies differ along some mesh axes has one leading dim for each of these,
-outermost first, sharded over that axis. Strategies of parallelism also shard the own
-dims of parameters, and of the optimizer's arrays for them. Along all other axes the
-copies of an array are equal.
+Replicas need not be identical: along a *loose* mesh axis, as in local SGD or gossip,
+each has different parameters. Such state is stored as one global array with a leading
+*replica dim* for every axis along which it differs, outermost first. For example, a
+`[m, n]` weight on a loose axis `site` of size 2 has shape `[2, m, n]` and spec
+`P("site")`. ZeRO and model parallelism additionally shard the trailing dims. Along all
+remaining axes an array is replicated.
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,22 +29,21 @@ Tree = Any
 
 
 class State(NamedTuple):
-    """Everything that training carries from one step to the next.
+    """The complete training state. The field names are checkpoint keys.
 
     Attributes:
-        step: Steps done, on the host: `int32[]` of NumPy, so that reading it never
-            waits for a device.
-        params: The parameters, with a leading dim for each loose axis.
-        optimizer: The optimizer's state, with a leading dim for each loose axis, and
-            for that of a parameter server, whose members own different shards of it.
-        rules: The state of each consistency clause's rule, by its key, with the leading
-            dims of `ReplicaDims.rules`.
-        mixers: The state of each mixer, by its key, likewise; among them the residuals
-            of a codec of `zero`, which differ on every device.
-        variables: What the model carries beside its parameters, such as batch
-            statistics; a nested dict with the leading dims of `params`, or None.
-        average: The average of the parameters over the steps, or None; with their
-            leading dims, and sharded like the optimizer's arrays for them.
+        step: Number of completed steps. A NumPy `int32[]`, so reading it never blocks
+            on a device.
+        params: Parameters, with a leading dim for each loose axis.
+        optimizer: Optimizer state, with a leading dim for each loose axis and for a
+            parameter server's axis, whose members own different shards.
+        rules: State of each consistency rule, e.g. outer momentum or stale parameters.
+        mixers: Communication state of each exchange, e.g. error-feedback residuals.
+            Includes the residuals of compressed ZeRO, which differ on every device.
+        variables: Non-parameter model state such as batch statistics, as a nested dict
+            with the same leading dims as `params`, or None.
+        average: Moving average of the parameters, or None. It has the same leading dims
+            as `params` and is sharded like the optimizer state.
     """
 
     step: np.ndarray
@@ -55,7 +56,7 @@ class State(NamedTuple):
 
 
 class StateArrays(NamedTuple):
-    """The part of a state that lives on devices."""
+    """The fields of `State` that a compiled step takes and returns."""
 
     params: Tree
     optimizer: Tree
@@ -65,7 +66,7 @@ class StateArrays(NamedTuple):
 
 
 class ReplicaDims(NamedTuple):
-    """The axes for which each part of the state has leading dims, outermost first."""
+    """Mesh axis names of the leading dims of each part of the state."""
 
     params: tuple[str, ...]
     optimizer: tuple[str, ...]
@@ -74,55 +75,31 @@ class ReplicaDims(NamedTuple):
 
 
 def find_replica_dims(plan: Plan, exchanges: tuple[BoundExchange, ...]) -> ReplicaDims:
-    """Returns the axes along which a plan's state differs."""
-    loose, shards = plan.loose_axes, plan.shard_axes
-    everywhere = tuple(axis.name for axis in plan.axes)
-    serving = [p.exchange.agreement.axis for p in exchanges if p.mixer.server]
-    return ReplicaDims(
-        params=loose,
-        optimizer=_in_order(plan, {*loose, *serving}) + shards * bool(serving),
-        rules={bound.rule_key: _rule_axes(plan, bound) + shards for bound in exchanges},
-        mixers={
-            **{
-                bound.mixer_key: _mixer_axes(plan, bound) + shards
-                for bound in exchanges
-            },
-            **{
-                strategy_scope(axis): everywhere
-                for axis in plan.axes
-                if is_compressed_zero(axis)
-            },
-        },
-    )
+    """Determines the mesh axes along which each part of the state differs."""
+    all_axes = tuple(axis.name for axis in plan.axes)
+    optimizer, rules, mixers = plan.loose_axes, {}, {}
+    for bound in exchanges:
+        axis = bound.exchange.agreement.axis
+        loose_and_current = _in_mesh_order(plan, {axis, *plan.loose_axes})
+        if bound.exchange.subject == "parameters":
+            rule_axes, mixer_axes = plan.loose_axes, loose_and_current
+        else:
+            # Inner axes have averaged the gradients already, but outer axes have not.
+            outer_axes = all_axes[: all_axes.index(axis)]
+            mixer_axes = (*outer_axes, axis)
+            is_shared = bound.rule.is_shared and bound.mixer.server is None
+            rule_axes = outer_axes if is_shared else mixer_axes
+        # Exchanges act on local shards, so their state also differs between shards.
+        rules[bound.rule_key] = rule_axes + plan.shard_axes
+        mixers[bound.mixer_key] = mixer_axes + plan.shard_axes
+        if bound.mixer.server:
+            # Each member of the server's axis optimizes a different flat shard.
+            optimizer = loose_and_current + plan.shard_axes
+    mixers |= {strategy_scope(a): all_axes for a in plan.axes if is_compressed_zero(a)}
+    return ReplicaDims(plan.loose_axes, optimizer, rules, mixers)
 
 
-def _mixer_axes(plan: Plan, bound: BoundExchange) -> tuple[str, ...]:
-    """Returns the axes along which a mixer's residuals differ.
-
-    They are its own, and those along which the values that it is given differ: for
-    gradients the outer axes, since those of inner axes have exchanged them already; for
-    parameters the loose axes.
-    """
-    own = bound.exchange.agreement.axis
-    if bound.exchange.subject == "gradients":
-        return (*_outside(plan, own), own)
-    return _in_order(plan, {own, *plan.loose_axes})
-
-
-def _rule_axes(plan: Plan, bound: BoundExchange) -> tuple[str, ...]:
-    if bound.exchange.subject == "parameters":
-        return plan.loose_axes
-    own = bound.exchange.agreement.axis
-    shared = bound.rule.is_shared and bound.mixer.server is None
-    return _outside(plan, own) + (() if shared else (own,))
-
-
-def _outside(plan: Plan, axis: str) -> tuple[str, ...]:
-    names = [each.name for each in plan.axes]
-    return tuple(names[: names.index(axis)])
-
-
-def _in_order(plan: Plan, names: set[str]) -> tuple[str, ...]:
+def _in_mesh_order(plan: Plan, names: set[str]) -> tuple[str, ...]:
     return tuple(axis.name for axis in plan.axes if axis.name in names)
 
 
@@ -137,21 +114,20 @@ def drop_dims(tree: Tree, num: int) -> Tree:
 
 
 class ArraySpecs(NamedTuple):
-    """Partition specs of all arrays of a program.
+    """Partition specs for the inputs and outputs of a program's functions.
 
     Attributes:
-        state: The state; where a spec stands for a subtree, it is that of all its
-            arrays.
-        owned: Parameters as devices update them, with the leading dims of the state.
-        one_replica: The parameters of one copy; in an ensemble, of each member, with a
-            leading dim.
-        one_replica_variables: The model's other variables, likewise.
-        per_replica: Arrays like the parameters that differ from copy to copy.
-        batch: The arrays of a batch.
-        inputs: The array of a batch that models take, whose columns may be sharded.
-        losses: The losses, one a share of the batch and of its tokens.
-        evaluated: The arrays of an evaluation, which all members of an ensemble see.
-        evaluated_inputs: The inputs among them, whose columns may be sharded.
+        state: Specs for the state, as a pytree prefix.
+        owned: Parameters sharded as the optimizer updates them, with replica dims.
+        one_replica: Parameters without replica dims, except for an ensemble's.
+        one_replica_variables: The corresponding spec for non-parameter variables.
+        per_replica: Parameter-shaped arrays with a dim for every replica axis, such as
+            gradients that have not been averaged yet.
+        batch: Arrays of a training batch, other than the model input.
+        inputs: The model input, whose feature columns may be sharded too.
+        losses: Training metrics, with one value per shard of examples and tokens.
+        eval_batch: Arrays of an evaluation batch, replicated over an ensemble.
+        eval_inputs: The model input of an evaluation batch.
     """
 
     state: StateArrays
@@ -162,35 +138,34 @@ class ArraySpecs(NamedTuple):
     batch: PartitionSpec
     inputs: PartitionSpec
     losses: PartitionSpec
-    evaluated: PartitionSpec
-    evaluated_inputs: PartitionSpec
+    eval_batch: PartitionSpec
+    eval_inputs: PartitionSpec
 
     def for_batch(self, names: Iterable[str]) -> dict[str, PartitionSpec]:
-        """Returns the spec of each array of a batch, by its name."""
+        """Returns the specs of a training batch with the given keys."""
         return {
             name: self.inputs if name == INPUTS_KEY else self.batch for name in names
         }
 
     def for_evaluation(self, names: Iterable[str]) -> dict[str, PartitionSpec]:
-        """Returns the spec of each array of an evaluation, by its name."""
+        """Returns the specs of an evaluation batch with the given keys."""
         return {
-            name: self.evaluated_inputs if name == INPUTS_KEY else self.evaluated
+            name: self.eval_inputs if name == INPUTS_KEY else self.eval_batch
             for name in names
         }
 
 
-def make_specs(
-    plan: Plan, replica_dims: ReplicaDims, task: Task, params: Params
-) -> ArraySpecs:
-    """Returns the partition specs of a program's arrays.
+def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
+    """Derives the partition specs of a program's arrays.
 
     Args:
-        plan: The plan.
-        replica_dims: Its state's leading dims.
-        task: What is trained.
-        params: Shapes of the parameters of one copy, whole.
+        plan: Provides the mesh axes and the sharding of each parameter.
+        replica_dims: Result of `find_replica_dims`.
+        task: Provides the pytree structures of the parameters and the optimizer state.
     """
-    kept_tensors = [drop_gathered_axes(tensor, plan.axes) for tensor in plan.tensors]
+    params = task.abstract_params()
+    # ZeRO-1/2 updates shards, but stores the gathered parameters between steps.
+    stored = [drop_gathered_axes(tensor, plan.axes) for tensor in plan.tensors]
 
     def like_params(leading: Sequence[str], tensors: Sequence[TensorSpec]) -> Params:
         specs = [
@@ -199,38 +174,38 @@ def make_specs(
         ]
         return jax.tree.unflatten(jax.tree.structure(params), specs)
 
-    # The optimizer's arrays for a parameter are sharded like it. Under a server they
-    # are those of one flat shard, which has leading dims and no others.
+    # Optimizer moments are sharded like their parameters. Under a parameter server they
+    # belong to one flat shard instead, so only the replica dims are sharded.
     optimizer: Any = PartitionSpec(*replica_dims.optimizer)
-    is_cut = any(tensor.cuts for tensor in plan.tensors)
-    if is_cut and replica_dims.optimizer == replica_dims.params:
+    is_sharded = any(tensor.cuts for tensor in plan.tensors)
+    if is_sharded and replica_dims.optimizer == replica_dims.params:
         opt_state = jax.eval_shape(task.optimizer.init, params)
         labels = like_params(replica_dims.optimizer, plan.tensors)
         optimizer = label_param_arrays(opt_state, labels, optimizer)
 
-    splitting = tuple(axis.name for axis in plan.axes if axis.splits_batch)
-    tokens = tuple(axis.name for axis in plan.axes if axis.splits_tokens)
-    batch = PartitionSpec(splitting or None, *([tokens] if tokens else []))
-    columns, ensemble = find_features_axis(plan.axes), find_ensemble_axis(plan.axes)
-    models = (ensemble.name,) if ensemble else ()
-    evaluating = tuple(name for name in splitting if name not in models) or None
-    parties = (columns.name,) if columns else ()
+    batch_axes = tuple(axis.name for axis in plan.axes if axis.splits_batch)
+    token_axes = tuple(axis.name for axis in plan.axes if axis.splits_tokens)
+    batch = PartitionSpec(batch_axes or None, *([token_axes] if token_axes else []))
+    features, ensemble = find_features_axis(plan.axes), find_ensemble_axis(plan.axes)
+    ensemble_axes = (ensemble.name,) if ensemble else ()
+    eval_axes = tuple(name for name in batch_axes if name not in ensemble_axes) or None
+    feature_axes = (features.name,) if features else ()
     return ArraySpecs(
         state=StateArrays(
-            like_params(replica_dims.params, kept_tensors),
+            like_params(replica_dims.params, stored),
             optimizer,
             {key: PartitionSpec(*axes) for key, axes in replica_dims.rules.items()},
             {key: PartitionSpec(*axes) for key, axes in replica_dims.mixers.items()},
             PartitionSpec(*replica_dims.params),
         ),
         owned=like_params(replica_dims.params, plan.tensors),
-        one_replica=like_params(models, kept_tensors),
-        one_replica_variables=PartitionSpec(*models),
-        per_replica=like_params(plan.replica_axes, kept_tensors),
+        one_replica=like_params(ensemble_axes, stored),
+        one_replica_variables=PartitionSpec(*ensemble_axes),
+        per_replica=like_params(plan.replica_axes, stored),
         batch=batch,
-        inputs=PartitionSpec(splitting or None, columns.name) if columns else batch,
-        losses=PartitionSpec(*_in_order(plan, {*splitting, *tokens})),
-        evaluated=PartitionSpec(evaluating),
-        # Here too, nobody gets the columns of another party.
-        evaluated_inputs=PartitionSpec(evaluating, *parties),
+        inputs=PartitionSpec(batch_axes or None, features.name) if features else batch,
+        losses=PartitionSpec(*_in_mesh_order(plan, {*batch_axes, *token_axes})),
+        eval_batch=PartitionSpec(eval_axes),
+        # As in training, a device receives only its assigned feature columns.
+        eval_inputs=PartitionSpec(eval_axes, *feature_axes),
     )

@@ -1,4 +1,11 @@
-"""What the compiler is given to train: pure functions over plain pytrees."""
+"""The compiler's input: a model, a loss and an optimizer as pure functions.
+
+The compiler has no knowledge of Flax modules or datasets. `runtime/tasks` converts a
+built-in or user-defined model into a `Task`, whose functions act on nested dicts of
+arrays and are written as if for one device. Optional fields enable features such as
+model parallelism. `Mean` and `gather_batch` are public helpers for user-defined losses
+whose value would otherwise depend on how the batch is sharded.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
@@ -14,27 +21,31 @@ from diamond.compiler.parallelism.stages.stacked_blocks import PipelineParts
 
 Params = Any
 Batch = Mapping[str, jax.Array]
-Metrics = dict[str, jax.Array]  # `loss`, and what a loss returns beside it
-PREDICTED = "diamond.predicted"  # what `Task.measure` predicts, for `Task.score`
-TokenGroups = tuple[tuple[int, ...], ...]
+BatchShapes = Mapping[str, jax.ShapeDtypeStruct]
+LossFn = Callable[[Params, Batch], jax.Array]
+Metrics = dict[str, jax.Array]  # "loss" and any auxiliary outputs
+PREDICTED = "diamond.predicted"  # key of the raw predictions in `Task.measure`
+TokenGroups = tuple[tuple[int, ...], ...]  # token positions that are routed together
 T = TypeVar("T")
+# The current implementation of `gather_batch`. A context variable lets the compiler
+# swap it during tracing without changing the signature of the user's loss.
 _gather: ContextVar[Callable[[jax.Array], jax.Array]] = ContextVar(
     "gather", default=lambda x: x
 )
 
 
 class Mean(NamedTuple):
-    """A weighted mean, returned by losses that do not divide by the number of examples.
+    """A weighted mean, for losses that do not divide by the number of examples.
 
-    Use it with class weights, masks, or rows of different length. Sums and weights are
-    added up over microbatches and devices and divided once, so that the loss of a batch
-    does not depend on how it is cut up. Copies that train independently for some steps
-    each divide by the weight of their own share. The weight must depend on the batch
-    alone; if it is 0, so is the loss.
+    Return it from a loss with class weights, masks or variable-length sequences. Sums
+    and weights are accumulated over microbatches and devices and divided once, so the
+    loss does not depend on how the batch is split. Replicas that take independent local
+    steps each divide by the weight of their local batch. The weight must depend only on
+    the batch. A batch of weight 0 has loss 0.
 
     Attributes:
-        sum: The weighted sum of the losses; a scalar.
-        weight: The sum of the weights; a scalar.
+        sum: Scalar weighted sum of the losses.
+        weight: Scalar sum of the weights.
 
     Example:
         >>> import jax.numpy as jnp, diamond
@@ -53,14 +64,16 @@ class Mean(NamedTuple):
 
 
 def gather_batch(outputs: T) -> T:
-    """Returns a model's outputs for the whole batch, where a loss compares examples.
+    """Gathers model outputs over the global batch, e.g. for a contrastive loss.
 
-    A loss is called with a device's share of the batch. Use this for contrastive
-    losses, which need the outputs of all others. Gradients go back through it. Outside
-    of a training step, such as in an evaluation, it returns what it is given.
+    A loss normally sees only one device's shard of the batch. The gather is
+    differentiable. Outside a training step, such as in evaluation, it is the identity.
 
     Args:
-        outputs: An array, or a tree of them, with the examples as first dim.
+        outputs: A pytree of arrays of shape `[local_batch, ...]`.
+
+    Returns:
+        The same pytree with arrays of shape `[global_batch, ...]`.
 
     Example:
         >>> import diamond
@@ -78,7 +91,7 @@ def gather_batch(outputs: T) -> T:
 
 @contextlib.contextmanager
 def override_gather(gather: Callable[[jax.Array], jax.Array]) -> Iterator[None]:
-    """Lets `gather_batch` use a function for each array, while a loss is traced."""
+    """Makes `gather_batch` apply `gather` to each array within this context."""
     token = _gather.set(gather)
     try:
         yield
@@ -87,22 +100,16 @@ def override_gather(gather: Callable[[jax.Array], jax.Array]) -> Iterator[None]:
 
 
 class ModelVariables(NamedTuple):
-    """What a model carries from step to step beside its parameters.
-
-    Batch statistics, the keys of random streams, and whatever else its layers write.
+    """Describes a model's non-parameter state, such as batch statistics and RNG keys.
 
     Attributes:
-        init: Key -> the variables before the first step, a nested dict of arrays.
-        loss: (names of mesh axes, the groups that cut layers up) -> the loss in
-            training: (parameters, variables, batch) -> (what `Task.loss` or
-            `Task.weighted_loss` returns, variables afterwards). Batch statistics are
-            those of the examples of all devices along these axes. The batch has
-            `EXAMPLE_INDICES` among its arrays.
-        start_next_step: Variables -> the same, whose random numbers are new ones.
-        are_statistics: Variables' tree with a bool a leaf: whether it is a running
-            average of batch statistics.
-        has_local_statistics: Whether each copy normalizes by its own share of the
-            batch.
+        init: `key -> variables`, a nested dict of arrays.
+        loss: Builds the training loss from the names of the mesh axes that pool batch
+            statistics and the `ModelAxes`. The result maps `(params, variables, batch)`
+            to `(loss or Mean, variables)`, and needs `EXAMPLE_INDICES` in the batch.
+        start_next_step: `variables -> variables` with the random streams advanced.
+        are_statistics: Pytree of bools that marks running batch statistics.
+        has_local_statistics: Whether each replica normalizes over its local batch only.
     """
 
     init: Callable[[jax.Array], Params]
@@ -113,11 +120,11 @@ class ModelVariables(NamedTuple):
 
 
 EXAMPLE_INDICES = "diamond.places"
-"""The array of a batch that says where its examples stand in the global batch."""
+"""Batch key of each example's index in the global batch, which seeds its dropout."""
 
 
 def split_aux(value: Any) -> tuple[Any, dict[str, Any]]:
-    """Splits what a loss returned, `(loss, aux)` or the loss alone.
+    """Normalizes a loss function's result, `loss` or `(loss, aux)`, to a pair.
 
     Example:
         >>> split_aux((0.5, {"accuracy": 0.9})), split_aux(0.5)
@@ -128,86 +135,76 @@ def split_aux(value: Any) -> tuple[Any, dict[str, Any]]:
 
 
 class Predictions(NamedTuple):
-    """What a model predicts, apart from how it is judged.
+    """`Task.measure` split into stages, so that an ensemble can combine outputs.
 
     Attributes:
-        predict: (parameters, batch) -> `[examples, ..., classes]`, or numbers
-            `[examples, ...]`.
-        output_metrics: (what was predicted, batch) -> what `Task.measure` gives of it.
-        model_metrics: (parameters, batch) -> what `Task.measure` gives beside, of the
-            model
-            itself.
-        are_logits: Whether predictions are logits; any logarithms of probabilities
-            then do as well.
+        predict: `(params, batch) -> outputs`, of shape `[examples, ..., classes]` for
+            classification and `[examples, ...]` for regression.
+        output_metrics: `(outputs, batch) -> per-example metrics`.
+        model_metrics: `(params, batch) -> metrics` that the model's layers report.
+        are_logits: Whether outputs are logits, in which case `output_metrics` also
+            accepts log-probabilities.
     """
 
     predict: Callable[[Params, Batch], jax.Array]
-    output_metrics: Callable[[jax.Array, Batch], dict[str, jax.Array]]
-    model_metrics: Callable[[Params, Batch], dict[str, jax.Array]]
+    output_metrics: Callable[[jax.Array, Batch], Metrics]
+    model_metrics: Callable[[Params, Batch], Metrics]
     are_logits: bool
 
 
 class Task(NamedTuple):
-    """A model, a loss and an optimizer as pure functions, knowing no devices.
+    """A model, a loss and an optimizer as device-agnostic pure functions.
 
     Attributes:
-        init: Key -> parameters, a nested dict of arrays.
-        loss: (parameters, batch) -> scalar mean loss. Every array of a batch has the
-            examples as its first dim.
-        measure: (parameters, batch) -> a dict of arrays `[examples]`, one entry a
-            metric, `loss` among them.
-        report: Means of what `measure` gives -> the metrics that people read, such
-            as `accuracy` or `perplexity`.
-        optimizer: An optax transformation of parameters as `init` makes them.
-        module: Parameters -> the model that holds them, to call or to export; None
-            where there is no such thing.
-        export: Parameters -> the same as people get them, in the module's own tree.
-        user_optimizer: The caller's own, for the tree of the caller's own model, of
-            which `optimizer` is made; None where the scheme names it.
-        is_optimizer_named: Whether `user_optimizer` only freezes parameters, and leaves
-            the others to the optimizer that the scheme names.
-        dims: Parameters' tree with a tuple of logical dim names a leaf, such as
-            `("embed", "mlp")`; None where no names are known.
-        sharded_loss: The groups that cut layers up -> the loss of one device's part of
-            the parameters; None where the model cannot be cut so.
-        pipeline_parts: (the groups that cut layers up, names of the axes over which
-            batch statistics are taken) -> one device's part of the model as stages of a
-            pipeline, whose blocks then are stacked in the parameters;
-            None where it is not made for one.
-        predictions: `measure` in two; None where the loss is the caller's own.
-        routed_loss: (parameters, batch, places in a row of tokens, group by group) ->
-            `loss`, with mixtures of experts that route each group by itself; None
-            where the loss is the caller's own.
-        weighted_loss: (parameters, batch) -> the `Mean` of which `loss` is the
-            quotient; None where `loss` is a mean over examples.
-        loss_and_aux: (parameters, batch) -> (what `loss` or `weighted_loss` returns,
-            other numbers to log by their names); None where there are none.
-        score: (what `measure` predicts for all examples, their targets, their loss) ->
-            metrics that are no means over examples, on the host; None where there are
-            none.
-        gathered: For each array that the loss passes to `gather_batch`, whether it has
-            a gradient by the parameters.
-        is_joint: Whether `measure` gives each example the loss of its whole batch.
-        site_examples: The number of examples to train on of each site; empty where all
-            copies draw from all examples.
-        variables: What the model carries beside its parameters; None where it has
-            nothing such. `loss`, `measure` and `module` then are those of the model in
-            evaluation, and take them in one tree with the parameters.
-        start: Drawn parameters, or other variables -> those to start from, which lie on
-            the same devices; called outside of `jit`. None where they are as drawn.
+        init: `key -> params`, a nested dict of arrays.
+        loss: `(params, batch) -> scalar mean loss`. Every array in a batch has a
+            leading dim of examples.
+        measure: `(params, batch) -> metrics` of shape `[examples]`, including "loss".
+        report: Converts the means of `measure` to reported metrics, e.g. perplexity.
+        optimizer: An optax transformation of the pytree that `init` returns.
+        dims: Pytree with a tuple of logical dim names per parameter, such as
+            `("embed", "mlp")`, or None if the names are unknown.
+        module: `params -> callable model`, or None if there is no module.
+        export: Converts parameters to the pytree layout of the user-facing module.
+        sharded_loss: Builds the per-device loss for model-parallel device groups. None
+            if the model has no sharded implementation.
+        user_optimizer: The user's transformation of the module's pytree, from which
+            `optimizer` is derived. None if the scheme names the optimizer.
+        is_optimizer_named: Whether `user_optimizer` only freezes some parameters and
+            leaves the rest to the optimizer named in the scheme.
+        pipeline_parts: Builds the pipeline stages from the `ModelAxes` and the names of
+            the axes that pool batch statistics. If set, the parameters of the model's
+            blocks are stacked.
+        predictions: `measure` split into stages. None for a user-defined loss.
+        routed_loss: Like `loss`, but mixture-of-experts layers route each group of
+            token positions separately. None for a user-defined loss.
+        weighted_loss: `(params, batch) -> Mean`, whose quotient is `loss`. None if the
+            loss is a plain mean over examples.
+        loss_and_aux: `(params, batch) -> (loss or Mean, auxiliary metrics)`. None if
+            there are no auxiliary metrics.
+        score: Optional host function `(predictions, targets, loss) -> metrics` for
+            metrics that are not means over examples.
+        gathered: For each array that the loss passes to `gather_batch`, whether it is
+            differentiable with respect to the parameters.
+        is_joint: Whether `measure` assigns every example the loss of its entire batch.
+        site_examples: Training set size of each federated site. Empty if all replicas
+            sample from the same data.
+        variables: The model's non-parameter state, or None. If set, `loss`, `measure`
+            and `module` run in evaluation mode and take the parameters and variables
+            merged into one pytree.
+        start: Optionally replaces freshly initialized parameters or variables, e.g.
+            with pretrained ones, keeping their shardings. Called outside `jit`.
     """
 
     init: Callable[[jax.Array], Params]
-    loss: Callable[[Params, Batch], jax.Array]
-    measure: Callable[[Params, Batch], dict[str, jax.Array]]
+    loss: LossFn
+    measure: Callable[[Params, Batch], Metrics]
     report: Callable[[dict[str, float]], dict[str, float]]
     optimizer: optax.GradientTransformation
     dims: Any
     module: Callable[[Params], Any] | None = None
     export: Callable[[Params], Any] = lambda params: params
-    sharded_loss: Callable[[ModelAxes], Callable[[Params, Batch], jax.Array]] | None = (
-        None
-    )
+    sharded_loss: Callable[[ModelAxes], LossFn] | None = None
     user_optimizer: optax.GradientTransformation | None = None
     is_optimizer_named: bool = False
     pipeline_parts: Callable[..., PipelineParts] | None = None
@@ -222,5 +219,6 @@ class Task(NamedTuple):
     variables: ModelVariables | None = None
     start: Callable[[Params], Params] | None = None
 
-
-BatchShapes = Mapping[str, jax.ShapeDtypeStruct]
+    def abstract_params(self) -> Params:
+        """Returns the parameters' shapes and dtypes without initializing them."""
+        return jax.eval_shape(self.init, jax.eval_shape(lambda: jax.random.key(0)))

@@ -1,10 +1,10 @@
-"""Tensor parallelism of a caller's own model, by XLA's partitioner.
+"""Tensor parallelism for user-defined models, delegated to XLA's SPMD partitioner.
 
-Such a model's layers are not written for devices that hold shards of them. So its loss
-and gradient are the one part of a step that is not manual over the tensor axis.
-Parameters and gradients are constrained to shards, by the names of their dims;
-everything between, collectives over this axis included, is the partitioner's choice.
-All other axes are manual, so that it can send nothing over them.
+Built-in models have hand-sharded layers that run in a fully manual `shard_map`. A
+user-defined model has no such layers, so its gradient is computed with the tensor axis
+in automatic mode. Parameters and gradients are constrained to shardings derived from
+their logical dim names, and XLA chooses the collectives in between. All other mesh axes
+stay manual, so XLA cannot add communication over them.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,12 +21,12 @@ from diamond.dsl.vocabulary.tables import term_name
 
 
 class XlaPartition(NamedTuple):
-    """How the partitioner shards a copy's parameters over an axis.
+    """A mesh axis that XLA partitions, with the parameter shardings to enforce.
 
     Attributes:
-        axis: Name of the axis.
-        specs: The spec of each parameter's own dims, in the tree's order.
-        name: Name that its collectives carry in compiled programs.
+        axis: Name of the tensor axis.
+        specs: Spec of each parameter in leaf order, excluding leading replica dims.
+        name: Named scope that labels the partitioner's collectives, e.g. `chip.tensor`.
     """
 
     axis: str
@@ -40,22 +40,22 @@ class XlaPartition(NamedTuple):
         in_specs: Any,
         out_specs: Any,
     ) -> Callable[..., Any]:
-        """Returns a function that is manual over all axes but the partitioned one.
+        """Like `jax.shard_map`, but leaves the tensor axis to the partitioner.
 
         Args:
-            body: (parameters, ...) -> (something, a tree like the parameters).
-            mesh: The mesh.
-            in_specs: How arguments are cut over the other axes.
-            out_specs: How results are.
+            body: `(params, *args) -> (metrics, gradients)`. The parameters and the
+                gradients are constrained to `specs`.
+            mesh: The full device mesh.
+            in_specs: Sharding of the arguments over the manual axes.
+            out_specs: Sharding of the results over the manual axes.
         """
         manual_axes = frozenset(mesh.axis_names) - {self.axis}
 
         def constrained(params: Params, *arguments: Any) -> tuple[Any, Params]:
             with jax.named_scope(f"{SCOPE}{self.name}"):
-                result, tree = body(
-                    self._constrain(params, mesh, manual_axes), *arguments
-                )
-                return result, self._constrain(tree, mesh, manual_axes)
+                params = self._constrain(params, mesh, manual_axes)
+                metrics, gradients = body(params, *arguments)
+                return metrics, self._constrain(gradients, mesh, manual_axes)
 
         if not manual_axes:
             return constrained
@@ -77,8 +77,7 @@ class XlaPartition(NamedTuple):
         for leaf, spec in zip(leaves, self.specs, strict=True):
             leading = (None,) * (leaf.ndim - len(spec))
             sharding: Any = PartitionSpec(*leading, *spec)
-            # Inside a `shard_map` a spec names the remaining axis; outside one there is
-            # no mesh to which it could refer.
+            # A bare spec needs the ambient mesh that only `shard_map` provides.
             sharding = sharding if manual_axes else NamedSharding(mesh, sharding)
             constrained.append(jax.lax.with_sharding_constraint(leaf, sharding))
         return jax.tree.unflatten(tree, constrained)
@@ -87,21 +86,28 @@ class XlaPartition(NamedTuple):
 def find_partition(
     axes: Sequence[MeshAxis], tensors: Sequence[TensorSpec], task: Task
 ) -> XlaPartition | None:
-    """Returns what the partitioner cuts, if a model of the caller's own is cut up.
+    """Returns the tensor axis to delegate to XLA, or None if the step is all manual.
+
+    Args:
+        axes: Mesh axes with their parallelism strategies.
+        tensors: Planned sharding of each parameter.
+        task: The model, which may provide hand-sharded layers.
 
     Raises:
-        ValueError: If another strategy cuts the model up as well.
+        ValueError: If delegation is needed, but another strategy also shards the model
+            or the model has non-parameter variables.
     """
-    axis = find_partitioned_axis(axes, task)
-    if axis is None:
+    tensor_axes = (a for a in axes if isinstance(a.strategy, vocabulary.Tensor))
+    axis = next((a for a in tensor_axes if a.size > 1), None)
+    if axis is None or task.sharded_loss or task.pipeline_parts:
         return None
     for other in axes:
         if other is not axis and not other.holds_replicas and other.size > 1:
             raise ValueError(
                 f"`tensor over {axis.name}` leaves the layers of your own model to "
                 f"XLA's partitioner, and `{term_name(other.strategy)} over "
-                f"{other.name}` is written out: take replicas beside it, or one of the "
-                "two"
+                f"{other.name}` is sharded manually: replace one of the two with "
+                "replicas"
             )
     if task.variables is not None:
         raise ValueError(
@@ -109,21 +115,11 @@ def find_partition(
             "partitioner, and this model has batch statistics, dropout or other "
             "variables beside its parameters: use `zero`"
         )
-    specs = tuple(_spec(tensor) for tensor in tensors)
+    specs = tuple(_partition_spec(tensor) for tensor in tensors)
     return XlaPartition(axis.name, specs, f"{axis.name}.{term_name(axis.strategy)}")
 
 
-def find_partitioned_axis(axes: Sequence[MeshAxis], task: Task) -> MeshAxis | None:
-    """Returns the tensor axis, where the task's layers are not written for one."""
-    for axis in axes:
-        if isinstance(axis.strategy, vocabulary.Tensor) and axis.size > 1:
-            is_written = (
-                task.sharded_loss is not None or task.pipeline_parts is not None
-            )
-            return None if is_written else axis
-    return None
-
-
-def _spec(tensor: TensorSpec) -> PartitionSpec:
-    cuts = tensor.cuts or ((),) * len(tensor.shape)
-    return PartitionSpec(*(axes[0] if axes else None for axes in cuts))
+def _partition_spec(tensor: TensorSpec) -> PartitionSpec:
+    axes_per_dim = tensor.cuts or ((),) * len(tensor.shape)
+    # The tensor axis is the only one that shards parameters, so a dim has at most one.
+    return PartitionSpec(*(axes[0] if axes else None for axes in axes_per_dim))

@@ -142,7 +142,7 @@ def test_a_loss_of_the_caller_is_refused() -> None:
         scheme, Tokens(), loss=lambda model, batch: 0.0 * model.embed.sum()
     )
     with pytest.raises(
-        ValueError, match="takes a model of the language apart together with its loss"
+        ValueError, match="cannot combine a built-in model with a user-defined loss"
     ):
         plan_scheme(scheme, task, Tokens().example_shapes())
 

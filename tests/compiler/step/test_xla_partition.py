@@ -335,5 +335,5 @@ def test_a_dim_that_does_not_divide_is_refused_with_the_numbers() -> None:
 
 
 def test_what_is_written_out_does_not_stand_beside() -> None:
-    with pytest.raises(ValueError, match=r"`zero over host` is written out"):
+    with pytest.raises(ValueError, match=r"`zero over host` is sharded manually"):
         compiled(OWN["mlp by rules"], 2, ("host", 2, Zero(1)))
