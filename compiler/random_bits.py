@@ -137,4 +137,5 @@ def _mix(h: _Words) -> _Words:
     """Applies the lowbias32 hash elementwise to a JAX or NumPy `uint32` array."""
     h = (h ^ (h >> 16)) * np.uint32(0x7FEB352D)
     h = (h ^ (h >> 15)) * np.uint32(0x846CA68B)
-    return h ^ (h >> 16)
+    h ^= h >> 16
+    return h

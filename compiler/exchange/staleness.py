@@ -12,7 +12,7 @@ u is a hash of the seed, the axis, the step and the replica's rank along this an
 outer axes, so a resumed run sees the same delays as an uninterrupted one.
 """
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -71,7 +71,7 @@ def push_version(params: Leaves, versions: Versions) -> Versions:
     if versions.past is None:
         return Versions(clock + 1, None)
 
-    def replace_oldest(leaf: jax.Array, past: jax.Array) -> jax.Array:
+    def replace_oldest(leaf: jax.Array, past: jax.Array) -> Any:
         return jax.lax.dynamic_update_index_in_dim(past, leaf, clock % len(past), 0)
 
     return Versions(clock + 1, jax.tree.map(replace_oldest, params, versions.past))

@@ -167,11 +167,9 @@ COMPRESSORS: dict[type, Callable[[Any, ExchangeContext], Compressor]] = {
     vocabulary.Ternary: lambda term, context: ternary(
         clip=term.clip, size=context.wire.size
     ),
+    # The planner splits `onebit` into two stages, the second with `start = 0`.
     vocabulary.OneBit: lambda term, context: onebit(
-        # The planner splits `onebit` into two stages, the second with `start = 0`.
-        warm=term.start > 0,
-        adam=context.adam,
-        size=context.wire.size,
+        warm=term.start > 0, adam=context.adam, size=context.wire.size
     ),
     vocabulary.Gradiveq: lambda term, context: gradiveq(
         slice=term.slice,
@@ -246,7 +244,7 @@ assert set(BLOCKWISE_CODECS) <= set(CODECS), (
 )
 
 
-def make_codec(term: Compression) -> Codec:
+def make_codec(term: object) -> Codec:
     """Builds the codec for a blockwise compression term.
 
     Raises:
@@ -275,7 +273,7 @@ def make_compressor(term: Compression, context: ExchangeContext) -> Compressor:
     return leave_uncompressed(compressor, reasons, len(context.tensors))
 
 
-def _skip_vectors(codec: Encoder, term: Compression) -> Encoder:
+def _skip_vectors(codec: Encoder, term: object) -> Encoder:
     """Makes a codec or compressor skip vectors, unless it `encodes_vectors`."""
     if isinstance(term, VECTOR_CODECS):
         return codec

@@ -90,8 +90,8 @@ def check_consolidation(
     clause = f"`ensemble over {axis.name}`"
     if task.predictions is None:
         raise ValueError(
-            f"{clause} joins what its members predict, and a loss of your own does not "
-            "say what that is: use `cross_entropy` or `mean_squared_error`"
+            f"{clause} combines its members' predictions, which a user-defined "
+            "loss does not expose: use `cross_entropy` or `mean_squared_error`"
         )
     if axis.strategy.consolidation == "vote":
         params = task.abstract_params()

@@ -81,6 +81,28 @@ def make_gradient_cached_loss(
     def gather(outputs: Outputs) -> Outputs:
         return {i: gather_over_mesh(x, axes) for i, x in outputs.items()}
 
+    # Pass 1: the outputs of all microbatches, without keeping activations.
+    num_parts = microbatches * jax.lax.psum(1, tuple(axes))
+
+    def collect(variables: Variables, batch: Batch) -> tuple[Variables, Outputs]:
+        outputs: Outputs = {}
+
+        def record(x: jax.Array) -> jax.Array:
+            outputs[len(outputs)] = x
+            # The loss value is discarded, so only the gathered shape matters.
+            return jnp.zeros((num_parts * len(x), *x.shape[1:]), x.dtype)
+
+        with override_gather(record):
+            _, (_, variables) = scaled_loss(variables, batch)
+        return variables, outputs
+
+    _, stacked = jax.lax.scan(
+        collect, variables, split_microbatches(batch, microbatches)
+    )
+    outputs = {i: x.reshape(-1, *x.shape[2:]) for i, x in stacked.items()}
+    gathered = gather(outputs)
+
+    # Pass 2: the gradient of the loss with respect to these outputs.
     def loss_of_outputs(
         differentiable: Outputs, variables: Variables, batch: Batch
     ) -> tuple[jax.Array, tuple[Metrics, Variables]]:
@@ -97,6 +119,16 @@ def make_gradient_cached_loss(
         )
         return metrics, gradient, variables
 
+    differentiable = {i: x for i, x in gathered.items() if have_gradients[i]}
+    _, cotangents, _ = accumulate_gradients(
+        differentiate, differentiable, variables, batch, microbatches
+    )
+    _, transpose = jax.vjp(gather, {i: outputs[i] for i in differentiable})
+    # Undo the mean over microbatches, because pass 3 divides by K again.
+    [gradients] = transpose({i: x * microbatches for i, x in cotangents.items()})
+    cache = {f"{_GRADIENT}.{i}": gradient for i, gradient in gradients.items()}
+
+    # Pass 3, run by the caller: backpropagate the cached cotangents through the model.
     def loss_of_microbatch(
         params: Params, variables: Variables, batch: Batch
     ) -> tuple[Any, Variables]:
@@ -106,50 +138,7 @@ def make_gradient_cached_loss(
         with override_gather(lambda output: _replace_output(output, *next(cached))):
             return loss(params, variables, examples)
 
-    # Pass 1: the outputs of all microbatches, without keeping activations.
-    num_parts = microbatches * jax.lax.psum(1, tuple(axes))
-    outputs = _collect_outputs(scaled_loss, variables, batch, microbatches, num_parts)
-    gathered = gather(outputs)
-    # Pass 2: the gradient of the loss with respect to these outputs.
-    differentiable = {i: x for i, x in gathered.items() if have_gradients[i]}
-    _, cotangents, _ = accumulate_gradients(
-        differentiate, differentiable, variables, batch, microbatches
-    )
-    _, transpose = jax.vjp(gather, {i: outputs[i] for i in differentiable})
-    # Undo the mean over microbatches, because pass 3 divides by K again.
-    [gradients] = transpose({i: x * microbatches for i, x in cotangents.items()})
-    cache = {f"{_GRADIENT}.{i}": gradient for i, gradient in gradients.items()}
     return loss_of_microbatch, {**batch, **cache}
-
-
-def _collect_outputs(
-    loss: ScaledLoss,
-    variables: Variables,
-    batch: Batch,
-    microbatches: int,
-    num_parts: int,
-) -> Outputs:
-    """Records the arguments of `gather_batch`, concatenated over local microbatches.
-
-    `num_parts` is the total number of microbatches on all devices.
-    """
-
-    def collect(variables: Variables, batch: Batch) -> tuple[Variables, Outputs]:
-        outputs: Outputs = {}
-
-        def record(x: jax.Array) -> jax.Array:
-            outputs[len(outputs)] = x
-            # The loss value is discarded, so only the gathered shape matters.
-            return jnp.zeros((num_parts * len(x), *x.shape[1:]), x.dtype)
-
-        with override_gather(record):
-            _, (_, variables) = loss(variables, batch)
-        return variables, outputs
-
-    _, stacked = jax.lax.scan(
-        collect, variables, split_microbatches(batch, microbatches)
-    )
-    return {i: x.reshape(-1, *x.shape[2:]) for i, x in stacked.items()}
 
 
 def _replace_output(

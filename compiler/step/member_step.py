@@ -63,10 +63,8 @@ def init_state(
         # Rules that buffer means need their shape, which is one shard under a server.
         mean = selected if server is None else [server.local_shard(selected)]
         rules.setdefault(bound.rule_key, bound.rule.init(selected, mean))
-    opt_params = _optimizer_params(owned, exchanges)
-    return StateArrays(
-        params, task.optimizer.init(opt_params), rules, mixers, variables
-    )
+    opt_state = task.optimizer.init(_optimizer_params(owned, exchanges))
+    return StateArrays(params, opt_state, rules, mixers, variables)
 
 
 def start_agreements(

@@ -309,7 +309,7 @@ def shard_model(
     if stage_axis is not None and task.gathered:
         raise ValueError(
             f"`pipeline over {stage_axis.name}` takes the loss on its last stage "
-            "alone, which cannot gather the outputs of other copies: use `zero`"
+            "alone, which cannot gather the outputs of other replicas: use `zero`"
         )
     if stage_axis is None:
         loss = make_local_loss(axes, groups, task)

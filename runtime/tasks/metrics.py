@@ -89,7 +89,7 @@ def add_metrics(task: Task, train: Train, *, is_user_loss: bool = False) -> Task
 
     return task._replace(
         measure=judge_predicted,
-        predictions=predictions._replace(judge=judge),
+        predictions=predictions._replace(output_metrics=judge),
         score=functools.partial(compute_metrics, train.metrics, train.loss),
     )
 

@@ -6,7 +6,7 @@ hold zeros of the same shape. Gradients v are pushed through a codec C with resi
 and updated parameters are pulled uncompressed:
 
     m[j] = (1/N) sum_i C(v_i + e_i)[j]  at its owner    e_i <- v_i + e_i - C(v_i + e_i)
-    x[j] <- the optimizer on m[j]                       x <- everyone's shards
+    x[j] <- the optimizer on m[j]                       x <- all-gather of x[j]
 
 With `backup = b`, the gradients of b randomly chosen stragglers are dropped each step:
 
@@ -144,6 +144,7 @@ def parameter_server(
         'server'
     """
     size, shards = wire.size, shards or wire.size
+    # The leaves of a group are either all compressed or all uncompressed.
     codecs = [none() if group.leaves[0] in uncompressed else codec for group in groups]
 
     def init(values: Leaves) -> ServerState:
@@ -174,15 +175,18 @@ def parameter_server(
             if group_codec.is_random:
                 group_codec = _encode_by_leaf(group_codec, values, group, state, wire)
             counts = block_counts(group_codec, _make_layout(values, group, shards))
-            row, residual = _push(
-                _pack_rows(values, group, shards),
-                counts,
-                residual,
-                group_codec,
-                key,
-                wire,
+            vector = _pack_rows(values, group, shards).reshape(-1)
+            payload, residual = encode_with_residual(
+                vector, residual, with_block_counts(group_codec, counts), key
             )
-            shard_parts.append(row)
+            # Rows are block-aligned, so an owner can decode its row in isolation.
+            payloads = jax.tree.map(
+                lambda part: send_to_owners(part.reshape(shards, -1), wire), payload
+            )
+            if counts is not None:
+                counts = _local_row(counts.reshape(shards, -1), wire)
+            decoder = with_block_counts(group_codec, counts)
+            shard_parts.append(average_payloads(payloads, size, decoder, vector.dtype))
             residuals.append(residual)
         shard = _zero_unless_owner(jnp.concatenate(shard_parts), shards, wire)
         return [shard], ServerState(tuple(residuals), increment_count(state.uses))
@@ -252,28 +256,6 @@ def _encode_by_leaf(
         return jax.tree.map(lambda *parts: jnp.concatenate(parts), *payloads)
 
     return codec._replace(encode=encode)
-
-
-def _push(
-    rows: jax.Array,
-    counts: jax.Array | None,
-    residual: jax.Array | None,
-    codec: Codec,
-    key: jax.Array,
-    wire: Wire,
-) -> tuple[jax.Array, jax.Array | None]:
-    """Pushes `[S, m]` rows; returns the local row's mean and the new residual."""
-    payload, residual = encode_with_residual(
-        rows.reshape(-1), residual, with_block_counts(codec, counts), key
-    )
-    payloads = jax.tree.map(
-        lambda part: send_to_owners(part.reshape(len(rows), -1), wire), payload
-    )
-    row_counts = (
-        None if counts is None else _local_row(counts.reshape(len(rows), -1), wire)
-    )
-    row_codec = with_block_counts(codec, row_counts)
-    return average_payloads(payloads, wire.size, row_codec, rows.dtype), residual
 
 
 def sample_late_members(

@@ -109,7 +109,7 @@ def onebit(*, warm: bool, adam: AdamBetas | None, size: int) -> Compressor:
         return OneBitState(zeros_like(values), signs.init(values))
 
     if warm:
-        return _make_warmup_stage(init, adam.b1)
+        return _make_warmup_stage(init, b1=adam.b1)
     return _make_sign_stage(init, signs, adam)
 
 

@@ -225,7 +225,7 @@ def test_a_loss_of_ones_own_is_refused() -> None:
 
     scheme = columns_scheme(SEATS, precision="fp32")
     task = make_task(scheme, Images(), loss=loss)
-    with pytest.raises(ValueError, match="`ensemble over seat` joins what its members"):
+    with pytest.raises(ValueError, match="`ensemble over seat` combines its members"):
         build_program(scheme, task, Images().example_shapes())
 
 
