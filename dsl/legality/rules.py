@@ -40,8 +40,6 @@ from diamond.dsl.legality.parallelism import (
     sequence,
     sharding,
 )
-from diamond.dsl.vocabulary.models import Transformer
-from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.dsl.vocabulary.scheme import Scheme, drop_plugins, has_epochs
 
 Rule = Callable[[Scheme], Iterator[Finding]]
@@ -182,7 +180,6 @@ def check_legality(scheme: Scheme) -> tuple[Finding, ...]:
 
 def iter_findings(scheme: Scheme) -> Iterator[Finding]:
     """Lazy version of `check_legality`, for callers that may stop early."""
-    has_plugin_loss = isinstance(scheme.train.loss, PluginLoss)
     # Plugins are opaque here, so treat them like parts supplied from Python.
     scheme = drop_plugins(scheme)
     # The other rules compare axes and phases pairwise and would be too slow.
@@ -190,10 +187,6 @@ def iter_findings(scheme: Scheme) -> Iterator[Finding]:
         yield from too_large
         return
     skipped = RUN_LENGTH_RULES if has_epochs(scheme) else ()
-    if has_plugin_loss and not isinstance(scheme.model, Transformer):
-        # `drop_plugins` substituted the default loss, which must not constrain the
-        # metrics. A transformer restricts its metrics regardless of the loss.
-        skipped += (metrics.check_metrics,)
     for rule in GENERAL_RULES:
         if rule not in skipped:
             yield from rule(scheme)

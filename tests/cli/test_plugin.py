@@ -72,13 +72,6 @@ def test_a_scheme_trains_with_the_words_of_a_file(call, folder):
     assert (folder / "y.csv").read_text().count("\n") == 10
 
 
-def test_metrics_are_not_held_against_the_default_loss(call, folder):
-    text = "model mlp { }\ndata noise { }\ntrain { loss = power; metrics = [r2] }\n"
-    (folder / "own.diamond").write_text(text)
-    code, _, err = call("check", "own.diamond", "--plugin", "words.py")
-    assert code == 0, err
-
-
 def test_words_are_unknown_without_the_file(call):
     code, _, err = call("check", "own.diamond")
     assert code == 1
