@@ -46,11 +46,9 @@ _IDENTITIES = _split_names("device_put optimization_barrier sharding_constraint"
 _BOOLEAN_REDUCTIONS = _split_names("reduce_and reduce_or")
 
 # Violations, worded for the error message, in which "it" is the optimizer.
-MIXES_PARAMETERS = "what becomes of one parameter depends on others"
-DEPENDS_ON_POSITION = "it has another number for each place, such as noise"
-BRANCHES_ON_ALL_VALUES = (
-    "it decides by all values at once, such as whether they are finite"
-)
+MIXES_PARAMETERS = "the update of one parameter depends on other parameters"
+DEPENDS_ON_POSITION = "it uses position-dependent values, such as noise"
+BRANCHES_ON_ALL_VALUES = "it branches on all values, e.g. to test finiteness"
 
 
 class AbstractValue(NamedTuple):

@@ -86,9 +86,8 @@ def check_elementwise(
     except NotElementwiseError as reason:
         clip = "or `optax.clip`" if has_server else "and `clip` of `train`"
         raise ValueError(
-            f"{cause}, and this optimizer does not treat each value by itself: "
-            f"{reason}; take one that does, such as `optax.adamw`, {clip} in place of "
-            "a clip by norms"
+            f"{cause}, but this optimizer is not elementwise: {reason}; use one that "
+            f"is, such as `optax.adamw`, {clip} instead of clipping by norm"
         ) from None
 
     # A server concatenates all parameters, and a pipeline stacks the blocks. Parameters
@@ -103,11 +102,11 @@ def check_elementwise(
         first = representatives.setdefault(get_group(name), name)
         if fingerprint != fingerprints[first]:
             group = "all parameters" if has_server else "all blocks"
+            alternative = "`allreduce`" if has_server else "`zero`"
             raise ValueError(
-                f"{strategy} updates {group} in one way, and this optimizer treats "
-                f"`{first}` and `{name}` apart, by a mask or by labels: treat them "
-                "alike, or take "
-                f"{'`allreduce`' if has_server else '`zero`'}, which keeps them apart"
+                f"{strategy} applies one update rule to {group}, but this optimizer "
+                f"treats `{first}` and `{name}` differently, by a mask or by labels: "
+                f"treat them alike, or use {alternative}"
             )
     try:
         # Even an elementwise optimizer may select its rule by name or shape.
@@ -119,10 +118,10 @@ def check_elementwise(
         for name, fingerprint in shard_fingerprints.items()
     ):
         basis = "names and dims" if has_server else "sizes"
+        fix = "use `allreduce`" if has_server else "select by name or `ndim` instead"
         raise ValueError(
-            f"{cause}, and this optimizer goes by the {basis} of whole parameters, by "
-            "a mask or by labels, which parts do not have: "
-            + ("take `allreduce`" if has_server else "let it go by names or by `ndim`")
+            f"{cause}, but this optimizer's mask or labeling depends on the {basis} of "
+            f"unsharded parameters: {fix}"
         )
 
 

@@ -71,7 +71,7 @@ def coupled(rate: float) -> dict[str, tuple[Any, str]]:
         ),
         "lamb": (optax.lamb(warm), "as norms do"),
         "lars": (optax.lars(warm), "as norms do"),
-        "skips": (optax.apply_if_finite(optax.adam(warm), 3), "decides by all values"),
+        "skips": (optax.apply_if_finite(optax.adam(warm), 3), "branches on all values"),
         "late": (optax.MultiSteps(optax.adam(warm), 2, should_skip_update_fn=skip), ""),
         "noise": (optax.chain(optax.add_noise(0.1, 0.5, 0), optax.sgd(warm)), "noise"),
         "factors": (optax.adafactor(warm, min_dim_size_to_factor=2), "laid out"),
@@ -94,7 +94,7 @@ def test_what_depends_on_other_values_is_refused(
     name: str, rate: float, owned: Any
 ) -> None:
     optimizer, reason = coupled(rate)[name]
-    with pytest.raises(ValueError, match=f"each value by itself: .*{reason}"):
+    with pytest.raises(ValueError, match=f"not elementwise: .*{reason}"):
         refuse(optimizer, owned)
 
 
@@ -102,13 +102,17 @@ def test_what_depends_on_other_values_is_refused(
 def test_a_server_alone_refuses_what_treats_parameters_apart(name: str) -> None:
     optimizer = by_leaf(0.1)[name]
     refuse(optimizer)
-    with pytest.raises(ValueError, match=r"treats `b` and `[wt]` apart, by a mask"):
+    with pytest.raises(
+        ValueError, match=r"treats `b` and `[wt]` differently, by a mask"
+    ):
         refuse(optimizer, OWNED["end to end"])
 
 
 def test_sizes_of_whole_parameters_are_refused() -> None:
     large = optax.adamw(0.1, mask=lambda p: jax.tree.map(lambda x: x.size > 20, p))
-    with pytest.raises(ValueError, match="goes by the sizes of whole parameters"):
+    with pytest.raises(
+        ValueError, match="depends on the sizes of unsharded parameters"
+    ):
         refuse(large)
 
 
@@ -116,7 +120,7 @@ def test_a_server_refuses_names_and_dims_even_where_all_are_alike() -> None:
     [vector] = OWNED["end to end"]
     params = {"a": vector, "b": vector}
     named = optax.masked(optax.sgd(0.1), {"a": True, "b": True})
-    with pytest.raises(ValueError, match="goes by the names and dims"):
+    with pytest.raises(ValueError, match="depends on the names and dims"):
         check_elementwise(named, params, [vector], "`parameter_server`")
 
 
@@ -125,7 +129,9 @@ def test_blocks_of_stages_are_treated_alike() -> None:
     stage = {"blocks": {"w": jax.ShapeDtypeStruct((1, 3, 4), np.float32)}}
     masks = {"0": {"w": True}, "1": {"w": False}}
     optimizer = optax.adamw(0.1, mask={"blocks": masks})
-    with pytest.raises(ValueError, match="treats `blocks/0/w` and `blocks/1/w` apart"):
+    with pytest.raises(
+        ValueError, match="treats `blocks/0/w` and `blocks/1/w` differently"
+    ):
         check_elementwise(optimizer, stacked, stage, "`pipeline`", is_stacked=True)
     check_elementwise(
         optax.adamw(0.1, mask=matrices), stacked, stage, "`pipeline`", is_stacked=True

@@ -69,7 +69,7 @@ def test_the_guard_of_own_optimizers_says_the_same(
     if signature.name not in NOT_ELEMENTWISE:
         check_elementwise(optimizer, whole, part, "`zero`")
         return
-    with pytest.raises(ValueError, match="does not treat each value by itself"):
+    with pytest.raises(ValueError, match="is not elementwise"):
         check_elementwise(optimizer, whole, part, "`zero`")
 
 
