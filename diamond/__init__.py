@@ -1,10 +1,16 @@
-"""A compiler for training schemes: declare how copies agree, axis by axis, and train.
+"""Diamond compiles declarative distributed training schemes to JAX programs.
 
-`import diamond` is light: each name is imported when it is first asked for. The command
-relies on it, whose first act must come before a Ctrl-C does.
+A scheme describes the model, the data, the device mesh, and how replicas of the model
+are synchronized along each mesh axis. Get one from `load` or build a `Scheme` in
+Python, then train it with `run`, or use `compile` and write your own loop.
+
+All names are imported lazily. The command line depends on this: it must be ready to
+handle Ctrl-C before any slow import begins.
 """
 
-TYPE_CHECKING = False  # as `typing` has it, which takes longer to import than the rest
+# Type checkers recognize this name. Importing it from `typing` would take longer than
+# running the rest of this file.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
@@ -58,41 +64,30 @@ if TYPE_CHECKING:
     from diamond.trained import predict as predict
     from diamond.trained import sample as sample
 
-_VOCABULARY = """
-    AUTO Axis Call Distill Epochs Link Parallel Policy Replicas Scheduled Scheme Shard
-    Train
-"""
-_HOMES = {
-    **dict.fromkeys(_VOCABULARY.split(), "diamond.dsl.vocabulary"),
-    "Diagnostic": "diamond.dsl.diagnostics.diagnostic",
-    "SchemeError": "diamond.dsl.diagnostics.diagnostic",
-    "compile": "diamond.api",
-    "export": "diamond.trained",
-    "load": "diamond.api",
-    "open_data": "diamond.api",
-    "predict": "diamond.trained",
-    "restore": "diamond.api",
-    "run": "diamond.api",
-    "sample": "diamond.trained",
-    "Certificate": "diamond.compiler.program.certify",
-    "CertificateError": "diamond.compiler.program.certify",
-    "Program": "diamond.compiler.program.program",
-    "State": "diamond.compiler.step.state",
-    "Mean": "diamond.compiler.step.task",
-    "gather_batch": "diamond.compiler.step.task",
-    "data": "diamond.dsl.plugins",
-    "loss": "diamond.dsl.plugins",
-    "model": "diamond.dsl.plugins",
-    "dataset": "diamond.runtime.data.user_data",
-    "read_transformer": "diamond.dsl.vocabulary.hugging_face",
-    "preset": "diamond.dsl.check.include",
-    "tensorboard": "diamond.runtime.training.tensorboard",
-    "student_of": "diamond.dsl.vocabulary.scheme",
+# Public names by defining module. Terms are found through the vocabulary's tables.
+_EXPORTS = {
+    "api": ["compile", "load", "open_data", "restore", "run"],
+    "compiler.program.certify": ["Certificate", "CertificateError"],
+    "compiler.program.program": ["Program"],
+    "compiler.step.state": ["State"],
+    "compiler.step.task": ["Mean", "gather_batch"],
+    "dsl.check.include": ["preset"],
+    "dsl.diagnostics.diagnostic": ["Diagnostic", "SchemeError"],
+    "dsl.plugins": ["data", "loss", "model"],
+    "dsl.vocabulary.hugging_face": ["read_transformer"],
+    "runtime.data.user_data": ["dataset"],
+    "runtime.training.tensorboard": ["tensorboard"],
+    "trained": ["export", "predict", "sample"],
+    "dsl.vocabulary": ["Axis", "Link", "Parallel", "Policy", "Replicas", "Shard"],
+    "dsl.vocabulary.phases": ["AUTO", "Epochs", "Scheduled"],
+    "dsl.vocabulary.scheme": ["Scheme", "student_of"],
+    "dsl.vocabulary.training": ["Call", "Distill", "Train"],
 }
+_MODULE_OF = {name: module for module, names in _EXPORTS.items() for name in names}
 
 
-def _terms() -> "dict[str, type]":
-    """Returns the terms of the language that are implemented, by their names."""
+def _load_terms() -> "dict[str, type]":
+    """Returns the classes of the language's terms, such as `Gossip`, by class name."""
     from diamond.dsl.vocabulary.tables import FAMILIES
 
     rows = (row for family in FAMILIES.values() for row in family if row.is_implemented)
@@ -101,17 +96,18 @@ def _terms() -> "dict[str, type]":
 
 def __dir__() -> list[str]:
     """Lists the public names."""
-    return sorted({*_HOMES, *_terms(), "exchange"})
+    return sorted({*_MODULE_OF, *_load_terms(), "exchange"})
 
 
 def __getattr__(name: str) -> "Any":
-    """Imports a name when it is first asked for."""
+    """Imports a public name on access (PEP 562)."""
     import importlib
 
     if name == "exchange":
         return importlib.import_module("diamond.exchange")
-    if name in _HOMES:
-        return getattr(importlib.import_module(_HOMES[name]), name)
-    if name[:1].isupper() and (term := _terms().get(name)):
+    if name in _MODULE_OF:
+        return getattr(importlib.import_module(f"diamond.{_MODULE_OF[name]}"), name)
+    # Terms are classes, so a lowercase name need not trigger the vocabulary's import.
+    if name[:1].isupper() and (term := _load_terms().get(name)):
         return term
     raise AttributeError(f"module `diamond` has no attribute `{name}`")

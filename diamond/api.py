@@ -1,4 +1,10 @@
-"""The Python interface: load a scheme, compile it, open its data."""
+"""The top-level Python API for training: `load`, `compile`, `run` and `restore`.
+
+A scheme is a declarative training configuration: model, data, optimizer, device mesh,
+and how replicas synchronize along each mesh axis. `run` trains a scheme end to end,
+with checkpoints and metrics. For a custom loop, `compile` returns a `Program` with
+`init` and `step` methods, and `open_data` supplies the batches.
+"""
 
 import dataclasses
 import signal
@@ -39,15 +45,15 @@ from diamond.runtime.weights.start import start_from_weights
 
 
 def load(path: str | Path, overrides: str | Sequence[str] = ()) -> Scheme:
-    """Loads the scheme of a `.diamond` file.
+    """Loads and checks a `.diamond` file. Warnings are issued through `warnings.warn`.
 
     Args:
-        path: The file.
-        overrides: One text or several, such as `"train.steps=100"`, checked like the
-            file itself.
+        path: Path of the file.
+        overrides: One or more assignments such as `"train.steps=100"`, applied before
+            the file is checked.
 
     Raises:
-        diamond.SchemeError: With every error of the file.
+        diamond.SchemeError: With all errors in the file and the overrides.
 
     Example:
         >>> import diamond
@@ -70,32 +76,35 @@ def compile(
     root: str | Path = ".",
     overlap: bool = False,
 ) -> Program:
-    """Compiles a scheme into a program for a mesh of devices.
+    """Compiles a scheme into a training program for a device mesh.
 
     Args:
-        scheme: The scheme.
-        model: Your own nnx module, or a function `rngs -> module`; the scheme's
-            model where not given.
-        loss: Your own `(model, batch) -> scalar`; the scheme's loss where not given.
-            Return the mean over the batch's examples, or a `diamond.Mean` of a sum and
-            its divisor. With any other scalar the result depends on how a batch is cut
-            into parts, and you are warned. It may return `(loss, aux)`, with a dict of
-            numbers to log.
-        optimizer: Your own optax transformation; the scheme's where not given.
-        devices: The devices; all of jax's where not given.
-        batch: A global batch, or its shapes, where the scheme names no data: arrays
-            with the examples as their first dim. Real values give a better test of your
-            own loss.
-        root: Folder under which the scheme's data files lie.
-        overlap: Whether exchanges whose result is used some steps later, those of
-            `pipelined` and `local(delay = ..)`, run beside the next steps. They take as
-            many devices again: the second half of those of each process. This is for
-            CPUs; on GPUs XLA overlaps by itself.
+        scheme: The training configuration.
+        model: An nnx module or a function `rngs -> module`. Defaults to the scheme's
+            model.
+        loss: A function `(model, batch) -> loss` or `-> (loss, aux)`, where `aux` is a
+            dict of numbers to log. The loss should be a mean over examples, or a
+            `diamond.Mean` of a sum and its divisor. Any other scalar depends on how the
+            batch is sharded and triggers a warning. Defaults to the scheme's loss.
+        optimizer: An optax transformation. Defaults to the scheme's optimizer.
+        devices: Devices to build the mesh from. Defaults to `jax.devices()`.
+        batch: An example global batch, as arrays or `jax.ShapeDtypeStruct`s of shape
+            `[batch, ...]`. Required if the scheme has no `data`. Real values allow a
+            more reliable check of a custom `loss`.
+        root: Directory that the scheme's file paths are relative to.
+        overlap: Run delayed communication (`pipelined`, `local(delay = ...)`)
+            concurrently with the following steps. This needs twice as many devices:
+            each process reserves its second half for communication. Intended for CPUs,
+            since XLA already overlaps communication on GPUs.
+
+    Returns:
+        A `Program` with `init(key) -> state` and
+        `step(state, batch) -> (state, metrics)`.
 
     Raises:
-        diamond.SchemeError: If clauses of the scheme exclude each other.
-        ValueError: If model, batch and devices do not fit the scheme, or it has
-            nothing to overlap.
+        diamond.SchemeError: If the scheme combines incompatible settings.
+        ValueError: If the model, batch or devices do not match the scheme, or if
+            `overlap` is set and the scheme has no delayed communication.
 
     Example:
         >>> import jax, jax.numpy as jnp, diamond
@@ -126,26 +135,28 @@ def compile(
             f"scheme `{scheme.name}` names no data: pass an example `batch`"
         )
     data = open_data(scheme, root) if batch is None else None
+    # Lengths in epochs can only be converted to steps once the dataset size is known.
     scheme = convert_epochs(scheme, data)
     shapes = infer_batch_shapes(batch or {}) if data is None else data.example_shapes()
     own = UserParts(model, loss, optimizer).with_plugins(scheme)
-    task = own.make_task(scheme, data, shapes, _batch_reader(batch, data))
+    task = own.make_task(scheme, data, shapes, _make_batch_reader(batch, data))
     task = start_from_weights(task, scheme, Path(root))
     return build_program(scheme, task, shapes, devices, overlap=overlap)
 
 
 def open_data(scheme: Scheme, root: str | Path = ".") -> Dataset:
-    """Opens the data that a scheme names.
+    """Opens the dataset declared in a scheme's `data` block.
 
     Args:
-        scheme: The scheme.
-        root: Folder under which its data files lie.
+        scheme: A scheme with `data`.
+        root: Directory that the scheme's file paths are relative to.
 
     Returns:
-        Data with `batch_at(step)`, a pure function of the step, and `held_out()`.
+        A dataset. `batch_at(step)` returns a training batch as a pure function of the
+        step, and `held_out()` provides the evaluation examples.
 
     Raises:
-        ValueError: If the scheme names no data, or it cannot be read.
+        ValueError: If the scheme has no `data`, or the data cannot be read.
 
     Example:
         >>> import diamond
@@ -172,43 +183,45 @@ def run(
     change: bool = False,
     log: Log | None = None,
 ) -> TrainingResult:
-    """Trains a scheme in a run folder, or resumes the run that the folder holds.
+    """Trains a scheme, resuming from the latest checkpoint in `out` if there is one.
 
-    This is what `diamondc run` does, with checkpoints, metrics and evaluation. Several
-    processes train together where each makes the same call, and `diamondc launch` or a
-    scheduler has started them, or they have met by `jax.distributed.initialize`.
+    This is the Python equivalent of `diamondc run`. For multi-process training, make
+    the same call in every process, and either start the processes with
+    `diamondc launch` or a cluster scheduler, or call `jax.distributed.initialize`
+    first.
 
-    The result has the metrics, and `load_model()` returns the trained model.
-
-    Of a model, a loss and an optimizer of your own, a checkpoint knows names, settings
-    and shapes, and not the code: after a change of the code, the run resumes with the
-    new one.
+    Checkpoints record the names, settings and shapes of a custom model, loss and
+    optimizer, but not their code. If the code changes, the run resumes with the new
+    code.
 
     Args:
-        scheme: The scheme.
-        out: The run folder.
-        root: Folder under which the scheme's data files lie.
-        engine: `mesh` or `reference`.
-        model: Your own nnx module, or a function `rngs -> module`, as for `compile`;
-            the scheme's model where not given.
-        loss: Your own loss, as for `compile`; the scheme's where not given.
-        optimizer: Your own optax transformation; the scheme's where not given.
-        data: Your own, as `diamond.dataset` makes it; the scheme's where not given.
-        progress: Whether to show on stderr how it goes, as `diamondc run` does: a bar
-            in a terminal, and plain lines elsewhere.
-        change: Whether to resume although settings of the scheme have changed, such as
-            the learning rate or the batch size.
-        log: Your own `(metrics, step)`, such as `wandb.log` or `mlflow.log_metrics`;
-            `diamond.tensorboard` makes one. It is called in the first process, where
-            `metrics.jsonl` gets a line, with the numbers of that line: `loss`,
-            `evaluation/accuracy`, `sent_bytes/site`. What it raises ends the run.
+        scheme: The training configuration.
+        out: Run directory for checkpoints and metrics.
+        root: Directory that the scheme's file paths are relative to.
+        engine: `"mesh"` for the compiled program, or `"reference"` for the slow NumPy
+            implementation that the compiler is tested against.
+        model: Replaces the scheme's model; see `compile`.
+        loss: Replaces the scheme's loss; see `compile`.
+        optimizer: Replaces the scheme's optimizer; see `compile`.
+        data: Replaces the scheme's data. Create it with `diamond.dataset`.
+        progress: Report progress on stderr, as a bar in a terminal and as plain lines
+            otherwise.
+        change: Resume even if settings such as the learning rate or the batch size
+            differ from the checkpoint's.
+        log: A callback `(metrics, step)`, such as `wandb.log`, `mlflow.log_metrics` or
+            the result of `diamond.tensorboard`. Process 0 calls it for each line of
+            `metrics.jsonl`, with keys such as `loss`, `evaluation/accuracy` and
+            `sent_bytes/site`. An exception from the callback ends the run.
+
+    Returns:
+        A result with the run's metrics. Its `load_model()` returns the trained model.
 
     Raises:
-        diamond.SchemeError: If clauses of the scheme exclude each other.
-        diamond.runtime.failures.Failure: If the folder, the data or the devices do
-            not fit, or training stops being finite.
-        KeyboardInterrupt: After Ctrl-C. The first one saves a checkpoint, from which
-            the same call resumes; a second one ends the run at once.
+        diamond.SchemeError: If the scheme combines incompatible settings.
+        diamond.runtime.failures.Failure: If the run directory, data or devices do not
+        match the scheme, or training produces NaN or infinite values.
+        KeyboardInterrupt: On Ctrl-C. The first one saves a checkpoint that the same
+            call resumes from. A second one stops immediately.
 
     Example:
         >>> import tempfile, diamond
@@ -225,13 +238,14 @@ def run(
             f"`data` must be a dataset, not {type(data).__name__}: write "
             '`data=diamond.dataset({"x": inputs, "y": targets}, batch=64)`'
         )
+    # Under `diamondc launch`, the launcher has already connected the processes.
     launched = LAUNCHED.get()
     if launched is not None:
         peers, reporter = launched
     else:
         peers = find_peers(HEARTBEAT)
-        is_shown = progress and peers.rank == 0
-        reporter = open_progress(sys.stderr) if is_shown else NoProgress()
+        show_progress = progress and peers.rank == 0
+        reporter = open_progress(sys.stderr) if show_progress else NoProgress()
     session = open_session(
         scheme,
         Path(root),
@@ -252,24 +266,25 @@ def run(
             raise KeyboardInterrupt(str(interruption)) from None
         raise
     except Failure as failure:
-        # Advice names the options of the command.
+        # The runtime's messages mention command-line flags. Name our arguments instead.
         advice = str(failure).replace("--change", "`change=True`")
         failure.args = (advice.replace("--out", "`out`"),)
         raise
 
 
 def restore(program: Program, out: str | Path, step: int | None = None) -> State:
-    """Returns the newest state that a run folder holds, or that of a step.
+    """Loads the training state from a checkpoint in a run directory.
 
-    The folder is only read, so a run may be writing to it at the same time.
+    The directory is only read, so this is safe while a run is writing to it.
 
     Args:
-        program: A program of the run's scheme, on any devices of the same mesh.
-        out: The run folder.
-        step: The step, such as `best_step` of a result; the newest if not given.
+        program: A program compiled from the run's scheme. It may use other devices, but
+            must have the same mesh.
+        out: The run directory.
+        step: The checkpoint's step, e.g. `result.best_step`. Defaults to the latest.
 
     Raises:
-        ValueError: If the folder holds no complete checkpoint, or none of the step.
+        ValueError: If there is no complete checkpoint, or none for `step`.
 
     Example:
         >>> import tempfile, diamond
@@ -284,34 +299,34 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
         (1, 10)
     """
     reader = CheckpointReader(RunFolder(Path(out)).checkpoints)
-    if step is not None:
-        if step not in reader.all_steps():
-            raise ValueError(
-                f"{out} holds no checkpoint of step {step}, but of {reader.all_steps()}"
-            )
-        of_step: State = reader.restore(step, program.abstract_state)
-        return of_step
-    state: State | None = reader.restore_latest(program.abstract_state)
+    state: State | None
+    if step is None:
+        state = reader.restore_latest(program.abstract_state)
+    elif step in (steps := reader.all_steps()):
+        state = reader.restore(step, program.abstract_state)
+    else:
+        raise ValueError(f"{out} holds no checkpoint of step {step}, but of {steps}")
     if state is None:
         raise ValueError(f"{out} holds no complete checkpoint")
     return state
 
 
 def _warn(diagnostics: Sequence[Diagnostic]) -> None:
+    """Issues diagnostics as warnings, attributed to the caller of the public API."""
     for diagnostic in diagnostics:
         advice = f": {diagnostic.help}" if diagnostic.help else ""
         message = f"{diagnostic.code}: {diagnostic.message}{advice}"
         warnings.warn(message, stacklevel=3)
 
 
-def _batch_reader(
+def _make_batch_reader(
     batch: Mapping[str, Any] | None, data: Dataset | None
 ) -> Callable[[], Mapping[str, Any]] | None:
-    """Returns a function that reads a batch with real values, if there is one."""
+    """Returns a getter for a concrete example batch, or None if none is available."""
     if data is not None:
         return lambda: data.batch_at(0)
     assert batch is not None
-    # Of an array over several processes, each can read its own part alone.
+    # A process cannot read the shards of an array that live on other processes.
     is_readable = not any(
         isinstance(array, jax.ShapeDtypeStruct)
         or not getattr(array, "is_fully_addressable", True)

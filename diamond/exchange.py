@@ -1,4 +1,10 @@
-"""Exchanges between copies of a model, as optax transformations."""
+"""Replica synchronization algorithms as optax gradient transformations.
+
+An exchange defines how model replicas along one mesh axis communicate, e.g. by gradient
+averaging, local SGD or gossip. Use these transformations to add one to an existing
+training loop without writing a scheme. Their `update` functions use collectives over a
+named mesh axis, so they must run inside `shard_map`.
+"""
 
 from diamond.compiler.transformation import ExchangeState as ExchangeState
 from diamond.compiler.transformation import (

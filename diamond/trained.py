@@ -1,4 +1,9 @@
-"""The Python interface to the model of a run: its weights, predictions and text."""
+"""The Python API for using a trained model: `export`, `predict` and `sample`.
+
+Each function takes the run directory that `diamond.run` wrote, which contains the
+checkpoints and the scheme (the training configuration), and mirrors the `diamondc`
+subcommand of the same name.
+"""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -15,26 +20,26 @@ from diamond.runtime.inference.sample import sample_text
 def export(
     out: str | Path, to: str | Path, *, adapter: bool = False, dtype: str | None = None
 ) -> int:
-    """Writes the weights of a run to a file, as `diamondc export` does.
+    """Exports the weights of a run.
 
-    They are the best ones where `keep` of the scheme keeps these, and else the newest.
-    Start another training from them with `pretrained` of `train`.
+    Uses the best checkpoint if the scheme sets `train.keep`, and the latest otherwise.
+    Pass the result as `train.pretrained` to initialize another run.
 
     Args:
-        out: The run folder.
-        to: A .safetensors file; or a folder for Hugging Face's `transformers`, where
-            the model is a `transformer`.
-        adapter: Whether to write what `adapt` has trained alone; a folder is then for
-            the library `peft`.
-        dtype: `fp32`, `bf16` or `fp16`, to round the weights to. By default they keep
-            the type of the run's parameters, whatever `pretrained` had.
+        out: The run directory.
+        to: A `.safetensors` file. For a `transformer` model, this may instead be a
+            directory, which is written in the Hugging Face `transformers` format.
+        adapter: Export only the LoRA weights trained by `train.adapt`. A directory is
+            then written in the `peft` format.
+        dtype: `"fp32"`, `"bf16"` or `"fp16"`. Defaults to the dtype of the run's
+            parameters, regardless of the dtype of any pretrained weights.
 
     Returns:
-        The step of the weights.
+        The training step of the exported weights.
 
     Raises:
-        diamond.runtime.failures.Failure: If the folder holds no run, or the file cannot
-            be written.
+        diamond.runtime.failures.Failure: If `out` contains no run, or `to` cannot be
+        written.
 
     Example:
         >>> import tempfile, diamond
@@ -55,24 +60,24 @@ def predict(
     *,
     model: nnx.Module | Callable[[nnx.Rngs], nnx.Module] | None = None,
 ) -> dict[str, NDArray[Any]]:
-    """Returns what the model of a run predicts, as `diamondc predict` does.
+    """Applies a run's trained model to new examples.
 
     Args:
-        out: The run folder.
-        inputs: New examples: a folder of images, a list of their paths or a table, as
-            the run was trained on, which get the preprocessing of the training; or an
-            array, or its .npy or .npz file. Pixels are uint8, or from 0 to 1.
-        model: Your own model, where the run was trained with one.
+        out: The run directory.
+        inputs: Examples in the format the run was trained on: an image directory, a
+            list of image paths or a table file, preprocessed as in training. An array
+            or a `.npy` or `.npz` file also works. Pixels must be uint8 or in `[0, 1]`.
+        model: The user-defined model, if the run was trained with one.
 
     Returns:
-        Arrays with the examples as their first dim: `classes` and `probabilities`, or
-        `predictions` where the model predicts numbers or had a loss of your own. Where
-        classes have names, `names` has those of the columns of `probabilities`; of
-        images, `files` has the paths.
+        A dict of arrays with one row per example: `classes` and `probabilities` for a
+        classifier, or `predictions` for regression or a user-defined loss. For images,
+        `files` holds the paths. If the classes are named, `names` labels the columns of
+        `probabilities`.
 
     Raises:
-        diamond.runtime.failures.Failure: If the folder holds no run, or the examples do
-            not fit it.
+        diamond.runtime.failures.Failure: If `out` contains no run, or the examples do
+        not match the model.
 
     Example:
         >>> import tempfile, diamond, numpy
@@ -95,17 +100,21 @@ def sample(
     temperature: float = 1.0,
     seed: int = 0,
 ) -> str:
-    """Returns a prompt, and how the transformer of a run goes on from it.
+    """Generates text with a run's language model.
 
     Args:
-        out: The run folder, of a `transformer` that was trained on `text`.
-        prompt: The text before.
-        tokens: Tokens to draw: bytes, or those of the data's `tokenizer`.
-        temperature: Divisor of the logits; with 0 the most likely token is taken.
-        seed: Seed of the draws.
+        out: The run directory of a `transformer` that was trained on `text` data.
+        prompt: The text to continue.
+        tokens: Number of tokens to generate. Tokens are bytes unless the data has a
+            `tokenizer`.
+        temperature: Softmax temperature. 0 selects greedy decoding.
+        seed: Random seed for sampling.
+
+    Returns:
+        The prompt followed by the generated text.
 
     Raises:
-        diamond.runtime.failures.Failure: If the folder holds no such run.
+        diamond.runtime.failures.Failure: If `out` contains no such run.
 
     Example:
         >>> import tempfile, diamond
@@ -118,11 +127,5 @@ def sample(
         >>> diamond.sample(out, "def ", tokens=4)[:4]
         'def '
     """
-    parts = sample_text(
-        Path(out),
-        prompt,
-        tokens,
-        temperature=temperature,
-        seed=seed,
-    )
+    parts = sample_text(Path(out), prompt, tokens, temperature=temperature, seed=seed)
     return "".join(parts)

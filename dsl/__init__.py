@@ -1,1 +1,1 @@
-"""The language: from text to a scheme, and back."""
+"""The front end: parses, checks and prints `.diamond` files without importing JAX."""

@@ -1,4 +1,10 @@
-"""The papers to cite for a scheme: those of the algorithms that it uses."""
+"""Collects BibTeX entries for the algorithms that a scheme uses (`diamondc cite`).
+
+A scheme is the user's training configuration, built from terms such as `gossip` or
+`int8(block = 64)`. Most citation keys are declared with the vocabulary, on a term's
+table entry or on one of its arguments. This module gathers those keys, adds the papers
+that describe a combination of terms, and looks all of them up in `references.bib`.
+"""
 
 import re
 from collections.abc import Iterator
@@ -18,15 +24,15 @@ from diamond.dsl.vocabulary.consistency import Average, Local, Synchronous
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 from diamond.dsl.vocabulary.tables import FAMILIES
 
-DATA_PARALLEL = "li2020pytorch"
-FEDERATED = "mcmahan2017communication"
-DISTILLED = "hinton2015distilling"
-COMPRESSED_GOSSIP = "koloskova2019decentralized"
-POST_LOCAL = "lin2020dont"
+DATA_PARALLEL_PAPER = "li2020pytorch"
+FEDAVG_PAPER = "mcmahan2017communication"
+DISTILLATION_PAPER = "hinton2015distilling"
+COMPRESSED_GOSSIP_PAPER = "koloskova2019decentralized"
+POST_LOCAL_SGD_PAPER = "lin2020dont"
 
 
 def read_references() -> dict[str, str]:
-    """Returns the entries of `references.bib` by their keys, unchanged.
+    """Returns the verbatim entries of `references.bib`, indexed by citation key.
 
     Example:
         >>> print(read_references()["patarasuk2009bandwidth"])
@@ -39,16 +45,18 @@ def read_references() -> dict[str, str]:
     """
     file = Path(__file__).parent / "vocabulary" / "references.bib"
     entries = file.read_text("utf-8").strip().split("\n\n")
+    # An entry starts with `@type{key,`.
     return {re.split("[{,]", entry, maxsplit=2)[1]: entry for entry in entries}
 
 
 def citations(scheme: Scheme) -> dict[str, str]:
-    """Returns the papers of the algorithms over the axes of a scheme, replicas first.
+    """Returns the papers behind a scheme's distributed training algorithms.
 
     Papers on the model, the data and the optimizer are not included.
 
     Returns:
-        Entries of `references.bib` by their keys.
+        BibTeX entries by citation key, without duplicates. Replica axes come first,
+        from the outermost inwards, then parallelism strategies, then distillation.
 
     Example:
         >>> from diamond.dsl.check.include import preset
@@ -58,47 +66,48 @@ def citations(scheme: Scheme) -> dict[str, str]:
         >>> list(citations(scheme))
         ['zhang2015deep']
     """
-    keys = [k for r in replicas_outermost_first(scheme) for k in _iter_keys(r)]
+    keys: list[str] = []
+    for replicas in replicas_outermost_first(scheme):
+        keys += _cite_replicas(replicas)
     for parallel in scheme.parallelism:
         keys += _cite_term(parallel.strategy, "strategy")
-    keys += [DISTILLED] if scheme.distill else []
+    keys += [DISTILLATION_PAPER] if scheme.distill else []
     references = read_references()
     return {key: references[key] for key in keys}
 
 
-def _iter_keys(replicas: Replicas) -> Iterator[str]:
+def _cite_replicas(replicas: Replicas) -> Iterator[str]:
+    """Yields the citation keys for one `replicas` block, over all scheduled phases."""
     for clause in CLAUSES:
         for phase in clause_phases(replicas, clause):
             yield from _cite_term(phase.term, clause)
     yield from _cite_term(replicas.redundancy, "redundancy")
-    yield from _cite_combinations(replicas)
+    # Some published algorithms are a combination of terms rather than a single term.
+    for segment in segments(replicas, *CLAUSES):
+        centralization, rule, codec = (phase.term for phase in segment.phases)
+        if isinstance(centralization, AllReduce) and isinstance(rule, Synchronous):
+            yield DATA_PARALLEL_PAPER
+        is_averaged = isinstance(rule, Local) and isinstance(rule.outer, Average)
+        if isinstance(centralization, AllReduce) and is_averaged:
+            yield FEDAVG_PAPER
+        if isinstance(centralization, Gossip) and not isinstance(codec, NoCompression):
+            yield COMPRESSED_GOSSIP_PAPER
+    for before, after in pairwise(clause_phases(replicas, "consistency")):
+        if isinstance(before.term, Synchronous) and isinstance(after.term, Local):
+            yield POST_LOCAL_SGD_PAPER
 
 
 def _cite_term(term: object, family: str) -> Iterator[str]:
-    for row in FAMILIES[family]:
-        if row.term is type(term):
-            yield from row.cites
-            for field in fields_of(row.term):
-                value = getattr(term, field.name)
-                for cited, key in field.spec.cites:
-                    # `...` stands for any value but the default.
-                    if value != field.default if cited is ... else value == cited:
-                        yield key
-                if field.spec.family:
-                    yield from _cite_term(value, field.spec.family)
-
-
-def _cite_combinations(replicas: Replicas) -> Iterator[str]:
-    """Yields the papers of algorithms that are a combination of terms."""
-    for segment in segments(replicas, *CLAUSES):
-        center, rule, codec = (phase.term for phase in segment.phases)
-        if isinstance(center, AllReduce) and isinstance(rule, Synchronous):
-            yield DATA_PARALLEL
-        is_averaged = isinstance(rule, Local) and isinstance(rule.outer, Average)
-        if isinstance(center, AllReduce) and is_averaged:
-            yield FEDERATED
-        if isinstance(center, Gossip) and not isinstance(codec, NoCompression):
-            yield COMPRESSED_GOSSIP
-    for before, after in pairwise(clause_phases(replicas, "consistency")):
-        if isinstance(before.term, Synchronous) and isinstance(after.term, Local):
-            yield POST_LOCAL
+    """Yields the citation keys of a term, its argument values and nested terms."""
+    entry = next((e for e in FAMILIES[family] if e.term is type(term)), None)
+    if entry is None:  # E.g. an optional term that is unset.
+        return
+    yield from entry.cites
+    for field in fields_of(entry.term):
+        value = getattr(term, field.name)
+        for cited_value, key in field.spec.cites:
+            # `...` matches every non-default value.
+            if value == cited_value or (cited_value is ... and value != field.default):
+                yield key
+        if field.spec.family:
+            yield from _cite_term(value, field.spec.family)

@@ -1,20 +1,25 @@
-"""Schemes as canonical text, and terms read back from text."""
+"""Serializes a scheme to `.diamond` text, and parses single terms back from text.
+
+A scheme is the checked training configuration, and a term is one of its values, such as
+`int8(block = 64)`. `emit` inverts `load.load_text`: it rebuilds a syntax tree and
+passes it to the formatter. `parse_term` inverts `printer.format_term`, for terms that
+were stored as strings, e.g. in checkpoint metadata.
+"""
 
 from collections.abc import Iterable
 from dataclasses import MISSING
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
-from diamond.dsl.check.context import Context, Where
+from diamond.dsl.check.context import Context, Target
 from diamond.dsl.check.terms import read_value
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.formatter import format_tree
 from diamond.dsl.syntax.parser import parse_statement
-from diamond.dsl.syntax.printer import NOWHERE, build_node, build_settings
-from diamond.dsl.vocabulary import units
-from diamond.dsl.vocabulary.arguments import ArgumentSpec, Field, Unit
+from diamond.dsl.syntax.printer import NO_SPAN, build_node, build_settings
+from diamond.dsl.vocabulary.arguments import ArgumentSpec, Field
 from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
@@ -22,13 +27,16 @@ from diamond.dsl.vocabulary.training import Train
 
 
 def emit(scheme: Scheme, *, with_defaults: bool = False) -> str:
-    """Formats a scheme as text, in the layout of `fmt`; the text loads back equal.
+    """Formats a scheme as `.diamond` text, in the layout of `diamondc fmt`.
 
     Args:
-        scheme: The scheme.
-        with_defaults: Includes default values, except None, which the language
-            cannot express. The scheme then loads back equal, except that the optimizer
-            has all of its arguments.
+        scheme: A scheme that was loaded from text or built in Python.
+        with_defaults: Also write arguments that have their default value. Defaults of
+            None are always omitted, because the language has no literal for None.
+
+    Returns:
+        Text that loads to an equal scheme, except that `with_defaults` makes the
+        optimizer's default arguments explicit.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis
@@ -41,87 +49,84 @@ def emit(scheme: Scheme, *, with_defaults: bool = False) -> str:
         <BLANKLINE>
     """
     blocks: list[tree.Block] = []
+    to_settings = partial(build_settings, with_defaults=with_defaults)
 
-    def add(
+    def add_block(
         word: str,
         statements: Iterable[tree.Statement],
         label: tree.Name | None = None,
         over: tree.Name | None = None,
     ) -> None:
-        blocks.append(tree.Block(_name(word), label, over, tuple(statements), NOWHERE))
+        blocks.append(tree.Block(_name(word), label, over, tuple(statements), NO_SPAN))
 
     for word in ("model", "data"):
         term = getattr(scheme, word)
         if term is not None:
-            settings = build_settings(term, with_defaults=with_defaults)
-            add(word, settings, label=_name(term_name(term)))
+            add_block(word, to_settings(term), label=_name(term_name(term)))
     if with_defaults or scheme.train != Train():
-        add("train", build_settings(scheme.train, with_defaults=with_defaults))
+        add_block("train", to_settings(scheme.train))
     if scheme.hardware or scheme.interruptions:
         links = []
         for link in scheme.hardware:
-            values = [_quantity(link.bandwidth, "bits_per_second")]
-            if link.latency or with_defaults:
-                values.append(_quantity(link.latency, "seconds"))
-            links.append(tree.LinkSetting(_name(link.axis), tuple(values), NOWHERE))
-        add("hardware", [*links, *build_settings(Hardware(scheme.interruptions))])
+            # A link's values are positional: `link site = 1 Gbit/s, 30 ms`.
+            values = [s.value for s in to_settings(link) if s.name.text != "axis"]
+            links.append(tree.LinkSetting(_name(link.axis), tuple(values), NO_SPAN))
+        add_block("hardware", [*links, *build_settings(Hardware(scheme.interruptions))])
     if scheme.mesh:
         sizes = [(_name(axis.name), build_node(axis.size)) for axis in scheme.mesh]
-        add("mesh", [tree.Setting(*size, NOWHERE) for size in sizes])
+        add_block("mesh", [tree.Setting(*size, NO_SPAN) for size in sizes])
+    # Strategies and shard rules share the `parallelism` block.
     strategies: list[tree.Statement] = []
     for parallel in scheme.parallelism:
         strategy = build_node(parallel.strategy, with_defaults=with_defaults)
         assert isinstance(strategy, tree.Name | tree.CallNode)
         axis = _name(parallel.axis)
-        strategies.append(tree.StrategySetting(strategy, axis, NOWHERE))
+        strategies.append(tree.StrategySetting(strategy, axis, NO_SPAN))
     for rule in scheme.shards:
-        pattern = tree.String(rule.pattern, NOWHERE)
+        pattern = tree.String(rule.pattern, NO_SPAN)
         dims = tuple(map(_name, rule.dims))
-        strategies.append(tree.ShardRule(pattern, dims, NOWHERE))
+        strategies.append(tree.ShardRule(pattern, dims, NO_SPAN))
     if strategies:
-        add("parallelism", strategies)
+        add_block("parallelism", strategies)
     for replicas in scheme.replicas:
-        settings = build_settings(replicas, with_defaults=with_defaults)
-        clauses = [setting for setting in settings if setting.name.text != "axis"]
-        add("replicas", clauses, over=_name(replicas.axis))
-    if scheme.distill is not None:
-        add("distill", build_settings(scheme.distill, with_defaults=with_defaults))
-    if scheme.policy is not None:
-        add("policy", build_settings(scheme.policy, with_defaults=with_defaults))
-    return format_tree(tree.File(_name(scheme.name), tuple(blocks), NOWHERE))
+        # The axis goes in the block's header: `replicas over site { ... }`.
+        clauses = [s for s in to_settings(replicas) if s.name.text != "axis"]
+        add_block("replicas", clauses, over=_name(replicas.axis))
+    for word, term in (("distill", scheme.distill), ("policy", scheme.policy)):
+        if term is not None:
+            add_block(word, to_settings(term))
+    return format_tree(tree.File(_name(scheme.name), tuple(blocks), NO_SPAN))
 
 
 def _name(text: str) -> tree.Name:
-    return tree.Name(text, NOWHERE)
-
-
-def _quantity(value: float, unit: Unit) -> tree.Number:
-    number, _, unit_name = units.format_quantity(value, unit).partition(" ")
-    return tree.Number(float(number), unit_name, number, NOWHERE)
+    return tree.Name(text, NO_SPAN)
 
 
 @lru_cache(maxsize=1024)
 def parse_term(family: str, text: str) -> Any:
-    """Reads a term that `format_term` wrote.
+    """Parses and checks a single term.
 
     Args:
-        family: A family of `FAMILIES`, or `optimizer`.
-        text: The term, or a schedule of terms.
+        family: The expected category of term: a key of `FAMILIES`, or `"optimizer"`.
+        text: A term, or a schedule of terms (`X for N steps, then Y`).
+
+    Returns:
+        An instance of the term's class, a `Scheduled`, or a `Call` for an optimizer.
 
     Raises:
-        SchemeError: If the text is not a term of the family.
+        SchemeError: If `text` is not a valid term of `family`.
 
     Example:
         >>> parse_term("compression", "int8(block = 64)")
         Int8(block=64, feedback=True, exclude=())
     """
-    item, problems = parse_statement(text, "let it = ")
-    ctx, value = Context(diagnostics=list(problems)), None
+    item, syntax_errors = parse_statement(text)
+    ctx, value = Context(diagnostics=list(syntax_errors)), None
     if isinstance(item, tree.Let):
-        field = Field(
-            family, ArgumentSpec("", family=family, schedulable=True), object, MISSING
-        )
-        value = read_value(item.value, field, Where("term", family, (family,)), ctx)
+        # The checker reads every value against a declared argument, so synthesize one.
+        spec = ArgumentSpec(family=family, schedulable=True)
+        field = Field(family, spec, hint=object, default=MISSING)
+        value = read_value(item.value, field, Target("term", family, (family,)), ctx)
     if ctx.diagnostics or value is None:
         raise SchemeError(tuple(ctx.diagnostics), Source("<term>", text))
     return value

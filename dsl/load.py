@@ -1,9 +1,18 @@
-"""Loads a scheme: parses and checks a file or a text, with overrides."""
+"""Entry points of the front end: turns a `.diamond` file into a checked `Scheme`.
+
+A scheme is the user's training configuration as an immutable Python value. Loading
+parses the text, applies `--set path=value` overrides to the syntax tree, and checks the
+result. Each stage continues after an error, so that all errors are reported together.
+
+Some rules can only run later, once the model is built. They produce findings, which
+identify a part of the scheme by path. A `SourceMap` maps findings back to the text.
+"""
 
 import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import accumulate
 from typing import TypeAlias
 
 from diamond.dsl.check.checker import check, locate
@@ -16,98 +25,99 @@ from diamond.dsl.syntax.parser import parse, shift_spans
 from diamond.dsl.syntax.source_file import read_source
 from diamond.dsl.vocabulary.scheme import Scheme
 
-Loaded: TypeAlias = tuple[Scheme, tuple[Diagnostic, ...]]
-OVERRIDE = "--set"
+SchemeAndWarnings: TypeAlias = tuple[Scheme, tuple[Diagnostic, ...]]
+OVERRIDE_FLAG = "--set"
 
 
 @dataclass(frozen=True, slots=True)
 class SourceMap:
-    """The source_map of a scheme's parts: in a file, and in its overrides.
+    """Maps the parts of a scheme to their positions in the file and its overrides.
 
-    Spans index the concatenation of all texts, so that one syntax tree can have nodes
-    of several. `localize` converts them to spans of one text.
+    One syntax tree can mix nodes from several texts. Its spans are therefore global:
+    they index the concatenation of the file and all overrides.
 
     Attributes:
-        file: The file.
-        overrides: The overrides.
-        spans: The span of each part of the scheme.
+        file: Text of the `.diamond` file.
+        overrides: Text of each `--set` option, in command-line order.
+        spans: Global span by scheme path, e.g. `("train", "steps")`.
     """
 
     file: Source
     overrides: tuple[Source, ...] = ()
     spans: Mapping[SchemePath, Span] = field(default_factory=dict)
 
-    def starts(self) -> list[int]:
-        """Returns the index of the first character of the file and of each override."""
-        starts = [0]
-        for source in (self.file, *self.overrides):
-            starts.append(starts[-1] + len(source.text) + 1)
-        return starts[:-1]
+    def start_offsets(self) -> list[int]:
+        """Returns the global offsets at which the file and each override begin."""
+        # The extra character keeps a span at the end of one text out of the next text.
+        lengths = [len(source.text) + 1 for source in (self.file, *self.overrides)]
+        return list(accumulate(lengths[:-1], initial=0))
 
-    def index(self, span: Span) -> int:
-        """Returns which text a span is in: 0 is the file, 1 the first override."""
-        return sum(span.start >= start for start in self.starts()) - 1
+    def source_index(self, span: Span) -> int:
+        """Returns 0 for a span in the file, 1 for the first override, and so on."""
+        return sum(span.start >= start for start in self.start_offsets()) - 1
 
     def localize(self, diagnostic: Diagnostic) -> Diagnostic:
-        """Returns a diagnostic with its source, and with spans in this source."""
+        """Makes a diagnostic's global spans relative to the text that contains it."""
         if not self.overrides or diagnostic.span is None:
             return diagnostic
-        starts, index = self.starts(), self.index(diagnostic.span)
+        starts, index = self.start_offsets(), self.source_index(diagnostic.span)
         labels = []
-        advice = [diagnostic.help] if diagnostic.help else []
+        help_lines = [diagnostic.help] if diagnostic.help else []
         for label in diagnostic.labels:
-            label_index = self.index(label.span)
+            label_index = self.source_index(label.span)
             if label_index == index:
                 labels.append(shift_spans(label, -starts[index]))
                 continue
-            # A diagnostic shows one text, so a label in another becomes part of the
-            # help.
-            line, column = self.file.locate(label.span.start - starts[label_index])
-            where = f"{self.file.name}:{line}:{column}"
-            if label_index:
-                where = f"`{OVERRIDE} {self.overrides[label_index - 1].text}`"
-            advice.append(f"{label.message}: {where}")
+            # A diagnostic quotes only one text, so a label in another text is moved to
+            # the help line.
+            if label_index == 0:
+                location = self.file.format_location(label.span.start)
+            else:
+                location = f"`{OVERRIDE_FLAG} {self.overrides[label_index - 1].text}`"
+            help_lines.append(f"{label.message}: {location}")
         return replace(
             diagnostic,
             span=shift_spans(diagnostic.span, -starts[index]),
             labels=tuple(labels),
-            help="; ".join(dict.fromkeys(advice)) or None,
+            help="; ".join(dict.fromkeys(help_lines)) or None,
             source=self.overrides[index - 1] if index else None,
         )
 
     def locate(self, finding: Finding) -> Diagnostic:
-        """Returns a finding as a diagnostic, with its source_map."""
+        """Converts a finding to a diagnostic that points into the source text."""
         return self.localize(locate(finding, self.spans))
 
     @contextlib.contextmanager
     def locate_errors(self) -> Iterator[None]:
-        """Adds spans to the findings of a `LegalityError` raised in this context.
+        """Attaches source locations to legality errors raised inside the `with` block.
 
-        Rules about a model's tensors run when it is built, after the text was read.
+        Use this around model construction, where rules on tensor shapes are checked.
 
         Raises:
-            SchemeError: Instead of a `LegalityError`, with the same findings.
+            SchemeError: Replaces the original error, with one diagnostic per finding.
         """
         try:
             yield
-        except LegalityError as refusal:
-            diagnostics = tuple(map(self.locate, refusal.findings))
-            raise SchemeError(diagnostics, self.file) from refusal
+        except LegalityError as error:
+            diagnostics = tuple(map(self.locate, error.findings))
+            raise SchemeError(diagnostics, self.file) from error
 
 
-def load_scheme(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> Loaded:
-    """Loads the scheme of a file.
+def load_scheme(
+    path: str | os.PathLike[str], overrides: Sequence[str] = ()
+) -> SchemeAndWarnings:
+    """Loads and checks a `.diamond` file.
 
     Args:
-        path: A `.diamond` file.
-        overrides: Strings such as `train.steps=100`, checked like the file itself; a
-            single string is one override.
+        path: Path of the file.
+        overrides: Assignments such as `"train.steps=100"`, applied in order before
+            checking. A single string counts as one override.
 
     Returns:
-        The scheme and the warnings.
+        A tuple `(scheme, warnings)`.
 
     Raises:
-        SchemeError: With every error of the file and of the overrides.
+        SchemeError: With all errors in the file and the overrides.
 
     Example:
         >>> scheme, warnings = load_scheme("examples/digits.diamond")  # doctest: +SKIP
@@ -115,11 +125,10 @@ def load_scheme(path: str | os.PathLike[str], overrides: Sequence[str] = ()) -> 
     return load_source(read_source(path), overrides)[:2]
 
 
-def load_text(text: str, name: str = "<text>", overrides: Sequence[str] = ()) -> Loaded:
-    """Loads a scheme from text.
-
-    Raises:
-        SchemeError: With every error of the text and of the overrides.
+def load_text(
+    text: str, name: str = "<text>", overrides: Sequence[str] = ()
+) -> SchemeAndWarnings:
+    """Like `load_scheme`, but reads a string. `name` is the file name in diagnostics.
 
     Example:
         >>> text = "mesh { host = 2 }; replicas over host { }"
@@ -133,11 +142,7 @@ def load_text(text: str, name: str = "<text>", overrides: Sequence[str] = ()) ->
 def load_source(
     source: Source, overrides: Sequence[str] = ()
 ) -> tuple[Scheme, tuple[Diagnostic, ...], SourceMap]:
-    """Loads a scheme from a source; see `load_scheme`.
-
-    Returns:
-        The scheme, the warnings, and the source_map of its parts.
-    """
+    """Like `load_scheme`, but returns `(scheme, warnings, source_map)` for a source."""
     scheme, diagnostics, source_map = _check_source(source, overrides)
     if scheme is None:
         raise SchemeError(diagnostics, source)
@@ -147,65 +152,71 @@ def load_source(
 def diagnose(
     source: Source, overrides: Sequence[str] = ()
 ) -> tuple[Scheme | None, tuple[Diagnostic, ...]]:
-    """Returns the scheme of a source, or None if it has errors, and its diagnostics.
+    """Checks a source, returning its errors instead of raising them.
+
+    Returns:
+        A tuple `(scheme, diagnostics)`. The scheme is None if there are errors.
 
     Example:
         >>> scheme, diagnostics = diagnose(Source("a.diamond", "mesh { host = 0; }"))
         >>> diagnostics[0].message
         'the size of axis `host` must be at least 1, not 0'
     """
-    scheme, diagnostics, _ = _check_source(source, overrides)
-    return scheme, diagnostics
+    return _check_source(source, overrides)[:2]
 
 
 def _check_source(
     source: Source, overrides: Sequence[str]
 ) -> tuple[Scheme | None, tuple[Diagnostic, ...], SourceMap]:
+    """Parses, applies overrides and checks. The scheme is None if there are errors."""
     texts = [overrides] if isinstance(overrides, str) else overrides
-    source_map = SourceMap(source, tuple(Source(OVERRIDE, text) for text in texts))
-    file, problems = parse(source)
+    source_map = SourceMap(source, tuple(Source(OVERRIDE_FLAG, text) for text in texts))
+    file, errors = parse(source)
     if file is None:
-        return None, problems, source_map
-    # Computed before the overrides add theirs, since a refused one does not change the
-    # tree.
-    damage = tuple(diagnostic.span or Span(0, 0) for diagnostic in problems)
-    for text, start in zip(texts, source_map.starts()[1:], strict=True):
+        return None, errors, source_map
+    # Only the file's syntax errors leave gaps in the tree. A rejected override leaves
+    # the tree unchanged, so the errors collected below are not included.
+    error_spans = tuple(diagnostic.span or Span(0, 0) for diagnostic in errors)
+    for text, start in zip(texts, source_map.start_offsets()[1:], strict=True):
         try:
             file = apply_override(file, text, start)
-        except SchemeError as refusal:
-            problems += refusal.diagnostics
-    scheme, diagnostics, spans = check(file, source, damage)
+        except SchemeError as error:
+            errors += error.diagnostics
+    scheme, diagnostics, spans = check(file, source, error_spans)
     source_map = replace(source_map, spans=spans)
-    relevant = [d for d in diagnostics if not _follows_from_short_run(d, source_map)]
-    ordered = sorted([*problems, *relevant], key=lambda d: d.span or Span(0, 0))
+    relevant = [d for d in diagnostics if not _is_due_to_shortened_run(d, source_map)]
+    ordered = sorted([*errors, *relevant], key=lambda d: d.span or Span(0, 0))
     return (
-        (None if problems else scheme),
+        (None if errors else scheme),
         tuple(map(source_map.localize, ordered)),
         source_map,
     )
 
 
-def _follows_from_short_run(warning: Diagnostic, source_map: SourceMap) -> bool:
-    """Whether a warning is only due to an override that shortens the run.
+def _is_due_to_shortened_run(warning: Diagnostic, source_map: SourceMap) -> bool:
+    """Whether a warning only arises because an override shortens the run.
 
-    `--set train.steps=2` is a test run: the user knows that checkpoints and schedules
-    are meant for longer runs.
+    `--set train.steps=2` is a smoke test. The user already knows that the file's
+    checkpoint intervals and schedules are meant for a longer run.
     """
+    # These codes warn about phases that never start and settings without effect.
     if warning.code not in ("D053", "D066") or not warning.labels or not warning.span:
         return False
     return (
-        source_map.index(warning.span) == 0 < source_map.index(warning.labels[0].span)
+        source_map.source_index(warning.span)
+        == 0
+        < source_map.source_index(warning.labels[0].span)
     )
 
 
 def verify_scheme(scheme: Scheme) -> tuple[Diagnostic, ...]:
-    """Checks a scheme that was built in Python, with the same rules as text.
+    """Applies the legality rules to a scheme that was built in Python.
 
     Returns:
         The warnings.
 
     Raises:
-        SchemeError: With every error, without source_map.
+        SchemeError: With all errors. The diagnostics have no spans.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis

@@ -1,9 +1,11 @@
-"""Adds words to the language: decorators for models, losses and data.
+"""Decorators that make user-defined models, losses and data usable in scheme files.
 
     @diamond.model
     def unet(depth: int = 4, *, rngs: nnx.Rngs) -> nnx.Module: ...
 
-A scheme then says `model unet { depth = 5 }`. The words exist until the process ends.
+A scheme (a `.diamond` training configuration) can then contain
+`model unet { depth = 5 }`, and its arguments are checked against the function's type
+hints. Registration is global and lasts until the process exits.
 """
 
 from collections.abc import Callable
@@ -23,15 +25,18 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def model(function: Function) -> Function:
-    """Adds a model to the language, with the function's name in lower case.
+    """Registers a model under the lowercased name of `function`.
 
     Args:
-        function: The class of an nnx module, or a function that returns one. Its
-            parameters are the arguments in a scheme, except `rngs`.
+        function: An nnx module class, or a function that returns a module. It must
+            accept `rngs`. The other parameters become settings of the `model` block.
+
+    Returns:
+        `function`, unchanged.
 
     Raises:
-        ValueError: If the language has a model of that name, or a parameter without a
-            default has a type that a scheme cannot express.
+        ValueError: If the name is invalid or belongs to a built-in model, or if a
+            required parameter has a type that a scheme cannot express.
 
     Example:
         >>> import diamond
@@ -43,17 +48,19 @@ def model(function: Function) -> Function:
         >>> load_text("model linear { outputs = 3 }")[0].model
         Linear(outputs=3)
     """
-    _add_word("model", function, PluginModel)
+    _register_term("model", function, PluginModel)
     return function
 
 
 def loss(function: Function) -> Function:
-    """Adds a loss to the language: a function `(model, batch, ...) -> loss`.
+    """Registers a loss under the lowercased name of `function`, and returns `function`.
 
-    Its other parameters are the arguments in a scheme.
+    Args:
+        function: A function `(model, batch, ...) -> loss`. The first two parameters
+            must have these names. The others become arguments in the scheme.
 
     Raises:
-        ValueError: As for `model`.
+        ValueError: Under the same conditions as `model`.
 
     Example:
         >>> import diamond
@@ -64,17 +71,19 @@ def loss(function: Function) -> Function:
         >>> load_text("train { loss = power(exponent = 2.5) }")[0].train.loss
         Power(exponent=2.5)
     """
-    _add_word("loss", function, PluginLoss)
+    _register_term("loss", function, PluginLoss)
     return function
 
 
 def data(function: Function) -> Function:
-    """Adds data to the language: a function that returns a `diamond.dataset`.
+    """Registers a data source under the lowercased name of `function`.
 
-    Its parameters are the arguments in a scheme.
+    Args:
+        function: A function that returns a `diamond.dataset`. Its parameters become
+            settings of the `data` block.
 
     Raises:
-        ValueError: As for `model`.
+        ValueError: Under the same conditions as `model`.
 
     Example:
         >>> import diamond, numpy as np
@@ -85,20 +94,21 @@ def data(function: Function) -> Function:
         >>> load_text("data noise { batch = 8 }")[0].data
         Noise(batch=8)
     """
-    _add_word("data", function, PluginData)
+    _register_term("data", function, PluginData)
     return function
 
 
-def _add_word(family: str, function: Any, base: type[PluginTerm]) -> None:
-    word = function.__name__.lower()
-    problem = find_name_violation(word)
+def _register_term(family: str, function: Any, base: type[PluginTerm]) -> None:
+    """Derives a dataclass from `function` and adds it to the table of `family`."""
+    name = function.__name__.lower()
+    problem = find_name_violation(name)
     if problem is not None:
         raise ValueError(f"the name of a {family} {problem}")
-    entry = find_term(word, family)
+    entry = find_term(name, family)
     if entry is not None and not issubclass(entry.term, PluginTerm):
         raise ValueError(
-            f"the language already has a {family} `{word}`: use another name"
+            f"the language already has a {family} `{name}`: use another name"
         )
-    # Running a notebook cell again defines its function again.
-    others = tuple(row for row in FAMILIES[family] if row.name != word)
-    FAMILIES[family] = (*others, TermEntry(word, make_term(function, base)))
+    # Replace an earlier plugin of the same name, so that notebook cells can be rerun.
+    other_entries = tuple(row for row in FAMILIES[family] if row.name != name)
+    FAMILIES[family] = (*other_entries, TermEntry(name, make_term(function, base)))

@@ -1,8 +1,9 @@
-"""Frozen dataclasses that are cheap to define.
+"""`@record`: a replacement for `@dataclass(frozen=True)` that is faster to import.
 
-`dataclass(frozen=True)` writes six methods for each class as text, and compiles them at
-every start of Python. For the language's classes, more than a hundred, that took ten
-times as long as checking a scheme. Records share their methods instead.
+`dataclass(frozen=True)` generates and compiles six methods per class on every import.
+For the front end's more than one hundred classes, that took ten times as long as
+checking a file. Records use generic implementations of those methods instead, and still
+work with `dataclasses.fields`, `dataclasses.replace` and `match`.
 """
 
 import dataclasses
@@ -15,10 +16,10 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True)
 def record(cls: type[T]) -> type[T]:
-    """Makes a class a frozen dataclass.
+    """Turns a class into an immutable, hashable dataclass that compares by value.
 
-    Its fields may have a default and metadata. For the other options of
-    `dataclasses.field`, use `dataclass`.
+    Defaults, field metadata, `__post_init__` and a custom `__repr__` are supported. For
+    other options of `dataclasses.field`, such as `default_factory`, use `dataclass`.
 
     Example:
         >>> @record
@@ -28,30 +29,34 @@ def record(cls: type[T]) -> type[T]:
         >>> dataclasses.replace(Point(1), y=2)
         Point(x=1, y=2)
     """
-    declared: Any = dataclasses.dataclass(init=False, repr=False, eq=False)(cls)
-    defaults = {field.name: field.default for field in dataclasses.fields(declared)}
+    # With these options, `dataclass` collects the fields but generates no code.
+    record_cls: Any = dataclasses.dataclass(init=False, repr=False, eq=False)(cls)
+    defaults = {field.name: field.default for field in dataclasses.fields(record_cls)}
     required = {name for name, default in defaults.items() if default is MISSING}
 
     def init(self: Any, /, *args: Any, **kwargs: Any) -> None:
         values = dict(zip(defaults, args, strict=False), **kwargs)
-        is_each_used = len(values) == len(args) + len(kwargs)
-        if not (is_each_used and required <= values.keys() <= defaults.keys()):
-            _refuse_arguments(declared, args, kwargs)
-        vars(self).update(defaults | values)  # in the order of the fields
+        # The counts differ if there are too many positional arguments or duplicates.
+        all_bound = len(values) == len(args) + len(kwargs)
+        if not (all_bound and required <= values.keys() <= defaults.keys()):
+            _raise_binding_error(record_cls, args, kwargs)
+        # Bypass the frozen `__setattr__`. Merging into `defaults` stores the values in
+        # field order, which `__hash__` and `__repr__` rely on.
+        vars(self).update(defaults | values)
         if hasattr(self, "__post_init__"):
             self.__post_init__()
 
-    declared.__init__ = init
-    declared.__signature__ = _FieldSignature()
-    declared.__eq__, declared.__hash__ = _are_equal, _hash_record
-    declared.__setattr__ = declared.__delattr__ = _refuse_change
+    record_cls.__init__ = init
+    record_cls.__signature__ = _FieldSignature()
+    record_cls.__eq__, record_cls.__hash__ = _are_equal, _hash_record
+    record_cls.__setattr__ = record_cls.__delattr__ = _reject_assignment
     if "__repr__" not in vars(cls):
-        declared.__repr__ = _format_record
+        record_cls.__repr__ = _format_record
     return cls
 
 
 class _FieldSignature:
-    """The signature of a record, built when `help` or `inspect` asks for it."""
+    """Descriptor that builds a record's `__signature__` lazily, e.g. for `help`."""
 
     def __get__(self, instance: object, cls: Any) -> Signature:
         parameters = [
@@ -66,16 +71,20 @@ class _FieldSignature:
         return Signature(parameters)
 
 
-def _refuse_arguments(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+def _raise_binding_error(
+    cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> None:
+    """Raises a `TypeError` that explains why the arguments do not match the fields."""
     try:
-        # A misspelled name is reported as such, and not as a missing argument.
+        # Bind partially first, so that a misspelled keyword is reported as unexpected
+        # rather than as a missing argument.
         cls.__signature__.bind_partial(*args, **kwargs)
         cls.__signature__.bind(*args, **kwargs)
     except TypeError as error:
         raise TypeError(f"{cls.__name__}(): {error}") from None
 
 
-def _refuse_change(self: object, name: str, value: object = None) -> NoReturn:
+def _reject_assignment(self: object, name: str, value: object = None) -> NoReturn:
     raise FrozenInstanceError(f"cannot assign to field {name!r}")
 
 

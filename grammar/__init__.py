@@ -1,1 +1,1 @@
-"""The grammar of the language, `diamond.lark`, and the parser's tables of it."""
+"""The Lark grammar of `.diamond` files and its precomputed LALR tables."""

@@ -24,6 +24,7 @@ ROOMS = {
         "check",
         "emit",
         "cite",
+        "override_paths",
         "overrides",
         "load",
     ),

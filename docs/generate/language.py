@@ -171,7 +171,9 @@ def _terms(rows: Iterable[TermEntry]) -> str:
 
 
 def _term(row: TermEntry) -> Iterator[Cells]:
-    yield f"`{row.name}`", "", "", "", " ".join(str(row.term.__doc__).split())
+    # The example is Python, and this page is about the language.
+    description = str(row.term.__doc__).partition("Example:")[0]
+    yield f"`{row.name}`", "", "", "", " ".join(description.split())
     for cells in arguments_of(row.term):
         yield "", *cells
 
@@ -216,7 +218,8 @@ def _schedules() -> str:
     return "\n\n".join(
         [
             "## Schedules of numbers",
-            "Wherever an optimizer takes a number or a schedule. Diamond's own:",
+            "Wherever an optimizer takes a number or a schedule. Diamond's own "
+            "warm up from 0, and reach `end` at the end of the run:",
             table(("name", "arguments", "meaning"), map(_own, own)),
             "Those of optax:",
             table(("name", "arguments"), (_call(one)[::2] for one in others)),

@@ -1,1 +1,1 @@
-"""Checking: from a syntax tree to a scheme, with every error of the file."""
+"""Semantic analysis: turns a syntax tree into a scheme and reports all errors."""

@@ -1,98 +1,30 @@
-"""Reading blocks: their heads, settings, axes, links and strategies."""
+"""Checks the top-level blocks of a file and adds their contents to the scheme.
 
-from collections.abc import Sequence
+The checker calls `read_block` once per block, such as `mesh { host = 4 }`, to build up
+the scheme (the checked training configuration). The grammar accepts any header and any
+statement in any block, so this module enforces each block's `BlockForm`.
+
+Errors are added to the `Context` rather than raised. The affected part of the scheme is
+recorded in `ctx.invalid_paths`, which suppresses follow-on errors about it.
+"""
+
 from dataclasses import replace
 
-from diamond.dsl.check.context import UNREADABLE, Context, SchemePath, Unreadable, Where
+from diamond.dsl.check.context import INVALID, Context, Invalid, SchemePath, Target
 from diamond.dsl.check.include import fields_with_preset
-from diamond.dsl.check.messages import (
-    Owner,
-    find_owner,
-    read_name,
-    report_duplicate,
-    report_unknown_term,
-)
-from diamond.dsl.check.terms import build_term, read_arguments, read_term, read_value
+from diamond.dsl.check.messages import Owner, read_name, report_duplicate, suggest_owner
+from diamond.dsl.check.terms import read_arguments, read_term, read_value
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import field_of, fields_of
 from diamond.dsl.vocabulary.hardware import Hardware
-from diamond.dsl.vocabulary.scheme import (
-    Axis,
-    Link,
-    Parallel,
-    Replicas,
-    Scheme,
-    Shard,
-)
-from diamond.dsl.vocabulary.tables import BLOCKS, BlockForm, find_block_form, find_term
+from diamond.dsl.vocabulary.scheme import Axis, Link, Parallel, Replicas, Scheme, Shard
+from diamond.dsl.vocabulary.tables import BLOCKS, BlockForm, find_block_form
 
-
-def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
-    """Returns the scheme with what a block declares, and reports its errors."""
-    form = find_form(block, ctx)
-    if form is None:
-        return scheme
-    if not check_head(block, form, ctx):
-        ctx.unreadable.add((form.word,))
-        return scheme
-    path = block_path(block)
-    first = ctx.blocks.setdefault(path, block)
-    if first is not block:
-        description = " over ".join(f"`{word}`" for word in path)
-        repeated, original = block.over or block.word, first.over or first.word
-        report_duplicate(description, repeated, original, ctx)
-        return scheme
-    ctx.spans[path] = (block.over or block.label or block.word).span
-    _report_misplaced_statements(block, form, ctx)
-    settings = [s for s in block.statements if isinstance(s, tree.Setting)]
-    match form.body:
-        case "axes":
-            return replace(scheme, mesh=tuple(read_axes(settings, ctx)))
-        case "links":
-            links = [s for s in block.statements if isinstance(s, tree.LinkSetting)]
-            scheme = replace(scheme, hardware=tuple(read_links(links, ctx)))
-            settings = [s for s in settings if _is_hardware_setting(s)]
-        case "strategies":
-            laid = [s for s in block.statements if isinstance(s, tree.StrategySetting)]
-            rules = [s for s in block.statements if isinstance(s, tree.ShardRule)]
-            return replace(
-                scheme,
-                parallelism=tuple(read_strategies(laid, ctx)),
-                shards=tuple(read_rules(rules, ctx)),
-            )
-    if block.label is not None:
-        entry = find_term(block.label.text, form.word)
-        if entry is None:
-            taker = f"`{form.word}`"
-            value = report_unknown_term(block.label, form.word, taker, ctx)
-        else:
-            value = build_term(
-                entry, form.word, block.label, settings, path, ctx, settings=True
-            )
-        if value is UNREADABLE:
-            ctx.unreadable.add(path)
-            return scheme
-        return replace(scheme, **{form.word: value})
-    assert form.term is not None
-    fields = tuple(fields_of(form.term))
-    owner = Owner(form.word, path, (block.over or block.word).span, settings=True)
-    if block.over is not None:
-        fields = fields_with_preset(block, path, ctx)
-    values = read_arguments(settings, fields, owner, ctx)
-    assert not isinstance(values, Unreadable), "every setting of a block has a default"
-    if block.over is not None:
-        axis = read_name(block.over, "an axis", path[:1], ctx)
-        replicas = Replicas(axis, **values)
-        return replace(scheme, replicas=(*scheme.replicas, replicas))
-    if form.body == "links":
-        return replace(scheme, **values)
-    return replace(scheme, **{form.word: form.term(**values)})
-
-
-# The kinds of statements in each body, and how they look.
-BODIES: dict[str, tuple[tuple[type, ...], str]] = {
+# For each `BlockForm.body`: the allowed statement types, and their description in
+# errors.
+ALLOWED_STATEMENTS: dict[str, tuple[tuple[type, ...], str]] = {
     "settings": ((tree.Setting,), "settings, `name = value`"),
     "axes": ((tree.Setting,), "axes with their sizes, `site = 2`"),
     "links": ((tree.LinkSetting,), "links, `link site = 1 Gbit/s, 30 ms`"),
@@ -103,24 +35,92 @@ BODIES: dict[str, tuple[tuple[type, ...], str]] = {
 }
 
 
-def find_form(block: tree.Block, ctx: Context) -> BlockForm | None:
-    """Returns the form of a block, or reports that the block does not exist."""
+def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
+    """Returns `scheme` updated with the contents of one block.
+
+    A block that is unknown, has a malformed header or repeats an earlier block is
+    reported and leaves the scheme unchanged.
+    """
+    form = _find_form(block, ctx)
+    if form is None:
+        return scheme
+    if not _check_header(block, form, ctx):
+        ctx.invalid_paths.add((form.word,))
+        return scheme
+    path = block_path(block)
+    first = ctx.blocks.setdefault(path, block)
+    if first is not block:
+        description = " over ".join(f"`{word}`" for word in path)
+        repeated, original = block.over or block.word, first.over or first.word
+        report_duplicate(description, repeated, original, ctx)
+        return scheme
+    ctx.spans[path] = (block.over or block.label or block.word).span
+    _report_misplaced_statements(block, form, ctx)
+    match form.body:
+        case "axes":
+            return replace(scheme, mesh=_read_axes(block, ctx))
+        case "strategies":
+            strategies, shards = (
+                _read_strategies(block, ctx),
+                _read_shard_rules(block, ctx),
+            )
+            return replace(scheme, parallelism=strategies, shards=shards)
+        case "links":
+            scheme = replace(scheme, hardware=_read_links(block, ctx))
+    return _read_settings(block, form, scheme, ctx)
+
+
+def _read_settings(
+    block: tree.Block, form: BlockForm, scheme: Scheme, ctx: Context
+) -> Scheme:
+    """Returns `scheme` updated with a block's `name = value` statements."""
+    path, settings = block_path(block), block.select(tree.Setting)
+    if block.label is not None:
+        # `model mlp { width = 8 }` is read like the call `mlp(width = 8)`.
+        call = tree.CallNode(block.label, tuple(settings), block.span)
+        target = Target(form.word, form.word, path, f"`{form.word}`")
+        term = read_term(call, form.word, target, ctx, is_block=True)
+        if term is INVALID:
+            ctx.invalid_paths.add(path)
+            return scheme
+        return replace(scheme, **{form.word: term})
+    assert form.term is not None
+    if form.body == "links":
+        settings = [s for s in settings if _is_hardware_setting(s)]
+    fields = (
+        fields_with_preset(block, path, ctx) if block.over else fields_of(form.term)
+    )
+    owner = Owner(form.word, path, ctx.spans[path], is_block=True)
+    values = read_arguments(settings, tuple(fields), owner, ctx)
+    assert not isinstance(values, Invalid), "every setting of a block has a default"
+    if block.over is not None:
+        axis = read_name(block.over, "an axis", path[:1], ctx)
+        return replace(scheme, replicas=(*scheme.replicas, Replicas(axis, **values)))
+    if form.body == "links":
+        # The settings of `hardware` are stored directly on the scheme.
+        return replace(scheme, **values)
+    return replace(scheme, **{form.word: form.term(**values)})
+
+
+def _find_form(block: tree.Block, ctx: Context) -> BlockForm | None:
+    """Returns the block's expected form, or reports an unknown block name."""
     word = block.word.text
     form = find_block_form(word)
-    if form is None and word:  # the parser has reported a brace without a word
+    # An empty name comes from the parser's error recovery and is already reported.
+    if form is None and word:
         words = [known.word for known in BLOCKS]
         ctx.report(
             "D020",
             f"there is no block `{shorten(word)}`",
             block.word.span,
             expected=join_words(words),
-            help=did_you_mean(word, words) or find_owner(word),
+            help=did_you_mean(word, words) or suggest_owner(word),
         )
     return form
 
 
-def check_head(block: tree.Block, form: BlockForm, ctx: Context) -> bool:
-    """Whether a block has the head that its form needs; reports any other."""
+def _check_header(block: tree.Block, form: BlockForm, ctx: Context) -> bool:
+    """Validates the words before `{`. Reports an error and returns False if invalid."""
     head_words = {"term": block.label, "axis": block.over}
     extra = [name for head, name in head_words.items() if name and head != form.head]
     is_missing = form.head != "nothing" and head_words[form.head] is None
@@ -141,38 +141,41 @@ def check_head(block: tree.Block, form: BlockForm, ctx: Context) -> bool:
 
 
 def block_path(block: tree.Block) -> SchemePath:
-    """Returns the path of a block: its word, and the axis where it is over one."""
+    """Returns a block's scheme path, e.g. `("mesh",)` or `("replicas", "site")`."""
     return (block.word.text, *([block.over.text] if block.over else []))
 
 
 def _report_misplaced_statements(
     block: tree.Block, form: BlockForm, ctx: Context
 ) -> None:
-    kinds, expected = BODIES[form.body]
+    """Reports each statement whose type is not allowed in this block."""
+    allowed_types, expected = ALLOWED_STATEMENTS[form.body]
     for statement in block.statements:
         is_preset = isinstance(statement, tree.Include) and form.head == "axis"
         is_setting = form.body == "links" and _is_hardware_setting(statement)
-        if not (isinstance(statement, kinds) or is_preset or is_setting):
+        if not (isinstance(statement, allowed_types) or is_preset or is_setting):
             ctx.report(
                 "D039",
                 f"this statement does not belong in `{form.word}`",
                 statement.span,
                 expected=expected,
-                help=_suggest_place(statement, form),
+                help=_suggest_fix(statement, form),
             )
-            ctx.unreadable.add(block_path(block))
+            ctx.invalid_paths.add(block_path(block))
 
 
 def _is_hardware_setting(statement: tree.Statement) -> bool:
-    """Tells a setting of `hardware`, even if misspelt, from a link without `link`."""
+    """Whether a statement is a `hardware` setting rather than a link without `link`."""
+    # A link's value is never a call, so a call indicates a setting even if its name is
+    # misspelled.
     return isinstance(statement, tree.Setting) and (
         field_of(Hardware, statement.name.text) is not None
         or isinstance(statement.value, tree.CallNode)
     )
 
 
-def _suggest_place(statement: tree.Statement, form: BlockForm) -> str | None:
-    """Says where a statement belongs, or how it is written in this block."""
+def _suggest_fix(statement: tree.Statement, form: BlockForm) -> str | None:
+    """Suggests the right block or the right syntax for a misplaced statement."""
     match statement:
         case tree.Include():
             return "`include` belongs in `replicas over`"
@@ -191,43 +194,41 @@ def _suggest_place(statement: tree.Statement, form: BlockForm) -> str | None:
     return None
 
 
-def read_axes(items: Sequence[tree.Setting], ctx: Context) -> list[Axis]:
-    """Reads the axes of `mesh`, with their sizes."""
-    axes: dict[str, Axis] = {}
-    names: dict[str, tree.Name] = {}
-    _, size = fields_of(Axis)
-    for item in items:
-        name, path = item.name.text, ("mesh", item.name.text)
-        if name in axes:
-            report_duplicate(f"axis `{name}`", item.name, names[name], ctx)
+def _read_axes(block: tree.Block, ctx: Context) -> tuple[Axis, ...]:
+    """Reads the `name = size` statements of `mesh`."""
+    axes = []
+    seen_names: dict[str, tree.Name] = {}
+    _, size_field = fields_of(Axis)
+    for statement in block.select(tree.Setting):
+        name, path = statement.name.text, ("mesh", statement.name.text)
+        if name in seen_names:
+            report_duplicate(f"axis `{name}`", statement.name, seen_names[name], ctx)
             continue
-        names[name] = item.name
-        where = Where("mesh", name, path, f"the size of axis `{name}`")
-        value = read_value(item.value, size, where, ctx)
-        if value is UNREADABLE:
-            ctx.unreadable.add(path)
-        # Where the size is wrong the axis still counts as declared.
-        axes[name] = Axis(
-            read_name(item.name, "an axis", path[:1], ctx),
-            1 if value is UNREADABLE else value,
-        )
-    return list(axes.values())
+        seen_names[name] = statement.name
+        target = Target("mesh", name, path, f"the size of axis `{name}`")
+        value = read_value(statement.value, size_field, target, ctx)
+        if value is INVALID:
+            ctx.invalid_paths.add(path)
+            # Keep the axis declared, so that its uses are not reported as well.
+            value = 1
+        axes.append(Axis(read_name(statement.name, "an axis", path[:1], ctx), value))
+    return tuple(axes)
 
 
-def read_links(items: Sequence[tree.LinkSetting], ctx: Context) -> list[Link]:
-    """Reads the links of `hardware`."""
+def _read_links(block: tree.Block, ctx: Context) -> tuple[Link, ...]:
+    """Reads the `link axis = bandwidth, latency` statements of `hardware`."""
     fields = [field for field in fields_of(Link) if field.name != "axis"]
     links: list[Link] = []
-    names: dict[str, tree.Name] = {}
-    for item in items:
-        axis = item.axis.text
-        if axis in names:
-            report_duplicate(f"`link {axis}`", item.axis, names[axis], ctx)
+    seen_names: dict[str, tree.Name] = {}
+    for statement in block.select(tree.LinkSetting):
+        axis = statement.axis.text
+        if axis in seen_names:
+            report_duplicate(f"`link {axis}`", statement.axis, seen_names[axis], ctx)
             continue
-        names[axis] = item.axis
+        seen_names[axis] = statement.axis
         path = ("hardware", axis)
-        ctx.spans[path] = item.axis.span
-        for extra in item.values[len(fields) :]:
+        ctx.spans[path] = statement.axis.span
+        for extra in statement.values[len(fields) :]:
             ctx.report(
                 "D039",
                 f"`link {axis}` takes a bandwidth and a latency only",
@@ -235,59 +236,61 @@ def read_links(items: Sequence[tree.LinkSetting], ctx: Context) -> list[Link]:
                 expected="a link such as `link site = 1 Gbit/s, 30 ms`",
             )
         values = {}
-        for field, node in zip(fields, item.values, strict=False):
-            where = Where(f"link {axis}", field.name, (*path, field.name))
-            values[field.name] = read_value(node, field, where, ctx)
-        if UNREADABLE not in values.values():
-            name = read_name(item.axis, "an axis", ("hardware",), ctx)
+        # The values are positional, and the latency is optional.
+        for field, node in zip(fields, statement.values, strict=False):
+            target = Target(f"link {axis}", field.name, (*path, field.name))
+            values[field.name] = read_value(node, field, target, ctx)
+        if INVALID not in values.values():
+            name = read_name(statement.axis, "an axis", ("hardware",), ctx)
             links.append(Link(name, **values))
-    return links
+    return tuple(links)
 
 
-def read_strategies(
-    items: Sequence[tree.StrategySetting], ctx: Context
-) -> list[Parallel]:
-    """Reads the strategies of `parallelism`."""
+def _read_strategies(block: tree.Block, ctx: Context) -> tuple[Parallel, ...]:
+    """Reads the `strategy over axis` statements of `parallelism`."""
     strategies: list[Parallel] = []
-    names: dict[str, tree.Name] = {}
-    for item in items:
-        axis = item.axis.text
+    seen_names: dict[str, tree.Name] = {}
+    for statement in block.select(tree.StrategySetting):
+        axis = statement.axis.text
         path = ("parallelism", axis)
-        where = Where("parallelism", axis, path)
-        if axis in names:
+        target = Target("parallelism", axis, path)
+        if axis in seen_names:
             ctx.report(
                 "D041",
                 f"axis `{axis}` has two strategies",
-                item.axis.span,
+                statement.axis.span,
                 help="give each strategy an axis of its own",
-                labels=(Label(names[axis].span, "the other strategy"),),
+                labels=(Label(seen_names[axis].span, "the other strategy"),),
             )
-            read_term(item.strategy, "strategy", where, ctx)  # reports its errors
+            read_term(
+                statement.strategy, "strategy", target, ctx
+            )  # Only for its errors.
             continue
-        names[axis] = item.axis
-        ctx.spans[path] = item.axis.span
-        value = read_term(item.strategy, "strategy", where, ctx)
-        if value is UNREADABLE:
-            ctx.unreadable.add(path)
+        seen_names[axis] = statement.axis
+        ctx.spans[path] = statement.axis.span
+        value = read_term(statement.strategy, "strategy", target, ctx)
+        if value is INVALID:
+            ctx.invalid_paths.add(path)
         else:
-            name = read_name(item.axis, "an axis", path[:1], ctx)
+            name = read_name(statement.axis, "an axis", path[:1], ctx)
             strategies.append(Parallel(value, name))
-    return strategies
+    return tuple(strategies)
 
 
-def read_rules(items: Sequence[tree.ShardRule], ctx: Context) -> list[Shard]:
-    """Reads the rules of `parallelism` that name the dims of parameters."""
+def _read_shard_rules(block: tree.Block, ctx: Context) -> tuple[Shard, ...]:
+    """Reads the `shard "pattern" (dims)` statements of `parallelism`."""
     rules: list[Shard] = []
     pattern, _ = fields_of(Shard)
-    for index, item in enumerate(items):
+    for index, statement in enumerate(block.select(tree.ShardRule)):
         path = ("shards", str(index))
-        ctx.spans[path] = item.pattern.span
-        for dim, name in enumerate(item.dims):
+        ctx.spans[path] = statement.pattern.span
+        for dim, name in enumerate(statement.dims):
             ctx.spans[(*path, str(dim))] = name.span
-        dims = tuple(name.text for name in item.dims)
-        where = Where("shard", "pattern", path)
-        text = read_value(item.pattern, pattern, where, ctx)
-        if text is UNREADABLE:
-            ctx.unreadable.add(path)
-        rules.append(Shard("*" if text is UNREADABLE else text, dims))
-    return rules
+        dims = tuple(name.text for name in statement.dims)
+        target = Target("shard", "pattern", path)
+        text = read_value(statement.pattern, pattern, target, ctx)
+        if text is INVALID:
+            ctx.invalid_paths.add(path)
+        # Rules are identified by index, so an invalid one still needs a placeholder.
+        rules.append(Shard("*" if text is INVALID else text, dims))
+    return tuple(rules)

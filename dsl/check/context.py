@@ -1,10 +1,17 @@
-"""The state of the checker while it reads a file: diagnostics, constants, places."""
+"""Mutable state shared by all functions of the checker.
+
+The checker evaluates a syntax tree into a scheme (the typed training configuration) and
+does not stop at errors. A function that finds one calls `Context.report` and returns
+the resulting `INVALID` sentinel in place of a value. Parts of the scheme are identified
+by a `SchemePath`, such as `("replicas", "site", "consistency")`.
+"""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
 from diamond.dsl.diagnostics.source import Span
@@ -12,89 +19,93 @@ from diamond.dsl.legality.finding import SchemePath as SchemePath
 from diamond.dsl.records import record
 from diamond.dsl.syntax import tree
 
-T = TypeVar("T")
 MAX_DEPTH = 32
 MAX_DIAGNOSTICS = 100
 
 
-class Unreadable(Enum):
-    """The type of `UNREADABLE`, which stands for a value that could not be read.
+class Invalid(Enum):
+    """The type of `INVALID`, the placeholder for a value whose error is reported.
 
-    Its error is already reported, so code that gets it reports nothing more.
+    Callers propagate `INVALID` without reporting again. It is a single-member enum so
+    that type checkers can narrow `value is INVALID`.
     """
 
-    HOLE = 0
+    INVALID = 0
 
 
-UNREADABLE: Final = Unreadable.HOLE
+INVALID: Final = Invalid.INVALID
 
 
-class TooManyErrors(Exception):
-    """Raised at error number `MAX_DIAGNOSTICS`, to stop the check."""
+class ErrorLimitError(Exception):
+    """Aborts checking once `MAX_DIAGNOSTICS` diagnostics have been collected."""
 
 
 @record
-class Where:
-    """The argument or setting that a value belongs to, for messages.
+class Target:
+    """The argument or setting that a value is assigned to.
 
     Attributes:
-        owner: The term or block that it belongs to.
-        name: Its name.
-        path: Its path in the scheme.
-        words: What messages call it, instead of "`name` of `owner`".
+        owner: Name of the enclosing call or block.
+        name: Name of the argument or setting.
+        path: Location of the value in the scheme.
+        description: Replaces the default wording of `str(target)` in messages.
+
+    Example:
+        >>> print(Target("train", "steps", ("train", "steps")))
+        `steps` of `train`
     """
 
     owner: str
     name: str
     path: SchemePath
-    words: str | None = None
+    description: str | None = None
 
     def __str__(self) -> str:
-        return self.words or f"`{self.name}` of `{self.owner}`"
+        return self.description or f"`{self.name}` of `{self.owner}`"
 
-    def part(self, name: str, words: str | None = None) -> "Where":
-        """Returns the same for a part of the value, such as a phase of a schedule."""
-        return Where(self.owner, self.name, (*self.path, name), words or self.words)
+    def child(self, name: str, description: str | None = None) -> "Target":
+        """Returns the target of a list item or schedule phase within this value."""
+        description = description or self.description
+        return Target(self.owner, self.name, (*self.path, name), description)
 
 
 @dataclass(slots=True)
 class Context:
-    """The state of one check.
+    """The state of checking one file.
 
     Attributes:
-        lets: Every constant of the file by its name; the first one, if there are
-            duplicates.
-        defined: The names of the constants above the statement being read.
-        diagnostics: Errors and warnings so far.
-        spans: Where each part of the scheme was written.
-        unreadable: The parts of the scheme that could not be read. They have their
-            defaults, and rules that depend on them report nothing.
-        blocks: The first block of each path.
-        depth: Number of constants and calls around the value being read.
-        constant: The constant whose value is being read. It may only use those above
-            itself, wherever it is used.
+        constants: The first `let` statement for each name, over the entire file.
+        defined_constants: Names of the constants defined above the current block.
+        diagnostics: Errors and warnings reported so far.
+        spans: Source span of each scheme path.
+        invalid_paths: Parts of the scheme that were dropped or replaced by defaults
+            after an error. Later errors that depend on them are suppressed.
+        blocks: The first block for each path, to detect duplicates.
+        depth: Current nesting depth of constants and optax calls.
+        constant: The constant that is being expanded, if any.
     """
 
-    lets: dict[str, tree.Let] = field(default_factory=dict)
-    defined: set[str] = field(default_factory=set)
+    constants: dict[str, tree.Let] = field(default_factory=dict)
+    defined_constants: set[str] = field(default_factory=set)
     diagnostics: list[Diagnostic] = field(default_factory=list)
     spans: dict[SchemePath, Span] = field(default_factory=dict)
-    unreadable: set[SchemePath] = field(default_factory=set)
+    invalid_paths: set[SchemePath] = field(default_factory=set)
     blocks: dict[SchemePath, tree.Block] = field(default_factory=dict)
     depth: int = 0
     constant: tree.Let | None = None
 
     def is_constant(self, name: str) -> bool:
-        """Whether a name stands for a constant that is defined above."""
-        if name not in self.defined:
+        """Whether `name` is a constant that is in scope."""
+        if name not in self.defined_constants:
             return False
-        user = self.constant
-        return user is None or self.lets[name].span.start < user.span.start
+        # A constant may only refer to earlier constants, which also rules out cycles.
+        current = self.constant
+        return current is None or self.constants[name].span.start < current.span.start
 
     def check_depth(self, span: Span) -> bool:
-        """Whether a value can be read; reports one that is nested too deeply.
+        """Reports an error and returns False if the nesting exceeds `MAX_DEPTH`.
 
-        Otherwise a long chain of constants would reach Python's recursion limit.
+        This keeps a long chain of constants from hitting Python's recursion limit.
         """
         if self.depth > MAX_DEPTH:
             self.report(
@@ -115,38 +126,37 @@ class Context:
         help: str | None = None,
         labels: tuple[Label, ...] = (),
         severity: Literal["error", "warning"] = "error",
-    ) -> Unreadable:
-        """Adds a diagnostic, and returns the placeholder for the unreadable value.
+    ) -> Invalid:
+        """Records a `Diagnostic` with the given fields and returns `INVALID`.
 
         Raises:
-            TooManyErrors: If it is error number `MAX_DIAGNOSTICS`.
+            ErrorLimitError: If this is an error and `MAX_DIAGNOSTICS` has been reached.
         """
         diagnostic = Diagnostic(code, message, span, expected, help, labels, severity)
         return self.add(diagnostic, span)
 
-    def add(self, diagnostic: Diagnostic, span: Span) -> Unreadable:
-        """Adds a diagnostic, with a place; see `report`."""
+    def add(self, diagnostic: Diagnostic, span: Span) -> Invalid:
+        """Like `report`, but takes an existing diagnostic and sets its span."""
         self.diagnostics.append(dataclasses.replace(diagnostic, span=span))
         if diagnostic.severity == "error" and len(self.diagnostics) >= MAX_DIAGNOSTICS:
-            raise TooManyErrors
-        return UNREADABLE
+            raise ErrorLimitError
+        return INVALID
 
-    def read_constant(
-        self, name: tree.Name, where: Where, read: Callable[[tree.Value], T]
-    ) -> T:
-        """Reads the value of a constant for an argument that names it.
+    @contextmanager
+    def expand_constant(self, name: tree.Name, target: Target) -> Iterator[tree.Value]:
+        """Yields a constant's definition, to be checked inside the `with` block.
 
-        Errors are reported in the constant, where they can be fixed, with a label at
-        its use. For constants within constants, only the outermost use is labelled.
+        Constants are untyped, so they are checked at each use. Errors point at the
+        definition and get a "used here" label at `name`.
         """
         outer_constant, num_before = self.constant, len(self.diagnostics)
-        self.depth, self.constant = self.depth + 1, self.lets[name.text]
-        value = read(self.constant.value)
+        self.depth, self.constant = self.depth + 1, self.constants[name.text]
+        yield self.constant.value
         self.depth, self.constant = self.depth - 1, outer_constant
+        # In a chain of constants, only label the outermost use.
         if outer_constant is None:
-            label = Label(name.span, f"used here as {where}")
+            label = Label(name.span, f"used here as {target}")
             self.diagnostics[num_before:] = [
                 dataclasses.replace(diagnostic, labels=(*diagnostic.labels, label))
                 for diagnostic in self.diagnostics[num_before:]
             ]
-        return value

@@ -1,11 +1,18 @@
-"""`include NAME`: the settings of a preset as defaults of a `replicas` block."""
+"""Applies presets, for `include NAME` in a file and `diamond.preset` in Python.
+
+A `replicas` block configures how model replicas synchronize along one mesh axis. A
+preset is a bundled `replicas` block for a published algorithm. Including it replaces
+the defaults of the block's settings, so explicit settings still take precedence:
+
+    replicas over site { include diloco; compression = int8 }
+"""
 
 from dataclasses import replace
 from typing import Any
 
-from diamond.dsl.check.context import Context, SchemePath, Unreadable
+from diamond.dsl.check.context import Context, Invalid, SchemePath
 from diamond.dsl.check.messages import Owner, report_duplicate
-from diamond.dsl.check.presets import PRESETS, load_preset
+from diamond.dsl.check.presets import PRESET_NAMES, load_preset
 from diamond.dsl.check.terms import read_arguments
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
@@ -13,19 +20,18 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import Field, fields_of
 from diamond.dsl.vocabulary.scheme import Replicas
 
-SETTINGS: tuple[Field, ...] = tuple(f for f in fields_of(Replicas) if f.name != "axis")
-NAMES = [preset.name for preset in PRESETS]
+REPLICAS_FIELDS = tuple(f for f in fields_of(Replicas) if f.name != "axis")
 
 
 def preset(name: str, axis: str) -> Replicas:
-    """Returns the `Replicas` of a known algorithm over an axis.
+    """Returns the replica configuration of a published algorithm.
 
     Args:
-        name: A known algorithm, such as `diloco` or `powersgd`.
-        axis: The mesh axis of the replicas.
+        name: Name of a preset, such as `"diloco"` or `"powersgd"`.
+        axis: The mesh axis to replicate the model over.
 
     Raises:
-        ValueError: If there is no preset of this name, or the axis's name is invalid.
+        ValueError: If the preset does not exist, or `axis` is not a valid name.
 
     Example:
         >>> preset("diloco", axis="site").consistency.every
@@ -33,35 +39,40 @@ def preset(name: str, axis: str) -> Replicas:
     """
     values = _read_preset(name)
     if values is None:
-        advice = (
-            did_you_mean(name, NAMES) or f"the presets are {join_words(NAMES, 'and')}"
-        )
-        raise ValueError(f"there is no preset `{name}`: {advice}")
+        all_presets = f"the presets are {join_words(PRESET_NAMES, 'and')}"
+        help_text = did_you_mean(name, PRESET_NAMES) or all_presets
+        raise ValueError(f"there is no preset `{name}`: {help_text}")
     return Replicas(axis, **values)
 
 
 def _read_preset(name: str) -> dict[str, Any] | None:
-    """Returns the values of all settings of a preset, if there is one of this name."""
+    """Returns a preset's keyword arguments for `Replicas`, or None if it is unknown."""
     block = load_preset(name)
     if block is None:
         return None
-    items = [s for s in block.statements if isinstance(s, tree.Setting)]
+    settings = block.select(tree.Setting)
     ctx = Context()
-    values = read_arguments(items, SETTINGS, Owner("replicas", (), Span(0, 0)), ctx)
-    assert not isinstance(values, Unreadable) and not ctx.diagnostics, ctx.diagnostics
+    values = read_arguments(
+        settings, REPLICAS_FIELDS, Owner("replicas", (), Span(0, 0)), ctx
+    )
+    # Presets ship with the package, so a diagnostic here is a bug in Diamond.
+    assert not isinstance(values, Invalid) and not ctx.diagnostics, ctx.diagnostics
     return values
 
 
 def fields_with_preset(
     block: tree.Block, path: SchemePath, ctx: Context
 ) -> tuple[Field, ...]:
-    """Returns the settings of a `replicas` block; a preset replaces their defaults.
+    """Returns the fields of a `replicas` block, with defaults from its preset, if any.
 
-    Reports an `include` that is unknown, repeated or not the first statement.
+    Args:
+        block: The block, whose first statement may be an `include`.
+        path: The block's path in the scheme, `("replicas", axis)`.
+        ctx: Receives errors about an unknown, repeated or misplaced `include`.
     """
-    includes = [s for s in block.statements if isinstance(s, tree.Include)]
+    includes = block.select(tree.Include)
     if not includes:
-        return SETTINGS
+        return REPLICAS_FIELDS
     include, *duplicates = includes
     for duplicate in duplicates:
         report_duplicate("`include`", duplicate.name, include.name, ctx)
@@ -79,14 +90,16 @@ def fields_with_preset(
             "D085",
             f"there is no preset `{include.name.text}`",
             include.name.span,
-            expected=join_words(NAMES),
-            help=did_you_mean(include.name.text, NAMES),
+            expected=join_words(PRESET_NAMES),
+            help=did_you_mean(include.name.text, PRESET_NAMES),
         )
-        ctx.unreadable.add(path)
-        return SETTINGS
-    # Findings about settings from the preset point at the `include`.
-    written = {s.name.text for s in block.statements if isinstance(s, tree.Setting)}
-    for field in SETTINGS:
-        if field.name not in written:
+        ctx.invalid_paths.add(path)
+        return REPLICAS_FIELDS
+    # Inherited settings have no text in this file, so errors point at the `include`.
+    overridden = {setting.name.text for setting in block.select(tree.Setting)}
+    for field in REPLICAS_FIELDS:
+        if field.name not in overridden:
             ctx.spans[(*path, field.name)] = include.name.span
-    return tuple(replace(field, default=values[field.name]) for field in SETTINGS)
+    return tuple(
+        replace(field, default=values[field.name]) for field in REPLICAS_FIELDS
+    )

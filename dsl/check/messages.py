@@ -1,16 +1,24 @@
-"""The checker's messages about names and terms."""
+"""Builds the checker's diagnostics for unknown, missing and mistyped values.
+
+A term is a named construct of the language, such as `local(every = 50)`, and a family
+is the set of terms that one setting accepts, such as `"consistency"`.
+
+The `report_*` functions add a diagnostic to the checker's `Context`. Most return the
+`INVALID` placeholder, so callers can write `return report_...(...)`. The `suggest_*`
+functions return the text of a help line, or None if they have no suggestion.
+"""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
-from diamond.dsl.check.context import Context, SchemePath, Unreadable, Where
+from diamond.dsl.check.context import Context, Invalid, SchemePath, Target
 from diamond.dsl.check.presets import suggest_preset, suggest_term
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import SYNONYMS, did_you_mean, join_words, shorten
 from diamond.dsl.records import record
 from diamond.dsl.syntax import tree
-from diamond.dsl.syntax.printer import format_node
+from diamond.dsl.syntax.printer import format_argument, format_node
 from diamond.dsl.vocabulary.arguments import (
     Field,
     field_of,
@@ -22,14 +30,13 @@ from diamond.dsl.vocabulary.check_value import describe_expected
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
 from diamond.dsl.vocabulary.tables import BLOCKS, FAMILIES, find_term
 
-# What messages call a term of a family, if not by the family's name.
-NOUNS = {
-    "loss": "loss",
+NUMBER_PATTERN = r"-?[0-9][0-9_]*(\.[0-9]+)?([eE][-+]?[0-9]+)?"
+# Display names for the families whose key would read badly in a message.
+FAMILY_NOUNS = {
     "keep": "rule for keeping checkpoints",
     "stop": "rule for stopping early",
     "average": "average of parameters",
     "outer": "outer step",
-    "strategy": "strategy",
     "redundancy": "code",
     "interruptions": "kind of interruption",
     "delays": "distribution of delays",
@@ -39,24 +46,24 @@ NOUNS = {
 
 @record
 class Owner:
-    """The term or block whose arguments are read.
+    """The call or block that a list of `name = value` pairs belongs to.
 
     Attributes:
-        word: Its name.
-        path: Its path in the scheme.
-        span: Where it was written.
-        settings: Whether it is a block, whose arguments are called settings.
+        word: Name of the term or block, e.g. `local` or `train`.
+        path: Location of the owner in the scheme.
+        span: Position at which missing arguments are reported.
+        is_block: Whether the owner is a block rather than a call.
     """
 
     word: str
     path: SchemePath
     span: Span
-    settings: bool = False
+    is_block: bool = False
 
     @property
     def noun(self) -> str:
-        """What one of its named values is called."""
-        return "setting" if self.settings else "argument"
+        """The word that messages use for one `name = value` pair."""
+        return "setting" if self.is_block else "argument"
 
 
 def split_term(
@@ -69,51 +76,61 @@ def split_term(
 
 
 def read_name(node: tree.Name, owner: str, path: SchemePath, ctx: Context) -> str:
-    """Returns the name of a part; reports a reserved word."""
+    """Validates a user-chosen name and returns an identifier that is safe to use.
+
+    An invalid name, such as a reserved word, is reported as "the name of {owner}" and
+    marks `path` as invalid.
+    """
     problem = find_name_violation(node.text)
     if problem:
         message = f"the name of {owner} {problem}"
         ctx.report("D009", message, node.span, expected="another name")
-        ctx.unreadable.add(path)
+        ctx.invalid_paths.add(path)
     return to_identifier(node.text)
 
 
 def list_term_names(family: str) -> list[str]:
     """Returns the names of a family's terms that the compiler implements."""
-    return [row.name for row in FAMILIES[family] if row.is_implemented]
+    return [entry.name for entry in FAMILIES[family] if entry.is_implemented]
 
 
 def family_noun(family: str) -> str:
-    """Returns what a term of a family is called in messages."""
-    return NOUNS.get(family, family)
+    """Returns a family's display name, e.g. "outer step" for `outer`."""
+    return FAMILY_NOUNS.get(family, family)
 
 
 def report_unknown_term(
     name: tree.Name,
     family: str,
-    taker: str,
+    subject: str,
     ctx: Context,
     arguments: Sequence[tree.Setting] = (),
-) -> Unreadable:
-    """Reports a word that is not a term of the expected family.
+) -> Invalid:
+    """Reports a name that is not a term of the expected family.
 
-    The help is the first suggestion that applies, the most certain ones first.
+    Args:
+        name: The unknown name.
+        family: The key in `FAMILIES` of the valid terms.
+        subject: The setting being assigned, as worded in the message.
+        ctx: The checker's state.
+        arguments: The user's arguments, which are carried over into suggestions.
     """
-    if name.text in ctx.lets:
+    if name.text in ctx.constants:
         return report_early_use(name, ctx)
-    words = [row.name for row in FAMILIES[family]]
+    words = [entry.name for entry in FAMILIES[family]]
     return ctx.report(
         "D023",
-        f"{taker} cannot be `{name.text}`: there is no {family_noun(family)} with this "
-        "name",
+        f"{subject} cannot be `{name.text}`: there is no {family_noun(family)} with "
+        "this name",
         name.span,
         expected=join_words(list_term_names(family)) or None,
+        # Suggestions are ordered from most to least reliable.
         help=suggest_term(name.text, family, arguments)
         or _suggest_argument(name.text, family, arguments)
         or suggest_preset(name.text, family)
-        or did_you_mean(name.text, [*words, *ctx.defined])
+        or did_you_mean(name.text, [*words, *ctx.defined_constants])
         or _suggest_other_family(name.text, family)
-        or suggest_preset(name.text, family, or_similar=True),
+        or suggest_preset(name.text, family, fuzzy=True),
     )
 
 
@@ -126,42 +143,37 @@ def _suggest_argument(
     """
     if len(FAMILIES[family]) != 1:
         return None
-    [row] = FAMILIES[family]
-    for field in fields_of(row.term):
+    [entry] = FAMILIES[family]
+    for field in fields_of(entry.term):
         if word in field.spec.choices:
-            others = "".join(
-                f", {o.name.text} = {format_node(o.value)}" for o in arguments
-            )
-            return f"write `{row.name}({field.name} = {word}{others})`"
+            others = [f", {format_argument(argument)}" for argument in arguments]
+            return f"write `{entry.name}({field.name} = {word}{''.join(others)})`"
     return None
 
 
-def report_early_use(name: tree.Name, ctx: Context) -> Unreadable:
-    """Reports a constant that is defined further down."""
-    let = ctx.lets[name.text]
-    inside = let.span.start <= name.span.start < let.span.stop
-    return ctx.report(
-        "D030",
-        f"constant `{name.text}` is used before it is defined",
-        name.span,
-        help="a constant cannot be used in its own value"
-        if inside
-        else f"move `let {name.text} = ...` above this line",
-        labels=() if inside else (Label(let.name.span, "defined here"),),
-    )
+def report_early_use(name: tree.Name, ctx: Context) -> Invalid:
+    """Reports a constant that is used before or inside its definition."""
+    let = ctx.constants[name.text]
+    message = f"constant `{name.text}` is used before it is defined"
+    if let.span.start <= name.span.start < let.span.stop:
+        help_text = "a constant cannot be used in its own value"
+        return ctx.report("D030", message, name.span, help=help_text)
+    help_text = f"move `let {name.text} = ...` above this line"
+    labels = (Label(let.name.span, "defined here"),)
+    return ctx.report("D030", message, name.span, help=help_text, labels=labels)
 
 
-def find_owner(word: str) -> str | None:
-    """Names the block with a setting of this name, or of this name in other tools."""
+def suggest_owner(word: str) -> str | None:
+    """Points to the block or optimizer that accepts a misplaced setting."""
     for name in (word, SYNONYMS.get(word.lower(), "")):
         for form in BLOCKS:
             terms = [form.term] if form.term else []
+            # The settings of `model` and `data` depend on the term in the header.
             if form.head == "term":
-                terms = [row.term for row in FAMILIES[form.word]]
+                terms = [entry.term for entry in FAMILIES[form.word]]
             if any(field_of(term, name) for term in terms):
                 return f"`{name}` is a setting of `{form.word}`"
-    parameters = [p for signature in OPTIMIZERS for p in signature.parameters]
-    if any(word in (p.name, p.alias) for p in parameters):
+    if any(signature.parameter(word) for signature in OPTIMIZERS):
         return (
             f"`{word}` is an argument of an optimizer: `optimizer = adamw(lr = 3e-4)`"
         )
@@ -169,6 +181,7 @@ def find_owner(word: str) -> str | None:
 
 
 def _suggest_other_family(word: str, family: str) -> str | None:
+    """Names the family that `word` does belong to, or suggests writing a plugin."""
     for other in FAMILIES:
         if other != family and find_term(word, other):
             article = "an" if family_noun(other)[0] in "aeiou" else "a"
@@ -179,50 +192,43 @@ def _suggest_other_family(word: str, family: str) -> str | None:
     return None
 
 
-def report_no_term(
-    node: tree.Value, family: str, where: Where, ctx: Context
-) -> Unreadable:
-    """Reports a value that is not a term where one is expected."""
-    return ctx.report(
-        "D024",
-        f"{where} cannot be {describe_value(node)}",
-        node.span,
-        expected=join_words(list_term_names(family)) or None,
-        help=suggest_without_quotes(node, [row.name for row in FAMILIES[family]]),
-    )
+def report_type_mismatch(
+    node: tree.Value, target: Target, expected: str, help: str | None, ctx: Context
+) -> Invalid:
+    """Reports a value of the wrong type, with a description of the expected values."""
+    message = f"{target} cannot be {describe_value(node)}"
+    return ctx.report("D024", message, node.span, expected=expected or None, help=help)
 
 
-def report_unbuilt_term(name: tree.Name, family: str, ctx: Context) -> Unreadable:
+def report_unimplemented_term(name: tree.Name, family: str, ctx: Context) -> Invalid:
     """Reports a term that is part of the language, but not implemented yet."""
     implemented = list_term_names(family)
+    omit_hint = f"leave it out: no {family_noun(family)} is implemented yet"
     return ctx.report(
         "D035",
         f"`{name.text}` is part of the language, but this release does not "
         "implement it",
         name.span,
         expected=join_words(implemented) or None,
-        help=f"leave it out: no {family_noun(family)} is implemented yet"
-        if not implemented
-        else None,
+        help=None if implemented else omit_hint,
     )
 
 
 def report_unknown_argument(
-    name: tree.Name, fields: Iterable[Field], owner: Owner, ctx: Context
+    name: tree.Name, names: Sequence[str], owner: Owner, ctx: Context
 ) -> None:
     """Reports an argument or a setting that its owner does not have."""
-    names = [field.name for field in fields]
     ctx.report(
-        "D022" if owner.settings else "D021",
+        "D022" if owner.is_block else "D021",
         f"`{owner.word}` has no {owner.noun} `{shorten(name.text)}`",
         name.span,
         expected=join_words(names) or f"no {owner.noun}s",
         help=did_you_mean(name.text, names)
-        or (find_owner(name.text) if owner.settings else None),
+        or (suggest_owner(name.text) if owner.is_block else None),
     )
 
 
-def report_missing(field: Field, owner: Owner, ctx: Context) -> Unreadable:
+def report_missing(field: Field, owner: Owner, ctx: Context) -> Invalid:
     """Reports a missing required value."""
     terms = field.spec.family and join_words(list_term_names(field.spec.family))
     return ctx.report(
@@ -236,7 +242,7 @@ def report_missing(field: Field, owner: Owner, ctx: Context) -> Unreadable:
 
 def report_duplicate(
     description: str, duplicate: tree.Name, first: tree.Name, ctx: Context
-) -> Unreadable:
+) -> Invalid:
     """Reports a duplicate name."""
     return ctx.report(
         "D026",
@@ -248,27 +254,23 @@ def report_duplicate(
 
 
 def report_auto(
-    span: Span, where: Where, expected: str | None, required: bool, ctx: Context
-) -> Unreadable:
-    """Reports the word `auto`, since there is no planner yet."""
-    advice = "" if required else f", or leave `{where.name}` out for its default"
+    span: Span, target: Target, expected: str | None, required: bool, ctx: Context
+) -> Invalid:
+    """Rejects the value `auto`, which is reserved for a future planner."""
+    help_text = "" if required else f", or leave `{target.name}` out for its default"
     return ctx.report(
         "D034",
-        f"{where} is `auto`, but this release has no planner to choose a value",
+        f"{target} is `auto`, but this release has no planner to choose a value",
         span,
         expected=expected,
-        help=f"write a value{advice}",
+        help=f"write a value{help_text}",
     )
 
 
-NUMBER = r"-?[0-9][0-9_]*(\.[0-9]+)?([eE][-+]?[0-9]+)?"
-
-
 def describe_value(node: tree.Value) -> str:
-    """Returns a value in words, such as "the number `3`".
+    """Describes a syntax node for an error message.
 
     Example:
-        >>> from diamond.dsl.diagnostics.source import Span
         >>> describe_value(tree.Boolean(True, Span(0, 4)))
         'the truth value `true`'
     """
@@ -294,14 +296,16 @@ def describe_value(node: tree.Value) -> str:
 def suggest_without_quotes(
     node: tree.Value, words: Sequence[str], numeric: bool = False
 ) -> str | None:
-    """Returns the help line for a number or a word that was written in quotes.
+    """Suggests removing the quotes from a string that would be valid without them.
 
     Args:
-        node: The value.
-        words: Words that are allowed here.
-        numeric: Whether a number is allowed here.
+        node: The rejected value. Anything but a string gives None.
+        words: The bare names that are valid in this position.
+        numeric: Whether a number is valid in this position.
     """
     if not isinstance(node, tree.String):
         return None
-    fits = node.value in words or (numeric and re.fullmatch(NUMBER, node.value))
-    return f"write `{node.value}` without quotes" if fits else None
+    is_valid = node.value in words or (
+        numeric and re.fullmatch(NUMBER_PATTERN, node.value)
+    )
+    return f"write `{node.value}` without quotes" if is_valid else None

@@ -1,6 +1,10 @@
-"""The table of presets, and suggestions for names from other tools.
+"""The registry of presets, and help lines for algorithm names used as terms.
 
-A preset is a known algorithm as a file in `dsl/presets/`, with a `replicas` block.
+A preset is a published algorithm stored in `dsl/presets/` as a `replicas` block, which
+a file pulls in with `include NAME`. Terms, such as `local(every = 50)`, are the
+building blocks of those algorithms, grouped into families by the setting that accepts
+them. If a user confuses the two, as in `consistency = diloco`, the `suggest_*`
+functions provide the correct spelling.
 """
 
 import re
@@ -21,7 +25,7 @@ from diamond.dsl.vocabulary.tables import find_term
 
 @record
 class Preset:
-    """A known algorithm: its name, and one line for the reference page."""
+    """A preset's file name (without extension) and its summary for the docs."""
 
     name: str
     doc: str
@@ -29,11 +33,11 @@ class Preset:
 
 PRESETS = (
     Preset("ddp", "gradients are averaged at every step"),
-    Preset("fedavg", "copies train separately and are averaged periodically"),
+    Preset("fedavg", "replicas train separately and are averaged periodically"),
     Preset("post_local_sgd", "averaged gradients first, then local SGD"),
     Preset("diloco", "infrequent exchanges with an outer Nesterov optimizer"),
     Preset("streaming_diloco", "DiLoCo in fragments, delayed, in 4 bits"),
-    Preset("easgd", "copies and a centre are pulled towards each other"),
+    Preset("easgd", "replicas and a centre are pulled towards each other"),
     Preset("sgp", "gossip of parameters with push-sum weights"),
     Preset("pipe_sgd", "averaged gradients, applied one step later"),
     Preset("async_ps", "stale gradients at a sharded parameter server"),
@@ -41,27 +45,28 @@ PRESETS = (
     Preset("deep_gradient_compression", "sends one gradient value in a thousand"),
     Preset("onebit_adam", "Adam whose momentum is sent as signs"),
 )
+PRESET_NAMES = [preset.name for preset in PRESETS]
 
 
 @cache
 def load_preset(name: str) -> tree.Block | None:
-    """Returns the `replicas` block of a preset, if there is one of this name.
+    """Returns the parsed `replicas` block of a preset, or None if it is unknown.
 
     Example:
         >>> load_preset("diloco").statements[0].name.text
         'consistency'
     """
-    if all(preset.name != name for preset in PRESETS):
+    if name not in PRESET_NAMES:
         return None
     path = Path(__file__).parent.with_name("presets") / f"{name}.diamond"
-    file, problems = parse(Source(f"{name}.diamond", path.read_text(encoding="utf-8")))
-    assert file is not None and not problems, problems
+    file, errors = parse(Source(f"{name}.diamond", path.read_text(encoding="utf-8")))
+    assert file is not None and not errors, errors
     [block] = file.items
     assert isinstance(block, tree.Block)
     return block
 
 
-# Names from other tools, as terms of each family.
+# Maps `(family, name in the literature or other frameworks)` to the equivalent term.
 RECIPES = {
     ("consistency", "allreduce"): "synchronous",
     ("consistency", "average"): "local(every = 50)",
@@ -76,15 +81,17 @@ RECIPES = {
     ("compression", "fp8"): "cast(to = fp8_e4m3)",
     ("outer", "sgd"): "average",
 }
-# Words that mean another term if they have arguments.
+# Takes precedence if the user passed arguments: `average` could not accept an `lr`.
 RECIPES_WITH_ARGUMENTS = {("outer", "sgd"): "nesterov(lr = 1.0, momentum = 0.0)"}
-NUMBER = re.compile(r"(?<== )[0-9.]+")
+NUMERIC_ARGUMENT = re.compile(r"(?<== )[0-9.]+")
 
 
 def suggest_term(
     word: str, family: str, arguments: Sequence[tree.Setting] = ()
 ) -> str | None:
-    """Suggests the term for an algorithm's name from other tools, with its arguments.
+    """Returns a help line with the term equivalent to `word`, or None if unknown.
+
+    The user's `arguments` are carried over into the suggestion if possible.
 
     Example:
         >>> suggest_term("DiLoCo", "consistency")
@@ -100,13 +107,13 @@ def suggest_term(
     return f"write `{_add_arguments(text, family, arguments)}`{alternative}"
 
 
-def suggest_preset(word: str, family: str, or_similar: bool = False) -> str | None:
-    """Suggests `include` for a preset's name that was used as a term.
+def suggest_preset(word: str, family: str, fuzzy: bool = False) -> str | None:
+    """Returns a help line that suggests `include` if `word` names a preset, or None.
 
     Args:
-        word: The word.
-        family: The family of the terms.
-        or_similar: Whether the word may also be a misspelt name.
+        word: The name that was used as a term.
+        family: The expected family. Presets only apply to the settings of `replicas`.
+        fuzzy: Also match misspelled preset names.
 
     Example:
         >>> suggest_preset("sgp", "consistency")
@@ -114,30 +121,27 @@ def suggest_preset(word: str, family: str, or_similar: bool = False) -> str | No
     """
     if field_of(Replicas, family) is None:
         return None
-    names = [preset.name for preset in PRESETS]
-    if word.lower() in names:
-        name = word.lower()
+    if (name := word.lower()) in PRESET_NAMES:
         return f"`{name}` is a preset: write `include {name}` first in the block"
-    nearest = find_nearest(word, names) if or_similar else None
-    return (
-        nearest and f"did you mean the preset `{nearest}`, written `include {nearest}`?"
-    )
+    if fuzzy and (nearest := find_nearest(word, PRESET_NAMES)):
+        return f"did you mean the preset `{nearest}`, written `include {nearest}`?"
+    return None
 
 
 def _add_arguments(text: str, family: str, arguments: Sequence[tree.Setting]) -> str:
-    """Adds the arguments of a word to the suggested term.
+    """Merges the user's arguments into the text of a suggested term.
 
-    If the suggested term does not have all of them, its numbers become `...`, to be
-    filled in by the user.
+    If the term does not accept all of them, its numeric arguments are replaced by `...`
+    for the user to fill in.
     """
     if not arguments:
         return text
-    item, _ = parse_statement(text, "let it = ")
+    item, _ = parse_statement(text)
     assert isinstance(item, tree.Let)
     value = item.value
-    row = find_term(text.partition("(")[0], family)
-    fits = row and all(field_of(row.term, argument.name.text) for argument in arguments)
-    if not (fits and isinstance(value, tree.CallNode)):
-        return NUMBER.sub("...", text)
+    entry = find_term(text.partition("(")[0], family)
+    accepts_all = entry and all(field_of(entry.term, a.name.text) for a in arguments)
+    if not (accepts_all and isinstance(value, tree.CallNode)):
+        return NUMERIC_ARGUMENT.sub("...", text)
     merged = {a.name.text: a for a in (*value.arguments, *arguments)}
     return format_node(tree.CallNode(value.name, tuple(merged.values()), value.span))

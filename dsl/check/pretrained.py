@@ -1,4 +1,9 @@
-"""Gives a `transformer` the settings of the folder whose weights it starts from."""
+"""Configures a `transformer` from the Hugging Face checkpoint it is initialized with.
+
+If `train.pretrained` is a directory with a `config.json`, the scheme (the user's
+training configuration) need not repeat the architecture. The checker fills it in here,
+before the legality rules run, so that those rules see the real model sizes.
+"""
 
 from dataclasses import replace
 from pathlib import Path
@@ -12,33 +17,40 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 
 
-def adopt_settings(scheme: Scheme, source: Source, ctx: Context) -> Scheme:
-    """Returns a scheme whose model has the settings that its weights need.
+def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Scheme:
+    """Returns `scheme` with the model's settings taken from `config.json`.
 
-    Settings that the scheme has too must be the same. Nothing happens where there is no
-    `config.json`: the weights may be of Diamond, or not be here yet.
+    Args:
+        scheme: The scheme as written. It is returned unchanged if its model is not a
+            `transformer` or there is no usable config.
+        source: The scheme's file, which `train.pretrained` is relative to.
+        ctx: Receives errors about unsupported configs and conflicting settings.
     """
     name, model, path = scheme.train.pretrained, scheme.model, ("train", "pretrained")
+    # Never read outside the scheme's directory. A legality rule reports such paths.
     if name is None or not isinstance(model, Transformer) or find_path_problem(name):
         return scheme
     folder = Path(source.name).parent / name
+    # Not an error: the weights may be a Diamond export, or not be downloaded yet.
     if not (folder / CONFIG).is_file():
         return scheme
     try:
         settings = read_settings(folder)
-        adopted = replace(model, **settings)
+        pretrained_model = replace(model, **settings)
     except (ValueError, TypeError) as error:
-        ctx.report(
-            "D150", f"`{name}` cannot be a `transformer`: {error}", ctx.spans[path]
-        )
+        message = f"`{name}` cannot be a `transformer`: {error}"
+        ctx.report("D150", message, ctx.spans[path])
         return scheme
-    written = {
+    # Only settings that the user wrote can conflict, and only those have a span.
+    explicit_settings = {
         setting: getattr(model, setting)
         for setting in settings
         if ("model", setting) in ctx.spans
     }
-    declared = replace(adopted, **written)
-    for setting, value, expected in find_differences(declared, adopted, written):
+    declared_model = replace(pretrained_model, **explicit_settings)
+    for setting, value, expected in find_differences(
+        declared_model, pretrained_model, explicit_settings
+    ):
         ctx.report(
             "D150",
             f"`{setting}` is {value}, but `{name}` has {expected}",
@@ -46,4 +58,4 @@ def adopt_settings(scheme: Scheme, source: Source, ctx: Context) -> Scheme:
             help="leave it out",
             labels=(Label(ctx.spans[path], "the weights"),),
         )
-    return replace(scheme, model=adopted)
+    return replace(scheme, model=pretrained_model)

@@ -1,27 +1,37 @@
-"""Reading terms, which are words or calls such as `local(every = 50)`."""
+"""Evaluates syntax nodes as terms, such as `local(every = 50)` to `Local(every=50)`.
+
+A term is a named construct of the language, backed by a dataclass. Each of its
+arguments is declared by a `Field`, which gives a type and range, or a family (a table
+of terms) if the argument is itself a term. `read_value`, `read_term` and
+`read_arguments` recurse through nested terms. Scalars and optax calls are handled in
+`values`.
+
+Errors are added to the `Context`, and `INVALID` is returned in place of the value.
+"""
 
 import dataclasses
 from collections.abc import Sequence
 from dataclasses import MISSING
 from typing import Any
 
-from diamond.dsl.check.context import UNREADABLE, Context, SchemePath, Unreadable, Where
+from diamond.dsl.check.context import INVALID, Context, Invalid, Target
 from diamond.dsl.check.messages import (
     Owner,
     list_term_names,
     report_auto,
     report_duplicate,
     report_missing,
-    report_no_term,
-    report_unbuilt_term,
+    report_type_mismatch,
+    report_unimplemented_term,
     report_unknown_argument,
     report_unknown_term,
     split_term,
+    suggest_without_quotes,
 )
 from diamond.dsl.check.values import (
     read_optimizer,
-    read_regular,
-    report_no_list,
+    read_scalar,
+    report_not_a_list,
     report_wrong_unit,
 )
 from diamond.dsl.diagnostics.wording import find_nearest, join_words
@@ -35,53 +45,60 @@ from diamond.dsl.vocabulary.arguments import (
     find_violation,
 )
 from diamond.dsl.vocabulary.check_value import describe_expected
-from diamond.dsl.vocabulary.optax.check_call import OPTIMIZER
+from diamond.dsl.vocabulary.optax.check_call import EXPECTED_OPTIMIZER
 from diamond.dsl.vocabulary.phases import Scheduled
-from diamond.dsl.vocabulary.tables import FAMILIES, TermEntry, find_term
+from diamond.dsl.vocabulary.tables import FAMILIES, find_term
 
-_LENGTH = Field("for", ArgumentSpec("", unit="steps", minimum=1), int, MISSING)
+# Declares the `N` in `X for N steps, then Y`.
+_PHASE_LENGTH = Field("for", ArgumentSpec(unit="steps", minimum=1), int, MISSING)
 
 
-def read_value(node: tree.Value, field: Field, where: Where, ctx: Context) -> Any:
-    """Reads the value of an argument or a setting.
+def read_value(node: tree.Value, field: Field, target: Target, ctx: Context) -> Any:
+    """Evaluates the value of an argument or setting against its declaration.
+
+    Args:
+        node: The unchecked value.
+        field: Declares the accepted types, range and unit.
+        target: The argument being assigned, for messages and source spans.
+        ctx: The checker's state, which receives any diagnostics.
 
     Returns:
-        A number, a string, a truth value, a term, a schedule of terms, or `UNREADABLE`
-        after reporting why the node is not a valid value for this argument.
+        A scalar, a tuple, a term, an optax `Call`, a `Scheduled`, or `INVALID`.
     """
-    ctx.spans.setdefault(where.path, node.span)
+    # If this call is expanding a constant, keep the span of the constant's use.
+    ctx.spans.setdefault(target.path, node.span)
     if not ctx.check_depth(node.span):
-        return UNREADABLE
+        return INVALID
     if isinstance(node, tree.Name) and _is_constant(node, field, ctx):
-        return ctx.read_constant(
-            node, where, lambda v: read_value(v, field, where, ctx)
-        )
+        with ctx.expand_constant(node, target) as definition:
+            return read_value(definition, field, target, ctx)
     if isinstance(node, tree.AutoWord) and "auto" not in field.spec.choices:
-        expected = OPTIMIZER
+        expected = EXPECTED_OPTIMIZER
         if field.spec.family is None:
             expected = describe_expected(field)
         elif field.spec.family != "optimizer":
             expected = join_words(list_term_names(field.spec.family))
-        return report_auto(node.span, where, expected, field.is_required, ctx)
+        return report_auto(node.span, target, expected, field.is_required, ctx)
     if isinstance(node, tree.ScheduleNode):
-        return _read_schedule(node, field, where, ctx)
+        return _read_schedule(node, field, target, ctx)
     if field.spec.family == "optimizer":
-        return read_optimizer(node, where, ctx)
+        return read_optimizer(node, target, ctx)
     if field.spec.family is not None and field.item is None:
-        return read_term(node, field.spec.family, where, ctx)
+        return read_term(node, field.spec.family, target, ctx)
+    # Some fields take a list or a scalar, e.g. `weights = [1, 2]` or `balanced`.
     is_list = isinstance(node, tree.ListNode) or not field.plain_types
     if field.item is not None and is_list:
-        value = _read_list(node, field, field.item, where, ctx)
+        value = _read_list(node, field, field.item, target, ctx)
     else:
-        value = read_regular(node, field, where, ctx)
+        value = read_scalar(node, field, target, ctx)
     if (
-        value is not UNREADABLE
+        value is not INVALID
         and not field.spec.is_implemented
         and value != field.default
     ):
         ctx.report(
             "D036",
-            f"`{field.name} = {format_node(node)}` of `{where.owner}` is part of the "
+            f"`{field.name} = {format_node(node)}` of `{target.owner}` is part of the "
             "language, but this release does not implement it",
             node.span,
             expected=f"`{field.default}`, the default",
@@ -91,143 +108,136 @@ def read_value(node: tree.Value, field: Field, where: Where, ctx: Context) -> An
 
 
 def _is_constant(node: tree.Name, field: Field, ctx: Context) -> bool:
-    """Whether a name stands for a constant here.
+    """Whether a name refers to a `let` constant.
 
-    Words that the argument accepts come first, so that a constant `mean` does not
-    change `reduce = mean`.
+    Names that the field accepts take precedence, so defining a constant `mean` does not
+    change the meaning of `reduce = mean`.
     """
-    rows = FAMILIES.get(field.spec.family or "", ())
-    if node.text in field.spec.choices or any(r.name == node.text for r in rows):
+    if node.text in field.spec.choices or find_term(node.text, field.spec.family or ""):
         return False
     return ctx.is_constant(node.text)
 
 
 def _read_list(
-    node: tree.Value, field: Field, item: Field, where: Where, ctx: Context
+    node: tree.Value, field: Field, item: Field, target: Target, ctx: Context
 ) -> Any:
+    """Evaluates a list to a tuple, checking each element against `item`."""
     if not isinstance(node, tree.ListNode):
-        return report_no_list(node, field, where, ctx)
+        return report_not_a_list(node, field, target, ctx)
     values = [
-        read_value(element, item, where.part(str(index), f"an item of {where}"), ctx)
+        read_value(element, item, target.child(str(index), f"an item of {target}"), ctx)
         for index, element in enumerate(node.items)
     ]
     if field.spec.length not in (None, len(values)):
-        return ctx.report(
-            "D028",
-            f"{where} {find_violation(tuple(values), field.spec)}",
-            node.span,
-            expected=describe_expected(field),
-        )
-    return UNREADABLE if UNREADABLE in values else tuple(values)
+        message = f"{target} {find_violation(tuple(values), field.spec)}"
+        return ctx.report("D028", message, node.span, expected=describe_expected(field))
+    return INVALID if INVALID in values else tuple(values)
 
 
 def _read_schedule(
-    node: tree.ScheduleNode, field: Field, where: Where, ctx: Context
+    node: tree.ScheduleNode, field: Field, target: Target, ctx: Context
 ) -> Any:
+    """Evaluates `X for N steps, then Y` to a `Scheduled`."""
     if not field.spec.schedulable:
         return ctx.report(
             "D033",
-            f"{where} cannot be scheduled",
+            f"{target} cannot be scheduled",
             node.span,
             expected="one value",
             help="`X for N steps, then Y` is only possible for a whole clause of "
             "`replicas`",
         )
+    # A phase could name a constant that is a schedule, and schedules must not nest.
     spec = dataclasses.replace(field.spec, schedulable=False)
-    single = dataclasses.replace(field, spec=spec)
+    phase_field = dataclasses.replace(field, spec=spec)
     values = [
-        read_value(value, single, where.part(str(index)), ctx)
+        read_value(value, phase_field, target.child(str(index)), ctx)
         for index, (value, _) in enumerate(node.phases)
     ]
-    lengths = [_read_length(length, where, ctx) for _, length in node.phases[:-1]]
-    if UNREADABLE in values or UNREADABLE in lengths:
-        return UNREADABLE
+    lengths = [
+        _read_phase_length(length, target, ctx) for _, length in node.phases[:-1]
+    ]
+    if INVALID in values or INVALID in lengths:
+        return INVALID
     return Scheduled(tuple(zip(values, [*lengths, None], strict=True)))
 
 
-def _read_length(node: tree.Length | None, where: Where, ctx: Context) -> Any:
+def _read_phase_length(node: tree.Length | None, target: Target, ctx: Context) -> Any:
+    """Evaluates the length of a phase, in steps."""
     assert node is not None, "only the last phase of a schedule has no length"
-    owner = where.path[-1]
-    words = f"the length of a phase of `{owner}`"
-    length = where.part(f"for {node.span.start}", words)
+    description = f"the length of a phase of `{target.path[-1]}`"
+    target = target.child(f"for {node.span.start}", description)
     if isinstance(node, tree.Measured):
+        # A constant with a unit, as in `for n steps`. Check the unit separately.
         mismatch = units.to_base_unit(1, node.unit.text, "steps")
         if isinstance(mismatch, units.UnitMismatch):
-            return report_wrong_unit(mismatch, node.span, length, ctx)
+            return report_wrong_unit(mismatch, node.span, target, ctx)
         node = node.name
-    return read_value(node, _LENGTH, length, ctx)
+    return read_value(node, _PHASE_LENGTH, target, ctx)
 
 
-def read_term(node: tree.Value, family: str, where: Where, ctx: Context) -> Any:
-    """Reads a term of a family, or reports why the value is not one."""
-    if not isinstance(node, tree.Name | tree.CallNode):
-        return report_no_term(node, family, where, ctx)
-    name, arguments = split_term(node)
-    row = find_term(name.text, family)
-    if row is None:
-        return report_unknown_term(name, family, str(where), ctx, arguments)
-    return build_term(row, family, name, arguments, where.path, ctx)
-
-
-def build_term(
-    row: TermEntry,
-    family: str,
-    name: tree.Name,
-    items: Sequence[tree.Setting],
-    path: SchemePath,
-    ctx: Context,
-    settings: bool = False,
+def read_term(
+    node: tree.Value, family: str, target: Target, ctx: Context, is_block: bool = False
 ) -> Any:
-    """Reads the arguments of a term and returns the term, or `UNREADABLE`."""
-    if not row.is_implemented:
-        report_unbuilt_term(name, family, ctx)
-    owner = Owner(row.name, path, name.span, settings)
-    values = read_arguments(items, tuple(fields_of(row.term)), owner, ctx)
-    return UNREADABLE if values is UNREADABLE else row.term(**values)
+    """Evaluates a name or a call as a term of `family`.
+
+    Args:
+        node: The unchecked value.
+        family: The key in `FAMILIES` of the terms that are allowed here.
+        target: The argument being assigned, for messages and source spans.
+        ctx: The checker's state, which receives any diagnostics.
+        is_block: Whether the term was written as a block, e.g. `model mlp { ... }`.
+
+    Returns:
+        An instance of the term's dataclass, or `INVALID`.
+    """
+    if not isinstance(node, tree.Name | tree.CallNode):
+        expected = join_words(list_term_names(family))
+        help_text = suggest_without_quotes(node, [e.name for e in FAMILIES[family]])
+        return report_type_mismatch(node, target, expected, help_text, ctx)
+    name, arguments = split_term(node)
+    entry = find_term(name.text, family)
+    if entry is None:
+        return report_unknown_term(name, family, str(target), ctx, arguments)
+    if not entry.is_implemented:
+        report_unimplemented_term(name, family, ctx)
+    owner = Owner(entry.name, target.path, name.span, is_block)
+    values = read_arguments(arguments, tuple(fields_of(entry.term)), owner, ctx)
+    return INVALID if values is INVALID else entry.term(**values)
 
 
 def read_arguments(
     items: Sequence[tree.Setting], fields: Sequence[Field], owner: Owner, ctx: Context
-) -> dict[str, Any] | Unreadable:
-    """Reads the values of a term's arguments, and reports unknown and missing ones.
+) -> dict[str, Any] | Invalid:
+    """Binds `name = value` pairs to fields, reporting unknown and missing names.
 
-    An unreadable value is replaced by the default, and its path is stored in the
-    context. Returns `UNREADABLE` if a required value is missing.
+    Returns:
+        A value for every field, or `INVALID` if a required one is missing or invalid.
+        An invalid optional value falls back to its default, and its path is added to
+        `ctx.invalid_paths`.
     """
-    nodes, intended = _match_names(items, fields, owner, ctx)
-    values: dict[str, Any] = {}
-    for field in fields:
-        path = (*owner.path, field.name)
-        values[field.name] = field.default
-        if field.name in nodes:
-            where = Where(owner.word, field.name, path)
-            values[field.name] = read_value(nodes[field.name], field, where, ctx)
-        elif field.is_required:
-            values[field.name] = UNREADABLE
-            if field.name not in intended:
-                report_missing(field, owner, ctx)
-        if values[field.name] is UNREADABLE and not field.is_required:
-            ctx.unreadable.add(path)
-            values[field.name] = field.default
-    return UNREADABLE if UNREADABLE in values.values() else values
-
-
-def _match_names(
-    items: Sequence[tree.Setting], fields: Sequence[Field], owner: Owner, ctx: Context
-) -> tuple[dict[str, tree.Value], set[str | None]]:
-    """Returns the values by the arguments' names, and guesses for unknown names.
-
-    An argument that is probably misspelt is not reported as missing.
-    """
+    field_names = [field.name for field in fields]
     settings: dict[str, tree.Setting] = {}
-    intended: set[str | None] = set()
+    misspelled = set()
     for item in items:
         name = item.name
         if name.text in settings:
             report_duplicate(f"`{name.text}`", name, settings[name.text].name, ctx)
-        elif any(field.name == name.text for field in fields):
+        elif name.text in field_names:
             settings[name.text] = item
         else:
-            report_unknown_argument(name, fields, owner, ctx)
-            intended.add(find_nearest(name.text, [field.name for field in fields]))
-    return {name: item.value for name, item in settings.items()}, intended
+            report_unknown_argument(name, field_names, owner, ctx)
+            misspelled.add(find_nearest(name.text, field_names))
+    values = {f.name: INVALID if f.is_required else f.default for f in fields}
+    for field in fields:
+        if field.name in settings:
+            target = Target(owner.word, field.name, (*owner.path, field.name))
+            value = read_value(settings[field.name].value, field, target, ctx)
+            if value is not INVALID:
+                values[field.name] = value
+            elif not field.is_required:
+                ctx.invalid_paths.add(target.path)
+        # `local(evry = 5)` is one error, so do not also report `every` as missing.
+        elif field.is_required and field.name not in misspelled:
+            report_missing(field, owner, ctx)
+    return INVALID if INVALID in values.values() else values

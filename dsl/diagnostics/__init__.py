@@ -1,1 +1,1 @@
-"""Diagnostics: what is wrong, where, and what to do about it."""
+"""Error reporting: source spans, diagnostics and their rendering."""

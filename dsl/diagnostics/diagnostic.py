@@ -1,4 +1,9 @@
-"""Diagnostics: what is wrong with a scheme, where, and what to do about it."""
+"""The data types for errors and warnings about a scheme (a training configuration).
+
+The parser and the checker collect `Diagnostic`s instead of stopping at the first error.
+The loader then raises all of them in one `SchemeError`. See `render` for the
+rustc-style output of the command line.
+"""
 
 from typing import Literal
 
@@ -8,7 +13,7 @@ from diamond.dsl.records import record
 
 @record
 class Label:
-    """Another place that a diagnostic points at, with a message."""
+    """A secondary span of a diagnostic, with a note such as "defined here"."""
 
     span: Span
     message: str
@@ -16,17 +21,18 @@ class Label:
 
 @record
 class Diagnostic:
-    """An error or a warning, with its place in the text.
+    """One error or warning.
 
     Attributes:
-        code: A section of `codes.md`, such as `D021`.
-        message: What is wrong: lowercase, no full stop, names in backticks.
-        span: The place; None if the scheme did not come from text.
-        expected: What would be accepted.
-        help: What to do about it.
-        labels: Further places.
-        severity: Errors stop the compiler, warnings do not.
-        source: The text that the spans refer to, if it is an override and not the file.
+        code: Identifier such as `D021`, documented in `codes.md`.
+        message: The problem, in lowercase, without a period, with names in backticks.
+        span: The offending text. None if there is no position, e.g. for a scheme that
+            was built in Python.
+        expected: Description of valid input, printed after the word "expected".
+        help: A suggested fix.
+        labels: Related spans.
+        severity: Errors stop compilation and warnings do not.
+        source: The `--set` override that the spans index. None means the scheme's file.
     """
 
     code: str
@@ -40,13 +46,15 @@ class Diagnostic:
 
 
 class SchemeError(Exception):
-    """A scheme has errors. Contains all diagnostics and the source.
+    """Raised when a scheme cannot be read or is invalid.
 
-    Its message lists only the errors, one per line with place and code.
+    Attributes:
+        diagnostics: All errors and warnings. `str()` lists only the errors.
+        source: The scheme's file, or None if it is not known.
 
     Example:
-        >>> wrong = Diagnostic("D005", "unexpected `:`", Span(6, 7))
-        >>> print(SchemeError((wrong,), Source("a.diamond", "train : 3")))
+        >>> error = Diagnostic("D005", "unexpected `:`", Span(6, 7))
+        >>> print(SchemeError((error,), Source("a.diamond", "train : 3")))
         a.diamond:1:7: D005 unexpected `:`
     """
 
@@ -55,31 +63,18 @@ class SchemeError(Exception):
     ) -> None:
         self.diagnostics = diagnostics
         self.source = source
+        # Passing both arguments on keeps the exception picklable.
         super().__init__(diagnostics, source)
 
     def __str__(self) -> str:
         """Returns the errors, one per line."""
         errors = [d for d in self.diagnostics if d.severity == "error"]
-        return "\n".join(_format_line(diagnostic, self.source) for diagnostic in errors)
+        return "\n".join(f"{self._locate(e)}{e.code} {e.message}" for e in errors)
 
-
-def _format_line(diagnostic: Diagnostic, source: Source | None) -> str:
-    location = source.name if source else ""
-    if diagnostic.source:  # an override is short enough to be shown in full
-        location = f"{diagnostic.source.name} {diagnostic.source.text}"
-    elif source and diagnostic.span:
-        line, column = source.locate(diagnostic.span.start)
-        location = f"{source.name}:{line}:{column}"
-    return (
-        f"{location}: {diagnostic.code} {diagnostic.message}"
-        if location
-        else f"{diagnostic.code} {diagnostic.message}"
-    )
-
-
-class DiagnosticError(Exception):
-    """A text cannot be read. Contains the diagnostic with the reason."""
-
-    def __init__(self, diagnostic: Diagnostic) -> None:
-        self.diagnostic = diagnostic
-        super().__init__(diagnostic.message)
+    def _locate(self, error: Diagnostic) -> str:
+        """Returns the location that starts an error's line, or "" if it is unknown."""
+        if error.source:  # An override is short enough to quote in full.
+            return f"{error.source.name} {error.source.text}: "
+        if self.source and error.span:
+            return f"{self.source.format_location(error.span.start)}: "
+        return f"{self.source.name}: " if self.source and self.source.name else ""

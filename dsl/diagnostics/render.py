@@ -1,13 +1,18 @@
-"""Diagnostics as text, with carets under the source, and as JSON for programs."""
+"""Renders diagnostics as rustc-style terminal reports or as JSON.
+
+A report quotes the offending source line, with `^^^` under the primary span and `---`
+under each secondary label. The source is untrusted, so control characters are replaced
+and long lines are truncated before they reach the terminal.
+"""
 
 import unicodedata
-from collections.abc import Iterable
-from typing import Any
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.diagnostics.wording import format_count
-from diamond.dsl.records import record
 
 RESET = "\x1b[0m"
 STYLES = {
@@ -17,63 +22,67 @@ STYLES = {
     "strong": "\x1b[1m",
 }
 TAB = "    "
-# Number of characters around the mark that are shown of a long source line.
-MAX_LINE = 120
-# Characters that change the direction of text, and so could hide code.
-DIRECTIONS = ("LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI")
+# Longer source lines are truncated to this many characters around the underline.
+MAX_LINE_LENGTH = 120
+# Unicode bidirectional classes that reorder text and could be used to hide code.
+BIDI_CONTROLS = ("LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI")
 
 
-@record
-class _Mark:
-    """A span to underline, with the texts beside and below the line.
+class _Underline(NamedTuple):
+    """An annotation below a source line.
 
-    `sign` is the character of the line, and `style` a key of `STYLES`.
+    Attributes:
+        span: The text to underline. Only its first line is shown.
+        symbol: The character to underline with.
+        notes: Messages. The first follows the underline and the rest align below it.
+        style: A key of `STYLES`.
     """
 
     span: Span
-    sign: str
-    words: tuple[str, ...]
+    symbol: str
+    notes: list[str]
     style: str
 
 
 def render(
     diagnostic: Diagnostic, source: Source | None, *, color: bool = False
 ) -> str:
-    """Returns a diagnostic as a few lines of text, without a line break at the end.
+    """Formats a diagnostic as a multi-line report without a trailing newline.
 
     Args:
-        diagnostic: The diagnostic.
-        source: The text that its spans refer to, unless the diagnostic has its own;
-            None if the scheme did not come from text.
-        color: Whether to add a terminal's escape codes.
+        diagnostic: The error or warning to format.
+        source: The text that the spans index, or None to omit the snippet.
+            `diagnostic.source` takes precedence.
+        color: Whether to add ANSI color codes.
 
     Example:
         >>> source = Source("a.diamond", "train { steps: 100 }")
-        >>> wrong = Diagnostic("D005", "unexpected `:`", Span(13, 14), "`=`")
-        >>> print(render(wrong, source))
+        >>> error = Diagnostic("D005", "unexpected `:`", Span(13, 14), "`=`")
+        >>> print(render(error, source))
         error[D005]: unexpected `:`
           --> a.diamond:1:14
          1 | train { steps: 100 }
            |              ^ expected `=`
     """
     source = diagnostic.source or source
-    head = f"{diagnostic.severity}[{diagnostic.code}]"
-    message = _printable(diagnostic.message)
-    lines = [
-        _paint(head, diagnostic.severity, color)
-        + _paint(f": {message}", "strong", color)
-    ]
-    fix_lines = _describe_fix(diagnostic)
+    severity = diagnostic.severity
+    title = _colorize(f"{severity}[{diagnostic.code}]", severity, color)
+    title += _colorize(f": {_sanitize(diagnostic.message)}", "strong", color)
+    notes = [f"expected {diagnostic.expected}"] if diagnostic.expected else []
+    notes += [f"help: {diagnostic.help}"] if diagnostic.help else []
     if source is None or diagnostic.span is None:
-        location = [f"  --> {_printable(source.name)}"] if source else []
-        return "\n".join([*lines, *location, *(f"  {line}" for line in fix_lines)])
-    return "\n".join([*lines, *_draw_source(diagnostic, source, fix_lines, color)])
+        lines = [f"--> {source.name}", *notes] if source else notes
+        return "\n".join([title, *(f"  {_sanitize(line)}" for line in lines)])
+    underlines = [_Underline(diagnostic.span, "^", notes, severity)]
+    for label in diagnostic.labels:
+        underlines.append(_Underline(label.span, "-", [label.message], "gutter"))
+    return "\n".join([title, *_draw_snippet(underlines, source, color)])
 
 
 def render_all(
     diagnostics: Iterable[Diagnostic], source: Source | None, *, color: bool = False
 ) -> str:
-    """Returns all diagnostics, sorted by place, and a line that counts them.
+    """Formats diagnostics in source order, followed by a count; "" if there are none.
 
     Example:
         >>> print(render_all([Diagnostic("D003", "not UTF-8")], None))
@@ -85,14 +94,15 @@ def render_all(
     if not ordered:
         return ""
     reports = [render(diagnostic, source, color=color) for diagnostic in ordered]
-    severities = [diagnostic.severity for diagnostic in ordered]
-    counts = [(severities.count(kind), kind) for kind in ("error", "warning")]
-    total = ", ".join(format_count(n, kind) for n, kind in counts if n)
+    counts = Counter(diagnostic.severity for diagnostic in ordered)
+    total = ", ".join(format_count(n, name) for name, n in sorted(counts.items()))
     return "\n\n".join([*reports, total])
 
 
 def to_json(diagnostic: Diagnostic, source: Source | None) -> dict[str, Any]:
-    """Returns a diagnostic as plain data; lines and columns count from 1.
+    """Converts a diagnostic to a JSON-serializable dict.
+
+    Lines and columns are 1-based. `start` and `stop` are 0-based character offsets.
 
     Example:
         >>> to_json(Diagnostic("D003", "not UTF-8"), Source("a.diamond", ""))["file"]
@@ -104,22 +114,23 @@ def to_json(diagnostic: Diagnostic, source: Source | None) -> dict[str, Any]:
         "severity": diagnostic.severity,
         "message": diagnostic.message,
         "file": source.name if source else None,
-        "span": _locate_span(diagnostic.span, source),
+        "span": _span_to_json(diagnostic.span, source),
         "expected": diagnostic.expected,
         "help": diagnostic.help,
         "labels": [
-            {"message": label.message, "span": _locate_span(label.span, source)}
+            {"message": label.message, "span": _span_to_json(label.span, source)}
             for label in diagnostic.labels
         ],
     }
 
 
 def _sort_key(diagnostic: Diagnostic) -> tuple[str, Span, str]:
+    """Orders the file's diagnostics before any override's, and then by position."""
     name = diagnostic.source.text if diagnostic.source else ""
     return name, diagnostic.span or Span(-1, -1), diagnostic.code
 
 
-def _locate_span(span: Span | None, source: Source | None) -> dict[str, int] | None:
+def _span_to_json(span: Span | None, source: Source | None) -> dict[str, int] | None:
     if span is None or source is None:
         return None
     line, column = source.locate(span.start)
@@ -134,90 +145,67 @@ def _locate_span(span: Span | None, source: Source | None) -> dict[str, int] | N
     }
 
 
-def _describe_fix(diagnostic: Diagnostic) -> tuple[str, ...]:
-    expected = f"expected {diagnostic.expected}" if diagnostic.expected else None
-    advice = f"help: {diagnostic.help}" if diagnostic.help else None
-    return tuple(_printable(line) for line in (expected, advice) if line)
+def _draw_snippet(
+    underlines: list[_Underline], source: Source, color: bool
+) -> Iterator[str]:
+    """Yields the location of the first underline, then the annotated source lines."""
+    location = _sanitize(source.format_location(underlines[0].span.start))
+    underlines = sorted(underlines, key=lambda underline: underline.span.start)
+    # The gutter must fit the largest line number.
+    width = len(str(source.locate(underlines[-1].span.start)[0]))
+    gutter = _colorize(f" {'':>{width}} |", "gutter", color)
+    yield _colorize(f"{'':>{width}} -->", "gutter", color) + f" {location}"
+    previous_line = None
+    for span, symbol, notes, style in underlines:
+        line, column = source.locate(span.start)
+        length = span.stop - span.start
+        before, marked, after = _split_line(source.line(line), column - 1, length)
+        if line != previous_line:
+            numbered_gutter = _colorize(f" {line:>{width}} |", "gutter", color)
+            yield f"{numbered_gutter} {before}{marked}{after}".rstrip()
+        previous_line = line
+        margin = f"{gutter} {' ' * _display_width(before)}"
+        # An empty span, e.g. for a missing bracket, still gets one caret.
+        carets = symbol * max(1, _display_width(marked))
+        notes = [_sanitize(note) for note in notes]
+        yield margin + _colorize(" ".join([carets, *notes[:1]]), style, color)
+        for note in notes[1:]:
+            yield f"{margin}{' ' * len(carets)} {_colorize(note, style, color)}"
 
 
-def _draw_source(
-    diagnostic: Diagnostic, source: Source, words: tuple[str, ...], color: bool
-) -> list[str]:
-    assert diagnostic.span is not None
-    line, column = source.locate(diagnostic.span.start)
-    marks = [_Mark(diagnostic.span, "^", words, diagnostic.severity)]
-    marks += [
-        _Mark(label.span, "-", (_printable(label.message),), "gutter")
-        for label in diagnostic.labels
-    ]
-    marks.sort(key=lambda mark: mark.span.start)
-    last = source.locate(marks[-1].span.start)[0]
-    width = len(str(last))
-    arrow = _paint(f"{' ' * width} -->", "gutter", color)
-    lines = [f"{arrow} {_printable(source.name)}:{line}:{column}"]
-    shown = 0
-    for mark in marks:
-        number = source.locate(mark.span.start)[0]
-        lines += _draw_mark(mark, source, width, color, repeat=number == shown)
-        shown = number
-    return lines
-
-
-def _draw_mark(
-    mark: _Mark, source: Source, width: int, color: bool, *, repeat: bool
-) -> list[str]:
-    number, column = source.locate(mark.span.start)
-    text = source.line(number)
-    before, marked, after = _cut_line(
-        text, column - 1, mark.span.stop - mark.span.start
-    )
-    gutter = _paint(f" {'':>{width}} |", "gutter", color)
-    indent = " " * _count_columns(before)
-    sign = mark.sign * max(1, _count_columns(marked))
-    mark_line = " ".join([sign, *mark.words[:1]])
-    lines = [f"{gutter} {indent}{_paint(mark_line, mark.style, color)}"]
-    for word in mark.words[1:]:
-        pad = " " * (len(sign) + 1)
-        lines.append(f"{gutter} {indent}{pad}{_paint(word, mark.style, color)}")
-    if repeat:
-        return lines
-    head = _paint(f" {number:>{width}} |", "gutter", color)
-    return [f"{head} {before}{marked}{after}".rstrip(), *lines]
-
-
-def _cut_line(text: str, start: int, length: int) -> tuple[str, str, str]:
-    """Splits a line before and after a span, with `...` for omitted text."""
+def _split_line(text: str, start: int, length: int) -> tuple[str, str, str]:
+    """Splits a line into the text before, inside and after a span, eliding overflow."""
     length = min(length, len(text) - start)
-    first = max(0, start - MAX_LINE // 2) if len(text) > MAX_LINE else 0
-    last = first + MAX_LINE
+    first = max(0, start - MAX_LINE_LENGTH // 2) if len(text) > MAX_LINE_LENGTH else 0
+    last = first + MAX_LINE_LENGTH
     before = ("..." if first else "") + text[first:start]
     marked = text[start : min(start + length, last)]
     after = text[start + length : last] + ("..." if last < len(text) else "")
-    return _printable(before), _printable(marked), _printable(after)
+    return _sanitize(before), _sanitize(marked), _sanitize(after)
 
 
-def _printable(text: str) -> str:
+def _sanitize(text: str) -> str:
     """Replaces characters that would move the cursor or change the text's direction."""
     characters = []
     for character in text.replace("\t", TAB).replace("\ufeff", ""):
+        # Control characters, surrogates, and line and paragraph separators.
         is_control = unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp")
-        if is_control or unicodedata.bidirectional(character) in DIRECTIONS:
+        if is_control or unicodedata.bidirectional(character) in BIDI_CONTROLS:
             character = "\N{REPLACEMENT CHARACTER}"
         characters.append(character)
     return "".join(characters)
 
 
-def _count_columns(text: str) -> int:
-    """Counts the columns that a text takes in a terminal.
-
-    Accents take none of their own, and East Asian characters take two.
-    """
+def _display_width(text: str) -> int:
+    """Returns the number of terminal columns that `text` occupies."""
     columns = 0
     for character in text:
+        # Combining marks and format characters have zero width. Wide (W) and fullwidth
+        # (F) East Asian characters take two columns.
         if unicodedata.category(character) not in ("Mn", "Me", "Cf"):
             columns += 2 if unicodedata.east_asian_width(character) in "WF" else 1
     return columns
 
 
-def _paint(text: str, style: str, color: bool) -> str:
+def _colorize(text: str, style: str, color: bool) -> str:
     return f"{STYLES[style]}{text}{RESET}" if color else text

@@ -1,4 +1,8 @@
-"""Source texts, and spans of characters in them."""
+"""Source text and positions within it.
+
+Syntax nodes and diagnostics store positions as a `Span` of character offsets. A
+`Source` converts offsets to lines and columns when they have to be displayed.
+"""
 
 import bisect
 from dataclasses import dataclass, field
@@ -6,19 +10,23 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True, order=True)
 class Span:
-    """A range of characters (code points) of a source: `start <= index < stop`."""
+    """The half-open range `[start, stop)` of a text, in Unicode code points."""
 
     start: int
     stop: int
 
     def to(self, other: "Span") -> "Span":
-        """Returns the span from the start of this one to the end of another."""
+        """Returns the span from the start of `self` to the end of `other`."""
         return Span(self.start, other.stop)
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    r"""A file's text, or text that came from elsewhere, with a name to show.
+    r"""A named text with an index of its lines.
+
+    Attributes:
+        name: The name shown in diagnostics: a file path, or a label such as `--set`.
+        text: The full contents, with LF or CRLF line endings.
 
     Example:
         >>> Source("a.diamond", "mesh {\n}").locate(7)
@@ -27,19 +35,25 @@ class Source:
 
     name: str
     text: str
-    _starts: tuple[int, ...] = field(init=False, repr=False, compare=False)
+    _line_starts: tuple[int, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         starts = [0] + [i + 1 for i, c in enumerate(self.text) if c == "\n"]
-        object.__setattr__(self, "_starts", tuple(starts))
+        # The dataclass is frozen, so a plain assignment would raise.
+        object.__setattr__(self, "_line_starts", tuple(starts))
 
     def locate(self, offset: int) -> tuple[int, int]:
-        """Returns the line and the column of an offset, both counted from 1."""
-        line = bisect.bisect_right(self._starts, offset)
-        return line, offset - self._starts[line - 1] + 1
+        """Returns the 1-based `(line, column)` of a 0-based offset."""
+        line = bisect.bisect_right(self._line_starts, offset)
+        return line, offset - self._line_starts[line - 1] + 1
+
+    def format_location(self, offset: int) -> str:
+        """Formats an offset as `name:line:column`."""
+        line, column = self.locate(offset)
+        return f"{self.name}:{line}:{column}"
 
     def line(self, number: int) -> str:
-        """Returns the text of a line, counted from 1, without its line break."""
-        is_last = number == len(self._starts)
-        stop = len(self.text) if is_last else self._starts[number] - 1
-        return self.text[self._starts[number - 1] : stop].removesuffix("\r")
+        """Returns the line with a 1-based number, without its line ending."""
+        is_last = number == len(self._line_starts)
+        stop = len(self.text) if is_last else self._line_starts[number] - 1
+        return self.text[self._line_starts[number - 1] : stop].removesuffix("\r")

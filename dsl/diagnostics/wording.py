@@ -1,9 +1,14 @@
-"""Wording of messages: suggestions for misspelt words, lists, and shortened texts."""
+"""Text helpers for user-facing messages: spelling suggestions, lists and tables.
+
+The front end, the compiler and the command line share these helpers so that their
+messages read alike. By convention, names in messages are quoted in backticks.
+"""
 
 import difflib
 from collections.abc import Iterable, Sequence
 
-# Synonyms from other tools, whose spelling is too different for suggestions.
+# Maps names from other frameworks to Diamond's, for pairs that fuzzy matching would
+# miss. They are only suggested, never accepted.
 SYNONYMS = {
     "accuracy": "cross_entropy",
     "adagrad_w": "adamw",
@@ -29,7 +34,7 @@ SYNONYMS = {
     "eps_root": "eps",
     "epsilon": "eps",
     "iterations": "steps",
-    "law": "distribution",  # its name in earlier schemes
+    "law": "distribution",  # Former name of this argument of `delays`.
     "learning_rate": "lr",
     "max_steps": "steps",
     "mse": "mean_squared_error",
@@ -48,7 +53,10 @@ SYNONYMS = {
 
 
 def find_nearest(word: str, words: Iterable[str]) -> str | None:
-    """Returns the one of `words` that a misspelt word probably means, or None.
+    """Returns the entry of `words` that `word` was most likely meant to be.
+
+    `SYNONYMS` is consulted first, then case-insensitive fuzzy matching. Returns None if
+    no entry is similar enough.
 
     Example:
         >>> find_nearest("evry", ["every", "outer"]), find_nearest("zebra", ["every"])
@@ -59,21 +67,21 @@ def find_nearest(word: str, words: Iterable[str]) -> str | None:
     candidates = list(words)
     if SYNONYMS.get(word.lower()) in candidates:
         return SYNONYMS[word.lower()]
-    # Compared in lower case; reversed, so that the first of two equal ones is kept.
+    # Iterate in reverse so that the first candidate wins if two differ only in case.
     by_lower = {candidate.lower(): candidate for candidate in reversed(candidates)}
-    # Comparing takes quadratic time in the length, and no word has 64 letters.
+    # Matching is quadratic in the length, so truncate absurdly long input.
     matches = difflib.get_close_matches(word.lower()[:64], by_lower, n=1, cutoff=0.6)
     return by_lower[matches[0]] if matches else None
 
 
 def did_you_mean(word: str, words: Iterable[str]) -> str | None:
-    """Returns the help line for a misspelt word, or None if no word is similar."""
+    """Returns a "did you mean" hint for `word`, or None if nothing similar exists."""
     nearest = find_nearest(word, words)
     return None if nearest is None else f"did you mean `{nearest}`?"
 
 
 def join_words(words: Iterable[str], last: str = "or") -> str:
-    """Lists words in backticks, with `or` or another word before the last.
+    """Joins backtick-quoted words with commas, using `last` as the final conjunction.
 
     Example:
         >>> join_words(["ring", "tree", "auto"])
@@ -86,7 +94,7 @@ def join_words(words: Iterable[str], last: str = "or") -> str:
 
 
 def format_count(number: int, noun: str) -> str:
-    """Returns a number with its noun, in the plural unless it is 1.
+    """Formats a count and a noun, appending "s" unless the count is 1.
 
     Example:
         >>> format_count(1, "file"), format_count(2, "file")
@@ -96,7 +104,7 @@ def format_count(number: int, noun: str) -> str:
 
 
 def shorten(text: str, limit: int = 40) -> str:
-    """Truncates a text that is too long for a message.
+    """Truncates `text` to at most `limit` characters, including the ellipsis.
 
     Example:
         >>> shorten("abcdef", 4)
@@ -106,7 +114,7 @@ def shorten(text: str, limit: int = 40) -> str:
 
 
 def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Formats rows of cells as lines with aligned columns.
+    """Formats rows of equal length as lines with left-aligned columns.
 
     Example:
         >>> format_table([["a", "10"], ["site", "2"]])

@@ -1,1 +1,1 @@
-"""Syntax: text to tree and back."""
+"""The lexer, parser, syntax tree and formatter for `.diamond` files."""

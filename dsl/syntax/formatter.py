@@ -1,12 +1,20 @@
-"""The formatter: a canonical layout, which keeps comments and blank lines."""
+"""The code formatter for `.diamond` files (`diamondc fmt`).
+
+A value stays on one line if it fits in `WIDTH` columns, and is otherwise split into one
+element per line. The `=` signs of consecutive settings are aligned.
+
+The syntax tree has no comments or blank lines. To preserve them, the formatter lexes
+the source again and interleaves the comments with the formatted nodes by position.
+"""
 
 import bisect
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.records import record
-from diamond.dsl.syntax.grammar import span_of
+from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.lexer import lex
 from diamond.dsl.syntax.parser import parse
 from diamond.dsl.syntax.printer import (
@@ -16,281 +24,247 @@ from diamond.dsl.syntax.printer import (
     format_key,
     format_node,
 )
-from diamond.dsl.syntax.tree import (
-    Block,
-    CallNode,
-    File,
-    Include,
-    Let,
-    LinkSetting,
-    ListNode,
-    ScheduleNode,
-    Setting,
-    ShardRule,
-    Statement,
-    StrategySetting,
-    Value,
-)
+from diamond.dsl.syntax.tree_builder import span_of
 
 WIDTH = 88
 INDENT = 2
+# Longer keys are not aligned, since they would push all values far to the right.
+MAX_ALIGNED_KEY = 32
 
 
 def format_text(source: Source) -> str:
-    """Returns the text of a scheme in canonical layout.
+    """Returns the source in canonical layout. Formatting is idempotent.
 
     Raises:
-        SchemeError: With the syntax errors of the text.
+        SchemeError: If the source has syntax errors.
 
     Example:
         >>> print(format_text(Source("a.diamond", "mesh{site=2;host=4}")), end="")
         mesh { site = 2; host = 4 }
     """
-    file, problems = parse(source)
-    if file is None or problems:
-        raise SchemeError(problems, source)
-    lines = _Layout(source).file(file)
+    file, errors = parse(source)
+    if file is None or errors:
+        raise SchemeError(errors, source)
+    lines = _Formatter(source).format_file(file)
     return "".join(f"{line}\n" for line in lines)
 
 
-def format_tree(file: File) -> str:
-    """Returns the text of a tree without source, such as that of a scheme from Python.
+def format_tree(file: tree.File) -> str:
+    """Formats a synthesized tree, which has no source text or comments.
 
-    Each statement gets its own line, with blank lines between blocks.
+    Each statement is put on a separate line, with blank lines between blocks.
     """
-    layout = _Layout(Source("", ""))
+    formatter = _Formatter(Source("", ""))
     parts = [[f"scheme {file.name.text}"]] if file.name else []
     for item in file.items:
-        if isinstance(item, Block) and item.statements:
-            parts.append(layout.block(item))
+        if isinstance(item, tree.Block) and item.statements:
+            parts.append(formatter.expand_block(item))
         else:
-            parts.append(layout.item(item).lines)
+            parts.append(formatter.format_item(item).lines)
     return "\n".join("".join(f"{line}\n" for line in part) for part in parts)
 
 
 @record
-class _Child:
-    """The lines of a node, which include the comments in the spans `owned`."""
+class _FormattedNode:
+    """The output for one syntax node.
+
+    Attributes:
+        span: The node's position in the source.
+        covered: The parts of `span` whose comments are already included in `lines`.
+        lines: Indented output lines.
+    """
 
     span: Span
-    owned: tuple[Span, ...]
+    covered: tuple[Span, ...]
     lines: list[str]
 
 
 @record
-class _Piece:
-    """Lines of output, and the range of source lines that they come from.
+class _Chunk:
+    """The output for a node or a comment, with its original line numbers.
 
-    `attaches` marks a comment that stays at the end of a line.
+    Attributes:
+        first: First source line.
+        last: Last source line.
+        lines: Indented output lines.
+        may_trail: Whether this is a comment that can be appended to the previous line.
     """
 
     first: int
     last: int
     lines: list[str]
-    attaches: bool = False
+    may_trail: bool = False
 
 
-class _Layout:
-    """Formats the nodes of one source as indented lines.
+class _Formatter:
+    """Formats the nodes of one source as lists of indented lines.
 
-    A comment at the end of a line stays there; any other gets its own line. A call or a
-    list with a comment inside is split over several lines; any other comment within a
-    statement moves above it.
+    Trailing comments stay at the end of their line. A call or list that contains a
+    comment is always split, and other comments inside a statement move above it.
+
+    Attributes:
+        source: The text that the nodes were parsed from.
+        offsets: Start offset of each comment, in ascending order.
+        comments: Text of each comment.
     """
 
     def __init__(self, source: Source) -> None:
         self.source = source
         comments = [token for token in lex(source) if token.type == "COMMENT"]
-        self.starts = [span_of(token).start for token in comments]
-        self.texts = [token.rstrip() for token in comments]
+        self.offsets = [span_of(token).start for token in comments]
+        self.comments = [token.rstrip() for token in comments]
 
-    def file(self, file: File) -> list[str]:
+    def format_file(self, file: tree.File) -> list[str]:
         """Formats a whole file."""
         children = []
         if file.name:
             line = f"scheme {file.name.text}"
-            children.append(_Child(file.name.span, (), [line]))
-        children += [self.item(item) for item in file.items]
-        whole = Span(0, len(self.source.text))
-        return _stack_lines([], 0, self.pieces(children, whole, 0))
+            children.append(_FormattedNode(file.name.span, (), [line]))
+        children += [self.format_item(item) for item in file.items]
+        file_span = Span(0, len(self.source.text))
+        return _join_chunks([], 0, self.interleave_comments(children, file_span, 0))
 
-    def item(self, item: Let | Block) -> _Child:
+    def format_item(self, item: tree.Let | tree.Block) -> _FormattedNode:
         """Formats a constant or a block."""
-        if isinstance(item, Let):
-            lines = self.value_after(f"let {item.name.text} = ", item.value, 0, 0)
-            return _Child(item.span, _bracket_spans(item.value), lines)
+        if isinstance(item, tree.Let):
+            lines = self.format_value(f"let {item.name.text} = ", item.value, "", 0)
+            return _FormattedNode(item.span, _bracket_spans(item.value), lines)
         first, last = self.lines_of(item.span)
         text = format_block(item)
-        is_empty = not item.statements and not self.comments(item.span)
+        is_empty = not item.statements and not self.find_comments(item.span)
+        # A non-empty block is only kept on one line if the user wrote it that way.
         if is_empty or (first == last and len(text) <= WIDTH):
-            return _Child(item.span, (item.span,), [text])
-        return _Child(item.span, (item.span,), self.block(item))
+            return _FormattedNode(item.span, (item.span,), [text])
+        return _FormattedNode(item.span, (item.span,), self.expand_block(item))
 
-    def block(self, block: Block) -> list[str]:
+    def expand_block(self, block: tree.Block) -> list[str]:
         """Formats a block over several lines."""
-        gaps = [
-            self.has_blank(before.span.stop, after.span.start)
-            for before, after in zip(
-                block.statements[:-1], block.statements[1:], strict=True
-            )
-        ]
-        widths = key_widths(block.statements, gaps)
-        children = [
-            self.statement(statement, width)
-            for statement, width in zip(block.statements, widths, strict=True)
-        ]
-        pieces = self.pieces(children, block.span, INDENT)
+        # Align the keys within each run of same-type statements without blank lines.
+        groups = [list(block.statements[:1])]
+        for previous, current in pairwise(block.statements):
+            gap = Span(previous.span.stop, current.span.start)
+            if type(current) is not type(previous) or self.has_blank_line(gap):
+                groups.append([])
+            groups[-1].append(current)
+        children = []
+        for group in groups:
+            lengths = [len(format_key(statement)) for statement in group]
+            width = max((n for n in lengths if n <= MAX_ALIGNED_KEY), default=0)
+            children += [self.format_statement(statement, width) for statement in group]
+        chunks = self.interleave_comments(children, block.span, INDENT)
         head = [f"{format_header(block)} {{"]
-        return [*_stack_lines(head, self.line_at(block.span.start), pieces), "}"]
+        return [*_join_chunks(head, self.line_at(block.span.start), chunks), "}"]
 
-    def statement(self, statement: Statement, width: int) -> _Child:
+    def format_statement(self, statement: tree.Statement, width: int) -> _FormattedNode:
         """Formats a statement of a block, with its key padded to a width."""
         margin = " " * INDENT
         key = f"{margin}{format_key(statement):<{width}}"
         match statement:
-            case StrategySetting():
-                over = f" over {statement.axis.text}"
-                lines = self.value(statement.strategy, INDENT, INDENT, len(over))
-                lines[0] = margin + lines[0]
-                lines = [key] if len(lines) == 1 else lines
-                lines[-1] += over
-                owned = _bracket_spans(statement.strategy)
-            case Include():
-                lines, owned = [key.rstrip()], ()
-            case ShardRule():
-                lines, owned = [f"{key} {format_after_key(statement)}"], ()
-            case LinkSetting():
-                lines = self.values(f"{key} = ", statement.values)
-                owned = tuple(s for v in statement.values for s in _bracket_spans(v))
+            case tree.Setting(value=value):
+                lines = self.format_value(f"{key} = ", value, "", INDENT)
+                covered = _bracket_spans(value)
+            case tree.StrategySetting(strategy, axis):
+                over = f" over {axis.text}"
+                lines = self.format_value(margin, strategy, over, INDENT)
+                # The strategy is itself the key, and is only padded if it is one line.
+                lines = [key + over] if len(lines) == 1 else lines
+                covered = _bracket_spans(strategy)
+            case tree.LinkSetting(values=values):
+                lines = [f"{key} ="]
+                for value in values:
+                    comma = "" if value is values[-1] else ","
+                    lines[-1:] = self.format_value(
+                        f"{lines[-1]} ", value, comma, INDENT
+                    )
+                covered = _bracket_spans(*values)
             case _:
-                lines = self.value_after(f"{key} = ", statement.value, INDENT, 0)
-                owned = _bracket_spans(statement.value)
-        return _Child(statement.span, owned, lines)
+                lines, covered = [f"{key} {format_after_key(statement)}".rstrip()], ()
+        return _FormattedNode(statement.span, covered, lines)
 
-    def values(self, head: str, values: Sequence[Value]) -> list[str]:
-        """Formats values after a prefix, separated by commas."""
-        lines = [head]
-        for index, value in enumerate(values):
-            is_followed = int(index < len(values) - 1)
-            head = lines.pop()
-            lines += self.value_after(head, value, INDENT, is_followed)
-            lines[-1] += ", " if is_followed else ""
-        return lines
-
-    def value_after(self, head: str, value: Value, indent: int, tail: int) -> list[str]:
-        """Formats a value on the line of a prefix, which includes the indentation."""
-        lines = self.value(value, indent, len(head), tail)
-        return [head + lines[0], *lines[1:]]
-
-    def value(self, value: Value, indent: int, column: int, tail: int) -> list[str]:
-        """Formats a value.
+    def format_value(
+        self, prefix: str, node: tree.Value, suffix: str, indent: int
+    ) -> list[str]:
+        """Formats a value, splitting it if it is too long or contains comments.
 
         Args:
-            value: The value.
-            indent: The indentation of the statement that it is part of.
-            column: The column at which its first line starts; this line is not indented
-                here.
-            tail: Number of columns needed after its last line.
+            prefix: Text before the value on its first line, including indentation.
+            node: The value's syntax tree.
+            suffix: Text after the value on its last line.
+            indent: Indentation of the enclosing statement or argument.
         """
-        text = format_node(value)
-        has_comments = any(self.comments(span) for span in _bracket_spans(value))
-        if not has_comments and column + len(text) + tail <= WIDTH:
-            return [text]
-        match value:
-            case ScheduleNode():
-                return self.schedule(value, indent, column, tail)
-            case CallNode() if has_comments or value.arguments:
-                return self.call(value, indent)
-            case ListNode() if has_comments or value.items:
-                return self.items(value, indent)
-        return [text]
+        line = prefix + format_node(node) + suffix
+        has_comments = any(self.find_comments(span) for span in _bracket_spans(node))
+        if not has_comments and len(line) <= WIDTH:
+            return [line]
+        match node:
+            case tree.CallNode(arguments=()) | tree.ListNode(()) if not has_comments:
+                return [line]
+            case tree.CallNode() | tree.ListNode():
+                first, *middle, last = self.expand_brackets(node, indent)
+                return [prefix + first, *middle, last + suffix]
+            case tree.ScheduleNode(phases):
+                # Each phase after the first starts an indented `then` line.
+                lines, inner = [], indent + INDENT
+                for value, length in phases:
+                    ending = f" for {format_node(length)}," if length else suffix
+                    lines += self.format_value(prefix, value, ending, indent)
+                    prefix, indent = " " * inner + "then ", inner
+                return lines
+        return [line]
 
-    def schedule(
-        self, schedule: ScheduleNode, indent: int, column: int, tail: int
+    def expand_brackets(
+        self, node: tree.CallNode | tree.ListNode, indent: int
     ) -> list[str]:
-        """Formats a schedule, with at least one line per phase."""
-        lines: list[str] = []
-        for value, length in schedule.phases:
-            length_text = f" for {format_node(length)}," if length else ""
-            room = len(length_text) or tail
-            if lines:
-                head = " " * (indent + INDENT) + "then "
-                lines += self.value_after(head, value, indent + INDENT, room)
-            else:
-                lines += self.value(value, indent, column, room)
-            lines[-1] += length_text
-        return lines
-
-    def call(self, call: CallNode, indent: int) -> list[str]:
-        """Formats a call over several lines, with at least one argument per line."""
+        """Formats a call or a list with one element per line and trailing commas."""
+        if isinstance(node, tree.CallNode):
+            opener, closer = f"{node.name.text}(", ")"
+            elements = [(f"{a.name.text} = ", a.value, a.span) for a in node.arguments]
+        else:
+            opener, closer = "[", "]"
+            elements = [("", item, item.span) for item in node.items]
         inner = indent + INDENT
-        children = [self.argument(argument, inner) for argument in call.arguments]
-        pieces = self.pieces(children, call.span, inner)
-        head = [f"{call.name.text}("]
-        lines = _stack_lines(head, self.line_at(call.span.start), pieces)
-        return [*lines, f"{' ' * indent})"]
+        children = []
+        for key, value, span in elements:
+            lines = self.format_value(" " * inner + key, value, ",", inner)
+            children.append(_FormattedNode(span, _bracket_spans(value), lines))
+        chunks = self.interleave_comments(children, node.span, inner)
+        lines = _join_chunks([opener], self.line_at(node.span.start), chunks)
+        return [*lines, " " * indent + closer]
 
-    def items(self, items: ListNode, indent: int) -> list[str]:
-        """Formats a list over several lines, with at least one item per line."""
-        inner = indent + INDENT
-        children = [self.item_of_list(item, inner) for item in items.items]
-        pieces = self.pieces(children, items.span, inner)
-        lines = _stack_lines(["["], self.line_at(items.span.start), pieces)
-        return [*lines, f"{' ' * indent}]"]
-
-    def item_of_list(self, item: Value, indent: int) -> _Child:
-        """Formats an item with the comma after it."""
-        lines = self.value_after(" " * indent, item, indent, 1)
-        lines[-1] += ","
-        return _Child(item.span, _bracket_spans(item), lines)
-
-    def argument(self, argument: Setting, indent: int) -> _Child:
-        """Formats an argument with the comma after it."""
-        head = f"{' ' * indent}{argument.name.text} = "
-        lines = self.value_after(head, argument.value, indent, 1)
-        lines[-1] += ","
-        return _Child(argument.span, _bracket_spans(argument.value), lines)
-
-    def pieces(
-        self, children: Sequence[_Child], region: Span, indent: int
-    ) -> Iterator[_Piece]:
-        """Yields the lines of some nodes and of the comments around them, in order."""
+    def interleave_comments(
+        self, children: Sequence[_FormattedNode], region: Span, indent: int
+    ) -> Iterator[_Chunk]:
+        """Yields `children` and the other comments in `region`, in source order."""
         offset = region.start
         for child in children:
-            yield from self.comment_pieces(Span(offset, child.span.start), indent)
+            yield from self.format_comments(Span(offset, child.span.start), indent)
             first, last = self.lines_of(child.span)
-            loose_comments = self.loose_comments(child, indent)
-            yield from (_Piece(first, first, [line]) for line in loose_comments)
-            yield _Piece(first, last, child.lines)
+            # Move comments that have no position in the node's lines above the node.
+            emitted = {i for span in child.covered for i in self.find_comments(span)}
+            for index in sorted(set(self.find_comments(child.span)) - emitted):
+                yield _Chunk(first, first, [" " * indent + self.comments[index]])
+            yield _Chunk(first, last, child.lines)
             offset = child.span.stop
-        yield from self.comment_pieces(Span(offset, region.stop), indent)
+        yield from self.format_comments(Span(offset, region.stop), indent)
 
-    def comment_pieces(self, span: Span, indent: int) -> Iterator[_Piece]:
+    def format_comments(self, span: Span, indent: int) -> Iterator[_Chunk]:
         """Yields the comments of a span."""
-        for index in self.comments(span):
-            line = self.line_at(self.starts[index])
-            text = " " * indent + self.texts[index]
-            yield _Piece(line, line, [text], attaches=True)
+        for index in self.find_comments(span):
+            line = self.line_at(self.offsets[index])
+            text = " " * indent + self.comments[index]
+            yield _Chunk(line, line, [text], may_trail=True)
 
-    def loose_comments(self, child: _Child, indent: int) -> list[str]:
-        """Returns the comments within a node that do not fit into its lines.
-
-        They are placed above it.
-        """
-        laid_out = {index for span in child.owned for index in self.comments(span)}
-        indices = (i for i in self.comments(child.span) if i not in laid_out)
-        return [" " * indent + self.texts[index] for index in indices]
-
-    def comments(self, span: Span) -> range:
+    def find_comments(self, span: Span) -> range:
         """Returns the indices of the comments that start in a span."""
-        first = bisect.bisect_left(self.starts, span.start)
-        return range(first, bisect.bisect_left(self.starts, span.stop))
+        first = bisect.bisect_left(self.offsets, span.start)
+        return range(first, bisect.bisect_left(self.offsets, span.stop))
 
-    def has_blank(self, start: int, stop: int) -> bool:
-        """Whether there is a blank line between two offsets, next to any comments."""
-        first, last = self.lines_of(Span(start, stop))
-        own = {self.line_at(self.starts[p]) for p in self.comments(Span(start, stop))}
-        return last - first - 1 > len(own - {first})
+    def has_blank_line(self, gap: Span) -> bool:
+        """Whether the gap between two statements contains a blank line."""
+        first, last = self.lines_of(gap)
+        comment_lines = {self.line_at(self.offsets[i]) for i in self.find_comments(gap)}
+        # Every line strictly inside the gap is either a comment or blank.
+        return last - first - 1 > len(comment_lines - {first})
 
     def line_at(self, offset: int) -> int:
         """Returns the number of the line of an offset."""
@@ -301,59 +275,31 @@ class _Layout:
         return self.line_at(span.start), self.line_at(span.stop)
 
 
-def _bracket_spans(value: Value) -> tuple[Span, ...]:
-    """Returns the spans of the outermost calls and lists of a value."""
-    match value:
-        case CallNode() | ListNode():
-            return (value.span,)
-        case ScheduleNode():
-            return tuple(s for p, _ in value.phases for s in _bracket_spans(p))
-    return ()
+def _bracket_spans(*values: tree.Value) -> tuple[Span, ...]:
+    """Returns the spans of the outermost calls and lists in `values`."""
+    spans = []
+    for value in values:
+        if isinstance(value, tree.CallNode | tree.ListNode):
+            spans.append(value.span)
+        elif isinstance(value, tree.ScheduleNode):
+            spans += _bracket_spans(*(phase for phase, _ in value.phases))
+    return tuple(spans)
 
 
-def _stack_lines(head: list[str], line: int, pieces: Iterator[_Piece]) -> list[str]:
-    """Places pieces below a head, whose last line in the source is `line`.
+def _join_chunks(head: list[str], line: int, chunks: Iterator[_Chunk]) -> list[str]:
+    """Appends chunks to `head`, which ends on source line number `line`.
 
-    A comment at the end of a source line is appended to that line. Several blank lines
-    become one, and there is none after the head.
+    Trailing comments are reattached to their line. Runs of blank lines collapse to one,
+    and blank lines directly after `head` are removed.
     """
     lines, may_attach = head, bool(head)
-    for index, piece in enumerate(pieces):
-        if may_attach and piece.attaches and piece.first == line:
-            lines[-1] += f"  {piece.lines[0].lstrip()}"
+    for index, chunk in enumerate(chunks):
+        if may_attach and chunk.may_trail and chunk.first == line:
+            lines[-1] += f"  {chunk.lines[0].lstrip()}"
             may_attach = False
         else:
-            has_blank = index > 0 and piece.first - line > 1
-            lines += [*([""] if has_blank else []), *piece.lines]
-            may_attach = not piece.attaches
-        line = piece.last
+            has_blank = index > 0 and chunk.first - line > 1
+            lines += [*([""] if has_blank else []), *chunk.lines]
+            may_attach = not chunk.may_trail
+        line = chunk.last
     return lines
-
-
-# Longer keys are not aligned: they would push all values to the right.
-MAX_ALIGNED_KEY = 32
-
-
-def key_widths(statements: Sequence[Statement], gaps: Sequence[bool]) -> list[int]:
-    """Returns the padded width of each statement's key.
-
-    Statements of one kind are aligned, up to the next blank line.
-
-    Args:
-        statements: The statements of a block.
-        gaps: Whether a blank line follows each statement but the last.
-    """
-    widths: list[int] = []
-    start = 0
-    for stop in range(1, len(statements) + 1):
-        ends_group = (
-            stop == len(statements)
-            or gaps[stop - 1]
-            or type(statements[stop]) is not type(statements[stop - 1])
-        )
-        if ends_group:
-            lengths = [len(format_key(item)) for item in statements[start:stop]]
-            aligned = [length for length in lengths if length <= MAX_ALIGNED_KEY]
-            widths += [max([length, *aligned]) for length in lengths]
-            start = stop
-    return widths

@@ -1,4 +1,12 @@
-"""Splits text into tokens for the parser, and reports invalid characters."""
+"""Tokenizes a `.diamond` file and cleans up the tokens for the parser.
+
+Malformed input does not stop the lexer: the grammar has error tokens such as
+`BAD_NUMBER`. `prepare_tokens` reports each one and substitutes a valid token, so that
+parsing can continue. It also matches brackets, which determines the newlines that end a
+statement and guides the parser's error recovery.
+
+Token types use Lark's names: `LPAR` is `(`, `LSQB` is `[` and `LBRACE` is `{`.
+"""
 
 import re
 import unicodedata
@@ -8,14 +16,16 @@ from pathlib import PurePath
 
 from lark import Token
 
-from diamond.dsl.diagnostics.diagnostic import Diagnostic, DiagnosticError
+from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.records import record
-from diamond.dsl.syntax.grammar import raw_tokens, read_number, span_of
+from diamond.dsl.syntax.grammar import iter_raw_tokens
+from diamond.dsl.syntax.tree_builder import parse_number, span_of
 from diamond.dsl.vocabulary.arguments import to_identifier
 from diamond.dsl.vocabulary.units import canonical_unit
 
+# These limits bound the time, memory and recursion depth spent on hostile input.
 MAX_BYTES = 2**20
 MAX_TOKENS = 100_000
 MAX_DEPTH = 64
@@ -23,25 +33,25 @@ MAX_ERRORS = 100
 
 FORBIDDEN = re.compile(
     "[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f"  # control characters
-    "\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # direction of text
-    "\u2028\u2029\ud800-\udfff]"  # line breaks of other tools, halves of characters
+    "\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # bidirectional controls
+    "\u2028\u2029\ud800-\udfff]"  # Unicode line separators, lone surrogates
     "|\r(?!\n)"
 )
 # A line break after these does not end a statement.
-SWALLOW_BREAKS = frozenset({"COMMA", "LPAR", "LSQB", "NEWLINE"})
+CONTINUATION_TOKENS = frozenset({"COMMA", "LPAR", "LSQB", "NEWLINE"})
 CLOSERS = {"RPAR": "LPAR", "RSQB": "LSQB", "RBRACE": "LBRACE"}
 
 
 @record
-class Tokens:
-    """The tokens of a file, and what the parser needs to recover from errors.
+class TokenStream:
+    """The parser's input, with side information for error recovery.
 
     Attributes:
-        items: Tokens that the grammar uses, and UNKNOWN ones; the last is `$END`.
-        closing_brackets: Index of each opening bracket in `items` -> index of its
-            closing one.
-        unclosed_strings: Offsets of strings without an end, which may include the
-            tokens after them.
+        items: Valid and `UNKNOWN` tokens, terminated by `$END`.
+        closing_brackets: Maps the index of each matched opening bracket in `items` to
+            the index of its closing bracket.
+        unclosed_strings: Source offsets of unterminated strings, which may have
+            swallowed the rest of their line.
     """
 
     items: tuple[Token, ...]
@@ -53,31 +63,30 @@ def lex(source: Source) -> list[Token]:
     """Returns every token of a source, including comments and invalid ones.
 
     Raises:
-        DiagnosticError: If there are too many tokens, or too many bytes.
+        SchemeError: If there are too many tokens, or too many bytes.
 
     Example:
         >>> [token.type for token in lex(Source("a", "mesh {} # none"))]
         ['NAME', 'LBRACE', 'RBRACE', 'COMMENT']
     """
     check_size(len(source.text.encode("utf-8", "surrogatepass")))
-    # Replaced by spaces, to keep all offsets; `find_forbidden_characters` reports them.
+    # Replace forbidden characters and a byte order mark with spaces, which preserves
+    # offsets. `find_forbidden_characters` reports the former.
     text = FORBIDDEN.sub(" ", source.text)
     if text.startswith("\ufeff"):
         text = " " + text[1:]
-    tokens = []
-    for token in raw_tokens(text):
-        tokens.append(token)
-        if len(tokens) > MAX_TOKENS:
-            message = f"more than {MAX_TOKENS:,} tokens"
-            raise DiagnosticError(Diagnostic("D015", message, span_of(token)))
+    tokens = list(islice(iter_raw_tokens(text), MAX_TOKENS + 1))
+    if len(tokens) > MAX_TOKENS:
+        message = f"more than {MAX_TOKENS:,} tokens"
+        raise SchemeError((Diagnostic("D015", message, span_of(tokens[-1])),))
     return tokens
 
 
-def check_size(num_bytes: int) -> None:
-    """Refuses a text that is too large."""
+def check_size(num_bytes: int, source: Source | None = None) -> None:
+    """Raises a `SchemeError` for `source` if `num_bytes` exceeds `MAX_BYTES`."""
     if num_bytes > MAX_BYTES:
         message = f"the text has more than {MAX_BYTES:,} bytes"
-        raise DiagnosticError(Diagnostic("D002", message))
+        raise SchemeError((Diagnostic("D002", message),), source)
 
 
 def find_forbidden_characters(source: Source) -> list[Diagnostic]:
@@ -101,23 +110,28 @@ def find_forbidden_characters(source: Source) -> list[Diagnostic]:
 
 
 def describe_character(character: str) -> str:
-    """Describes a character by its number, and its name if it has one."""
+    """Formats a character's code point and name, e.g. `U+00A0 (no-break space)`."""
     name = unicodedata.name(character, "").lower()
     number = f"U+{ord(character):04X}"
     return f"{number} ({name})" if name else number
 
 
-def prepare_tokens(raw: Sequence[Token], end: int) -> tuple[Tokens, list[Diagnostic]]:
-    """Prepares tokens for the parser, and reports invalid ones.
+def prepare_tokens(
+    raw: Sequence[Token], end: int
+) -> tuple[TokenStream, list[Diagnostic]]:
+    """Repairs malformed tokens and removes comments and insignificant newlines.
 
-    Removes comments, and line breaks that do not end a statement. Replaces an invalid
-    token by a valid one of the intended type, so that the parser does not report it
-    again.
+    Args:
+        raw: The output of `lex`.
+        end: Source offset for the final `$END` token.
+
+    Returns:
+        The parser's input, and one diagnostic per repaired token.
 
     Raises:
-        DiagnosticError: If brackets nest too deeply.
+        SchemeError: If brackets are nested more than `MAX_DEPTH` deep.
     """
-    problems: list[Diagnostic] = []
+    errors: list[Diagnostic] = []
     items: list[Token] = []
     unclosed_strings = set()
     for token, following in zip_longest(raw, raw[1:]):
@@ -125,29 +139,29 @@ def prepare_tokens(raw: Sequence[Token], end: int) -> tuple[Tokens, list[Diagnos
             continue
         is_value = bool(items) and items[-1].type in ("EQUAL", "LSQB")
         is_call = following is not None and following.type == "LPAR"
-        problem = find_problem(token, is_value and not is_call)
-        items.append(_replace_bad_token(token) if problem else token)
-        if problem:
-            problems.append(problem)
+        error = _diagnose_token(token, is_value and not is_call)
+        items.append(_replace_bad_token(token) if error else token)
+        if error:
+            errors.append(error)
         if token.type == "BAD_STRING" and not _is_closed(token):
             unclosed_strings.add(span_of(token).start)
-    items = _drop_inner_breaks(items)
+    items = _drop_continuation_newlines(items)
     items.append(Token("$END", "", start_pos=end, end_pos=end))
-    tokens = Tokens(tuple(items), pair_brackets(items), frozenset(unclosed_strings))
-    return tokens, problems
+    tokens = TokenStream(
+        tuple(items), pair_brackets(items), frozenset(unclosed_strings)
+    )
+    return tokens, errors
 
 
-def find_problem(token: Token, is_value: bool) -> Diagnostic | None:
-    """Returns the error of a single token, or None.
+def _diagnose_token(token: Token, is_value: bool) -> Diagnostic | None:
+    """Returns the error for a malformed token, or None.
 
-    Args:
-        token: The token.
-        is_value: Whether it is a whole value, which may be a file name without quotes.
+    `is_value` marks a token in value position, which may be an unquoted file name.
     """
     match token.type:
         case "NUMBER":
             try:
-                read_number(token)
+                parse_number(token)
             except ValueError as reason:
                 message = f"number out of range: {reason}"
                 return Diagnostic("D008", message, span_of(token))
@@ -162,37 +176,41 @@ def find_problem(token: Token, is_value: bool) -> Diagnostic | None:
 
 def _explain_bad_number(token: Token) -> Diagnostic:
     message = f"`{shorten(token)}` is not a number"
+    # Recognize two common mistakes: an attached unit (`30ms`), and `.5` or `5.`.
     unit = re.fullmatch(r"(-?[0-9]+(?:\.[0-9]+)?)([A-Za-z]+(?:/s)?)", token[:40])
     point = re.fullmatch(r"(-?)([0-9]*)\.([0-9]*)", token[:40])
-    advice = "write digits, then a fraction or an exponent: `20_000`, `0.5`, `3e-4`"
+    help_text = "write digits, then a fraction or an exponent: `20_000`, `0.5`, `3e-4`"
     if unit:
         name = canonical_unit(unit[2])
-        advice = f"put a space before a unit: `{unit[1]} {name}`"
+        help_text = f"put a space before a unit: `{unit[1]} {name}`"
     elif point:
-        advice = f"write `{point[1]}{point[2] or 0}.{point[3] or 0}`"
-    return Diagnostic("D007", message, span_of(token), help=advice)
+        help_text = f"write `{point[1]}{point[2] or 0}.{point[3] or 0}`"
+    return Diagnostic("D007", message, span_of(token), help=help_text)
 
 
 def _explain_bad_string(token: Token) -> Diagnostic:
     if not _is_closed(token):
-        advice = 'close it with `"` on the same line'
-        return Diagnostic("D006", "the string has no end", span_of(token), help=advice)
-    kind = "single" if token[0] == "'" else "typographic"
-    advice = f'write `"{shorten(token[1:-1])}"`'
-    message = f"a string in {kind} quotes"
-    return Diagnostic("D006", message, span_of(token), '`"`', advice)
+        help_text = 'close it with `"` on the same line'
+        return Diagnostic(
+            "D006", "the string has no end", span_of(token), help=help_text
+        )
+    quote_style = "single" if token[0] == "'" else "typographic"
+    help_text = f'write `"{shorten(token[1:-1])}"`'
+    message = f"a string in {quote_style} quotes"
+    return Diagnostic("D006", message, span_of(token), '`"`', help_text)
 
 
-# They distinguish a file name without quotes from a name such as `optax.adamw`.
-FILE_ENDINGS = {".csv", ".json", ".md", ".npy", ".npz", ".parquet", ".py", ".txt"}
+# Used to tell an unquoted file name from a dotted name such as `optax.adamw`.
+FILE_EXTENSIONS = {".csv", ".json", ".md", ".npy", ".npz", ".parquet", ".py", ".txt"}
 
 
 def _explain_bad_name(token: Token, is_value: bool) -> Diagnostic:
-    if is_value and PurePath(token).suffix in FILE_ENDINGS:
+    if is_value and PurePath(token).suffix in FILE_EXTENSIONS:
         message = f"`{shorten(token)}` is not a name, and a string needs quotes"
-        advice = f'put it in quotes: "{shorten(token)}"'
-        return Diagnostic("D009", message, span_of(token), help=advice)
-    character = re.sub(r"\w", "", token, flags=re.ASCII)[0]  # the first that is wrong
+        help_text = f'put it in quotes: "{shorten(token)}"'
+        return Diagnostic("D009", message, span_of(token), help=help_text)
+    # Deleting the valid characters leaves the first offending one in front.
+    character = re.sub(r"\w", "", token, flags=re.ASCII)[0]
     description = f"`{character}`"
     if not character.isascii():
         description = describe_character(character)
@@ -217,37 +235,35 @@ def _replace_bad_token(token: Token) -> Token:
 
 
 def _is_closed(token: Token) -> bool:
-    """Whether an invalid string has an end, so that only its quotes are wrong."""
+    """Whether a `BAD_STRING` is terminated, and merely uses the wrong quotes."""
     ends = "'\u2018\u2019" if token[0] in "'\u2018\u2019" else '"\u201c\u201d\u201e'
     return len(token) > 1 and token[0] != '"' and token[-1] in ends
 
 
-def _drop_inner_breaks(tokens: list[Token]) -> list[Token]:
-    """Drops blank lines, and line breaks in brackets and after commas.
-
-    Line breaks after an unclosed bracket stay, or the rest of the file would be in it.
-    """
+def _drop_continuation_newlines(tokens: list[Token]) -> list[Token]:
+    """Drops blank lines, and newlines inside `()` or `[]` or after a comma."""
     closing = pair_brackets(tokens)
     result: list[Token] = []
     bracket_end = 0
     for index, token in enumerate(tokens):
         if token.type in ("LPAR", "LSQB"):
+            # An unmatched bracket is ignored, or it would swallow the rest of the file.
             bracket_end = max(bracket_end, closing.get(index, 0))
-        ends_nothing = index < bracket_end or (
-            bool(result) and result[-1].type in SWALLOW_BREAKS
+        is_continued = index < bracket_end or (
+            bool(result) and result[-1].type in CONTINUATION_TOKENS
         )
-        if token.type != "NEWLINE" or not ends_nothing:
+        if token.type != "NEWLINE" or not is_continued:
             result.append(token)
     return result
 
 
 def pair_brackets(tokens: list[Token]) -> dict[int, int]:
-    """Returns the index of the closing bracket for that of each opening one.
+    """Maps the index of each opening bracket to the index of its closing bracket.
 
-    A bracket that is still open when an outer one closes gets no partner.
+    A bracket that is still open when an enclosing one closes stays unmatched.
 
     Raises:
-        DiagnosticError: If brackets nest too deeply.
+        SchemeError: If brackets are nested more than `MAX_DEPTH` deep.
     """
     open_brackets: list[int] = []
     partners = {}
@@ -256,24 +272,15 @@ def pair_brackets(tokens: list[Token]) -> dict[int, int]:
             open_brackets.append(index)
             if len(open_brackets) > MAX_DEPTH:
                 message = f"brackets nested more than {MAX_DEPTH} deep"
-                raise DiagnosticError(Diagnostic("D016", message, span_of(token)))
-        if token.type in CLOSERS:
-            del open_brackets[_count_left_open(open_brackets, token.type, tokens) :]
-        if open_brackets and tokens[open_brackets[-1]].type == CLOSERS.get(token.type):
-            partners[open_brackets.pop()] = index
+                raise SchemeError((Diagnostic("D016", message, span_of(token)),))
+        elif opener := CLOSERS.get(token.type):
+            # Search outwards for the partner. `)` and `]` cannot match across a `{`.
+            ends = (opener, "LBRACE")
+            candidates = [i for i in open_brackets if tokens[i].type in ends]
+            if candidates and tokens[candidates[-1]].type == opener:
+                partners[candidates[-1]] = index
+                del open_brackets[open_brackets.index(candidates[-1]) :]
+            elif token.type == "RBRACE":
+                # Even a stray `}` ends the statement and abandons its open brackets.
+                open_brackets.clear()
     return partners
-
-
-def _count_left_open(
-    open_brackets: Sequence[int], closer: str, tokens: list[Token]
-) -> int:
-    """Returns how many brackets a closing one leaves open, including its partner.
-
-    Brackets inside its partner are dropped. Without a partner all stay open, unless it
-    is a brace, which ends the statement with all of its brackets.
-    """
-    count, ends = len(open_brackets), (CLOSERS[closer], "LBRACE")
-    while count and tokens[open_brackets[count - 1]].type not in ends:
-        count -= 1
-    has_partner = count and tokens[open_brackets[count - 1]].type == CLOSERS[closer]
-    return count if has_partner or closer == "RBRACE" else len(open_brackets)

@@ -1,4 +1,10 @@
-"""The parser: builds the syntax tree, and continues after errors to report all."""
+"""Parses `.diamond` text into a syntax tree, recovering from errors.
+
+The parser reports all syntax errors in one run and returns a tree of the statements
+that did parse, so that the checker can report semantic errors too. It drives a Lark
+LALR parser token by token, which also allows keywords to double as ordinary names.
+`recovery` has the heuristics for repairs, and `syntax_errors` words the messages.
+"""
 
 import dataclasses
 from collections.abc import Callable
@@ -7,58 +13,54 @@ from typing import TypeVar, cast
 from lark import Token
 from lark.exceptions import UnexpectedToken
 
-from diamond.dsl.diagnostics.diagnostic import Diagnostic, DiagnosticError
+from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.syntax import tree
-from diamond.dsl.syntax.grammar import IncrementalParser, span_of
+from diamond.dsl.syntax.grammar import IncrementalParser
 from diamond.dsl.syntax.lexer import (
     MAX_ERRORS,
-    Tokens,
+    TokenStream,
     find_forbidden_characters,
     lex,
     prepare_tokens,
 )
-from diamond.dsl.syntax.syntax_errors import (
-    ParserState,
-    explain_error,
-    find_token_fix,
-    is_block_unclosed,
-)
-from diamond.dsl.syntax.tree import File
+from diamond.dsl.syntax.recovery import ErrorState, find_token_fix, is_block_unclosed
+from diamond.dsl.syntax.syntax_errors import explain_error
+from diamond.dsl.syntax.tree_builder import span_of
 
-KEYWORDS = frozenset({"SCHEME", "LET", "INCLUDE", "LINK", "OVER", "FOR", "THEN"})
-KEYWORDS |= {"SHARD"}
-# Tokens after a word that is a value, and not the start of the next statement.
-AFTER_WORD = (["LPAR"], ["FOR"], ["NEWLINE"], ["SEMICOLON"], ["RBRACE"], ["$END"])
-STOPS = frozenset({"NEWLINE", "SEMICOLON", "$END"})
+T = TypeVar("T")
+KEYWORDS = {"SCHEME", "LET", "INCLUDE", "LINK", "OVER", "FOR", "THEN", "SHARD"}
+# Lookaheads that mark a name as a value, rather than the start of a new statement.
+AFTER_VALUE_NAME = (["LPAR"], ["FOR"], ["NEWLINE"], ["SEMICOLON"], ["RBRACE"], ["$END"])
+STATEMENT_ENDS = frozenset({"NEWLINE", "SEMICOLON", "$END"})
 
 
 def parse(
     source: Source, *, noun: str = "file"
-) -> tuple[File | None, tuple[Diagnostic, ...]]:
-    """Parses a source, and reports all of its syntax errors.
-
-    The tree omits statements that could not be parsed, so that the rest can still be
-    checked. It is None if the text is too large, too deeply nested, or has more than a
-    hundred errors.
+) -> tuple[tree.File | None, tuple[Diagnostic, ...]]:
+    """Parses a source and collects all of its syntax errors.
 
     Args:
-        source: The source.
-        noun: What messages call it, as in "unexpected end of the file".
+        source: The text to parse.
+        noun: The source's description in messages, as in "unexpected end of the file".
+
+    Returns:
+        A tuple `(tree, errors)`. The tree omits statements that could not be parsed. It
+        is None if the text is too large, too deeply nested or has too many errors.
 
     Example:
-        >>> file, problems = parse(Source("a.diamond", "mesh { site = }"))
-        >>> problems[0].message, problems[0].expected
+        >>> file, errors = parse(Source("a.diamond", "mesh { site = }"))
+        >>> errors[0].message, errors[0].expected
         ('unexpected `}`', 'a value')
     """
     try:
-        tokens, problems = prepare_tokens(lex(source), len(source.text.rstrip()))
-    except DiagnosticError as refusal:
-        return None, (refusal.diagnostic,)
+        tokens, errors = prepare_tokens(lex(source), len(source.text.rstrip()))
+    except SchemeError as error:
+        return None, error.diagnostics
     parser = RecoveringParser(tokens, noun)
-    parser.problems = find_forbidden_characters(source) + problems
+    parser.errors = find_forbidden_characters(source) + errors
     file = parser.parse_all()
-    errors = sorted(parser.problems, key=lambda p: p.span.start if p.span else 0)
+    errors = sorted(parser.errors, key=lambda p: p.span.start if p.span else 0)
     if len(errors) > MAX_ERRORS:
         message = "too many errors: the rest of the file is not parsed"
         too_many = Diagnostic("D017", message, errors[MAX_ERRORS - 1].span)
@@ -67,45 +69,44 @@ def parse(
 
 
 class RecoveringParser:
-    """Parses the tokens of a file, and continues after errors.
+    """An LALR parser with statement-level (panic-mode) error recovery.
 
-    The underlying LALR parser stops at the first token that it does not accept. This
-    one then reports the error, pops the stack to a state where a statement can start,
-    and skips the rest of the broken statement.
+    After reporting an unexpected token, the parser substitutes the intended token if
+    that is obvious. Otherwise it unwinds to the start of the statement and skips it.
 
     Attributes:
-        tokens: The tokens.
-        noun: What messages call the source.
-        parser: The LALR parser.
-        problems: The errors so far.
-        index: The index of the next token.
-        statement: The index of the first token of the statement being read.
-        open_braces: The indices of the braces that are open.
-        is_silent: Whether an error of the statement was reported; further ones may only
-            be consequences.
-        first_token: The first token that is not the end of a line.
+        tokens: The input.
+        noun: The source's description in messages.
+        parser: The underlying LALR parser.
+        errors: Syntax errors found so far.
+        index: Index of the next token.
+        statement_start: Index of the current statement's first token.
+        open_braces: Indices of the `{` tokens that are currently open.
+        suppress_errors: Whether the current statement already has an error, in which
+            case further errors are probably just consequences.
+        has_statement: Whether any token other than a separator has been accepted.
     """
 
-    def __init__(self, tokens: Tokens, noun: str) -> None:
+    def __init__(self, tokens: TokenStream, noun: str) -> None:
         self.tokens = tokens
         self.noun = noun
         self.parser = IncrementalParser()
-        self.problems: list[Diagnostic] = []
-        self.index = self.statement = 0
+        self.errors: list[Diagnostic] = []
+        self.index = self.statement_start = 0
         self.open_braces: list[int] = []
-        self.is_silent = False
-        self.first_token: Token | None = None
+        self.suppress_errors = False
+        self.has_statement = False
 
-    def parse_all(self) -> File | None:
+    def parse_all(self) -> tree.File | None:
         """Parses all tokens; returns None after too many errors."""
-        while len(self.problems) <= MAX_ERRORS:
+        while len(self.errors) <= MAX_ERRORS:
             token = self.tokens.items[self.index]
             is_name = token.type in KEYWORDS and self.is_ordinary_name(token.type)
             try:
                 file = self.parser.feed(token.update("NAME") if is_name else token)
             except UnexpectedToken:
-                # Other line breaks within statements were removed before. Only the
-                # grammar knows whether this `then` is a keyword.
+                # The lexer removed all other newlines within statements. It could not
+                # remove this one, because `then` might have been an ordinary name.
                 if self.is_break_after_then():
                     self.index += 1
                 else:
@@ -117,15 +118,15 @@ class RecoveringParser:
         return None
 
     def is_ordinary_name(self, keyword: str) -> bool:
-        """Whether a keyword is a name here, because the grammar expects no keyword.
+        """Whether a keyword token should be treated as an identifier here.
 
-        So axes and constants can be called `over` or `then`. There are two exceptions:
-        `shard` is only a keyword before a string; and `then` is one after `for 5`,
-        where the comma is missing and the grammar would read it as a unit.
+        Keywords are soft, so an axis or a constant can be called `over` or `then`.
         """
         accepts = self.parser.accepts_token
+        # `shard` is only a keyword before a string.
         if keyword == "SHARD" and self.tokens.items[self.index + 1].type != "STRING":
             return accepts("NAME")
+        # In `for 5 then`, report the missing comma instead of taking `then` for a unit.
         if accepts(keyword) or (keyword == "THEN" and accepts("COMMA")):
             return False
         return accepts("NAME")
@@ -133,62 +134,68 @@ class RecoveringParser:
     def is_break_after_then(self) -> bool:
         """Whether the next token is the line break between `, then` and a value."""
         nearby = self.tokens.items[self.index - 2 : self.index + 3]
-        kinds = [token.type for token in nearby]
-        if kinds[:3] != ["COMMA", "THEN", "NEWLINE"]:
+        token_types = [token.type for token in nearby]
+        if token_types[:3] != ["COMMA", "THEN", "NEWLINE"]:
             return False
-        return kinds[3] in ("NUMBER", "STRING", "LSQB") or kinds[4:] in AFTER_WORD
+        return (
+            token_types[3] in ("NUMBER", "STRING", "LSQB")
+            or token_types[4:] in AFTER_VALUE_NAME
+        )
 
     def advance(self, token: Token) -> None:
         """Moves past an accepted token."""
-        # A string without an end may include the rest of its statement.
-        self.is_silent |= token.start_pos in self.tokens.unclosed_strings
-        starts_statement = self.statement == self.index and not self.open_braces
-        if token.type == "SCHEME" and self.first_token and starts_statement:
+        # An unterminated string may have swallowed the rest of its statement.
+        self.suppress_errors |= token.start_pos in self.tokens.unclosed_strings
+        starts_statement = self.statement_start == self.index and not self.open_braces
+        if token.type == "SCHEME" and self.has_statement and starts_statement:
             message = "`scheme` is not the first statement"
             fix = "name the scheme once, at the beginning"
-            self.problems.append(Diagnostic("D014", message, span_of(token), help=fix))
+            self.errors.append(Diagnostic("D014", message, span_of(token), help=fix))
         if token.type == "LBRACE":
             self.open_braces.append(self.index)
         elif token.type == "RBRACE":
             self.open_braces.pop()
         self.index += 1
         if token.type in ("NEWLINE", "SEMICOLON", "LBRACE"):
-            self.statement, self.is_silent = self.index, False
-        if token.type not in STOPS:
-            self.first_token = self.first_token or token
+            self.statement_start, self.suppress_errors = self.index, False
+        self.has_statement |= token.type not in STATEMENT_ENDS
 
     def recover(self, token: Token) -> None:
         """Reports a token that was not accepted, and recovers from it."""
-        if token.type == "UNKNOWN" and self.is_silent:
+        if token.type == "UNKNOWN" and self.suppress_errors:
             self.index += 1
             return
         open_brace = self.open_braces[-1] if self.open_braces else None
         accepts = self.parser.accepts()
-        state = ParserState(
-            self.tokens, self.index, self.statement, open_brace, accepts, self.noun
+        state = ErrorState(
+            self.tokens,
+            self.index,
+            self.statement_start,
+            open_brace,
+            accepts,
+            self.noun,
         )
         fix = None
-        if not self.is_silent:
-            self.problems.append(explain_error(state))
+        if not self.suppress_errors:
+            self.errors.append(explain_error(state))
             fix = find_token_fix(state)
-        if fix:  # continue with the right token
-            self.parser.feed(token.update(fix.kind))
-            self.advance(token.update(fix.kind))
-        elif token.type == "UNKNOWN":  # without it, the statement may be valid
-            self.is_silent = True
+        if fix:  # Continue as if the intended token had been written.
+            self.parser.feed(token.update(fix.token_type))
+            self.advance(token.update(fix.token_type))
+        elif token.type == "UNKNOWN":  # The statement may be valid without this token.
+            self.suppress_errors = True
             self.index += 1
         else:
             self.leave_statement(state)
 
-    def leave_statement(self, state: ParserState) -> None:
+    def leave_statement(self, state: ErrorState) -> None:
         """Ends or drops the broken statement, and continues after it."""
         is_unclosed = is_block_unclosed(state)
         if "NEWLINE" in state.accepts and not is_unclosed:
-            self.insert_token(
-                "NEWLINE", "\n"
-            )  # the tokens so far are a whole statement
+            # The tokens so far form a complete statement, so keep it.
+            self.insert_token("NEWLINE", "\n")
         else:
-            self.parser.cut_back()
+            self.parser.discard_statement()
         brace = self.find_block_brace()
         if is_unclosed:
             self.close_block(state)
@@ -197,37 +204,39 @@ class RecoveringParser:
         else:
             self.skip_statement()
 
-    def insert_token(self, kind: str, text: str) -> None:
-        """Gives the parser a token that is missing in the text."""
+    def insert_token(self, token_type: str, text: str) -> None:
+        """Feeds the parser a zero-width token that is missing from the text."""
         offset = self.tokens.items[self.index].start_pos
-        self.parser.feed(Token(kind, text, start_pos=offset, end_pos=offset))
+        self.parser.feed(Token(token_type, text, start_pos=offset, end_pos=offset))
 
-    def close_block(self, state: ParserState) -> None:
+    def close_block(self, state: ErrorState) -> None:
         """Continues as if the open block had been closed before this statement."""
-        if state.got.type != "$END":
-            self.index = self.statement
+        # Rewind, so that the statement is parsed again at the top level.
+        if state.token.type != "$END":
+            self.index = self.statement_start
         self.insert_token("RBRACE", "}")
         self.insert_token("NEWLINE", "\n")
         self.open_braces.pop()
-        self.is_silent = False
+        self.suppress_errors = False
 
     def find_block_brace(self) -> int | None:
         """Returns the index of the `{` that follows the broken header of a block."""
         if self.open_braces:
             return None
         items, index = self.tokens.items, self.index
-        while items[index].type == "NEWLINE":  # the brace may be on a line of its own
+        while items[index].type == "NEWLINE":  # The brace may be on the next line.
             index += 1
         if items[index].type != "LBRACE":
             index = self.index
-            while items[index].type not in (*STOPS, "LBRACE"):
+            while items[index].type not in (*STATEMENT_ENDS, "LBRACE"):
                 index += 1
         return index if items[index].type == "LBRACE" else None
 
     def open_block(self, index: int) -> None:
-        """Continues inside a block, with the first name of its header."""
-        header = self.tokens.items[self.statement : index]
+        """Enters the block whose `{` is at `index`, despite its malformed header."""
+        header = self.tokens.items[self.statement_start : index]
         brace = self.tokens.items[index]
+        # Reduce the header to its first name, or an empty name if there is none.
         name = next((t for t in header if t.type == "NAME"), brace.update("NAME", ""))
         self.parser.feed(name)
         self.parser.feed(brace)
@@ -237,62 +246,67 @@ class RecoveringParser:
     def skip_statement(self) -> None:
         """Skips to the end of the statement, and past all brackets that it opened."""
         closing = self.tokens.closing_brackets
-        opened = [closing.get(i, 0) for i in range(self.statement, self.index)]
+        opened = [closing.get(i, 0) for i in range(self.statement_start, self.index)]
         self.index = max([self.index, *opened])
-        ends = STOPS | {"RBRACE"} if self.open_braces else STOPS
-        while self.tokens.items[self.index].type not in ends or self.is_inner_break():
+        ends = STATEMENT_ENDS | {"RBRACE"} if self.open_braces else STATEMENT_ENDS
+        while (
+            self.tokens.items[self.index].type not in ends
+            or self.is_break_in_schedule()
+        ):
             self.index = closing.get(self.index, self.index) + 1
 
-    def is_inner_break(self) -> bool:
+    def is_break_in_schedule(self) -> bool:
         """Whether a schedule continues after the line that ends here."""
-        kinds = [token.type for token in self.tokens.items[self.index : self.index + 3]]
-        is_end = kinds[0] in ("NEWLINE", "SEMICOLON")
-        is_before_then = is_end and kinds[1:2] == ["THEN"] and kinds[2:] != ["EQUAL"]
+        token_types = [
+            token.type for token in self.tokens.items[self.index : self.index + 3]
+        ]
+        is_end = token_types[0] in ("NEWLINE", "SEMICOLON")
+        is_before_then = (
+            is_end and token_types[1:2] == ["THEN"] and token_types[2:] != ["EQUAL"]
+        )
         return is_before_then or self.is_break_after_then()
 
 
-T = TypeVar("T")
-
-
 def parse_statement(
-    text: str, before: str, at: int = 0, *, noun: str = "file"
+    text: str, prefix: str = "let it = ", start: int = 0, *, noun: str = "file"
 ) -> tuple[tree.Let | tree.Block | None, tuple[Diagnostic, ...]]:
-    """Parses a single value, by wrapping it in a statement.
+    """Parses a fragment, such as a single value, by wrapping it in a statement.
 
     Args:
-        text: The value, and the end of the statement.
-        before: The start of the statement, such as `let it =`.
-        at: The index that the spans of `text` count from.
-        noun: What messages call the source.
+        text: The fragment, followed by anything needed to close the statement.
+        prefix: The beginning of the wrapper statement.
+        start: Offset of the first character of `text` in the returned spans.
+        noun: The source's description in messages.
 
     Returns:
-        The parsed item, or None if there is not exactly one; and the errors.
+        A tuple `(item, errors)`. The item is None unless exactly one was parsed.
 
     Example:
-        >>> item, _ = parse_statement("50 steps", "let it =", at=7)
+        >>> item, _ = parse_statement("50 steps", start=7)
         >>> item.value.value, item.value.span
         (50, Span(start=7, stop=15))
     """
-    file, problems = parse(Source("", before + text), noun=noun)
-    by = at - len(before)
+    file, errors = parse(Source("", prefix + text), noun=noun)
+    offset = start - len(prefix)
     items = file.items if file is not None else ()
-    item = shift_spans(items[0], by) if len(items) == 1 else None
-    return item, tuple(shift_spans(problem, by) for problem in problems)
+    item = shift_spans(items[0], offset) if len(items) == 1 else None
+    return item, tuple(shift_spans(error, offset) for error in errors)
 
 
 def with_span(node: T, span: Span) -> T:
-    """Returns a node with one span for itself and everything in it."""
+    """Returns a copy of `node` with every nested span replaced by `span`."""
     return _map_spans(node, lambda _: span)
 
 
-def shift_spans(node: T, by: int) -> T:
-    """Returns a node or a diagnostic with all spans moved by a number of characters."""
+def shift_spans(node: T, offset: int) -> T:
+    """Adds `offset` to every span in a node or diagnostic, clamping at zero."""
     return _map_spans(
-        node, lambda span: Span(max(0, span.start + by), max(0, span.stop + by))
+        node, lambda span: Span(max(0, span.start + offset), max(0, span.stop + offset))
     )
 
 
 def _map_spans(node: T, function: Callable[[Span], Span]) -> T:
+    """Applies `function` to each span in nested tuples and dataclasses."""
     if isinstance(node, Span):
         return cast(T, function(node))
     if isinstance(node, tuple):

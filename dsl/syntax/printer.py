@@ -1,26 +1,15 @@
-"""Terms as nodes of the syntax tree, and nodes as text on a single line."""
+"""Converts Python values to syntax nodes, and syntax nodes to single-line text.
+
+The `build_*` functions invert the checker: they turn a term (a vocabulary dataclass
+such as `Local(every=50)`) back into a syntax tree. The `format_*` functions print nodes
+without line breaks, for diagnostics and plans. `formatter` adds line wrapping and
+comments on top of them.
+"""
+
+from functools import partial
 
 from diamond.dsl.diagnostics.source import Span
-from diamond.dsl.syntax.tree import (
-    AutoWord,
-    Block,
-    Boolean,
-    CallNode,
-    Include,
-    Length,
-    LinkSetting,
-    ListNode,
-    Measured,
-    Name,
-    Number,
-    ScheduleNode,
-    Setting,
-    ShardRule,
-    Statement,
-    StrategySetting,
-    String,
-    Value,
-)
+from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import Field, fields_of
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
@@ -29,19 +18,18 @@ from diamond.dsl.vocabulary.training import Call
 from diamond.dsl.vocabulary.units import MEASURES, format_quantity
 
 # The span of nodes without source text.
-NOWHERE = Span(0, 0)
+NO_SPAN = Span(0, 0)
 
 
 def format_term(term: object, with_defaults: bool = False) -> str:
-    """Formats a term, a schedule of terms, an optimizer, or a plain value.
+    """Formats a value as it would be written in a `.diamond` file.
 
     Args:
-        term: The term.
-        with_defaults: Whether to include default values.
+        term: A term, a `Scheduled` of terms, an optax `Call`, a tuple or a scalar.
+        with_defaults: Also write arguments that have their default value.
 
     Example:
-        >>> from diamond.dsl.vocabulary import Local
-        >>> from diamond.dsl.vocabulary import Nesterov
+        >>> from diamond.dsl.vocabulary import Local, Nesterov
         >>> format_term(Local(every=50, outer=Nesterov(lr=0.4)))
         'local(every = 50, outer = nesterov(lr = 0.4))'
         >>> format_term(Call("adam", (("learning_rate", 1e-3),)))
@@ -55,183 +43,166 @@ def build_node(
     field: Field | None = None,
     *,
     with_defaults: bool = False,
-    span: Span = NOWHERE,
-) -> Value:
-    """Returns the syntax node of a value; the inverse of the checker.
+    span: Span = NO_SPAN,
+) -> tree.Value:
+    """Returns a syntax node that the checker would evaluate to `value`.
 
     Args:
-        value: A term, a schedule of terms, an optimizer, or a plain value.
-        field: The argument of the value, which decides whether a string is written as a
-            word or in quotes.
-        with_defaults: Whether to include default values.
-        span: The span of all nodes.
+        value: A term, a `Scheduled` of terms, an optax `Call`, a tuple or a scalar.
+        field: Declaration of the argument that holds `value`. It determines a number's
+            unit and whether a string is quoted.
+        with_defaults: Also include arguments that have their default value.
+        span: The span to give to every new node.
 
     Example:
         >>> from diamond.dsl.vocabulary import Cast
         >>> [format_node(build_node(f.default, f)) for f in fields_of(Cast)]
         ['bf16', 'false', '[]']
     """
+    build_child = partial(build_node, with_defaults=with_defaults, span=span)
+    # `bool` and `Epochs` are subclasses of `int`, so they must be matched first.
     match value:
         case bool():
-            return Boolean(value, span)
+            return tree.Boolean(value, span)
         case Epochs():
             unit = "epoch" if value == Epochs(1) else "epochs"
-            return Number(int(value), unit, str(int(value)), span)
+            return tree.Number(int(value), unit, str(int(value)), span)
         case int() | float():
-            kind = field.spec.unit if field else None
-            if kind and not MEASURES[kind].is_optional:
-                text, _, unit = format_quantity(value, kind).partition(" ")
-                return Number(
-                    int(text) if text.isdigit() else float(text), unit, text, span
-                )
-            return Number(value, None, repr(value), span)
+            measure = field.spec.unit if field else None
+            # Times, sizes and bandwidths only parse back if they have a unit.
+            if measure and not MEASURES[measure].is_optional:
+                text, _, unit = format_quantity(value, measure).partition(" ")
+                number = int(text) if text.isdigit() else float(text)
+                return tree.Number(number, unit, text, span)
+            return tree.Number(value, None, repr(value), span)
+        case str() if field and field.spec.is_unquoted:
+            return tree.Name(value, span)
         case str():
-            takes_words = field is not None and (
-                field.spec.choices or field.spec.identifier
-            )
-            return Name(value, span) if takes_words else String(value, span)
+            return tree.String(value, span)
         case tuple():
-            items = (
-                build_node(item, with_defaults=with_defaults, span=span)
-                for item in value
-            )
-            return ListNode(tuple(items), span)
+            return tree.ListNode(tuple(map(build_child, value)), span)
         case Auto():
-            return AutoWord(span)
+            return tree.AutoWord(span)
         case Scheduled(phases):
-            return ScheduleNode(
-                tuple(
-                    (
-                        build_node(phase, with_defaults=with_defaults, span=span),
-                        Number(length, "steps", str(length), span) if length else None,
-                    )
-                    for phase, length in phases
-                ),
-                span,
-            )
-    name = Name(value.name if isinstance(value, Call) else term_name(value), span)
+            nodes = []
+            for term, n in phases:
+                length = tree.Number(n, "steps", str(n), span) if n else None
+                nodes.append((build_child(term), length))
+            return tree.ScheduleNode(tuple(nodes), span)
+    name = tree.Name(value.name if isinstance(value, Call) else term_name(value), span)
     settings = build_settings(value, with_defaults=with_defaults, span=span)
-    return CallNode(name, settings, span) if settings else name
+    return tree.CallNode(name, settings, span) if settings else name
 
 
 def build_settings(
-    term: object, *, with_defaults: bool = False, span: Span = NOWHERE
-) -> tuple[Setting, ...]:
-    """Returns the arguments of a term as settings.
+    term: object, *, with_defaults: bool = False, span: Span = NO_SPAN
+) -> tuple[tree.Setting, ...]:
+    """Returns the arguments of a term or optax `Call` as `name = value` nodes.
 
-    `with_defaults` adds defaults, except None, which the language cannot express.
+    Defaults are omitted unless `with_defaults` is set. A default of None is always
+    omitted, because the language has no literal for it.
     """
-    values: list[tuple[str, object, Field | None]]
+    settings = []
+
+    def add_setting(name: str, value: object, field: Field | None = None) -> None:
+        node = build_node(value, field, with_defaults=with_defaults, span=span)
+        settings.append(tree.Setting(tree.Name(name, span), node, span))
+
     if isinstance(term, Call):
+        # An optax call stores only its explicit arguments, under optax's names.
         signature = find_signature(term.name)
-        arguments: dict[str, object] = dict(term.arguments)
-        if with_defaults and signature:
-            defaults = {p.name: p.default for p in signature.parameters}
-            arguments = {**defaults, **arguments}
-        parameters = {n: signature and signature.parameter(n) for n in arguments}
-        values = [
-            (parameter.short_name if parameter else name, arguments[name], None)
-            for name, parameter in parameters.items()
-            if arguments[name] is not None
-        ]
+        parameters = signature.parameters if signature else ()
+        short_names = {p.name: p.short_name for p in parameters}
+        defaults = {p.name: p.default for p in parameters} if with_defaults else {}
+        for name, value in (defaults | dict(term.arguments)).items():
+            if value is not None:
+                add_setting(short_names.get(name, name), value)
     else:
-        values = [
-            (field.name, getattr(term, field.name), field)
-            for field in fields_of(type(term))
-            if getattr(term, field.name) != (None if with_defaults else field.default)
-        ]
-    return tuple(
-        Setting(
-            Name(name, span),
-            build_node(value, field, with_defaults=with_defaults, span=span),
-            span,
-        )
-        for name, value, field in values
-    )
+        for field in fields_of(type(term)):
+            value = getattr(term, field.name)
+            if value != (None if with_defaults else field.default):
+                add_setting(field.name, value, field)
+    return tuple(settings)
 
 
-def format_node(value: Value | Length) -> str:
-    """Returns the text of a value in a scheme.
+def format_node(value: tree.Value | tree.Length) -> str:
+    """Formats a value node on one line, preserving the spelling of numbers.
 
     Example:
-        >>> from diamond.dsl.diagnostics.source import Span
-        >>> format_node(Number(30, "ms", "30", Span(0, 5)))
+        >>> format_node(tree.Number(30, "ms", "30", Span(0, 5)))
         '30 ms'
     """
     match value:
-        case Name():
+        case tree.Name():
             return value.text
-        case Number():
+        case tree.Number():
             return f"{value.text} {value.unit}" if value.unit else value.text
-        case Measured():
+        case tree.Measured():
             return f"{value.name.text} {value.unit.text}"
-        case String():
+        case tree.String():
             return f'"{value.value}"'
-        case Boolean():
+        case tree.Boolean():
             return "true" if value.value else "false"
-        case AutoWord():
+        case tree.AutoWord():
             return "auto"
-        case CallNode():
-            arguments = (
-                f"{a.name.text} = {format_node(a.value)}" for a in value.arguments
-            )
+        case tree.CallNode():
+            arguments = map(format_argument, value.arguments)
             return f"{value.name.text}({', '.join(arguments)})"
-        case ListNode():
+        case tree.ListNode():
             return f"[{', '.join(format_node(item) for item in value.items)}]"
-        case ScheduleNode():
+        case tree.ScheduleNode():
             return ", then ".join(format_phase(*phase) for phase in value.phases)
 
 
-def format_phase(value: Value, length: Length | None) -> str:
+def format_argument(argument: tree.Setting) -> str:
+    """Formats an argument of a call as `name = value`."""
+    return f"{argument.name.text} = {format_node(argument.value)}"
+
+
+def format_phase(value: tree.Value, length: tree.Length | None) -> str:
     """Returns a phase of a schedule, without the `, then` after it."""
     return format_node(value) + (f" for {format_node(length)}" if length else "")
 
 
-def format_key(statement: Statement) -> str:
-    """Returns the part of a statement before its `=`, which the formatter aligns."""
+def format_key(statement: tree.Statement) -> str:
+    """Formats a statement's left-hand side, which the formatter pads for alignment."""
     match statement:
-        case Setting():
+        case tree.Setting():
             return statement.name.text
-        case Include():
+        case tree.Include():
             return f"include {statement.name.text}"
-        case LinkSetting():
+        case tree.LinkSetting():
             return f"link {statement.axis.text}"
-        case StrategySetting():
+        case tree.StrategySetting():
             return format_node(statement.strategy)
-        case ShardRule():
+        case tree.ShardRule():
             return f"shard {format_node(statement.pattern)}"
 
 
-def format_after_key(statement: Statement) -> str:
-    """Returns the part of a statement after that of `format_key`."""
+def format_after_key(statement: tree.Statement) -> str:
+    """Formats the remainder of a statement, e.g. `= 4` or `over host`."""
     match statement:
-        case Include():
+        case tree.Include():
             return ""
-        case Setting():
+        case tree.Setting():
             return f"= {format_node(statement.value)}"
-        case LinkSetting():
+        case tree.LinkSetting():
             return f"= {', '.join(format_node(value) for value in statement.values)}"
-        case StrategySetting():
+        case tree.StrategySetting():
             return f"over {statement.axis.text}"
-        case ShardRule():
+        case tree.ShardRule():
             return f"({', '.join(name.text for name in statement.dims)})"
 
 
-def format_header(block: Block) -> str:
+def format_header(block: tree.Block) -> str:
     """Returns the words of a block before its `{`."""
     label = f" {block.label.text}" if block.label else ""
     over = f" over {block.over.text}" if block.over else ""
     return f"{block.word.text}{label}{over}"
 
 
-def format_block(block: Block) -> str:
+def format_block(block: tree.Block) -> str:
     """Returns a block on one line."""
-    statements = (
-        f"{format_key(s)} {format_after_key(s)}".rstrip() for s in block.statements
-    )
-    inner = "; ".join(statements)
-    return (
-        f"{format_header(block)} {{ {inner} }}"
-        if inner
-        else f"{format_header(block)} {{ }}"
-    )
+    statements = [f"{format_key(s)} {format_after_key(s)}" for s in block.statements]
+    body = "; ".join(statement.rstrip() for statement in statements)
+    return format_header(block) + (f" {{ {body} }}" if body else " { }")

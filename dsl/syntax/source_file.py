@@ -1,19 +1,23 @@
-"""Reads the file of a scheme, and reports files that are not text."""
+"""Reads a `.diamond` file from disk, turning every failure into a diagnostic.
+
+The path comes from the user and may name anything, so reading must not block on a pipe
+or exhaust memory on a huge file.
+"""
 
 import os
 import stat
 
-from diamond.dsl.diagnostics.diagnostic import Diagnostic, DiagnosticError, SchemeError
+from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.syntax.lexer import MAX_BYTES, check_size
 
-KINDS = (
-    (stat.S_ISDIR, "a directory"),
-    (stat.S_ISFIFO, "a named pipe"),
-    (stat.S_ISSOCK, "a socket"),
-    (stat.S_ISCHR, "a device"),
-    (stat.S_ISBLK, "a device"),
-)
+SPECIAL_FILES = {
+    stat.S_IFDIR: "a directory",
+    stat.S_IFIFO: "a named pipe",
+    stat.S_IFSOCK: "a socket",
+    stat.S_IFCHR: "a device",
+    stat.S_IFBLK: "a device",
+}
 SCRIPT_HELP = (
     "give a `.diamond` file, and models of your own with `--plugin`; "
     "only `diamondc launch` takes scripts"
@@ -21,11 +25,11 @@ SCRIPT_HELP = (
 
 
 def read_source(path: str | os.PathLike[str]) -> Source:
-    """Reads a scheme's file, without the byte order mark that some editors add.
+    """Reads a UTF-8 file, stripping the byte order mark if there is one.
 
     Raises:
-        SchemeError: If it is missing, not a regular file, too large, not UTF-8, or a
-            Python script.
+        SchemeError: If the file is missing, unreadable, not a regular file, larger than
+            `MAX_BYTES`, not UTF-8, or a Python script.
 
     Example:
         >>> read_source("nowhere.diamond")
@@ -33,46 +37,44 @@ def read_source(path: str | os.PathLike[str]) -> Source:
         diamond.SchemeError: nowhere.diamond: D001 cannot read ...
     """
     name = os.fspath(path)
-    if name.endswith(".py"):  # which would be an error at each of its lines
-        raise _unreadable(name, "it is a Python script, not a scheme", SCRIPT_HELP)
+    if name.endswith(".py"):  # Parsing a script would report an error on every line.
+        raise _read_error(name, "it is a Python script, not a scheme", SCRIPT_HELP)
     try:
         data = _read_bytes(name)
-        check_size(len(data))
+        check_size(len(data), Source(name, ""))
         return Source(name, data.decode("utf-8-sig"))
-    except DiagnosticError as refusal:
-        raise SchemeError((refusal.diagnostic,), Source(name, "")) from None
     except UnicodeDecodeError as error:
-        raise _not_text(name, error) from None
+        raise _encoding_error(name, error) from None
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        raise _unreadable(name, (reason or "unknown reason").lower()) from None
+        raise _read_error(name, (reason or "unknown reason").lower()) from None
 
 
 def _read_bytes(name: str) -> bytes:
+    """Reads up to `MAX_BYTES + 1` bytes, enough to detect an oversized file."""
     # O_NONBLOCK, so that opening a named pipe does not wait for a writer.
     flags = os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BINARY", 0)
-    handle = os.open(name, flags)
+    descriptor = os.open(name, flags)
     try:
-        _check_kind(os.fstat(handle).st_mode)
-        with open(handle, "rb", closefd=False) as file:
+        mode = os.fstat(descriptor).st_mode
+        if not stat.S_ISREG(mode):
+            file_type = SPECIAL_FILES.get(stat.S_IFMT(mode), "not a regular file")
+            raise ValueError(f"it is {file_type}")
+        with open(descriptor, "rb", closefd=False) as file:
             return file.read(MAX_BYTES + 1)
     finally:
-        os.close(handle)
+        os.close(descriptor)
 
 
-def _check_kind(mode: int) -> None:
-    if not stat.S_ISREG(mode):
-        kinds = (words for is_kind, words in KINDS if is_kind(mode))
-        raise ValueError(f"it is {next(kinds, 'not a regular file')}")
-
-
-def _unreadable(name: str, reason: str, advice: str | None = None) -> SchemeError:
-    diagnostic = Diagnostic("D001", f"cannot read `{name}`: {reason}", help=advice)
+def _read_error(name: str, reason: str, help_text: str | None = None) -> SchemeError:
+    diagnostic = Diagnostic("D001", f"cannot read `{name}`: {reason}", help=help_text)
     return SchemeError((diagnostic,), Source(name, ""))
 
 
-def _not_text(name: str, error: UnicodeDecodeError) -> SchemeError:
+def _encoding_error(name: str, error: UnicodeDecodeError) -> SchemeError:
+    """Returns an error that points at the first invalid byte."""
     data = error.object
+    # Spans count characters, whereas `error.start` counts bytes.
     index = len(data[: error.start].decode("utf-8"))
     diagnostic = Diagnostic(
         "D003",

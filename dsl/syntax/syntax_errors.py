@@ -1,7 +1,9 @@
-"""Messages for syntax errors: what was found, what was expected, and how to fix it.
+"""Turns a parser error into a diagnostic with a suggested fix.
 
-A wrong token whose intended meaning is clear gets a `TokenFix`, so that the parser can
-continue as if the right one had been written.
+The parser calls `explain_error` with the rejected token and the set of token types it
+would have accepted. Each `_explain_*` function recognizes one common mistake and
+otherwise returns None, and "unexpected token" is the fallback. Token types use Lark's
+names: `RPAR` is `)`, `RSQB` is `]` and `RBRACE` is `}`.
 """
 
 from lark import Token
@@ -9,63 +11,22 @@ from lark import Token
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean, shorten
-from diamond.dsl.records import record
-from diamond.dsl.syntax.grammar import span_of
-from diamond.dsl.syntax.lexer import CLOSERS, Tokens, describe_character
+from diamond.dsl.syntax.lexer import CLOSERS, describe_character
+from diamond.dsl.syntax.recovery import (
+    ErrorState,
+    find_token_fix,
+    fix_thousands_separator,
+    has_second_value,
+    is_block_unclosed,
+    lacks_phase_length,
+)
+from diamond.dsl.syntax.tree_builder import span_of
 from diamond.dsl.vocabulary.arguments import fields_of
 from diamond.dsl.vocabulary.optax.signatures import find_signature
-from diamond.dsl.vocabulary.tables import FAMILIES, find_block_form, find_term
+from diamond.dsl.vocabulary.tables import FAMILIES, find_term
 
-END = Token("$END", "")
-
-
-@record
-class ParserState:
-    """The state of the parser at an error.
-
-    Attributes:
-        tokens: The tokens of the file.
-        index: The index of the token that was not accepted.
-        statement: The index of the first token of its statement.
-        open_brace: The index of the brace of the block being read, if any.
-        accepts: The types of tokens that would have been accepted.
-        noun: What messages call the source: `file` or `override`.
-    """
-
-    tokens: Tokens
-    index: int
-    statement: int
-    open_brace: int | None
-    accepts: frozenset[str]
-    noun: str
-
-    @property
-    def got(self) -> Token:
-        """The token that was not accepted."""
-        return self.tokens.items[self.index]
-
-    @property
-    def words(self) -> tuple[Token, ...]:
-        """The tokens of the statement before the wrong one."""
-        return self.tokens.items[self.statement : self.index]
-
-    @property
-    def start(self) -> Token:
-        """The first token of the statement."""
-        return self.tokens.items[self.statement]
-
-    @property
-    def kinds_ahead(self) -> tuple[str, str]:
-        """The types of the two tokens after the wrong one."""
-        first, second, *_ = (
-            *self.tokens.items[self.index + 1 : self.index + 3],
-            END,
-            END,
-        )
-        return first.type, second.type
-
-
-# What was expected: the text of the first row whose token types are all accepted.
+# Wording of the "expected ..." line. The first row whose token types are all accepted
+# applies, so more specific rows come first.
 EXPECTED = (
     ({"LET"}, "a block, `let` or `scheme`"),
     ({"LINK"}, "a setting or `}`"),
@@ -85,102 +46,83 @@ EXPECTED = (
     ({"LPAR"}, "`(`"),
 )
 
-CLOSES = {"{": "}", "(": ")", "[": "]"}
-VALUES = ("NAME", "NUMBER", "STRING")
+CLOSING_BRACKET = {"{": "}", "(": ")", "[": "]"}
+VALUE_TOKENS = ("NAME", "NUMBER", "STRING")
 NEEDS_LENGTH = "give each phase except the last a length: `X for 500 steps, then Y`"
 NEEDS_LAST_VALUE = (
     "a schedule ends with a value without a length: `X for 500 steps, then Y`"
 )
 
 
-def explain_error(state: ParserState) -> Diagnostic:
+def explain_error(state: ErrorState) -> Diagnostic:
     """Returns the most specific diagnostic for a syntax error."""
     return (
-        _report_unclosed_bracket(state)
-        or _report_unclosed_block(state)
-        or _report_unopened_bracket(state)
-        or _report_unnamed_argument(state)
-        or _report_missing_length(state)
-        or _report_missing_link(state)
-        or _report_unexpected_token(state)
+        _explain_unclosed_bracket(state)
+        or _explain_unclosed_block(state)
+        or _explain_unopened_bracket(state)
+        or _explain_unnamed_argument(state)
+        or _explain_missing_length(state)
+        or _explain_missing_link(state)
+        or _explain_unexpected_token(state)
     )
 
 
-def is_block_unclosed(state: ParserState) -> bool:
-    """Whether the open block should have been closed before this statement.
-
-    This is the case at the end of the file, or before something that no block can
-    contain.
-    """
-    brace = state.open_brace
-    if brace is None or brace in state.tokens.closing_brackets:
-        return False
-    if state.got.type == "$END":
-        return not {"RPAR", "RSQB"} & state.accepts
-    if state.start in ("let", "scheme"):
-        return True
-    # `data digits {`: the parser stops at the name or at the brace of a block's head.
-    kinds = [token.type for token in state.words]
-    if state.got.type == "LBRACE":
-        return kinds in (["NAME"], ["NAME", "NAME"], ["NAME", "OVER", "NAME"])
-    is_name = kinds == ["NAME"] and state.got.type == "NAME"
-    is_block = is_name and find_block_form(state.start) is not None
-    return is_block and state.kinds_ahead[0] == "LBRACE"
-
-
-def _report_unclosed_block(state: ParserState) -> Diagnostic | None:
+def _explain_unclosed_block(state: ErrorState) -> Diagnostic | None:
+    """Recognizes a block that lacks its `}`."""
     if state.open_brace is None or not is_block_unclosed(state):
         return None
-    at_end = state.got.type == "$END"
-    expected_at = span_of(state.got if at_end else state.start)
-    return _explain_unclosed(state.tokens.items[state.open_brace], expected_at)
+    at_end = state.token.type == "$END"
+    expected_at = span_of(state.token if at_end else state.first_token)
+    return _unclosed_error(state.tokens.items[state.open_brace], expected_at)
 
 
-def _report_unclosed_bracket(state: ParserState) -> Diagnostic | None:
-    """Reports a `(` or a `[` that is still open where something else ends."""
+def _explain_unclosed_bracket(state: ErrorState) -> Diagnostic | None:
+    """Recognizes a `(` or `[` that is still open at a line end or another closer."""
     expected_closers = {"RPAR", "RSQB"} & state.accepts
     ends = ("NEWLINE", "RPAR", "RSQB", "RBRACE", "$END")
-    if not expected_closers or state.got.type not in ends:
+    if not expected_closers or state.token.type not in ends:
         return None
     open_brackets = [
         token
-        for index, token in enumerate(state.words, state.statement)
+        for index, token in enumerate(state.preceding, state.statement_start)
         if token.type in {CLOSERS[closer] for closer in expected_closers}
         and index not in state.tokens.closing_brackets
     ]
     if not open_brackets:
         return None
-    return _explain_unclosed(open_brackets[-1], span_of(state.got))
+    return _unclosed_error(open_brackets[-1], span_of(state.token))
 
 
-def _explain_unclosed(bracket: Token, expected_at: Span) -> Diagnostic:
-    """Returns the diagnostic about a bracket that should be closed before a place."""
+def _unclosed_error(bracket: Token, expected_at: Span) -> Diagnostic:
+    """Returns the diagnostic for a bracket that should be closed by `expected_at`."""
     return Diagnostic(
         "D011",
         f"`{bracket}` is never closed",
         Span(expected_at.start, expected_at.start),
-        expected=f"`{CLOSES[bracket]}`",
+        expected=f"`{CLOSING_BRACKET[bracket]}`",
         labels=(Label(span_of(bracket), "opened here"),),
     )
 
 
-def _report_unopened_bracket(state: ParserState) -> Diagnostic | None:
+def _explain_unopened_bracket(state: ErrorState) -> Diagnostic | None:
+    """Recognizes a closing bracket without a partner."""
     partners = state.tokens.closing_brackets
-    if state.got.type not in CLOSERS or state.index in partners.values():
+    if state.token.type not in CLOSERS or state.index in partners.values():
         return None
-    message = f"`{state.got}` closes nothing"
-    return Diagnostic("D012", message, span_of(state.got), help="remove it")
+    message = f"`{state.token}` closes nothing"
+    return Diagnostic("D012", message, span_of(state.token), help="remove it")
 
 
-def _report_unnamed_argument(state: ParserState) -> Diagnostic | None:
-    """Reports `local(50)`, since arguments have names: `local(every = 50)`."""
-    kind, index = state.got.type, state.index
-    if state.accepts == {"EQUAL"} and kind in ("COMMA", "RPAR", "LPAR", "OVER"):
-        index -= 1  # a word was read as the argument's name, but is its value
-    elif state.accepts != {"NAME", "RPAR"} or kind not in ("NUMBER", "STRING"):
+def _explain_unnamed_argument(state: ErrorState) -> Diagnostic | None:
+    """Recognizes a positional argument, e.g. `local(50)` for `local(every = 50)`."""
+    token_type, index = state.token.type, state.index
+    if state.accepts == {"EQUAL"} and token_type in ("COMMA", "RPAR", "LPAR", "OVER"):
+        index -= 1  # The value was a bare word, and got parsed as the argument's name.
+    elif state.accepts != {"NAME", "RPAR"} or token_type not in ("NUMBER", "STRING"):
         return None
     value = state.tokens.items[index]
     text, name = shorten(value), None
+    # The name can only be suggested for the first argument of a call.
     call = state.tokens.items[max(0, index - 2) : index]
     if [token.type for token in call] == ["NAME", "LPAR"]:
         name = _first_argument(call[0])
@@ -193,7 +135,7 @@ def _report_unnamed_argument(state: ParserState) -> Diagnostic | None:
 
 
 def _first_argument(word: str) -> str | None:
-    """Returns the first argument of a term or an optimizer, if it has any."""
+    """Returns the name of the first argument of the callable named `word`, if any."""
     signature = find_signature(word)
     if signature is not None:
         return next((parameter.short_name for parameter in signature.parameters), None)
@@ -202,38 +144,41 @@ def _first_argument(word: str) -> str | None:
     return next((field.name for term in terms for field in fields_of(term)), None)
 
 
-def _report_missing_length(state: ParserState) -> Diagnostic | None:
-    if not lacks_length(state):
+def _explain_missing_length(state: ErrorState) -> Diagnostic | None:
+    """Recognizes `X, then Y` written for `X for N steps, then Y`."""
+    if not lacks_phase_length(state):
         return None
     return Diagnostic(
         "D010",
         "a phase before `then` has no length",
-        span_of(state.got),
+        span_of(state.token),
         expected="`for` and a number of steps",
         help=NEEDS_LENGTH,
     )
 
 
-def _report_missing_link(state: ParserState) -> Diagnostic | None:
-    """Reports `site = 1 Gbit/s, 30 ms` in `hardware`, which lacks the word `link`."""
+def _explain_missing_link(state: ErrorState) -> Diagnostic | None:
+    """Recognizes `site = 1 Gbit/s, 30 ms` in `hardware` without the keyword `link`."""
     brace = state.open_brace
     in_hardware = brace is not None and state.tokens.items[brace - 1] == "hardware"
     if not (in_hardware and has_second_value(state)):
         return None
-    name = shorten(state.start)
+    name = shorten(state.first_token)
     message = f"`link` is missing before `{name}`"
-    return Diagnostic("D010", message, span_of(state.start), f"`link {name} = ...`")
-
-
-def _report_unexpected_token(state: ParserState) -> Diagnostic:
-    fix = find_token_fix(state)
-    rows = (words for types, words in EXPECTED if types <= state.accepts)
     return Diagnostic(
-        "D005" if state.got.type == "UNKNOWN" else "D010",
-        f"unexpected {_describe_token(state.got, state.noun)}",
-        span_of(state.got),
-        expected=f"`{fix.meant}`" if fix else next(rows, None),
-        help=fix.advice if fix else _suggest_fix(state),
+        "D010", message, span_of(state.first_token), f"`link {name} = ...`"
+    )
+
+
+def _explain_unexpected_token(state: ErrorState) -> Diagnostic:
+    fix = find_token_fix(state)
+    descriptions = (text for types, text in EXPECTED if types <= state.accepts)
+    return Diagnostic(
+        "D005" if state.token.type == "UNKNOWN" else "D010",
+        f"unexpected {_describe_token(state.token, state.noun)}",
+        span_of(state.token),
+        expected=f"`{fix.replacement}`" if fix else next(descriptions, None),
+        help=fix.help_text if fix else _suggest_fix(state),
     )
 
 
@@ -248,150 +193,61 @@ def _describe_token(token: Token, noun: str) -> str:
     return f"`{shorten(token)}`"
 
 
-def _suggest_fix(state: ParserState) -> str | None:
-    """Returns the help line, if the intended meaning is clear."""
-    if state.got == "/" and state.tokens.items[state.index + 1] == "/":
+def _suggest_fix(state: ErrorState) -> str | None:
+    """Returns a help line for an unexpected token, or None if the intent is unclear."""
+    if state.token == "/" and state.tokens.items[state.index + 1] == "/":
         return "a comment starts with `#`"
     if state.open_brace is None and "LBRACE" in state.accepts:
         return _suggest_header(state)
-    if number := join_thousands(state):
+    if number := fix_thousands_separator(state):
         return f"write `{number}`"
     if has_second_value(state):
         return "a setting has one value"
-    previous = state.words[-1].type if state.words else None
-    if state.got.type == "EQUAL" and previous == "INCLUDE":
+    previous = state.preceding[-1].type if state.preceding else None
+    if state.token.type == "EQUAL" and previous == "INCLUDE":
         return "write `include NAME`, without `=`"
-    # Only `, then` can follow a phase with its length.
-    in_schedule = "COMMA" in state.accepts and not (
-        {"RPAR", "RSQB", "NEWLINE"} & state.accepts
-    )
+    # A comma is mandatory only after a phase's length, as part of `, then`.
+    in_schedule = {"COMMA", "RPAR", "RSQB", "NEWLINE"} & state.accepts == {"COMMA"}
     if state.accepts == {"THEN"} or in_schedule:
         return NEEDS_LAST_VALUE
-    if state.got.type == "LBRACE" and state.open_brace is not None:
+    if state.token.type == "LBRACE" and state.open_brace is not None:
         return "a block cannot be inside another block"
-    if "EQUAL" in state.accepts and state.got.type in ("NAME", "NUMBER", "STRING"):
+    if "EQUAL" in state.accepts and state.token.type in VALUE_TOKENS:
         return _suggest_equal(state)
-    if state.got.type == "EQUAL" and "RPAR" in state.accepts:
-        return f"put `,` before `{shorten(state.words[-1])}`"
-    if {"COMMA", "RSQB"} <= state.accepts and state.got.type in VALUES:
-        return f"put `,` before `{shorten(state.got)}`"
-    if "NEWLINE" in state.accepts and state.got.type in ("NAME", "EQUAL"):
+    if state.token.type == "EQUAL" and "RPAR" in state.accepts:
+        return f"put `,` before `{shorten(state.preceding[-1])}`"
+    if {"COMMA", "RSQB"} <= state.accepts and state.token.type in VALUE_TOKENS:
+        return f"put `,` before `{shorten(state.token)}`"
+    if "NEWLINE" in state.accepts and state.token.type in ("NAME", "EQUAL"):
         return "put each statement on a line of its own, or `;` between them"
     return None
 
 
-def _suggest_equal(state: ParserState) -> str | None:
+def _suggest_equal(state: ErrorState) -> str | None:
     """Returns the help line for a missing `=` before a value."""
-    if state.words[-1].type == "THEN":
+    if state.preceding[-1].type == "THEN":
         return NEEDS_LENGTH
-    key, got = shorten(state.words[-1]), shorten(state.got)
-    if key == "shard" and state.got.type == "NAME":
-        return f'write `shard "{got}" (...)`, with the pattern in quotes'
-    has_name_after = state.tokens.items[state.index + 1].type == "NAME"
-    advice = did_you_mean(got, ["over"]) if has_name_after else None
-    return advice or f"write `{key} = {got}`"
+    key, token = shorten(state.preceding[-1]), shorten(state.token)
+    if key == "shard" and state.token.type == "NAME":
+        return f'write `shard "{token}" (...)`, with the pattern in quotes'
+    # Three names in a row may be a misspelled `tensor over chip`.
+    help_text = did_you_mean(token, ["over"]) if state.peek() == "NAME" else None
+    return help_text or f"write `{key} = {token}`"
 
 
-def _suggest_header(state: ParserState) -> str | None:
+def _suggest_header(state: ErrorState) -> str | None:
     """Returns the help line for an invalid header of a block."""
-    word, items = shorten(state.start), state.tokens.items
-    if state.got.type == "NEWLINE" and items[state.index + 1].type == "LBRACE":
+    word = shorten(state.first_token)
+    if state.token.type == "NEWLINE" and state.peek() == "LBRACE":
         return "put `{` on the line of the block's name"
     if word == "include":
         return "put `include` first in a block `replicas over`"
-    if state.got.type != "EQUAL":
+    if state.token.type != "EQUAL":
         return None
-    if items[state.index + 1].type == "LBRACE":
+    if state.peek() == "LBRACE":
         return "a block has no `=`"
-    if len(state.words) == 1:
+    if len(state.preceding) == 1:
         return f"put settings in a block, or name a constant: `let {word} = ...`"
     if word == "link":
         return "put `link` in the block `hardware`"
     return did_you_mean(word, ["let"])
-
-
-@record
-class TokenFix:
-    """A wrong token that clearly stands for another one.
-
-    Attributes:
-        got: The text of the wrong token.
-        meant: The text of the right one.
-        kind: The type of the right one.
-        accepted: Types of tokens that must all be accepted for the meaning to be clear.
-        advice: How to fix it.
-    """
-
-    got: str
-    meant: str
-    kind: str
-    accepted: frozenset[str]
-    advice: str
-
-
-_USE_EQUAL = "write `=` between a name and its value"
-TOKEN_FIXES = (
-    TokenFix(":", "=", "EQUAL", frozenset({"EQUAL"}), _USE_EQUAL),
-    TokenFix(":=", "=", "EQUAL", frozenset({"EQUAL"}), _USE_EQUAL),
-    TokenFix(
-        ",",
-        ";",
-        "SEMICOLON",
-        frozenset({"SEMICOLON"}),
-        "end a statement with `;` or a new line",
-    ),
-    TokenFix(
-        ";",
-        ",",
-        "COMMA",
-        frozenset({"COMMA", "RPAR"}),
-        "separate arguments with `,`",
-    ),
-    TokenFix(
-        ";",
-        ",",
-        "COMMA",
-        frozenset({"COMMA", "RSQB"}),
-        "separate the items of a list with `,`",
-    ),
-)
-
-ENDS = ("NEWLINE", "SEMICOLON", "RBRACE", "COMMA", "$END")
-
-
-def find_token_fix(state: ParserState) -> TokenFix | None:
-    """Returns the fix for the token that was not accepted, if its meaning is clear."""
-    # These commas are not wrong separators, as the table assumes.
-    if join_thousands(state) or lacks_length(state) or has_second_value(state):
-        return None
-    rows = (row for row in TOKEN_FIXES if row.got == state.got)
-    return next((row for row in rows if row.accepted <= state.accepts), None)
-
-
-def join_thousands(state: ParserState) -> str | None:
-    """Returns `20_000` where `20,000` was written."""
-    parts = state.tokens.items[state.index - 1 : state.index + 2]
-    if [part.type for part in parts] != ["NUMBER", "COMMA", "NUMBER"]:
-        return None
-    is_spaced = parts[0].end_pos != parts[1].start_pos or len(parts[2]) != 3
-    return None if is_spaced else f"{parts[0]}_{parts[2]}"
-
-
-def lacks_length(state: ParserState) -> bool:
-    """Whether a phase of a schedule has no length: `X, then Y`."""
-    then, after_then = state.kinds_ahead
-    return _ends_value(state) and then == "THEN" and after_then != "EQUAL"
-
-
-def has_second_value(state: ParserState) -> bool:
-    """Whether a setting has two values, which is only valid for a link."""
-    value, after = state.kinds_ahead
-    is_value = value in ("NUMBER", "STRING") or (value == "NAME" and after in ENDS)
-    return _ends_value(state) and is_value
-
-
-def _ends_value(state: ParserState) -> bool:
-    """Whether the wrong token is a comma after the value of a statement."""
-    kinds = [token.type for token in state.words]
-    is_after_value = "SEMICOLON" in state.accepts and "EQUAL" in kinds
-    return is_after_value and state.got.type == "COMMA"

@@ -1,13 +1,19 @@
-"""The syntax tree: the parsed text with its places, before it is checked.
+"""The syntax tree of a `.diamond` file.
 
-file      = [scheme NAME] item*
-item      = let | block
-block     = WORD [NAME | over NAME] { statement* }
-statement = NAME = value | include NAME | link NAME = value, value | call over NAME
-value     = number [unit] | "string" | true | false | auto | name | call
-| [value, ...] | value for length, then value
-length    = number [unit] | name [unit]
+The parser produces these immutable nodes, and the checker and the formatter consume
+them. Names are not yet resolved or validated. Every node has a `span` of source offsets
+for diagnostics. In outline (see `grammar/diamond.lark` for the details):
+
+    file      = [scheme NAME] (let | block)*
+    block     = WORD [NAME | over NAME] { statement* }
+    statement = NAME = value | include NAME | link NAME = value, value
+              | call over NAME | shard "pattern" (NAME, ...)
+    value     = number [unit] | "string" | true | false | auto | name | call
+              | [value, ...] | value for length, then value
+    length    = number [unit] | name [unit]
 """
+
+from typing import TypeVar
 
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.records import record
@@ -15,7 +21,7 @@ from diamond.dsl.records import record
 
 @record
 class Name:
-    """An identifier: a word of the language, a constant, or an axis."""
+    """An identifier: a built-in name, a constant or a mesh axis."""
 
     text: str
     span: Span
@@ -23,10 +29,13 @@ class Name:
 
 @record
 class Number:
-    """A number as written; `unit` is the unit's text, such as `Gbit/s`, or None.
+    """A numeric literal with an optional unit.
 
-    `value` is an int where the text has neither a point nor an exponent, with the
-    suffixes k, M, G, T (`10M`) already multiplied in and underscores removed.
+    Attributes:
+        value: The number with any suffix applied (`10k` is 10000), but not the unit. It
+            is an int unless the literal has a decimal point or an exponent.
+        unit: The unit as written, e.g. `Gbit/s`, or None.
+        text: The literal as written, which the formatter preserves.
     """
 
     value: int | float
@@ -69,7 +78,7 @@ class Setting:
 
 @record
 class CallNode:
-    """A term with its arguments in parentheses, `local(every = 50)`."""
+    """A call with keyword arguments, e.g. `local(every = 50)`."""
 
     name: Name
     arguments: tuple[Setting, ...]
@@ -98,7 +107,7 @@ Length = Number | Name | Measured
 
 @record
 class ScheduleNode:
-    """`X for N steps, then Y`: values with their lengths; the last length is None."""
+    """`X for N steps, then Y` as `(value, length)` pairs. The last length is None."""
 
     phases: tuple[tuple["Value", Length | None], ...]
     span: Span
@@ -152,11 +161,19 @@ class ShardRule:
 
 
 Statement = Setting | Include | LinkSetting | StrategySetting | ShardRule
+S = TypeVar("S", bound=Statement)
 
 
 @record
 class Block:
-    """A block; `label` is the name after the word, `over` the axis after `over`."""
+    """A top-level block, e.g. `model mlp { ... }` or `replicas over site { ... }`.
+
+    Attributes:
+        word: The opening word: `model` or `replicas` in the examples.
+        label: The name after the opening word (`mlp`), or None.
+        over: The mesh axis after `over` (`site`), or None.
+        statements: The body, in source order.
+    """
 
     word: Name
     label: Name | None
@@ -164,11 +181,25 @@ class Block:
     statements: tuple[Statement, ...]
     span: Span
 
+    def select(self, cls: type[S]) -> list[S]:
+        """Returns the statements of one type, in source order."""
+        return [node for node in self.statements if isinstance(node, cls)]
+
 
 @record
 class File:
-    """A whole file. The formatter keeps the comments; the tree does not."""
+    """The root node. Comments are not represented in the tree.
+
+    Attributes:
+        name: The name declared by `scheme NAME`, or None.
+        items: Constants and blocks, in source order.
+    """
 
     name: Name | None
     items: tuple[Let | Block, ...]
     span: Span
+
+    @property
+    def blocks(self) -> list[Block]:
+        """The items that are blocks, in source order."""
+        return [item for item in self.items if isinstance(item, Block)]

@@ -1,4 +1,4 @@
-"""The vocabulary: every term of the language, as frozen dataclasses and tables."""
+"""The language's terms (models, codecs, ...) as frozen, validated dataclasses."""
 
 from diamond.dsl.vocabulary.arguments import Term as Term
 from diamond.dsl.vocabulary.centralization import *

@@ -1,21 +1,26 @@
-"""The base class of all terms, and the declaration of their arguments.
+"""`Term` and `arg`: declarative, validated arguments for the language's constructs.
 
-Every term of the language is a frozen dataclass that derives from `Term`, with each
-argument declared by `arg`. The checker, its suggestions, the reference page and the
-Python API all read these declarations, so an argument is only described once.
+A term is a named construct such as `local(every = 50)`, implemented as a frozen
+dataclass that derives from `Term`. Each field is declared with `arg`, which attaches an
+`ArgumentSpec`. The Python constructors, the checker for `.diamond` files and the
+generated language reference all use these declarations, so they cannot disagree.
 """
 
 import dataclasses
 import math
 import re
-import types
-import typing
 from collections.abc import Iterable, Iterator
 from dataclasses import MISSING
 from typing import Any, Literal
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.phases import Scheduled
+from diamond.dsl.vocabulary.type_hints import (
+    PLAIN_TYPES,
+    classes_of,
+    item_type_of,
+    matches_hint,
+)
 
 Unit = Literal["steps", "epochs", "bytes", "bits_per_second", "seconds", "ratio"]
 MAX_INT64 = 2**63 - 1
@@ -25,31 +30,33 @@ RESERVED = frozenset({"let", "include", "link"})
 
 @record
 class ArgumentSpec:
-    """The values that an argument of a term accepts.
+    """Documentation and constraints for one argument.
+
+    For a list or a schedule, the constraints apply to each element.
 
     Attributes:
-        doc: One line for the reference page.
-        unit: The unit of a number; None for a number without a unit.
-        minimum: The smallest value.
-        maximum: The largest value.
-        exclusive_minimum: A bound that values must be greater than.
-        exclusive_maximum: A bound that values must be less than.
-        multiple: The number that a value must be a multiple of.
-        numbers: The allowed numbers; empty for any.
-        choices: The allowed strings; empty for any.
-        family: The name of the family of terms that the argument takes.
+        doc: Description for the language reference and for help lines.
+        unit: The quantity that a number measures. None if it is dimensionless.
+        minimum: Inclusive lower bound.
+        maximum: Inclusive upper bound.
+        exclusive_minimum: Exclusive lower bound.
+        exclusive_maximum: Exclusive upper bound.
+        multiple: Values must be divisible by this number.
+        numbers: The allowed numbers. Empty allows any.
+        choices: The allowed strings. Empty allows any.
+        family: If the value is itself a term, the key in `tables.FAMILIES` of the
+            allowed terms, or `"optimizer"`.
         schedulable: Whether `X for N steps, then Y` is allowed.
-        is_implemented: Whether the compiler implements values other than the default.
-        identifier: Whether a string argument is a name, written without quotes.
-        in_epochs: Whether a number of steps can also be given in epochs.
-        length: The number of items of a list; None for any.
-        may_be_word: Whether a string may also be written without quotes, where it is a
-            name.
-        cites: Pairs of a value and the key of its paper; `...` stands for any value
-            except the default.
+        is_implemented: Whether the compiler supports non-default values.
+        identifier: Whether the value must be a valid name, written without quotes.
+        in_epochs: Whether a number of steps may also be given in epochs.
+        length: Required length of a list. None allows any.
+        may_be_word: Whether quotes are optional for a string that is a valid name.
+        cites: `(value, BibTeX key)` pairs, cited if the argument has that value. `...`
+            matches every non-default value.
     """
 
-    doc: str
+    doc: str = ""
     unit: Unit | None = None
     minimum: float | None = None
     maximum: float | None = None
@@ -67,16 +74,27 @@ class ArgumentSpec:
     may_be_word: bool = False
     cites: tuple[tuple[object, str], ...] = ()
 
+    @property
+    def is_unquoted(self) -> bool:
+        """Whether string values must be written as bare names."""
+        return bool(self.choices) or self.identifier
+
 
 def arg(doc: str, *, default: Any = MISSING, **spec: Any) -> Any:
-    """Declares an argument of a term, with the attributes of `ArgumentSpec`.
+    """Declares a term's argument, like `dataclasses.field`.
+
+    Args:
+        doc: Short description of the argument.
+        default: Default value. If omitted, the argument is required.
+        **spec: Constraints; see `ArgumentSpec`.
 
     Example:
         >>> @record
-        ... class Nap(Term):
-        ...     every: int = arg("steps between naps", unit="steps", minimum=1)
-        >>> Nap(every=3)
-        Nap(every=3)
+        ... class Sync(Term):
+        ...     every: int = arg("steps between syncs", unit="steps", minimum=1)
+        >>> Sync(every=0)
+        Traceback (most recent call last):
+        ValueError: `every` of `Sync` must be at least 1, not 0
     """
     metadata = {"spec": ArgumentSpec(doc, **spec)}
     return dataclasses.field(default=default, metadata=metadata)
@@ -84,7 +102,15 @@ def arg(doc: str, *, default: Any = MISSING, **spec: Any) -> Any:
 
 @record
 class Field:
-    """An argument with its name, type hint and default (MISSING if it is required)."""
+    """The complete declaration of an argument.
+
+    Attributes:
+        name: The argument's keyword.
+        spec: Documentation and constraints.
+        hint: The evaluated type annotation.
+        default: The default value, or `dataclasses.MISSING` if the argument is
+            required.
+    """
 
     name: str
     spec: ArgumentSpec
@@ -98,7 +124,7 @@ class Field:
 
     @property
     def plain_types(self) -> tuple[type, ...]:
-        """The plain Python types that the argument takes."""
+        """The scalar types (int, float, bool, str) that the annotation allows."""
         members = classes_of(self.hint)
         return tuple(member for member in members if member in PLAIN_TYPES)
 
@@ -109,36 +135,33 @@ class Field:
         if hint is None:
             return None
         spec = self.spec
-        if self.plain_types:  # its words replace the whole list, not an item
+        if self.plain_types:  # The choices are alternatives to a list, not items.
             spec = dataclasses.replace(spec, choices=())
         return dataclasses.replace(self, spec=spec, hint=hint, default=MISSING)
 
 
 class Term:
-    """The base of every vocabulary dataclass: checks its arguments on construction.
+    """Base class for dataclasses whose `arg` fields are validated on construction.
 
     Raises:
-        ValueError: If an argument is out of range, or not one of its choices.
-        TypeError: If an argument has the wrong type.
+        TypeError: If an argument does not match its annotation.
+        ValueError: If an argument violates its `ArgumentSpec`.
     """
 
     def __post_init__(self) -> None:
         for field in fields_of(type(self)):
             if field.item is not None:
                 freeze_list(self, field.name)
-            value, name = getattr(self, field.name), f"`{field.name}`"
+            value = getattr(self, field.name)
+            subject = f"`{field.name}` of `{type(self).__name__}`"
             if not matches_hint(value, field.hint):
-                raise TypeError(
-                    f"{name} of `{type(self).__name__}` must be "
-                    + _explain_type(value, field)
-                )
-            problem = find_violation(value, field.spec)
-            if problem:
-                raise ValueError(f"{name} of `{type(self).__name__}` {problem}")
+                raise TypeError(f"{subject} must be {_explain_type(value, field)}")
+            if violation := find_violation(value, field.spec):
+                raise ValueError(f"{subject} {violation}")
 
 
 def freeze_list(term: object, name: str) -> None:
-    """Replaces a list or an array in a frozen dataclass by a tuple."""
+    """Converts a list or array field to a tuple in place, to keep `term` hashable."""
     value = getattr(term, name)
     items = value.tolist() if hasattr(value, "tolist") else value
     if isinstance(items, list):
@@ -149,14 +172,14 @@ def _explain_type(value: object, field: Field) -> str:
     """Describes the expected and the actual type, with a fix for common mistakes."""
     expected = format_type(field.hint)
     if isinstance(value, type):  # `outer=Nesterov` without the parentheses
-        name, fits = value.__name__, issubclass(value, classes_of(field.hint))
-        advice = f": call it, `{name}(...)`" if fits else ""
-        return f"{expected}, not the class {name}{advice}"
+        name, is_allowed = value.__name__, issubclass(value, classes_of(field.hint))
+        help_text = f": call it, `{name}(...)`" if is_allowed else ""
+        return f"{expected}, not the class {name}{help_text}"
     if isinstance(value, tuple) and field.item is not None:
         item = next(x for x in value if not matches_hint(x, field.item.hint))
         return f"a tuple of {_explain_type(item, field.item)}"
     text = f"{expected}, not {type(value).__name__}"
-    items = (value,)  # a single item instead of a tuple
+    items = (value,)  # The user may have passed one item instead of a tuple.
     if matches_hint(items, field.hint) and find_violation(items, field.spec) is None:
         return f"{text}: write `{field.name}={items!r}`"
     return text
@@ -170,15 +193,16 @@ def fields_of(term: type) -> Iterator[Field]:
 
 
 def field_of(term: type, name: str) -> Field | None:
-    """Returns an argument of a term by its name."""
+    """Returns the declaration of the argument `name`, or None if there is none."""
     return next((field for field in fields_of(term) if field.name == name), None)
 
 
 def find_violation(value: object, spec: ArgumentSpec) -> str | None:
-    """Returns why a value of the right type is invalid, or None if it is valid.
+    """Checks a value against its constraints. Types are checked by `matches_hint`.
 
-    For a schedule or a tuple, it returns the reason for the first invalid item.
-    `matches_hint` checks types.
+    Returns:
+        The first violation as a phrase to follow the argument's name, e.g. "must be at
+        least 1, not 0". None if the value is valid.
     """
     if isinstance(value, Scheduled):
         if not spec.schedulable:
@@ -201,6 +225,7 @@ def _find_text_violation(value: str, spec: ArgumentSpec) -> str | None:
         return f"must be one of {', '.join(spec.choices)}, not `{value}`"
     if spec.identifier:
         return find_name_violation(value)
+    # The language has no escape sequences, so such a string could not be written out.
     if '"' in value or not value.isprintable():
         return "must not contain quotes, line breaks or other non-printable characters"
     return None
@@ -263,79 +288,8 @@ def format_number(value: int | float) -> str:
     return repr(value).removesuffix(".0")
 
 
-PLAIN_TYPES = (int, float, bool, str)
-
-
-def classes_of(hint: object) -> tuple[type, ...]:
-    """Returns the classes in a type hint, without generic ones such as `Scheduled[T]`.
-
-    Example:
-        >>> classes_of(int | None)
-        (<class 'int'>, <class 'NoneType'>)
-    """
-    return tuple(_flatten(hint))
-
-
-def item_type_of(hint: object) -> type | None:
-    """Returns the type of the items, if a hint allows a tuple.
-
-    Example:
-        >>> item_type_of(tuple[str, ...]), item_type_of(str)
-        (<class 'str'>, None)
-        >>> item_type_of(str | tuple[float, ...] | None)
-        <class 'float'>
-    """
-    if isinstance(hint, types.UnionType):
-        items = (item_type_of(part) for part in typing.get_args(hint))
-        return next((item for item in items if item), None)
-    if typing.get_origin(hint) is not tuple:
-        return None
-    item: type = typing.get_args(hint)[0]
-    return item
-
-
-def _flatten(hint: object) -> Iterator[type]:
-    if isinstance(hint, types.UnionType) or typing.get_origin(hint) is typing.Union:
-        for part in typing.get_args(hint):
-            yield from _flatten(part)
-    elif isinstance(hint, type) and typing.get_origin(hint) is None:
-        yield hint
-
-
-def matches_hint(value: object, hint: object) -> bool:
-    """Whether a value has the type of a hint; an int matches float.
-
-    A schedule matches if each of its values does. Unlike in Python, a bool is not an
-    int.
-
-    Example:
-        >>> (
-        ...     matches_hint(1, float),
-        ...     matches_hint(True, int),
-        ...     matches_hint(None, int | None),
-        ... )
-        (True, False, True)
-        >>> (
-        ...     matches_hint(("a", "b"), tuple[str, ...]),
-        ...     matches_hint(("a", 1), tuple[str, ...]),
-        ... )
-        (True, False)
-    """
-    if isinstance(value, tuple):
-        item = item_type_of(hint)
-        return item is not None and all(matches_hint(e, item) for e in value)
-    if isinstance(value, Scheduled):
-        return all(matches_hint(item, hint) for item, _ in value.phases)
-    members = classes_of(hint)
-    if isinstance(value, bool):
-        return bool in members
-    if isinstance(value, int) and float in members:
-        return True
-    return isinstance(value, members)
-
-
 def format_type(hint: object) -> str:
-    """Returns the types of a hint in words; for a family, lists all terms.
+    """Describes a type hint for error messages.
 
     Example:
         >>> format_type(int | None)
@@ -351,9 +305,9 @@ def format_type(hint: object) -> str:
 
 
 def _class_names(member: type) -> Iterable[str]:
-    """Returns the name of a class, or the names of a family's terms."""
+    """Returns a class's name, or for a base class of terms, its subclasses' names."""
     family = member.__subclasses__() if issubclass(member, Term) else []
-    # `dataclass(slots=True)` replaces each class by a new one. Both are subclasses
-    # until Python has collected the old one.
+    # `dataclass(slots=True)` recreates a class, and the original remains a subclass
+    # until it is garbage collected, so remove duplicates.
     names = dict.fromkeys(term.__name__ for term in family)
     return names or [member.__name__.replace("NoneType", "None")]

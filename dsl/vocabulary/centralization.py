@@ -1,19 +1,36 @@
-"""Centralization: who talks to whom over an axis."""
+"""Communication topologies: the choices for `centralization` in a `replicas` block.
+
+The topology determines which model replicas along a mesh axis communicate. It combines
+with a `consistency` rule (when to synchronize) and a `compression` codec:
+
+    replicas over host { centralization = gossip(topology = ring) }
+
+These classes only hold validated arguments, each documented by its `arg`. The
+algorithms are implemented in `compiler/exchange/centralization/`.
+"""
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
 
 class Centralization(Term):
-    """Who talks to whom: what `centralization` takes."""
+    """Base class of communication topologies."""
 
 
 @record
 class AllReduce(Centralization):
-    """Every copy gets the reduction over all copies."""
+    """Reduces over all replicas, so that every replica receives the same result.
+
+    With the default arguments this is a plain mean, as in standard data parallelism.
+    The `tree` algorithm needs an axis whose size is a power of two.
+
+    Example:
+        >>> AllReduce(algorithm="ring")
+        AllReduce(reduce='mean', algorithm='ring', weights='equal')
+    """
 
     reduce: str = arg(
-        "how contributions are combined",
+        "reduction: the mean, Adasum, or a majority vote on signs",
         default="mean",
         choices=("mean", "adasum", "majority"),
         cites=(
@@ -23,7 +40,7 @@ class AllReduce(Centralization):
         ),
     )
     algorithm: str = arg(
-        "how sums are computed",
+        "collective algorithm; `auto` leaves the choice to XLA",
         default="auto",
         choices=("auto", "ring", "tree", "two_phase"),
         cites=(
@@ -33,7 +50,7 @@ class AllReduce(Centralization):
         ),
     )
     weights: str = arg(
-        "weight of each member in the mean: `equal`, or its number of `examples`",
+        "weight of each replica in the mean: `equal`, or its number of `examples`",
         default="equal",
         choices=("equal", "examples"),
         cites=(("examples", "mcmahan2017communication"),),
@@ -42,13 +59,21 @@ class AllReduce(Centralization):
 
 @record
 class ParameterServer(Centralization):
-    """Members own shards of the parameters and the optimizer's state."""
+    """A sharded parameter server, colocated with the replicas (Li et al., 2014).
+
+    The flattened parameters are split into equal shards. Each shard's owner holds its
+    optimizer state, averages the gradients pushed to it and applies the update. All
+    replicas then pull the new parameters. Compression only applies to the push.
+
+    Example:
+        >>> server = ParameterServer(shards=2, backup=1)
+    """
 
     shards: int | None = arg(
-        "number of shards; by default, one per member", default=None, minimum=1
+        "number of shards; defaults to one per replica", default=None, minimum=1
     )
     backup: int = arg(
-        "number of late members to ignore in each step",
+        "number of stragglers whose gradients are dropped in each step",
         default=0,
         minimum=0,
         cites=((..., "chen2016revisiting"),),
@@ -57,10 +82,17 @@ class ParameterServer(Centralization):
 
 @record
 class Gossip(Centralization):
-    """Each copy only averages with its neighbours."""
+    """Decentralized SGD: replicas average with neighbours only (Lian et al., 2017).
+
+    Gossip mixes parameters rather than gradients, so the replicas generally differ from
+    one another. The `chain` topology requires `push_sum`.
+
+    Example:
+        >>> sgp = Gossip(topology="exponential", push_sum=True)
+    """
 
     topology: str = arg(
-        "who the neighbours are",
+        "communication graph between the replicas",
         default="exponential",
         choices=("ring", "exponential", "hypercube", "complete", "pairs", "chain"),
         cites=(("exponential", "assran2019stochastic"),),

@@ -1,4 +1,9 @@
-"""Diagnostics about invalid values, and descriptions of valid ones."""
+"""Turns an argument's declared constraints into diagnostics and descriptions.
+
+A `Field` declares an argument's types, range, unit and choices. The checker uses
+`check_value` to reject scalars that violate the declaration. `describe_expected` words
+the declaration for error messages and for the generated language reference.
+"""
 
 from collections.abc import Iterator
 
@@ -12,17 +17,26 @@ from diamond.dsl.vocabulary.arguments import (
     format_number,
 )
 
-# Examples of lists of terms, by family.
-LISTS = {"metric": "`[f1, auroc]`", "augmentation": "`[flip, crop(pad = 4)]`"}
+# Every family of terms that an argument accepts as a list needs an example here.
+LIST_EXAMPLES = {
+    "metric": "`[f1, auroc]`",
+    "augmentation": "`[flip, crop(pad = 4)]`",
+    "compression": "`[int8, int4]`",
+}
 
 
-def check_value(value: int | float | str, field: Field, name: str) -> Diagnostic | None:
-    """Returns the diagnostic about an invalid value of an argument, or None.
+def check_value(
+    value: int | float | str, field: Field, subject: str
+) -> Diagnostic | None:
+    """Checks a scalar against an argument's range or choices.
 
     Args:
-        value: A value of the right type.
-        field: The argument.
-        name: What to call it in the message.
+        value: A value whose type has already been checked.
+        field: The argument's declaration.
+        subject: The argument's description at the start of the message.
+
+    Returns:
+        A diagnostic without a span, or None if the value is valid.
 
     Example:
         >>> from diamond.dsl.vocabulary import Local
@@ -30,33 +44,31 @@ def check_value(value: int | float | str, field: Field, name: str) -> Diagnostic
         >>> check_value(0, field_of(Local, "every"), "`every` of `local`").message
         '`every` of `local` must be at least 1, not 0'
     """
-    problem = find_violation(value, field.spec)
-    if problem is None:
+    violation = find_violation(value, field.spec)
+    if violation is None:
         return None
+    expected = describe_expected(field)
     if not isinstance(value, str):
-        return Diagnostic(
-            "D028", f"{name} {problem}", expected=describe_expected(field)
-        )
-    choices = field.spec.choices
-    reason = f"cannot be `{value}`" if choices else problem
-    suggestion = did_you_mean(value, choices)
-    return Diagnostic(
-        "D029", f"{name} {reason}", expected=describe_expected(field), help=suggestion
-    )
+        return Diagnostic("D028", f"{subject} {violation}", expected=expected)
+    # The `expected` line already lists the choices, so the message omits them.
+    reason = f"cannot be `{value}`" if field.spec.choices else violation
+    suggestion = did_you_mean(value, field.spec.choices)
+    return Diagnostic("D029", f"{subject} {reason}", expected=expected, help=suggestion)
 
 
 def describe_expected(field: Field) -> str:
     """Describes the valid values of an argument, for the `expected` line.
 
     Example:
-        >>> from diamond.dsl.vocabulary import arguments as fields
+        >>> from diamond.dsl.vocabulary.arguments import field_of
         >>> from diamond.dsl.vocabulary import Local
-        >>> describe_expected(next(fields.fields_of(Local)))
+        >>> describe_expected(field_of(Local, "every"))
         'a whole number of steps, at least 1'
     """
     spec = field.spec
+    # `field.item` is set if the argument takes a list.
     if field.item and spec.family:
-        return f"a list of {spec.family}s, such as {LISTS[spec.family]}"
+        return f"a list of {spec.family}s, such as {LIST_EXAMPLES[spec.family]}"
     if field.item and field.plain_types:
         return f"{join_words(spec.choices)}, or a list of numbers, such as `[1, 2.5]`"
     if field.item and int in field.item.plain_types:
@@ -76,18 +88,19 @@ def describe_expected(field: Field) -> str:
         text = f"a name, or {text}"
     if field.plain_types == (str,):
         return text
+    # All remaining arguments are numeric, though a few also accept a string.
     noun = "a number" if float in field.plain_types else "a whole number"
     if spec.unit == "steps":
         noun += " of steps or epochs" if spec.in_epochs else " of steps"
     elif spec.unit is not None:
-        measure = units.MEASURES[spec.unit]
-        noun = f"{measure.noun}, such as {measure.example}"
+        noun = units.MEASURES[spec.unit].description
     if str in field.plain_types:
         return ", ".join([noun, *_describe_limits(spec), f"or {text}"])
     return ", ".join([noun, *_describe_limits(spec)])
 
 
 def _describe_limits(spec: ArgumentSpec) -> Iterator[str]:
+    """Yields a phrase for each numeric constraint, lower bounds first."""
     low, high = spec.minimum, spec.maximum
     if low is not None and high is not None:
         yield f"from {format_number(low)} to {format_number(high)}"

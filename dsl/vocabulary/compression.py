@@ -1,12 +1,25 @@
-"""Compression: how values are encoded when they are exchanged over an axis."""
+"""Codecs: the choices for `compression` in a `replicas` block or in `zero`.
+
+A codec encodes the gradients or parameter updates that model replicas send along a mesh
+axis, trading accuracy for bandwidth:
+
+    replicas over site { compression = int8(block = 64, exclude = ["*norm*"]) }
+
+These classes only hold validated arguments, each documented by its `arg`. The codecs
+are implemented in `compiler/exchange/compression/`.
+"""
 
 from typing import Any
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
+# Describes error feedback on both the senders' and the aggregator's side.
+_FEEDBACK_PAPER = "zheng2019communication"
+
 
 def _feedback(default: bool = True, *papers: str) -> Any:
+    """Declares `feedback`. The BibTeX keys in `papers` are cited if it is enabled."""
     return arg(
         "error feedback: add the compression error to the next message",
         default=default,
@@ -14,14 +27,10 @@ def _feedback(default: bool = True, *papers: str) -> Any:
     )
 
 
-# The paper on feedback both at members and at the owners of chunks of the mean.
-_TWO_SIDED = "zheng2019communication"
-
-
 def _block(default: int, multiple: int = 1) -> Any:
-    """Declares `block`; `multiple` is the number of values per byte."""
+    """Declares `block`, which must fill whole bytes of `multiple` values each."""
     return arg(
-        "values that share a scale",
+        "number of values that share one scale",
         default=default,
         minimum=multiple,
         multiple=multiple if multiple > 1 else None,
@@ -29,9 +38,7 @@ def _block(default: int, multiple: int = 1) -> Any:
 
 
 def _exclude() -> Any:
-    return arg(
-        "patterns of the names of tensors that are sent uncompressed", default=()
-    )
+    return arg("name patterns of tensors to send uncompressed", default=())
 
 
 def _density(default: float) -> Any:
@@ -45,7 +52,7 @@ def _density(default: float) -> Any:
 
 
 class Compression(Term):
-    """A codec: what `compression` takes."""
+    """Base class of codecs."""
 
 
 @record
@@ -55,10 +62,14 @@ class NoCompression(Compression):
 
 @record
 class Cast(Compression):
-    """Sends values in a narrower floating-point type."""
+    """Rounds values to a 16-bit or 8-bit float, clipping them to its finite range.
+
+    Example:
+        >>> codec = Cast(to="fp8_e4m3", feedback=True)
+    """
 
     to: str = arg(
-        "the type in which values are sent",
+        "dtype on the wire",
         default="bf16",
         choices=("bf16", "fp16", "fp8_e4m3", "fp8_e5m2"),
         cites=(
@@ -66,69 +77,100 @@ class Cast(Compression):
             ("fp8_e5m2", "micikevicius2022fp8"),
         ),
     )
-    feedback: bool = _feedback(False, _TWO_SIDED)
+    feedback: bool = _feedback(False, _FEEDBACK_PAPER)
     exclude: tuple[str, ...] = _exclude()
 
 
 @record
 class Int8(Compression):
-    """Sends values as 8-bit integers with one scale per block."""
+    """Blockwise absmax quantization to 8-bit integers (Dettmers, 2016).
+
+    Costs 1 byte per value, plus a 4-byte scale per block.
+
+    Example:
+        >>> Int8(block=64, exclude=["*norm*"])
+        Int8(block=64, feedback=True, exclude=('*norm*',))
+    """
 
     block: int = _block(256)
-    feedback: bool = _feedback(True, _TWO_SIDED)
+    feedback: bool = _feedback(True, _FEEDBACK_PAPER)
     exclude: tuple[str, ...] = _exclude()
 
 
 @record
 class Int4(Compression):
-    """Sends values as 4-bit integers, two to a byte, with one scale per block."""
+    """Blockwise absmax quantization to 4-bit integers.
+
+    Costs half a byte per value, plus a 4-byte scale per block.
+    """
 
     block: int = _block(128, multiple=2)
-    feedback: bool = _feedback(True, _TWO_SIDED)
+    feedback: bool = _feedback(True, _FEEDBACK_PAPER)
     exclude: tuple[str, ...] = _exclude()
 
 
 @record
 class Qsgd(Compression):
-    """Rounds values at random to fractions of a bucket's norm."""
+    """QSGD: stochastic rounding relative to a bucket's norm (Alistarh et al., 2017).
+
+    The rounding is unbiased, so no error feedback is needed.
+    """
 
     bits: int = arg("bits per value, including the sign", default=4, numbers=(2, 4, 8))
-    bucket: int = arg("values that share a norm", default=512, minimum=1)
+    bucket: int = arg("number of values that share one norm", default=512, minimum=1)
     exclude: tuple[str, ...] = _exclude()
 
 
 @record
 class Ternary(Compression):
-    """Sends values as -1, 0 or 1 times a shared scale (TernGrad)."""
+    """TernGrad: stochastic rounding to -1, 0 or 1 times a scale (Wen et al., 2017).
+
+    Each tensor has one scale, which all replicas share.
+    """
 
     clip: float = arg(
-        "standard deviations at which values are clipped", default=2.5, minimum=0.0
+        "clipping threshold in standard deviations; 0 disables clipping",
+        default=2.5,
+        minimum=0.0,
     )
     exclude: tuple[str, ...] = _exclude()
 
 
 @record
 class Sign(Compression):
-    """Sends only signs, with one scale per block (signSGD, EF-signSGD)."""
+    """Sends one sign bit per value, scaled by the block's mean magnitude.
+
+    With `feedback`, this is EF-signSGD (Karimireddy et al., 2019).
+    """
 
     block: int = _block(1024, multiple=8)
-    feedback: bool = _feedback(True, "karimireddy2019error", _TWO_SIDED)
+    feedback: bool = _feedback(True, "karimireddy2019error", _FEEDBACK_PAPER)
     exclude: tuple[str, ...] = _exclude()
 
 
 @record
 class OneBit(Compression):
-    """1-bit Adam: sends momentum as signs once the variance is frozen."""
+    """1-bit Adam (Tang et al., 2021).
+
+    After `start` steps, Adam's second moment is frozen and replicas exchange only the
+    signs of their momentum, with error feedback.
+    """
 
     start: int = arg(
-        "steps of plain Adam at the start", default=250, unit="steps", minimum=0
+        "initial steps of uncompressed Adam", default=250, unit="steps", minimum=0
     )
     exclude: tuple[str, ...] = _exclude()
 
 
 @record
 class TopK(Compression):
-    """Sends only the largest values, with their indices."""
+    """Sends the largest-magnitude values of each tensor, with their indices.
+
+    With N replicas in fp32, this only saves bandwidth if `density` is below 1/N.
+
+    Example:
+        >>> codec = TopK(density=0.001)
+    """
 
     density: float = _density(0.01)
     feedback: bool = _feedback()
@@ -137,7 +179,10 @@ class TopK(Compression):
 
 @record
 class RandomK(Compression):
-    """Sends values at random indices, which all members share."""
+    """Sends a random subset of each tensor's values.
+
+    All replicas sample the same indices, so the values can be all-reduced directly.
+    """
 
     density: float = _density(0.05)
     feedback: bool = _feedback()
@@ -146,23 +191,37 @@ class RandomK(Compression):
 
 @record
 class Dgc(Compression):
-    """Deep gradient compression: top-k with momentum correction and a warm-up."""
+    """Deep gradient compression: top-k with momentum correction (Lin et al., 2018).
+
+    The codec applies momentum itself, so use an optimizer without momentum.
+    """
 
     density: float = _density(0.001)
     momentum: float = arg(
-        "corrected momentum", default=0.9, minimum=0.0, exclusive_maximum=1.0
+        "momentum coefficient", default=0.9, minimum=0.0, exclusive_maximum=1.0
     )
-    warmup: int = arg("steps of warm-up", default=0, unit="steps", minimum=0)
+    warmup: int = arg(
+        "steps over which the density is ramped down",
+        default=0,
+        unit="steps",
+        minimum=0,
+    )
     exclude: tuple[str, ...] = _exclude()
 
 
 @record
 class PowerSgd(Compression):
-    """Sends low-rank factors."""
+    """PowerSGD: sends low-rank factors of each matrix (Vogels et al., 2019).
+
+    The factors come from one warm-started power iteration per exchange.
+
+    Example:
+        >>> codec = PowerSgd(rank=4, start=100)
+    """
 
     rank: int = arg("rank of the factors", default=1, minimum=1)
     start: int = arg(
-        "steps without compression at the start", default=0, unit="steps", minimum=0
+        "initial steps without compression", default=0, unit="steps", minimum=0
     )
     feedback: bool = _feedback()
     exclude: tuple[str, ...] = _exclude()
@@ -170,12 +229,13 @@ class PowerSgd(Compression):
 
 @record
 class Gradiveq(Compression):
-    """Sends coefficients in a learned linear basis."""
+    """GradiVeQ: projects slices of each tensor onto a PCA basis (Yu et al., 2018).
 
-    slice: int = arg("values per vector", default=256, minimum=2)
-    keep: int = arg("coefficients per vector", default=32, minimum=1)
-    every: int = arg(
-        "exchanges between two updates of the basis", default=20, minimum=1
-    )
+    The basis is periodically refitted from an uncompressed exchange.
+    """
+
+    slice: int = arg("number of values per slice", default=256, minimum=2)
+    keep: int = arg("number of coefficients sent per slice", default=32, minimum=1)
+    every: int = arg("exchanges between updates of the basis", default=20, minimum=1)
     feedback: bool = _feedback(False)
     exclude: tuple[str, ...] = _exclude()

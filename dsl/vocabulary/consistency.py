@@ -1,27 +1,45 @@
-"""Consistency: what the copies over an axis exchange, and when."""
+"""Synchronization rules: the choices for `consistency` in a `replicas` block.
+
+A rule determines whether the model replicas along a mesh axis exchange gradients or
+parameters, and at which steps. `Local` takes an outer optimizer and a drift correction
+as arguments, so those are defined here too:
+
+    replicas over site { consistency = local(every = 500, outer = nesterov) }
+
+These classes only hold validated arguments, each documented by its `arg`. The
+algorithms are implemented in `compiler/exchange/`.
+"""
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
-_STREAMING = ((..., "douillard2025streaming"),)
+# `...` cites the paper whenever the argument has a non-default value.
+_CITE_STREAMING_DILOCO = ((..., "douillard2025streaming"),)
 
 
 class Consistency(Term):
-    """A rule: what `consistency` takes."""
+    """Base class of synchronization rules."""
 
 
 class Outer(Term):
-    """An outer optimizer: what `outer` of `local` takes."""
+    """Base class of the outer optimizers of `Local`.
+
+    An outer optimizer consumes the pseudo-gradient: the parameters after the previous
+    synchronization minus the replicas' current mean.
+    """
 
 
 @record
 class Average(Outer):
-    """Outer step: replace the copies by their average (local SGD)."""
+    """Replaces each replica's parameters with the mean (local SGD, FedAvg)."""
 
 
 @record
 class Nesterov(Outer):
-    """Outer step: Nesterov momentum on the averaged displacement (DiLoCo)."""
+    """Nesterov momentum on the pseudo-gradient (DiLoCo; Douillard et al., 2023).
+
+    With `lr = 1` and `momentum = 0`, this is plain averaging.
+    """
 
     lr: float = arg("outer learning rate", default=0.7, minimum=0.0)
     momentum: float = arg(
@@ -31,7 +49,7 @@ class Nesterov(Outer):
 
 @record
 class SlowMo(Outer):
-    """Outer step: slow momentum on the averaged pseudo-gradient."""
+    """Heavy-ball momentum on the pseudo-gradient (SlowMo; Wang et al., 2020)."""
 
     lr: float = arg("slow learning rate", default=1.0, minimum=0.0)
     momentum: float = arg(
@@ -41,51 +59,63 @@ class SlowMo(Outer):
 
 @record
 class Bmuf(Outer):
-    """Outer step: block-wise model update filtering."""
+    """Blockwise model-update filtering (Chen and Huo, 2016).
+
+    A block is the run of local steps between two synchronizations.
+    """
 
     lr: float = arg("block learning rate", default=1.0, minimum=0.0)
     momentum: float | None = arg(
-        "block momentum; by default, 1 - 1/N",
+        "block momentum; defaults to 1 - 1/N for N replicas",
         default=None,
         minimum=0.0,
         exclusive_maximum=1.0,
     )
-    nesterov: bool = arg(
-        "add the momentum's next step to the start of each block", default=True
-    )
+    nesterov: bool = arg("use Nesterov block momentum", default=True)
 
 
 class Correction(Term):
-    """Against the drift of copies with unequal data: what `correction` takes."""
+    """Base class of corrections for the drift of `Local` replicas on non-IID data."""
 
 
 @record
 class Scaffold(Correction):
-    """Removes from each step what the copy drifted from the others before."""
+    """SCAFFOLD: cancels drift with control variates (Karimireddy et al., 2020).
+
+    After each step, a replica subtracts its estimated drift from the mean. The estimate
+    is updated at each synchronization, without extra communication.
+    """
 
 
 @record
 class Proximal(Correction):
-    """Adds a penalty on the distance from the last exchange to the loss (FedProx)."""
+    """FedProx: penalizes distance from the last synchronization (Li et al., 2020).
+
+    Adds `mu * (params - synchronized_params)` to each gradient.
+    """
 
     mu: float = arg("weight of the penalty", default=0.01, minimum=0.0)
 
 
 @record
 class Synchronous(Consistency):
-    """Averages gradients over the axis at every step."""
+    """Averages gradients at every step, as in standard data parallelism."""
 
 
 @record
 class Pipelined(Consistency):
-    """Averages gradients, and applies them `delay` steps later (Pipe-SGD)."""
+    """Pipe-SGD: applies the mean gradient `delay` steps late (Li et al., 2018).
+
+    Communication can overlap with the following steps, and the replicas stay identical.
+    A delay lowers the largest stable learning rate.
+    """
 
     delay: int = arg("steps of delay", default=1, unit="steps", minimum=1)
 
 
 @record
 class Delays(Term):
-    """A distribution of simulated delays, with a seed."""
+    """A seeded distribution of simulated delays, clipped at the rule's bound."""
 
     distribution: str = arg(
         "distribution of the delays",
@@ -98,7 +128,11 @@ class Delays(Term):
 
 @record
 class StaleSynchronous(Consistency):
-    """No copy runs more than `bound` steps ahead of the slowest (SSP)."""
+    """Stale synchronous parallel (SSP; Ho et al., 2013).
+
+    A replica applies its gradients immediately, but they reach the other replicas up to
+    `bound` steps later, so the replicas differ.
+    """
 
     bound: int = arg(
         "maximum number of steps ahead", default=3, unit="steps", minimum=0
@@ -110,11 +144,18 @@ class StaleSynchronous(Consistency):
 
 @record
 class Asynchronous(Consistency):
-    """Gradients are applied as they arrive, up to `max_staleness` steps old."""
+    """Asynchronous SGD: gradients are computed at parameters from earlier steps.
+
+    On a device mesh, the staleness is sampled from `delays`, so runs are reproducible.
+
+    Example:
+        >>> rule = Asynchronous(max_staleness=8, delays=Delays("geometric", mean=2))
+    """
 
     max_staleness: int = arg("maximum age in steps", default=4, unit="steps", minimum=0)
     compensation: str = arg(
-        "how stale gradients are corrected",
+        "staleness correction: `damped` divides a gradient by its age, and `dc` adds a "
+        "first-order delay compensation",
         default="none",
         choices=("none", "damped", "dc"),
         cites=(("damped", "zhang2016staleness"), ("dc", "zheng2017asynchronous")),
@@ -127,53 +168,63 @@ class Asynchronous(Consistency):
 
 @record
 class Hogwild(Consistency):
-    """Simulates updates without locks, coordinate by coordinate."""
+    """Simulates lock-free updates (Hogwild; Niu et al., 2011).
+
+    Each parameter coordinate is read with an independent, uniformly random staleness.
+    """
 
     max_staleness: int = arg("maximum age in steps", default=2, unit="steps", minimum=0)
 
 
 @record
 class Local(Consistency):
-    """Copies take `every` steps alone, then are averaged (local SGD, DiLoCo)."""
+    """Local SGD: replicas train independently and synchronize every `every` steps.
 
-    every: int = arg("steps between two exchanges", unit="steps", minimum=1)
-    outer: Outer = arg(
-        "how the copies' mean is applied", default=Average(), family="outer"
-    )
+    At a synchronization, `outer` applies the replicas' mean change in parameters (the
+    pseudo-gradient). `fragments`, `delay` and `merge` enable Streaming DiLoCo
+    (Douillard et al., 2025).
+
+    Example:
+        >>> fedavg = Local(every=50)
+        >>> diloco = Local(every=500, outer=Nesterov(lr=0.7, momentum=0.9))
+    """
+
+    every: int = arg("steps between synchronizations", unit="steps", minimum=1)
+    outer: Outer = arg("outer optimizer", default=Average(), family="outer")
     state: str = arg(
-        "what happens to the optimizer's state at an exchange",
+        "handling of the inner optimizer's state at a synchronization",
         default="keep",
         choices=("keep", "average", "reset"),
     )
     fragments: int = arg(
-        "number of parts of the model, which are exchanged in turn",
+        "number of model fragments, synchronized at staggered steps",
         default=1,
         minimum=1,
-        cites=_STREAMING,
+        cites=_CITE_STREAMING_DILOCO,
     )
     delay: int = arg(
-        "steps from sending to merging",
+        "steps between sending a fragment and merging the result",
         default=0,
         unit="steps",
         minimum=0,
-        cites=_STREAMING,
+        cites=_CITE_STREAMING_DILOCO,
     )
     merge: float = arg(
-        "weight of the local value at merging",
+        "weight of the replica's local parameters when merging",
         default=0.0,
         minimum=0.0,
         maximum=1.0,
-        cites=_STREAMING,
+        cites=_CITE_STREAMING_DILOCO,
     )
     progress: str = arg(
-        "what happens to a copy's updates between sending and merging: weighted like "
-        "the rest, or kept in full",
+        "handling of local updates made during `delay`: weight them by `merge`, or "
+        "`keep` them in full",
         default="merge",
         choices=("merge", "keep"),
         cites=(("keep", "shen2019cocod"),),
     )
     correction: Correction | None = arg(
-        "what keeps copies with unequal data from drifting apart",
+        "drift correction for non-IID data",
         default=None,
         family="correction",
     )
@@ -181,7 +232,11 @@ class Local(Consistency):
 
 @record
 class Elastic(Consistency):
-    """Pulls the copies and a centre towards each other every few steps (EASGD)."""
+    """Elastic averaging SGD (EASGD; Zhang et al., 2015).
 
-    every: int = arg("steps between two pulls", default=10, unit="steps", minimum=1)
-    rho: float = arg("total pull on the centre", default=0.9, minimum=0.0)
+    Each of N replicas periodically moves `rho / N` of the way to a shared centre
+    variable, while the centre moves `rho` of the way to the replicas' mean.
+    """
+
+    every: int = arg("steps between updates", default=10, unit="steps", minimum=1)
+    rho: float = arg("moving rate of the centre", default=0.9, minimum=0.0)

@@ -1,21 +1,40 @@
-"""Training data from tables and from folders of images."""
+"""The built-in data sources: the choices for a scheme's `data` block.
+
+    data table { files = "sales/*.parquet"; target = price; batch = 512 }
+
+A scheme is the user's training configuration, and file paths must stay inside its
+directory. A site is one position along the outermost replica axis, e.g. a client in
+federated learning. These classes only hold validated arguments, each documented by its
+`arg`. The files are read by `runtime/data/`.
+"""
 
 from typing import Any
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
-from diamond.dsl.vocabulary.partition import Partition, partition_argument
+from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.plugins import PluginData
 
 
-def held_out_argument(default: float) -> Any:
-    """Returns the field `held_out` of data of which a share is evaluated."""
+def _held_out(default: float, alternative: str = "") -> Any:
+    """Declares `held_out`. `alternative` describes the string it may take instead."""
+    doc = "fraction held out for evaluation"
+    doc += f", or {alternative} with the evaluation set" if alternative else ""
+    return arg(doc, default=default, unit="ratio", minimum=0.0, maximum=0.9)
+
+
+def _column(contents: str) -> Any:
+    """Declares an optional argument that names a table column."""
+    return arg(f"column of {contents}", default=None, may_be_word=True)
+
+
+def _partition() -> Any:
+    """Declares `partition`, for data that can be split across sites."""
     return arg(
-        "share held out for evaluation",
-        default=default,
-        unit="ratio",
-        minimum=0.0,
-        maximum=0.9,
+        "split of the examples across sites; by default, all sites sample from all "
+        "data",
+        default=None,
+        family="partition",
     )
 
 
@@ -23,119 +42,103 @@ def held_out_argument(default: float) -> Any:
 class Digits(Term):
     """The 1,797 handwritten digits of scikit-learn: 8 x 8 images in ten classes."""
 
-    batch: int = arg("examples a step, over all members", default=256, minimum=1)
-    held_out: float = held_out_argument(0.2)
-    partition: Partition | None = partition_argument()
+    batch: int = arg("global batch size", default=256, minimum=1)
+    held_out: float = _held_out(0.2)
+    partition: Partition | None = _partition()
 
 
 @record
 class Text(Term):
-    """Text files; the Python standard library's source where none is named."""
+    """Text files for next-token prediction.
 
-    batch: int = arg("sequences a step, over all members", default=32, minimum=1)
-    files: str | None = arg("file pattern under the scheme's folder", default=None)
+    Without `files`, the corpus is the source code of the Python standard library.
+
+    Example:
+        >>> corpus = Text(files="books/*.txt", tokenizer="tokenizer.json")
+    """
+
+    batch: int = arg("global batch size, in sequences", default=32, minimum=1)
+    files: str | None = arg("file pattern, relative to the scheme", default=None)
     tokenizer: str | None = arg(
-        "a `tokenizer.json` of the library tokenizers; without it, tokens are bytes",
+        "a Hugging Face `tokenizer.json`; by default, tokens are bytes",
         default=None,
     )
     separator: str | None = arg(
-        "token of the tokenizer to put after each file; no token then attends to those "
-        "of another file",
+        "token appended to each file; setting it masks attention across files",
         default=None,
     )
-    held_out: float = held_out_argument(0.05)
+    held_out: float = _held_out(0.05)
 
 
 @record
 class Arrays(Term):
-    """Inputs and targets from .npz or .npy files under the scheme's folder."""
+    """Inputs and targets stored as NumPy arrays, with one example per row.
+
+    Example:
+        >>> data = Arrays("train.npz", held_out="test.npz")
+    """
 
     file: str = arg("a .npz file, or the .npy file of the inputs")
-    batch: int = arg("examples a step, over all members", default=256, minimum=1)
+    batch: int = arg("global batch size", default=256, minimum=1)
     inputs: str = arg("name of the inputs in the .npz file", default="x")
     targets: str = arg(
         "name of the targets in the .npz file, or a .npy file", default="y"
     )
-    held_out: float | str = arg(
-        "share held out for evaluation, or a .npz file that is",
-        default=0.1,
-        unit="ratio",
-        minimum=0.0,
-        maximum=0.9,
-    )
-    partition: Partition | None = partition_argument()
+    held_out: float | str = _held_out(0.1, alternative="a .npz file")
+    partition: Partition | None = _partition()
 
 
 @record
 class Table(Term):
-    """Columns of Parquet, Arrow, CSV, JSON lines or libsvm files, for an `mlp`."""
+    """Tabular data for an `mlp`, in Parquet, Arrow, CSV, JSON Lines or libsvm files.
 
-    files: str = arg("file pattern, or a folder, under the scheme's folder")
-    target: str = arg("column of the targets", may_be_word=True)
-    batch: int = arg("examples a step, over all members", default=256, minimum=1)
+    Example:
+        >>> data = Table("visits.csv", target="outcome", group="patient_id")
+    """
+
+    files: str = arg("file pattern or directory, relative to the scheme")
+    target: str = arg("target column", may_be_word=True)
+    batch: int = arg("global batch size", default=256, minimum=1)
     inputs: tuple[str, ...] = arg(
-        "columns of the inputs, where `*` stands for any text; without it, all columns "
-        "that have no other use",
+        "input columns, with `*` as a wildcard; defaults to all otherwise unused "
+        "columns",
         default=(),
         may_be_word=True,
     )
     categories: tuple[str, ...] = arg(
-        "further columns of the inputs, whose values become one-hot",
+        "additional input columns to one-hot encode",
         default=(),
         may_be_word=True,
     )
-    weight: str | None = arg(
-        "column with the weight of each example in the loss",
-        default=None,
-        may_be_word=True,
-    )
+    weight: str | None = _column("per-example loss weights")
     scale: str = arg(
-        "`standard` gives each column of numbers mean 0 and deviation 1 over the "
-        "training examples",
+        "`standard` scales numeric columns to mean 0 and variance 1 on the training "
+        "set",
         default="none",
         choices=("none", "standard"),
     )
     missing: str = arg(
-        "missing numbers are refused, or replaced by the column's mean",
+        "reject missing numbers, or impute the column's mean",
         default="refuse",
         choices=("refuse", "mean"),
     )
-    held_out: float | str = arg(
-        "share held out for evaluation, or a pattern of files that are",
-        default=0.1,
-        unit="ratio",
-        minimum=0.0,
-        maximum=0.9,
-    )
-    group: str | None = arg(
-        "column whose equal values are held out together, such as a patient's number",
-        default=None,
-        may_be_word=True,
-    )
-    time: str | None = arg(
-        "column of times, of which the latest are held out",
-        default=None,
-        may_be_word=True,
-    )
-    partition: Partition | None = partition_argument()
-    key: str | None = arg(
-        "column whose values name the examples, by which the rows of several parties "
-        "are joined",
-        default=None,
-        may_be_word=True,
-    )
+    held_out: float | str = _held_out(0.1, alternative="a file pattern")
+    group: str | None = _column("group IDs; each group is held out as a unit")
+    time: str | None = _column("timestamps; the latest rows are held out")
+    partition: Partition | None = _partition()
+    key: str | None = _column("example IDs, for joining the rows of several parties")
 
 
 @record
 class Flip(Term):
-    """Mirrors half of the images, left to right."""
+    """Flips each image horizontally with probability 0.5."""
 
 
 @record
 class Crop(Term):
-    """Moves each image by up to `pad` pixels in both directions, with black edges."""
+    """Random crop: shifts each image by up to `pad` pixels, padding with black."""
 
-    pad: int = arg("pixels", default=4, minimum=1, maximum=1024)
+    pad: int = arg("padding in pixels", default=4, minimum=1, maximum=1024)
 
 
 Augmentation = Flip | Crop
@@ -143,21 +146,27 @@ Augmentation = Flip | Crop
 
 @record
 class Images(Term):
-    """Images of any size and format, in a folder for each class."""
+    """An image classification dataset with one subdirectory per class.
 
-    files: str = arg("folder under the scheme's folder, with a folder for each class")
-    batch: int = arg("examples a step, over all members", default=256, minimum=1)
+    The images may differ in size and format.
+
+    Example:
+        >>> data = Images("pets", size=(64, 64), augment=(Flip(), Crop(pad=4)))
+    """
+
+    files: str = arg("root directory, relative to the scheme")
+    batch: int = arg("global batch size", default=256, minimum=1)
     size: tuple[int, ...] = arg(
-        "height and width in pixels that images are scaled to",
+        "height and width that images are resized to, in pixels",
         default=(32, 32),
         length=2,
         minimum=1,
         maximum=4096,
     )
     augment: tuple[Augmentation, ...] = arg(
-        "random changes of the images to train on", default=(), family="augmentation"
+        "training-time augmentations", default=(), family="augmentation"
     )
-    held_out: float = held_out_argument(0.1)
+    held_out: float = _held_out(0.1)
 
 
 Data = Digits | Text | Arrays | Table | Images | PluginData

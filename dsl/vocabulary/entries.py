@@ -1,4 +1,10 @@
-"""What a row of `tables` says of its term."""
+"""The row types of the vocabulary's registry (see `tables`).
+
+A row binds a name in the language, such as `int8`, to the dataclass that holds its
+arguments (a term). Rows for codecs and synchronization rules also declare capabilities.
+The compatibility checks use these flags rather than naming algorithms, so they cover a
+new algorithm as soon as it has a row.
+"""
 
 from typing import Literal
 
@@ -7,13 +13,13 @@ from diamond.dsl.records import record
 
 @record
 class TermEntry:
-    """A term of a family, such as `gossip` of the centralizations.
+    """Registers one term.
 
     Attributes:
-        name: Its word in the language.
-        term: Its dataclass.
-        is_implemented: Whether the compiler implements it.
-        cites: The keys of its papers.
+        name: The term's name in `.diamond` files.
+        term: The dataclass that holds the arguments.
+        is_implemented: If False, the name is recognized but rejected as unsupported.
+        cites: Keys in `references.bib` of the papers to cite for this term.
     """
 
     name: str
@@ -24,21 +30,21 @@ class TermEntry:
 
 @record
 class CodecEntry(TermEntry):
-    """A codec, with the properties that decide what it can be combined with.
+    """Registers a compression codec and its capabilities.
 
     Attributes:
-        is_blockwise: Whether it encodes each block separately, so that servers,
-            neighbours and owners of shards can decode single blocks.
-        encodes_vectors: Whether it encodes vectors; otherwise biases and norms, which
-            are small and sensitive, are sent uncompressed.
-        is_additive: Whether the sum of its messages is the message for the sum.
-        needs_feedback: Whether training may not converge without feedback, so that it
-            is refused where feedback is not possible.
-        gradients_only: Whether it only works on gradients, not on displacements of
-            parameters.
-        defers_gradients: Whether it keeps most of a gradient for later exchanges.
-        shares_state: Whether it learns from each mean something that all members must
-            have alike, such as a basis, so that none may miss an exchange.
+        is_blockwise: Blocks of values are encoded independently, so a parameter server,
+            gossip neighbour or shard owner can decode a subset of them.
+        encodes_vectors: Tensors with fewer than two dims are compressed too. Otherwise
+            biases and norm scales, which are small and sensitive, are sent
+            uncompressed.
+        is_additive: The sum of the encodings is the encoding of the sum.
+        needs_feedback: Training may not converge without error feedback, so the codec
+            is rejected if feedback is unavailable, as under gossip.
+        gradients_only: The codec cannot be applied to parameter updates.
+        defers_gradients: Most of each gradient is held back for later exchanges.
+        shares_state: The codec keeps state that must be identical on all replicas, such
+            as a learned basis, so no replica may miss an exchange.
     """
 
     is_blockwise: bool = False
@@ -52,12 +58,12 @@ class CodecEntry(TermEntry):
 
 @record
 class RuleEntry(TermEntry):
-    """A consistency rule, with the properties that decide what it can be combined with.
+    """Registers a synchronization (`consistency`) rule and its capabilities.
 
     Attributes:
-        exchanges: What is exchanged: gradients or parameters.
-        is_loose: Whether the copies may differ between steps.
-        has_versions: Whether gradients are computed at parameters of earlier steps.
+        exchanges: The quantity that replicas send to each other.
+        is_loose: Replicas may hold different parameters after a step.
+        has_versions: Gradients are computed at stale parameters from earlier steps.
     """
 
     exchanges: Literal["gradients", "parameters"] = "gradients"

@@ -1,4 +1,12 @@
-"""What evaluations decide: which checkpoint a run keeps, and when it stops."""
+"""Model selection: keeping the best checkpoint, early stopping and weight averaging.
+
+These classes hold the arguments for three settings of the `train` block:
+
+    train { keep = best(metric = accuracy); stop = patience; average = ema }
+
+`Best` and `Patience` monitor a metric on the held-out data, which is computed every
+`train.evaluate` steps.
+"""
 
 from typing import Any
 
@@ -8,18 +16,16 @@ from diamond.dsl.vocabulary.arguments import Term, arg
 LOWER, HIGHER = "lower", "higher"
 
 
-def metric_argument() -> Any:
-    """Returns the field `metric` of terms that compare evaluations."""
-    return arg(
-        "name of the metric, as the run reports it", default="loss", identifier=True
-    )
+def _metric() -> Any:
+    """Declares the `metric` argument of `Best` and `Patience`."""
+    return arg("name of an evaluation metric", default="loss", identifier=True)
 
 
-def better_argument() -> Any:
-    """Returns the field `better` of terms that compare evaluations."""
+def _better() -> Any:
+    """Declares the `better` argument of `Best` and `Patience`."""
     return arg(
-        "which values are better; by default `lower` for a loss, an error and "
-        "perplexity, and `higher` for any other metric",
+        "direction of improvement; defaults to `lower` for losses, errors and "
+        "perplexity, and `higher` otherwise",
         default=None,
         choices=(LOWER, HIGHER),
     )
@@ -27,28 +33,35 @@ def better_argument() -> Any:
 
 @record
 class Best(Term):
-    """The checkpoint with the best metric of the held-out examples."""
+    """Keeps the checkpoint with the best held-out metric."""
 
-    metric: str = metric_argument()
-    better: str | None = better_argument()
+    metric: str = _metric()
+    better: str | None = _better()
 
 
 @record
 class Patience(Term):
-    """Stops the run when a metric has not improved for some evaluations."""
+    """Stops training once a metric has not improved for several evaluations.
 
-    evaluations: int = arg("evaluations without a better value", default=5, minimum=1)
-    metric: str = metric_argument()
-    better: str | None = better_argument()
+    Example:
+        >>> stop = Patience(evaluations=3, metric="accuracy")
+    """
+
+    evaluations: int = arg("evaluations without improvement", default=5, minimum=1)
+    metric: str = _metric()
+    better: str | None = _better()
 
 
 @record
 class Ema(Term):
-    """An exponential moving average of the parameters, one step after another."""
+    """An exponential moving average of the parameters, updated after every step.
+
+    The effective decay at step n is `min(decay, (1 + n) / (10 + n))`, so that the
+    initial parameters do not dominate a short run.
+    """
 
     decay: float = arg(
-        "weight of the average so far, against that of the new parameters; it is lower "
-        "in the first steps",
+        "decay rate",
         default=0.999,
         minimum=0.0,
         exclusive_maximum=1.0,
@@ -56,7 +69,7 @@ class Ema(Term):
 
 
 def is_lower_better(term: Best | Patience) -> bool:
-    """Whether lower values of a term's metric are better.
+    """Whether the monitored metric is minimized, judging by its name if unspecified.
 
     Example:
         >>> is_lower_better(Best()), is_lower_better(Best(metric="accuracy"))

@@ -1,7 +1,9 @@
-"""A `transformer` as the `config.json` of Hugging Face's transformers, and back.
+"""Converts between Diamond's `Transformer` settings and Hugging Face's `config.json`.
 
-Each setting of an architecture that `transformer` does not have is refused by its name:
-a model that computes something else would start from weights that mean nothing to it.
+Reading is used to start from pretrained weights, and writing to export a run. The
+supported architectures are Llama, Mistral, Qwen2, Qwen3 and GPT-2. Options that
+`Transformer` cannot reproduce are rejected rather than ignored, because the weights
+would still load but compute a different function.
 """
 
 import json
@@ -15,9 +17,10 @@ from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transfor
 CONFIG = "config.json"
 MAX_BYTES = 2**20
 Config = Mapping[str, Any]
-# Settings of a training, which a model keeps whatever they are.
-FREE = frozenset({"context", "dropout"})
-# Architecture -> the values that its settings must have, where they have one.
+# Settings that belong to a training run, and need not survive an export.
+TRAINING_SETTINGS = frozenset({"context", "dropout"})
+# For each supported `model_type`, the allowed values of options that `Transformer`
+# cannot vary. An absent option is assumed to have the first value.
 REQUIRED: dict[str, dict[str, tuple[Any, ...]]] = {
     "llama": {"hidden_act": ("silu",)},
     "mistral": {"hidden_act": ("silu",)},
@@ -37,15 +40,15 @@ REQUIRED: dict[str, dict[str, tuple[Any, ...]]] = {
 
 
 def read_transformer(folder: str | Path, **settings: Any) -> Transformer:
-    """Returns the model of a folder that `transformers` has written.
+    """Returns the model settings of a Hugging Face checkpoint, without its weights.
 
     Args:
-        folder: The folder, with `config.json`.
-        settings: `context` and `dropout`, which are those of the training.
+        folder: A directory with a `config.json`, as written by `save_pretrained`.
+        **settings: Overrides for `Transformer`, typically `context` and `dropout`.
 
     Raises:
-        ValueError: If the folder has no `config.json`, or its architecture or a setting
-            of it is not supported.
+        ValueError: If `config.json` is missing or malformed, or uses an unsupported
+            architecture or option.
 
     Example:
         >>> import tempfile
@@ -59,72 +62,71 @@ def read_transformer(folder: str | Path, **settings: Any) -> Transformer:
 
 
 def read_settings(folder: Path) -> dict[str, Any]:
-    """Returns the settings of `transformer` that a folder's `config.json` gives.
+    """Reads a directory's `config.json` as keyword arguments for `Transformer`.
 
     Raises:
-        ValueError: As `read_transformer`.
+        ValueError: Under the same conditions as `read_transformer`.
     """
+    path = folder / CONFIG
     try:
-        with (folder / CONFIG).open("rb") as file:
+        with path.open("rb") as file:
+            # An oversized file is truncated, and then rejected as invalid JSON.
             config = json.loads(file.read(MAX_BYTES))
         if not isinstance(config, dict):
             raise ValueError("it is no JSON object")
     except OSError as error:
-        raise ValueError(
-            f"{folder / CONFIG} cannot be read: {error.strerror}"
-        ) from error
+        raise ValueError(f"{path} cannot be read: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"{folder / CONFIG} is damaged: {error}") from error
-    return parse_settings(config, str(folder / CONFIG))
+        raise ValueError(f"{path} is damaged: {error}") from error
+    return parse_settings(config, str(path))
 
 
 def parse_settings(config: Config, name: str = CONFIG) -> dict[str, Any]:
-    """Returns the settings of `transformer` that a `config.json` gives.
+    """Converts a Hugging Face config to keyword arguments for `Transformer`.
 
     Args:
-        config: Its content.
-        name: What messages call it.
+        config: The parsed contents of `config.json`.
+        name: The file name to use in error messages.
 
     Raises:
-        ValueError: If its architecture or a setting of it is not supported.
+        ValueError: If the config is incomplete, malformed or unsupported.
 
     Example:
-        >>> parse_settings(write_config(Transformer(layers=2, vocabulary=256)))[
-        ...     "layers"
-        ... ]
+        >>> config = write_config(Transformer(layers=2, vocabulary=256))
+        >>> parse_settings(config)["layers"]
         2
     """
-    kind = config.get("model_type")
-    if not isinstance(kind, str) or kind not in REQUIRED:
+    arch = config.get("model_type")
+    if not isinstance(arch, str) or arch not in REQUIRED:
         raise ValueError(
-            f"`model_type = {kind}` is not supported, only {', '.join(REQUIRED)}"
+            f"`model_type = {arch}` is not supported, only {', '.join(REQUIRED)}"
         )
-    for setting, values in REQUIRED[kind].items():
+    for setting, values in REQUIRED[arch].items():
         if config.get(setting, values[0]) not in values:
             raise ValueError(
-                f"`{setting} = {config[setting]}` of {kind} is not supported, only "
+                f"`{setting} = {config[setting]}` of {arch} is not supported, only "
                 f"`{values[0]}`"
             )
     try:
-        return _read_gpt2(config) if kind == "gpt2" else _read_llama(kind, config)
+        return _read_gpt2(config) if arch == "gpt2" else _read_llama(arch, config)
     except KeyError as error:
         raise ValueError(f"{name} has no {error}") from error
     except (TypeError, AttributeError, ArithmeticError) as error:
         raise ValueError(f"{name} has a setting of a wrong kind: {error}") from error
 
 
-def _read_llama(kind: str, config: Config) -> dict[str, Any]:
-    """Reads Llama, and what is made like it."""
+def _read_llama(arch: str, config: Config) -> dict[str, Any]:
+    """Converts a Llama, Mistral or Qwen config. `arch` is its `model_type`."""
     width, heads = config["hidden_size"], config["num_attention_heads"]
-    bias = "qkv" if kind == "qwen2" else "none"
-    if kind == "llama":
+    bias = "qkv" if arch == "qwen2" else "none"
+    if arch == "llama":
         biases = {bool(config.get(name)) for name in ("attention_bias", "mlp_bias")}
         if len(biases) > 1:
             raise ValueError("`attention_bias` and `mlp_bias` of llama must be equal")
         bias = "all" if biases == {True} else "none"
-    head_dim = config.get("head_dim", 128 if kind == "qwen3" else None)
+    head_dim = config.get("head_dim", 128 if arch == "qwen3" else None)
     kv_heads = config.get("num_key_value_heads")
-    # Newer versions write one dict, older ones a number and a dict.
+    # Newer versions of `transformers` merge both RoPE options into `rope_parameters`.
     rope = config.get("rope_parameters") or {
         "rope_theta": config.get("rope_theta", 1e4),
         **(config.get("rope_scaling") or {}),
@@ -133,36 +135,38 @@ def _read_llama(kind: str, config: Config) -> dict[str, Any]:
         "layers": config["num_hidden_layers"],
         "width": width,
         "heads": heads,
+        # Sizes that equal `Transformer`'s derived defaults are normalized to None.
         "kv_heads": None if kv_heads == heads else kv_heads,
         "head_dim": None if head_dim is None or head_dim * heads == width else head_dim,
         "expansion": config["intermediate_size"] / width,
         "vocabulary": config["vocab_size"],
         "tied": config.get("tie_word_embeddings", False),
         "bias": bias,
-        "qk_norm": kind == "qwen3",
+        "qk_norm": arch == "qwen3",
         "norm_eps": config.get("rms_norm_eps", 1e-6),
-        "window": config.get("sliding_window") if kind == "mistral" else None,
+        "window": config.get("sliding_window") if arch == "mistral" else None,
         "rope_theta": float(rope.get("rope_theta", 1e4)),
         "rope_scaling": _read_scaling(rope),
     }
 
 
 def _read_scaling(rope: Config) -> LinearScaling | Llama3Scaling | None:
-    kind = rope.get("rope_type", rope.get("type", "default"))
+    """Converts RoPE parameters to a scaling method, or None for unscaled RoPE."""
+    method = rope.get("rope_type", rope.get("type", "default"))
     if rope.get("partial_rotary_factor", 1.0) != 1.0:
         raise ValueError("`partial_rotary_factor` is not supported, only 1")
-    if kind == "default":
+    if method == "default":
         return None
-    if kind == "linear":
+    if method == "linear":
         return LinearScaling(factor=float(rope["factor"]))
-    if kind == "llama3":
+    if method == "llama3":
         return Llama3Scaling(
             factor=float(rope["factor"]),
             low=float(rope["low_freq_factor"]),
             high=float(rope["high_freq_factor"]),
             context=rope["original_max_position_embeddings"],
         )
-    raise ValueError(f"`rope_type = {kind}` is not supported, only linear and llama3")
+    raise ValueError(f"`rope_type = {method}` is not supported, only linear and llama3")
 
 
 def _read_gpt2(config: Config) -> dict[str, Any]:
@@ -171,7 +175,7 @@ def _read_gpt2(config: Config) -> dict[str, Any]:
         "layers": config["n_layer"],
         "width": width,
         "heads": config["n_head"],
-        # The table of positions has as many rows, so this is no free choice here.
+        # Unlike RoPE, a learned position embedding fixes the context length.
         "context": config["n_positions"],
         "expansion": (config.get("n_inner") or 4 * width) / width,
         "vocabulary": config["vocab_size"],
@@ -184,69 +188,75 @@ def _read_gpt2(config: Config) -> dict[str, Any]:
     }
 
 
-def write_config(term: Transformer) -> dict[str, Any]:
-    """Returns the `config.json` of a transformer.
+def write_config(model: Transformer) -> dict[str, Any]:
+    """Returns the contents of a `config.json` that describes `model`.
 
     Args:
-        term: The model, with its `vocabulary`.
+        model: The model settings. `vocabulary` must be set.
 
     Raises:
-        ValueError: If no architecture of `transformers` has all of its settings.
+        ValueError: If no supported architecture has this combination of settings.
 
     Example:
         >>> write_config(Transformer(vocabulary=256, window=16))["architectures"]
         ['MistralForCausalLM']
     """
-    if term.positions == "learned":
-        kind, config = "gpt2", _write_gpt2(term)
-    else:
-        kind, config = _write_llama(term)
-    # What is read back must be the same model, or a setting was lost on the way.
-    settings = _read_gpt2(config) if kind == "gpt2" else _read_llama(kind, config)
-    names = [field.name for field in fields_of(Transformer) if field.name not in FREE]
-    for name, wanted, written in find_differences(term, Transformer(**settings), names):
+    config = _write_gpt2(model) if model.positions == "learned" else _write_llama(model)
+    # Read the config back to detect settings that the architecture cannot express.
+    settings = parse_settings(config)
+    names = [
+        field.name
+        for field in fields_of(Transformer)
+        if field.name not in TRAINING_SETTINGS
+    ]
+    for name, expected, actual in find_differences(
+        model, Transformer(**settings), names
+    ):
         raise ValueError(
-            f"no architecture of transformers has `{name} = {wanted}` with the other "
-            f"settings: {kind} has {written}"
+            f"no architecture of transformers has `{name} = {expected}` with the other "
+            f"settings: {config['model_type']} has {actual}"
         )
     return config
 
 
 def find_differences(
-    one: Transformer, other: Transformer, names: Iterable[str]
+    first: Transformer, second: Transformer, names: Iterable[str]
 ) -> Iterator[tuple[str, Any, Any]]:
-    """Yields the settings in which two models differ, with both values.
+    """Yields `(name, first_value, second_value)` for each listed setting that differs.
 
-    Sizes that are left out are those that they stand for.
+    Unset sizes are resolved first, and `expansion` is compared as a hidden width.
 
     Example:
-        >>> one, other = (
-        ...     Transformer(heads=4),
-        ...     Transformer(heads=4, kv_heads=4, layers=2),
-        ... )
-        >>> list(find_differences(one, other, ["kv_heads", "layers"]))
+        >>> first = Transformer(heads=4)
+        >>> second = Transformer(heads=4, kv_heads=4, layers=2)
+        >>> list(find_differences(first, second, ["kv_heads", "layers"]))
         [('layers', 4, 2)]
     """
     for name in names:
-        values = _describe(one, name), _describe(other, name)
+        values = _effective_value(first, name), _effective_value(second, name)
         if values[0] != values[1]:
             yield name, *values
 
 
-def _describe(term: Transformer, name: str) -> Any:
-    """Returns a setting; a size as a number, whether it was left out or not."""
+def _effective_value(model: Transformer, name: str) -> Any:
+    """Returns a setting's value, with unset and relative sizes made absolute."""
     return {
-        "kv_heads": term.kv_heads or term.heads,
-        "head_dim": term.head_dim or term.width // term.heads,
-        "expansion": round(term.width * term.expansion),
-    }.get(name, getattr(term, name))
+        "kv_heads": model.kv_heads or model.heads,
+        "head_dim": model.head_dim or model.width // model.heads,
+        "expansion": round(model.width * model.expansion),
+    }.get(name, getattr(model, name))
 
 
-def _write_llama(term: Transformer) -> tuple[str, dict[str, Any]]:
-    kinds = {"Qwen3": term.qk_norm, "Qwen2": term.bias == "qkv", "Mistral": term.window}
-    name = next((name for name, fits in kinds.items() if fits), "Llama")
-    rope: dict[str, Any] = {"rope_theta": term.rope_theta, "rope_type": "default"}
-    match term.rope_scaling:
+def _write_llama(model: Transformer) -> dict[str, Any]:
+    # Each variant adds one feature to Llama. Pick the first that the model needs.
+    variants = {
+        "Qwen3": model.qk_norm,
+        "Qwen2": model.bias == "qkv",
+        "Mistral": model.window,
+    }
+    name = next((name for name, is_needed in variants.items() if is_needed), "Llama")
+    rope: dict[str, Any] = {"rope_theta": model.rope_theta, "rope_type": "default"}
+    match model.rope_scaling:
         case LinearScaling(factor=factor):
             rope |= {"rope_type": "linear", "factor": factor}
         case Llama3Scaling(factor=factor, low=low, high=high, context=context):
@@ -260,38 +270,38 @@ def _write_llama(term: Transformer) -> tuple[str, dict[str, Any]]:
     config = {
         "architectures": [f"{name}ForCausalLM"],
         "model_type": name.lower(),
-        "vocab_size": term.vocabulary,
-        "hidden_size": term.width,
-        "intermediate_size": max(1, round(term.width * term.expansion)),
-        "num_hidden_layers": term.layers,
-        "num_attention_heads": term.heads,
-        "num_key_value_heads": term.kv_heads or term.heads,
-        "head_dim": term.head_dim or term.width // term.heads,
+        "vocab_size": model.vocabulary,
+        "hidden_size": model.width,
+        "intermediate_size": max(1, round(model.width * model.expansion)),
+        "num_hidden_layers": model.layers,
+        "num_attention_heads": model.heads,
+        "num_key_value_heads": model.kv_heads or model.heads,
+        "head_dim": model.head_dim or model.width // model.heads,
         "hidden_act": "silu",
-        "max_position_embeddings": term.context,
-        "rms_norm_eps": term.norm_eps,
-        "tie_word_embeddings": term.tied,
+        "max_position_embeddings": model.context,
+        "rms_norm_eps": model.norm_eps,
+        "tie_word_embeddings": model.tied,
         "rope_parameters": rope,
     }
     if name == "Llama":
-        config |= dict.fromkeys(("attention_bias", "mlp_bias"), term.bias == "all")
+        config |= dict.fromkeys(("attention_bias", "mlp_bias"), model.bias == "all")
     if name == "Mistral":
-        config["sliding_window"] = term.window
-    return name.lower(), config
+        config["sliding_window"] = model.window
+    return config
 
 
-def _write_gpt2(term: Transformer) -> dict[str, Any]:
+def _write_gpt2(model: Transformer) -> dict[str, Any]:
     return {
         "architectures": ["GPT2LMHeadModel"],
         "model_type": "gpt2",
-        "vocab_size": term.vocabulary,
-        "n_embd": term.width,
-        "n_inner": max(1, round(term.width * term.expansion)),
-        "n_layer": term.layers,
-        "n_head": term.heads,
-        "n_positions": term.context,
+        "vocab_size": model.vocabulary,
+        "n_embd": model.width,
+        "n_inner": max(1, round(model.width * model.expansion)),
+        "n_layer": model.layers,
+        "n_head": model.heads,
+        "n_positions": model.context,
         "activation_function": "gelu_new",
-        "layer_norm_epsilon": term.norm_eps,
-        "tie_word_embeddings": term.tied,
-        **dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), term.dropout),
+        "layer_norm_epsilon": model.norm_eps,
+        "tie_word_embeddings": model.tied,
+        **dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), model.dropout),
     }

@@ -1,4 +1,10 @@
-"""The built-in losses."""
+"""The built-in losses: the choices for `loss` in the `train` block.
+
+    train { loss = cross_entropy(smoothing = 0.1) }
+
+These classes only hold validated arguments, each documented by its `arg`. The losses
+are implemented in `runtime/tasks/`. Use `@diamond.loss` to register a custom one.
+"""
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
@@ -7,20 +13,25 @@ from diamond.dsl.vocabulary.plugins import PluginLoss
 
 @record
 class CrossEntropy(Term):
-    """Mean negative log-likelihood of the target classes, in nats."""
+    """Softmax cross entropy with integer class targets, in nats.
+
+    The loss is a mean over the targets. With `weights` or `ignore`, it is a weighted
+    mean, normalized by the total weight.
+
+    Example:
+        >>> CrossEntropy(weights=[1.0, 2.5])
+        CrossEntropy(weights=(1.0, 2.5), ignore=None, smoothing=0.0)
+    """
 
     weights: str | tuple[float, ...] | None = arg(
-        "weight of the examples of each class; `balanced` gives all classes the same "
-        "total weight",
+        "per-class weights; `balanced` gives all classes the same total weight",
         default=None,
         choices=("balanced",),
         minimum=0.0,
     )
-    ignore: int | None = arg(
-        "targets with this value are ignored, often -100", default=None
-    )
+    ignore: int | None = arg("target value to mask out, often -100", default=None)
     smoothing: float = arg(
-        "share of the target's probability that is spread evenly over all classes",
+        "label smoothing: probability mass spread uniformly over all classes",
         default=0.0,
         unit="ratio",
         minimum=0.0,
@@ -35,7 +46,7 @@ class CrossEntropy(Term):
 
 @record
 class BinaryCrossEntropy(Term):
-    """Mean negative log-likelihood of labels 0 and 1, one or several per example."""
+    """Mean sigmoid cross entropy, with one or more 0/1 labels per example."""
 
 
 @record
@@ -45,10 +56,13 @@ class MeanSquaredError(Term):
 
 @record
 class Huber(Term):
-    """Half the squared difference, but linear above `delta`, for data with outliers."""
+    """Huber loss for regression with outliers.
+
+    The loss is `error**2 / 2` up to an absolute error of `delta`, and linear beyond it.
+    """
 
     delta: float = arg(
-        "difference above which the loss is linear",
+        "error above which the loss is linear",
         default=1.0,
         exclusive_minimum=0.0,
     )

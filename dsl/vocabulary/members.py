@@ -1,4 +1,10 @@
-"""A scheme as the members of its outermost axis see it, on clocks of their own."""
+"""Queries and rewrites a scheme whose outermost replicas run as separate processes.
+
+Under `diamondc launch --engine actors`, each member (one position along the outermost
+mesh axis, with its model replica) trains at its own pace and may be late or absent. The
+compiler and the runtime use these helpers to choose a coordination protocol, and to
+derive the scheme (the training configuration) for the members that are present.
+"""
 
 from dataclasses import replace
 from typing import Any
@@ -9,48 +15,58 @@ from diamond.dsl.vocabulary.parallelism import Coded, Quorum
 from diamond.dsl.vocabulary.phases import phases_of
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 
-# Rules under which a server applies each member's gradient by itself.
+# Rules under which the server applies each gradient on arrival, without averaging.
 STALE_RULES = (Asynchronous, StaleSynchronous, Hogwild)
 
 
 def find_outer_replicas(scheme: Scheme) -> Replicas:
-    """Returns the `replicas` of the outermost axis, which must have them."""
-    [block] = [each for each in scheme.replicas if each.axis == scheme.mesh[0].name]
-    return block
+    """Returns the `replicas` block of the outermost mesh axis, which must have one."""
+    [replicas] = [r for r in scheme.replicas if r.axis == scheme.mesh[0].name]
+    return replicas
 
 
-def replace_outer_replicas(scheme: Scheme, block: Replicas) -> Scheme:
-    """Returns a scheme with other `replicas` over its outermost axis."""
-    blocks = (block if each.axis == block.axis else each for each in scheme.replicas)
+def replace_outer_replicas(scheme: Scheme, replicas: Replicas) -> Scheme:
+    """Returns `scheme` with `replicas` replacing the block for the same axis."""
+    blocks = (replicas if r.axis == replicas.axis else r for r in scheme.replicas)
     return replace(scheme, replicas=tuple(blocks))
 
 
-def needs_server(block: Replicas) -> bool:
-    """Whether members push gradients to a server, instead of meeting in rounds.
+def needs_server(replicas: Replicas) -> bool:
+    """Whether members push gradients to a server rather than synchronize in rounds.
+
+    A server is needed if any scheduled phase requires one.
 
     Example:
         >>> needs_server(Replicas("site", consistency=Asynchronous()))
         True
     """
-    phases: Any = (*phases_of(block.consistency), *phases_of(block.centralization))
-    terms = [block.redundancy, *(phase.value for phase in phases)]
+    phases: Any = (
+        *phases_of(replicas.consistency),
+        *phases_of(replicas.centralization),
+    )
+    terms = [replicas.redundancy, *(phase.value for phase in phases)]
     return any(isinstance(t, (*STALE_RULES, ParameterServer, Coded)) for t in terms)
 
 
 def count_batch_shards(scheme: Scheme) -> int:
-    """Returns into how many different shares the members divide a batch."""
+    """Returns the number of distinct shards of a global batch across the members."""
     redundancy = find_outer_replicas(scheme).redundancy
-    repeats = redundancy.stragglers + 1 if isinstance(redundancy, Coded) else 1
-    return scheme.mesh[0].size // repeats
+    # With gradient coding, all members of a group process the same examples.
+    group_size = redundancy.stragglers + 1 if isinstance(redundancy, Coded) else 1
+    return scheme.mesh[0].size // group_size
 
 
 def resize_members(scheme: Scheme, size: int) -> Scheme:
-    """Returns the scheme of fewer members, each with as many examples as before."""
+    """Resizes the outermost axis to `size`, keeping the per-member batch size.
+
+    The global batch size is rescaled, and a quorum is capped at `size`.
+    """
     outermost, *inner = scheme.mesh
-    block = find_outer_replicas(scheme)
-    if isinstance(block.redundancy, Quorum) and block.redundancy.members > size:
-        quorum = replace(block.redundancy, members=size)
-        scheme = replace_outer_replicas(scheme, replace(block, redundancy=quorum))
+    replicas = find_outer_replicas(scheme)
+    if isinstance(replicas.redundancy, Quorum) and replicas.redundancy.members > size:
+        quorum = replace(replicas.redundancy, members=size)
+        scheme = replace_outer_replicas(scheme, replace(replicas, redundancy=quorum))
+    # User-defined data may have no `batch` setting.
     data: Any = scheme.data
     if hasattr(data, "batch"):
         data = replace(data, batch=data.batch // outermost.size * size)

@@ -1,4 +1,11 @@
-"""Metrics of the held-out examples, in addition to the loss."""
+"""Evaluation metrics: the choices for `metrics` in the `train` block.
+
+    train { metrics = [f1, top_k_accuracy(k = 3)] }
+
+Metrics are computed on the held-out data and reported alongside the loss. These classes
+only select a metric. `runtime/tasks/metrics.py` implements them, and a metric that does
+not match the loss is rejected when the configuration is checked.
+"""
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
@@ -6,39 +13,46 @@ from diamond.dsl.vocabulary.arguments import Term, arg
 
 @record
 class Accuracy(Term):
-    """Share of correct predictions."""
+    """Fraction of correct predictions. Requires a classification loss."""
 
 
 @record
 class TopKAccuracy(Term):
-    """Share of examples whose class is among the `k` most probable ones."""
+    """Fraction of examples whose class is among the `k` most probable.
 
-    k: int = arg("number of classes", default=5, minimum=1)
+    Requires `cross_entropy`.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Train
+        >>> train = Train(metrics=(TopKAccuracy(k=3), F1()))
+    """
+
+    k: int = arg("number of top-ranked classes", default=5, minimum=1)
 
 
 @record
 class F1(Term):
-    """F1, the harmonic mean of precision and recall, averaged over the classes."""
+    """Macro F1: the harmonic mean of precision and recall, averaged over classes."""
 
 
 @record
 class Auroc(Term):
-    """Area under the ROC curve of each class against the rest, averaged."""
+    """One-vs-rest area under the ROC curve, averaged over classes."""
 
 
 @record
 class Perplexity(Term):
-    """Exponential of the cross entropy."""
+    """Exponential of the cross entropy. Requires `cross_entropy`."""
 
 
 @record
 class MeanAbsoluteError(Term):
-    """Mean absolute difference between outputs and targets."""
+    """Mean absolute difference between outputs and targets, for regression."""
 
 
 @record
 class R2(Term):
-    """Share of the targets' variance that the outputs explain."""
+    """Coefficient of determination: the fraction of target variance explained."""
 
 
 Metric = Accuracy | TopKAccuracy | F1 | Auroc | Perplexity | MeanAbsoluteError | R2

@@ -1,16 +1,36 @@
-"""The built-in models."""
+"""The built-in architectures: the choices for the `model` block.
+
+    model transformer { layers = 12; width = 768; heads = 12 }
+
+These classes only hold validated hyperparameters, each documented by its `arg`. Input
+and output sizes are inferred from the data. The nnx modules are in `runtime/models/`.
+Use `@diamond.model` to register a custom architecture.
+"""
+
+from typing import Any
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.plugins import PluginModel
 
 
+def _dropout(location: str) -> Any:
+    """Declares the `dropout` argument of a model."""
+    doc = f"dropout rate for {location}"
+    return arg(doc, default=0.0, unit="ratio", minimum=0.0, maximum=0.9)
+
+
 @record
 class Mlp(Term):
-    """A multilayer perceptron: dense layers with an activation between them."""
+    """A multilayer perceptron. With `layers = 0`, it is a linear model.
 
-    width: int = arg("units of a hidden layer", default=256, minimum=1)
-    layers: int = arg("hidden layers", default=2, minimum=0)
+    Example:
+        >>> Mlp(width=64, activation="gelu")
+        Mlp(width=64, layers=2, activation='gelu', norm='none', dropout=0.0)
+    """
+
+    width: int = arg("units per hidden layer", default=256, minimum=1)
+    layers: int = arg("number of hidden layers", default=2, minimum=0)
     activation: str = arg(
         "nonlinearity", default="relu", choices=("relu", "gelu", "silu", "tanh")
     )
@@ -19,13 +39,7 @@ class Mlp(Term):
         default="none",
         choices=("none", "batchnorm"),
     )
-    dropout: float = arg(
-        "share of each hidden layer's outputs that training leaves out",
-        default=0.0,
-        unit="ratio",
-        minimum=0.0,
-        maximum=0.9,
-    )
+    dropout: float = _dropout("each hidden layer's output")
 
 
 @record
@@ -33,80 +47,83 @@ class ConvNet(Term):
     """A small convolutional network for images: convolutions, pooling, dense head."""
 
     channels: int = arg("channels of the first stage", default=32, minimum=1)
-    stages: int = arg("stages; each halves the image", default=2, minimum=1)
+    stages: int = arg(
+        "number of stages; each halves the resolution", default=2, minimum=1
+    )
     width: int = arg("units of the dense layer", default=128, minimum=1)
     norm: str = arg(
         "normalization of each stage, after its pooling",
         default="none",
         choices=("none", "batchnorm"),
     )
-    dropout: float = arg(
-        "share of the dense layer's outputs that training leaves out",
-        default=0.0,
-        unit="ratio",
-        minimum=0.0,
-        maximum=0.9,
-    )
+    dropout: float = _dropout("the dense layer's output")
 
 
 @record
 class ResNet(Term):
-    """A residual network for images: pairs of convolutions beside a way past them."""
+    """A residual network for images, with two convolutions per block.
+
+    Example:
+        >>> model = ResNet(channels=16, stages=3, blocks=3)
+    """
 
     channels: int = arg("channels of the first stage", default=16, minimum=1)
     stages: int = arg(
-        "stages; each but the first halves the image and doubles the channels",
+        "number of stages; each after the first halves the resolution and doubles the "
+        "channels",
         default=3,
         minimum=1,
     )
-    blocks: int = arg("pairs of convolutions a stage", default=2, minimum=1)
+    blocks: int = arg("residual blocks per stage", default=2, minimum=1)
     norm: str = arg(
         "normalization of convolutions",
         default="batchnorm",
         choices=("batchnorm", "layernorm"),
     )
-    dropout: float = arg(
-        "share of what goes into the head that training leaves out",
-        default=0.0,
-        unit="ratio",
-        minimum=0.0,
-        maximum=0.9,
-    )
+    dropout: float = _dropout("the input of the head")
 
 
 @record
 class LinearScaling(Term):
-    """Rotary positions divided by a factor, for a longer context than trained on."""
+    """Extends the context by interpolating RoPE positions (Chen et al., 2023)."""
 
     factor: float = arg("divisor of the positions", minimum=1.0)
 
 
 @record
 class Llama3Scaling(Term):
-    """Slow rotations are divided by a factor and fast ones are not, as in Llama 3.1."""
+    """RoPE scaling as in Llama 3.1, which only slows down the low frequencies."""
 
-    factor: float = arg("divisor of slow rotations", default=8.0, minimum=1.0)
+    factor: float = arg("divisor of the low frequencies", default=8.0, minimum=1.0)
     low: float = arg(
-        "turns within `context` below which a rotation is slow",
+        "frequencies with fewer periods per `context` are fully scaled",
         default=1.0,
         exclusive_minimum=0.0,
     )
     high: float = arg(
-        "turns within `context` above which it is fast",
+        "frequencies with more periods per `context` are unchanged",
         default=4.0,
         exclusive_minimum=0.0,
     )
-    context: int = arg("tokens of the shorter context", default=8192, minimum=1)
+    context: int = arg("original context length, in tokens", default=8192, minimum=1)
 
 
 @record
 class Transformer(Term):
-    """A decoder-only transformer over tokens."""
+    """A decoder-only transformer language model.
 
-    layers: int = arg("blocks", default=4, minimum=1)
-    width: int = arg("residual width", default=256, minimum=1)
-    heads: int = arg("attention heads", default=4, minimum=1)
-    context: int = arg("tokens a sequence", default=128, minimum=1)
+    The defaults follow Llama: rotary position embeddings (RoPE), RMSNorm, SwiGLU and no
+    biases.
+
+    Example:
+        >>> llama_style = Transformer(layers=8, width=512, heads=8, kv_heads=2)
+        >>> gpt2_style = Transformer(positions="learned", norm="layernorm", mlp="gelu")
+    """
+
+    layers: int = arg("number of transformer blocks", default=4, minimum=1)
+    width: int = arg("width of the residual stream", default=256, minimum=1)
+    heads: int = arg("number of attention (query) heads", default=4, minimum=1)
+    context: int = arg("sequence length, in tokens", default=128, minimum=1)
     expansion: float = arg(
         "hidden width of the feed-forward block, in multiples of `width`",
         default=4.0,
@@ -114,71 +131,67 @@ class Transformer(Term):
         maximum=1e3,
     )
     positions: str = arg(
-        "encoding of the tokens' positions", default="rope", choices=("rope", "learned")
+        "position encoding", default="rope", choices=("rope", "learned")
     )
     norm: str = arg(
         "normalization", default="rmsnorm", choices=("rmsnorm", "layernorm")
     )
     mlp: str = arg("feed-forward block", default="swiglu", choices=("swiglu", "gelu"))
     kv_heads: int | None = arg(
-        "heads of keys and values, each shared by equally many of `heads`; without it, "
-        "as many as `heads`",
+        "key/value heads for grouped-query attention; defaults to `heads`",
         default=None,
         minimum=1,
     )
     head_dim: int | None = arg(
-        "width of a head; without it, `width / heads`", default=None, minimum=1
+        "width of a head; defaults to `width / heads`", default=None, minimum=1
     )
     vocabulary: int | None = arg(
-        "tokens of the vocabulary; without it, as many as the data has",
+        "vocabulary size; by default, taken from the data",
         default=None,
         minimum=1,
     )
-    tied: bool = arg("whether the head has the weights of the embedding", default=False)
+    tied: bool = arg("tie the output head's weights to the embedding", default=False)
     bias: str = arg(
-        "which linear maps have biases: none, those of queries, keys and values, or "
-        "all but the head",
+        "linear layers with a bias: none, the query, key and value projections, or all "
+        "except the output head",
         default="none",
         choices=("none", "qkv", "all"),
     )
-    qk_norm: bool = arg(
-        "whether queries and keys are normalized, head by head", default=False
-    )
+    qk_norm: bool = arg("normalize queries and keys per head", default=False)
     norm_eps: float = arg(
-        "number added to variances that norms divide by",
+        "epsilon of normalization layers",
         default=1e-6,
         exclusive_minimum=0.0,
     )
     window: int | None = arg(
-        "tokens that each one sees, itself included; without it, all before it",
+        "sliding attention window, including the current token; unlimited by default",
         default=None,
         minimum=1,
     )
-    rope_theta: float = arg(
-        "base of the wavelengths of rotary positions", default=1e4, minimum=1.0
-    )
+    rope_theta: float = arg("base of the RoPE frequencies", default=1e4, minimum=1.0)
     rope_scaling: LinearScaling | Llama3Scaling | None = arg(
-        "how rotary positions are stretched to a longer context",
+        "RoPE scaling for context extension",
         default=None,
         family="rope_scaling",
     )
-    dropout: float = arg(
-        "share of the embeddings, and of what attention and feed-forward block add to "
-        "them, that training leaves out",
-        default=0.0,
-        unit="ratio",
-        minimum=0.0,
-        maximum=0.9,
-    )
+    dropout: float = _dropout("the embeddings and each residual branch")
 
 
 @record
 class Lora(Term):
-    """Trains small factors beside each linear map but the head, and nothing else."""
+    """Low-rank adaptation (LoRA; Hu et al., 2021).
 
-    rank: int = arg("columns of the first factor", default=8, minimum=1)
+    Freezes the model, and trains an update `(alpha / rank) * A @ B` to every linear
+    layer except the output head. `B` starts at zero.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Train
+        >>> train = Train(pretrained="base.safetensors", adapt=Lora(rank=16))
+    """
+
+    rank: int = arg("rank of the update", default=8, minimum=1)
     alpha: float = arg(
-        "weight of the factors' product, in multiples of `1 / rank`",
+        "scales the update by `alpha / rank`",
         default=16.0,
         exclusive_minimum=0.0,
     )

@@ -1,4 +1,13 @@
-"""Parallelism: how one model is sharded over an axis, and other roles of an axis."""
+"""Parallelism strategies for the `parallelism` block, and straggler mitigation.
+
+A strategy determines how the devices along one mesh axis divide the work of a model:
+
+    parallelism { zero(stage = 3) over host; tensor over chip }
+
+`Quorum` and `Coded` are the choices for `redundancy` in a `replicas` block. These
+classes only hold validated arguments, each documented by its `arg`. The strategies are
+implemented in `compiler/parallelism/`.
+"""
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
@@ -7,11 +16,19 @@ from diamond.dsl.vocabulary.compression import Compression, NoCompression
 
 @record
 class Zero(Term):
-    """Shards optimizer state, gradients and parameters, depending on the stage."""
+    """ZeRO: data parallelism with sharded state (Rajbhandari et al., 2020).
 
-    stage: int = arg("how much is sharded", default=3, minimum=1, maximum=3)
+    Stage 1 shards the optimizer state, stage 2 also the accumulated gradients, and
+    stage 3 also the parameters, as in FSDP.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Parallel
+        >>> fsdp = Parallel(Zero(stage=3), axis="host")
+    """
+
+    stage: int = arg("ZeRO stage", default=3, minimum=1, maximum=3)
     compression: Compression = arg(
-        "how gradients are encoded for the owners of their shards",
+        "codec for the reduce-scatter of gradients",
         default=NoCompression(),
         family="compression",
         cites=((..., "wang2023zero"),),
@@ -20,15 +37,19 @@ class Zero(Term):
 
 @record
 class Tensor(Term):
-    """Shards weights along their logical dims (heads, mlp, vocab)."""
+    """Megatron-style tensor parallelism (Shoeybi et al., 2019).
+
+    Shards attention heads, feed-forward units and the vocabulary. All devices along the
+    axis process the same examples.
+    """
 
 
 @record
 class Sequence(Term):
-    """Splits the tokens of each sequence over the axis."""
+    """Sequence parallelism: shards the tokens of each example over the axis."""
 
     method: str = arg(
-        "how attention accesses tokens on other devices",
+        "ring attention, or all-to-all as in DeepSpeed-Ulysses",
         default="ring",
         choices=("ring", "all_to_all"),
         cites=(("ring", "liu2024ring"), ("all_to_all", "jacobs2023deepspeed")),
@@ -37,7 +58,13 @@ class Sequence(Term):
 
 @record
 class Pipeline(Term):
-    """Splits blocks into stages over the axis, and batches into microbatches."""
+    """Pipeline parallelism: assigns the model's blocks to stages along the axis.
+
+    Each batch is split into microbatches, so that the stages can work concurrently.
+
+    Example:
+        >>> strategy = Pipeline(schedule="interleaved", microbatches=8, chunks=2)
+    """
 
     schedule: str = arg(
         "order of forward and backward passes",
@@ -56,13 +83,16 @@ class Pipeline(Term):
 
 @record
 class Expert(Term):
-    """Replaces feed-forward layers by mixtures of experts, spread over the axis."""
+    """Expert parallelism: turns feed-forward layers into sharded mixtures of experts.
+
+    Each token is routed to its `top_k` experts and back with two all-to-alls.
+    """
 
     experts: int = arg("experts per layer", default=8, minimum=2)
     top_k: int = arg("experts per token", default=2, minimum=1)
     capacity: float = arg(
-        "maximum number of tokens per expert, relative to an even distribution; the "
-        "layer does not change further tokens",
+        "capacity factor: tokens per expert relative to an even load; excess tokens "
+        "skip the expert",
         default=1.25,
         exclusive_minimum=0.0,
     )
@@ -71,12 +101,16 @@ class Expert(Term):
 
 @record
 class Features(Term):
-    """Splits the columns of the data, and the matching rows of the first layer."""
+    """Feature parallelism, as in vertical federated learning.
+
+    Each device holds some input columns and the matching rows of the first layer. Only
+    partial products are sent, never the columns.
+    """
 
 
 @record
 class Ensemble(Term):
-    """Trains independent members, and combines their predictions."""
+    """Trains independently initialized models and combines their predictions."""
 
     consolidation: str = arg(
         "how predictions are combined: by their mean, or by majority vote",
@@ -87,19 +121,20 @@ class Ensemble(Term):
 
 
 class Redundancy(Term):
-    """Against members that are late: what `redundancy` takes."""
+    """Base class of methods that tolerate stragglers (slow replicas)."""
 
 
 @record
 class Quorum(Redundancy):
-    """Members meet without the late, whose work counts when it comes.
+    """Synchronizes without the stragglers, whose updates are applied on arrival.
 
-    Only members with processes of their own are ever late: `launch --engine actors`.
+    Replicas can only be late if they are separate processes, under
+    `launch --engine actors`.
     """
 
-    members: int = arg("members that are enough for a meeting", minimum=1)
+    members: int = arg("minimum number of replicas per synchronization", minimum=1)
     grace: float = arg(
-        "how long these wait for the others at most",
+        "maximum wait for the remaining replicas once the quorum is reached",
         default=2.0,
         unit="seconds",
         minimum=0.0,
@@ -108,11 +143,14 @@ class Quorum(Redundancy):
 
 @record
 class Coded(Redundancy):
-    """Gradient coding: groups compute the same gradient, and one of each is enough."""
+    """Gradient coding by fractional repetition (Tandon et al., 2017).
+
+    Groups of `stragglers + 1` replicas compute the same gradient, so one result per
+    group suffices. The compute cost grows by the same factor.
+    """
 
     stragglers: int = arg(
-        "members that may be late; a group has one more, and each of them computes "
-        "the shares of all",
+        "number of late replicas to tolerate",
         default=1,
         minimum=1,
     )
@@ -121,6 +159,6 @@ class Coded(Redundancy):
 Strategy = Zero | Tensor | Sequence | Pipeline | Expert | Features | Ensemble
 
 
-# Logical names of dims that a tensor axis shards, and of those that it does not.
+# Logical dim names that `Tensor` shards, and names that it leaves replicated.
 SHARDED_DIMS = ("heads", "kv_heads", "mlp", "vocab")
 UNSHARDED_DIMS = ("embed", "none", "_")

@@ -1,57 +1,68 @@
-"""Partitions: which examples each site trains on."""
+"""Ways to split a dataset across sites, for federated learning.
 
-from typing import Any
+A site is one position along the outermost replica axis, e.g. a hospital. With a
+partition, each site trains only on its local examples:
+
+    data digits { partition = dirichlet(alpha = 0.1) }
+
+`Files` and `ByColumn` describe an existing split, and the other partitions simulate
+one. These classes only hold validated arguments; `runtime/data/` applies them.
+"""
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
 
 class Partition(Term):
-    """How examples lie at sites: what `partition` takes."""
-
-
-def partition_argument() -> Any:
-    """Returns the field `partition` of data whose examples can lie at sites."""
-    return arg(
-        "which examples each site trains on; without it, all sites draw from all",
-        default=None,
-        family="partition",
-    )
+    """Base class of the choices for a data source's `partition`."""
 
 
 @record
 class Even(Partition):
-    """Every site has as many examples as the others, drawn at random."""
+    """IID split: assigns an equal number of random examples to each site."""
 
 
 @record
 class Files(Partition):
-    """Every site has files of its own: `{site}` in a name stands for its number."""
+    """Each site reads separate files, with `{site}` in paths replaced by its index.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Arrays
+        >>> data = Arrays("clinic_{site}.npz", partition=Files())
+    """
 
 
 @record
 class ByColumn(Partition):
-    """Every site has the rows of a table with one value of a column."""
+    """Assigns the rows of a table to sites by the value in one column."""
 
-    name: str = arg("column with as many values as there are sites", may_be_word=True)
+    name: str = arg("column with one distinct value per site", may_be_word=True)
 
 
 @record
 class Labels(Partition):
-    """Every site has examples of a few classes only."""
+    """Label skew: each site gets examples from only a few classes.
 
-    classes: int = arg("classes that a site has examples of", default=2, minimum=1)
-    seed: int = arg("seed of the classes' order", default=0, minimum=0)
+    Sites that have the same class split its examples equally.
+    """
+
+    classes: int = arg("number of classes per site", default=2, minimum=1)
+    seed: int = arg("seed for assigning classes to sites", default=0, minimum=0)
 
 
 @record
 class Dirichlet(Partition):
-    """Sites have shares of each class that are drawn from a Dirichlet distribution."""
+    """Label skew: splits each class in Dirichlet-distributed proportions.
+
+    Example:
+        >>> Dirichlet(alpha=0.1)
+        Dirichlet(alpha=0.1, seed=0)
+    """
 
     alpha: float = arg(
-        "concentration: at 0.1 most sites have few classes, at 100 nearly equal shares",
+        "concentration: 0.1 gives most sites few classes, and 100 is nearly IID",
         default=0.5,
         minimum=0.01,
         maximum=1e6,
     )
-    seed: int = arg("seed of the shares", default=0, minimum=0)
+    seed: int = arg("seed for sampling the proportions", default=0, minimum=0)

@@ -1,4 +1,12 @@
-"""Schedules, which are values that change during a run, epochs, and the word `auto`."""
+"""Setting values that are not plain constants: schedules, epochs and `auto`.
+
+A `Scheduled` value switches between algorithms at fixed steps, as in
+
+    consistency = synchronous for 500 steps, then local(every = 50)
+
+It is unrelated to optax's learning rate schedules. `phases_of` lets callers treat
+scheduled and constant settings alike.
+"""
 
 from typing import Generic, TypeVar, cast
 
@@ -9,16 +17,17 @@ T = TypeVar("T")
 
 @record
 class Auto:
-    """The word `auto`, with which the planner chooses a value."""
+    """The value `auto`. It is reserved for a future planner and currently rejected."""
 
 
 AUTO = Auto()
 
 
 class Epochs(int):
-    """A number of epochs, in each of which a run sees as many examples as there are.
+    """A duration in passes over the training set, e.g. `Train(steps=Epochs(10))`.
 
-    It replaces a number of steps of `train`, until the data is opened.
+    It subclasses `int` so that it is accepted in place of a step count, and is
+    converted to steps once the dataset's size is known. It never equals a plain int.
 
     Example:
         >>> Epochs(10), Epochs(10) == 10
@@ -34,6 +43,7 @@ class Epochs(int):
         return isinstance(other, Epochs) and int(self) == int(other)
 
     def __ne__(self, other: object) -> bool:
+        # `int` defines `__ne__`, so overriding `__eq__` alone is not enough.
         return not self == other
 
     def __hash__(self) -> int:
@@ -42,13 +52,18 @@ class Epochs(int):
 
 @record
 class Scheduled(Generic[T]):
-    """`X for N steps, then Y`: values, each with its number of steps.
+    """A piecewise-constant setting: `X for N steps, then Y`.
 
     Attributes:
-        phases: Pairs of a value and its length in steps; only the last length is None.
+        phases: Two or more `(value, num_steps)` pairs. The last phase lasts until the
+            end of training, and its `num_steps` must be None.
 
     Raises:
-        ValueError: If a length is missing, zero, or given for the last phase.
+        ValueError: If there are too few phases or a length is invalid.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Local, Synchronous
+        >>> post_local_sgd = Scheduled(((Synchronous(), 500), (Local(every=50), None)))
     """
 
     phases: tuple[tuple[T, int | None], ...]
@@ -65,10 +80,7 @@ class Scheduled(Generic[T]):
 
 @record
 class Phase(Generic[T]):
-    """A value with the steps at which it is active: `start <= step < stop`.
-
-    `stop` is None if the phase never ends.
-    """
+    """A value that is active for `start <= step < stop`. A `stop` of None is open."""
 
     value: T
     start: int
@@ -76,7 +88,7 @@ class Phase(Generic[T]):
 
 
 def phases_of(value: T | Scheduled[T]) -> tuple[Phase[T], ...]:
-    """Returns the phases of a schedule with their steps; a plain value is one phase.
+    """Returns a setting's phases in absolute steps. A constant has a single phase.
 
     Example:
         >>> phases_of(Scheduled((("a", 3), ("b", None))))
@@ -85,8 +97,8 @@ def phases_of(value: T | Scheduled[T]) -> tuple[Phase[T], ...]:
     if not isinstance(value, Scheduled):
         return (Phase(value, 0, None),)
     phases, start = [], 0
-    for item, length in value.phases:
+    for phase_value, length in value.phases:
         stop = None if length is None else start + length
-        phases.append(Phase(cast(T, item), start, stop))
+        phases.append(Phase(cast(T, phase_value), start, stop))
         start = stop or start
     return tuple(phases)

@@ -1,4 +1,13 @@
-"""The policy of a site: what may leave it when it trains with others."""
+"""The `policy` block: limits on the data that a site sends to other sites.
+
+A site is one participant in cross-site (federated) training. Its operator usually keeps
+the policy in a separate file and passes it with `--policy`:
+
+    policy { every = 50; compression = [int8, int4]; bytes = 1 GB }
+
+`legality/policy.py` checks the frequency and the codecs statically. The runtime
+enforces the byte limits, which depend on the size of the model.
+"""
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
@@ -7,32 +16,37 @@ from diamond.dsl.vocabulary.compression import Compression
 
 @record
 class Policy(Term):
-    """What a site allows to leave it; a scheme that sends more is refused."""
+    """Limits on a site's outgoing traffic. The defaults allow everything.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Int8
+        >>> policy = Policy(every=50, compression=(Int8(),), bytes=1e9)
+    """
 
     every: int = arg(
-        "least number of steps between two exchanges with other sites",
+        "minimum number of steps between exchanges with other sites",
         default=1,
         unit="steps",
         minimum=1,
     )
     examples: int = arg(
-        "least number of examples that a site trains on between two exchanges",
+        "minimum number of examples that a site trains on between exchanges",
         default=1,
         minimum=1,
     )
     compression: tuple[Compression, ...] = arg(
-        "codecs in which values may leave, with any arguments; without it, all",
+        "allowed codecs, regardless of their arguments; by default, all",
         default=(),
         family="compression",
     )
     bytes: float | None = arg(
-        "most bytes that may leave in a whole run",
+        "maximum bytes sent in one run",
         default=None,
         unit="bytes",
         minimum=0.0,
     )
     daily: float | None = arg(
-        "most bytes that may leave in 24 hours, over all runs with this policy",
+        "maximum bytes sent per 24 hours, over all runs with this policy",
         default=None,
         unit="bytes",
         minimum=0.0,

@@ -1,12 +1,19 @@
-"""The scheme: everything that a `.diamond` file declares, as one immutable value."""
+"""`Scheme`: a complete training configuration as one immutable value.
+
+A scheme is the output of the front end and the input of the compiler. It is loaded from
+a `.diamond` file or built directly in Python. Each mesh axis gets one role: it either
+holds model replicas (`Replicas`) or follows a parallelism strategy (`Parallel`).
+
+Constructors validate individual arguments only. Whether the parts are compatible is
+checked separately, by the rules in `dsl/legality/`.
+"""
 
 import math
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import Any
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary import arguments
-from diamond.dsl.vocabulary.arguments import Term, arg, find_name_violation
+from diamond.dsl.vocabulary.arguments import Term, arg, find_name_violation, freeze_list
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.centralization import Centralization as Centralization
 from diamond.dsl.vocabulary.compression import Compression as Compression
@@ -24,11 +31,15 @@ from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
 from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss, PluginModel
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.training import Distill, Train
+from diamond.dsl.vocabulary.type_hints import (
+    item_type_of,
+    matches_hint,
+)
 
 
 @record
 class Axis(Term):
-    """A named dim of the device mesh."""
+    """A named axis of the device mesh. Each position along it is called a member."""
 
     name: str = arg("name of the axis", identifier=True)
     size: int = arg("devices along the axis", minimum=1)
@@ -36,12 +47,17 @@ class Axis(Term):
 
 @record
 class Link(Term):
-    """The network that an axis crosses."""
+    """The network along a mesh axis, for estimating communication time.
+
+    In Python, `bandwidth` is in bits per second and `latency` is in seconds.
+
+    Example:
+        >>> wan = Link("site", bandwidth=1e9, latency=0.03)
+    """
 
     axis: str = arg("name of the axis", identifier=True)
     bandwidth: float = arg(
-        "bandwidth of one member's link along the axis, its share of a wire that "
-        "members share",
+        "bandwidth available to one member; divide a shared link among its users",
         unit="bits_per_second",
         minimum=1.0,
     )
@@ -52,18 +68,22 @@ class Link(Term):
 
 @record
 class Parallel(Term):
-    """A strategy laid over an axis."""
+    """Assigns a parallelism strategy, such as `Zero()` or `Tensor()`, to an axis."""
 
-    strategy: Strategy = arg("how the model is cut up", family="strategy")
+    strategy: Strategy = arg("parallelism strategy", family="strategy")
     axis: str = arg("name of the axis", identifier=True)
 
 
 @record
 class Shard(Term):
-    """What the dims of some parameters mean, for a tensor axis to cut them."""
+    """Gives logical names to parameter dims, so tensor parallelism can shard them.
 
-    pattern: str = arg("paths of parameters; `*` also stands for a `/`")
-    dims: tuple[str, ...] = arg("a logical name for each dim, `_` where it stays whole")
+    Example:
+        >>> column_parallel = Shard("*/up/kernel", dims=("embed", "mlp"))
+    """
+
+    pattern: str = arg("glob over parameter paths; `*` also matches `/`")
+    dims: tuple[str, ...] = arg("logical name of each dim; `_` leaves it unsharded")
 
     def __post_init__(self) -> None:
         Term.__post_init__(self)
@@ -73,46 +93,66 @@ class Shard(Term):
 
 @record
 class Replicas(Term):
-    """Copies of the model over an axis, and how they agree."""
+    """Replicates the model along a mesh axis and defines how replicas synchronize.
+
+    The defaults give standard data parallelism: an uncompressed all-reduce of the
+    gradients at every step.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Int8, Local
+        >>> sites = Replicas("site", consistency=Local(every=50), compression=Int8())
+    """
 
     axis: str = arg("name of the axis", identifier=True)
     centralization: Centralization | Auto | Scheduled[Centralization] = arg(
-        "who talks to whom",
+        "communication topology",
         default=AllReduce(),
         family="centralization",
         schedulable=True,
     )
     consistency: Consistency | Auto | Scheduled[Consistency] = arg(
-        "what is exchanged, and when",
+        "synchronization rule",
         default=Synchronous(),
         family="consistency",
         schedulable=True,
     )
     compression: Compression | Auto | Scheduled[Compression] = arg(
-        "in what form values cross",
+        "encoding of the values that are sent",
         default=NoCompression(),
         family="compression",
         schedulable=True,
     )
     redundancy: Redundancy | None = arg(
-        "what helps against members that are late", default=None, family="redundancy"
+        "straggler mitigation", default=None, family="redundancy"
     )
 
 
 @record
 class Scheme:
-    """A training scheme: what is trained, and how the work is spread.
+    """A training configuration: the task, and its distribution over devices.
 
-    Axes stand from the outermost (slowest links) to the innermost (fastest).
-    `model` and `data` are None where the Python caller brings its own.
+    Attributes:
+        name: An ASCII identifier.
+        model: The architecture, or None if the caller supplies a model.
+        data: The data source, or None if the caller supplies the data.
+        train: Optimizer, loss and other training settings.
+        mesh: Mesh axes, from outermost (slowest links) to innermost (fastest).
+        hardware: Network links of the axes.
+        parallelism: The axes that have a parallelism strategy.
+        replicas: The axes that hold model replicas.
+        distill: Settings for distilling an ensemble into one model, if any.
+        shards: Logical names of parameter dims, for tensor parallelism.
+        policy: Limits on the traffic between sites, if any.
+        interruptions: Host failure model for cost estimates, if any.
 
     Raises:
-        ValueError: If the name is no name of letters, digits and underscores.
-        TypeError: If a part has the wrong type.
+        ValueError: If `name` is not a valid identifier.
+        TypeError: If an attribute has the wrong type.
 
     Example:
-        >>> Scheme("tiny", mesh=(Axis("host", 2),)).mesh[0].size
-        2
+        >>> scheme = Scheme("ddp", mesh=[Axis("host", 2)], replicas=[Replicas("host")])
+        >>> scheme.mesh
+        (Axis(name='host', size=2),)
     """
 
     name: str
@@ -129,45 +169,23 @@ class Scheme:
     interruptions: Hosts | None = None
 
     def __post_init__(self) -> None:
-        problem = find_name_violation(self.name)
-        if problem:
-            raise ValueError(f"`name` of a scheme {problem}")
-        for name, hint in SINGLE_PARTS.items():
-            value = getattr(self, name)
-            if not arguments.matches_hint(value, hint):
-                actual = type(value).__name__
-                raise TypeError(f"`{name}` of a scheme must be a {name}, not {actual}")
-        for name, kind in REPEATED_PARTS.items():
-            arguments.freeze_list(self, name)
-            parts = getattr(self, name)
-            if not (
-                isinstance(parts, tuple) and all(isinstance(p, kind) for p in parts)
-            ):
-                raise TypeError(
-                    f"`{name}` of a scheme must be a tuple of {kind.__name__}"
-                )
-
-
-LENGTHS = ("steps", "evaluate", "checkpoint")
-SINGLE_PARTS: dict[str, Any] = {
-    "model": Model | None,
-    "data": Data | None,
-    "train": Train,
-    "distill": Distill | None,
-    "policy": Policy | None,
-    "interruptions": Hosts | None,
-}
-REPEATED_PARTS: dict[str, type] = {
-    "mesh": Axis,
-    "hardware": Link,
-    "parallelism": Parallel,
-    "replicas": Replicas,
-    "shards": Shard,
-}
+        violation = find_name_violation(self.name)
+        if violation:
+            raise ValueError(f"`name` of a scheme {violation}")
+        # The fields are not declared with `arg`, so check them by their annotations.
+        for field in fields(self):
+            expected = f"a {field.name}, not {type(getattr(self, field.name)).__name__}"
+            if item_cls := item_type_of(field.type):
+                freeze_list(self, field.name)
+                expected = f"a tuple of {item_cls.__name__}"
+            if not matches_hint(getattr(self, field.name), field.type):
+                raise TypeError(f"`{field.name}` of a scheme must be {expected}")
 
 
 def drop_plugins(scheme: Scheme) -> Scheme:
-    """Returns a scheme whose plugins' parts are left to the caller, as they are judged.
+    """Resets a plugin-defined model, data source or loss to its default.
+
+    The legality rules cannot inspect plugins, and so treat them as caller-supplied.
 
     Example:
         >>> drop_plugins(Scheme("tiny")) == Scheme("tiny")
@@ -183,12 +201,12 @@ def drop_plugins(scheme: Scheme) -> Scheme:
 
 
 def has_epochs(scheme: Scheme) -> bool:
-    """Whether a scheme has numbers of epochs, whose steps depend on the data."""
+    """Whether any duration is given in epochs rather than steps."""
     return replace_epochs(scheme, 1) != scheme
 
 
 def replace_epochs(scheme: Scheme, steps_per_epoch: float) -> Scheme:
-    """Returns a scheme with numbers of steps in place of epochs, rounded up.
+    """Converts all durations from epochs to steps, rounding up.
 
     Example:
         >>> scheme = Scheme("tiny", train=Train(steps=Epochs(3)))
@@ -196,37 +214,30 @@ def replace_epochs(scheme: Scheme, steps_per_epoch: float) -> Scheme:
         8
     """
 
-    def replace_in(term: Any) -> Any:
-        values = {name: getattr(term, name) for name in LENGTHS if hasattr(term, name)}
+    def convert_lengths(term: Any) -> Any:
         lengths = {
             name: math.ceil(int(value) * steps_per_epoch)
-            for name, value in values.items()
-            if isinstance(value, Epochs)
+            for name in ("steps", "evaluate", "checkpoint")
+            if isinstance(value := getattr(term, name, None), Epochs)
         }
         return replace(term, **lengths) if lengths else term
 
-    distill = scheme.distill and replace_in(scheme.distill)
-    return replace(scheme, train=replace_in(scheme.train), distill=distill)
+    distill = scheme.distill and convert_lengths(scheme.distill)
+    return replace(scheme, train=convert_lengths(scheme.train), distill=distill)
 
 
 def student_of(scheme: Scheme) -> Scheme:
-    """Returns the scheme by which the student is trained: a copy on every device.
+    """Returns the scheme that trains the student in ensemble distillation.
 
-    Args:
-        scheme: A scheme with `distill`.
+    The student uses the same mesh, with plain data parallelism along every axis.
 
     Raises:
-        ValueError: If it has none.
+        ValueError: If `scheme.distill` is None.
 
     Example:
-        >>> from diamond.dsl.vocabulary import Axis
-        >>> from diamond.dsl.vocabulary import Distill
         >>> from diamond.dsl.vocabulary import Ensemble
-        >>> from diamond.dsl.vocabulary import Parallel
-        >>> seats = Parallel(Ensemble(), "seat")
-        >>> scheme = Scheme(
-        ...     "a", mesh=(Axis("seat", 4),), parallelism=(seats,), distill=Distill()
-        ... )
+        >>> mesh, ensemble = [Axis("seat", 4)], [Parallel(Ensemble(), "seat")]
+        >>> scheme = Scheme("a", mesh=mesh, parallelism=ensemble, distill=Distill())
         >>> [replicas.axis for replicas in student_of(scheme).replicas]
         ['seat']
     """

@@ -1,7 +1,11 @@
-"""The tables of the language: the terms of each family, and the blocks.
+"""The registry of all terms and blocks that a `.diamond` file may use.
 
-A term with `is_implemented=False` is part of the language, but reported as not
-implemented by the compiler.
+A term is a named construct such as `int8(block = 64)`, backed by a dataclass. A family
+is the set of terms that one setting accepts, such as all codecs for `compression`. The
+checker, the printer, the Python API and the language reference are all driven by
+`FAMILIES` and `BLOCKS`, so adding a row here is enough to make a term known.
+
+See `entries` for the capability flags. `cites` lists keys of `references.bib`.
 """
 
 from collections.abc import Iterable
@@ -33,7 +37,6 @@ MODELS = (
     TermEntry("resnet", models.ResNet),
     TermEntry("transformer", models.Transformer),
 )
-ADAPTERS = (TermEntry("lora", models.Lora, cites=("hu2021lora",)),)
 ROPE_SCALING = (
     TermEntry("linear", models.LinearScaling, cites=("chen2023extending",)),
     TermEntry("llama3", models.Llama3Scaling),
@@ -52,7 +55,6 @@ PARTITIONS = (
     TermEntry("labels", partition.Labels),
     TermEntry("dirichlet", partition.Dirichlet),
 )
-AUGMENTATIONS = (TermEntry("flip", data.Flip), TermEntry("crop", data.Crop))
 LOSSES = (
     TermEntry("cross_entropy", losses.CrossEntropy),
     TermEntry("binary_cross_entropy", losses.BinaryCrossEntropy),
@@ -118,7 +120,6 @@ CORRECTIONS = (
     TermEntry("scaffold", consistency.Scaffold, cites=("karimireddy2020scaffold",)),
     TermEntry("proximal", consistency.Proximal, cites=("li2020federated",)),
 )
-DELAYS = (TermEntry("delays", consistency.Delays),)
 COMPRESSION = (
     CodecEntry("none", codecs.NoCompression, encodes_vectors=True, is_additive=True),
     CodecEntry("cast", codecs.Cast, is_blockwise=True, encodes_vectors=True),
@@ -207,29 +208,30 @@ STRATEGIES = (
     TermEntry("features", parallelism.Features, cites=("yang2019federated",)),
     TermEntry("ensemble", parallelism.Ensemble, cites=("lakshminarayanan2017simple",)),
 )
-KEEP = (TermEntry("best", evaluation.Best),)
-AVERAGE = (TermEntry("ema", evaluation.Ema, cites=("polyak1992acceleration",)),)
-STOP = (TermEntry("patience", evaluation.Patience),)
-CODED = TermEntry("coded", parallelism.Coded, cites=("tandon2017gradient",))
-REDUNDANCY = (TermEntry("quorum", parallelism.Quorum), CODED)
+REDUNDANCY = (
+    TermEntry("quorum", parallelism.Quorum),
+    TermEntry("coded", parallelism.Coded, cites=("tandon2017gradient",)),
+)
 
+# Keyed by the `family=` of an argument's declaration. Plugins add rows to "model",
+# "data" and "loss" at run time, so do not cache those entries.
 FAMILIES: dict[str, tuple[TermEntry, ...]] = {
     "model": MODELS,
     "rope_scaling": ROPE_SCALING,
-    "adapter": ADAPTERS,
+    "adapter": (TermEntry("lora", models.Lora, cites=("hu2021lora",)),),
     "data": DATA,
     "partition": PARTITIONS,
-    "augmentation": AUGMENTATIONS,
+    "augmentation": (TermEntry("flip", data.Flip), TermEntry("crop", data.Crop)),
     "loss": LOSSES,
     "metric": METRICS,
-    "keep": KEEP,
-    "stop": STOP,
-    "average": AVERAGE,
+    "keep": (TermEntry("best", evaluation.Best),),
+    "stop": (TermEntry("patience", evaluation.Patience),),
+    "average": (TermEntry("ema", evaluation.Ema, cites=("polyak1992acceleration",)),),
     "centralization": CENTRALIZATION,
     "consistency": CONSISTENCY,
     "outer": OUTER,
     "correction": CORRECTIONS,
-    "delays": DELAYS,
+    "delays": (TermEntry("delays", consistency.Delays),),
     "compression": COMPRESSION,
     "strategy": STRATEGIES,
     "redundancy": REDUNDANCY,
@@ -238,7 +240,7 @@ FAMILIES: dict[str, tuple[TermEntry, ...]] = {
 
 
 def find_term(word: str, family: str) -> TermEntry | None:
-    """Returns the term of a family with a given name, if there is one.
+    """Returns the entry called `word` in `family`, or None if either is unknown.
 
     Example:
         >>> find_term("local", "consistency").term.__name__
@@ -248,12 +250,14 @@ def find_term(word: str, family: str) -> TermEntry | None:
 
 
 def check_implementations(family: str, terms: Iterable[type], where: str) -> None:
-    """Asserts that every term with `is_implemented` has an implementation.
+    """Asserts that a backend implements every term that a family declares.
+
+    Backends call this at import time, so a forgotten registration fails immediately.
 
     Args:
-        family: The family.
-        terms: The terms with an implementation.
-        where: The table of the implementations, for the message.
+        family: A key of `FAMILIES`.
+        terms: The term classes that the backend has registered.
+        where: Location of the backend's table, for the error message.
 
     Example:
         >>> check_implementations("delays", [], "DELAYS of delays.py")
@@ -266,7 +270,10 @@ def check_implementations(family: str, terms: Iterable[type], where: str) -> Non
 
 
 def term_name(term: object) -> str:
-    """Returns the word in the language for a term.
+    """Returns the name of a term instance in `.diamond` files.
+
+    Raises:
+        ValueError: If the term's class is not registered.
 
     Example:
         >>> term_name(consistency.Synchronous())
@@ -281,17 +288,17 @@ def term_name(term: object) -> str:
 
 @record
 class BlockForm:
-    """The syntax of a block: its head, and the statements in its braces.
+    """The expected syntax of a top-level block.
 
     Attributes:
-        word: The word that opens it.
-        head: What follows the word: a term of the family with the block's name, `over`
-            and an axis, or nothing.
-        body: The kind of its statements: settings of a term, axes with their sizes,
-            links of axes, or strategies over axes.
-        doc: One line for the reference page.
-        example: A whole block, for help lines and the reference page.
-        term: The term whose arguments the settings are, unless the head names it.
+        word: The block's opening word.
+        head: The rest of the header: a term (`model mlp {`), an axis
+            (`replicas over site {`) or nothing (`mesh {`).
+        body: The type of statement that the block contains.
+        doc: Summary for the language reference.
+        example: A complete block, shown in diagnostics and the language reference.
+        term: The dataclass that declares the block's settings. None if the header
+            selects the class or the block has no settings.
     """
 
     word: str
@@ -341,7 +348,7 @@ BLOCKS = (
         "replicas",
         "axis",
         "settings",
-        "copies of the model over an axis, and how they are synchronized",
+        "replicas of the model over an axis, and how they are synchronized",
         "replicas over site { consistency = local(every = 50) }",
         Replicas,
     ),
@@ -357,7 +364,7 @@ BLOCKS = (
         "policy",
         "nothing",
         "settings",
-        "what may leave a site; mostly in a file of the site's own, for `--policy`",
+        "limits on the data a site sends; usually in a separate file for `--policy`",
         "policy { every = 50; compression = [int8, int4]; bytes = 1 GB }",
         Policy,
     ),
@@ -365,7 +372,7 @@ BLOCKS = (
 
 
 def find_block_form(word: str) -> BlockForm | None:
-    """Returns the form of the block with a given name.
+    """Returns the form of the block that starts with `word`, or None.
 
     Example:
         >>> find_block_form("mesh").body

@@ -1,4 +1,11 @@
-"""Model, data, loss, and the optimizer."""
+"""The `train` and `distill` blocks: optimizer, loss, duration and related settings.
+
+    train { optimizer = adamw(lr = 3e-4); steps = 10 epochs; precision = bf16 }
+
+These classes only hold validated arguments, each documented by its `arg`. The optimizer
+is stored as data (a `Call`), so that a configuration can be checked, compared and
+printed without importing optax.
+"""
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
@@ -11,17 +18,16 @@ from diamond.dsl.vocabulary.optax.signatures import find_signature
 
 @record
 class Call:
-    """An optax optimizer or schedule by its name, with named arguments.
-
-    Short names of arguments, such as `lr`, are turned into optax's own.
+    """An unevaluated call to an optax optimizer or schedule.
 
     Attributes:
-        name: The name in optax, such as `adamw`, or one of Diamond's short forms.
-        arguments: Pairs of a name and a value: a number, a truth value, a string
-            or another `Call`.
+        name: An optax function such as `adamw`, or a Diamond schedule such as
+            `warmup_cosine`. The name is validated later, with the rest of the scheme.
+        arguments: `(keyword, value)` pairs. A value is a scalar, or a nested `Call` for
+            a schedule. The alias `lr` is normalized to `learning_rate`.
 
     Raises:
-        TypeError: If a value is of another type.
+        TypeError: If a value is not a scalar or a `Call`.
 
     Example:
         >>> Call("adam", (("lr", 1e-3),)).arguments
@@ -38,6 +44,7 @@ class Call:
                     f"`{name}` of `{self.name}` must be a number, a truth value, a "
                     f"string or a call, not {type(value).__name__}"
                 )
+        # Normalize aliases so that both spellings compare and hash equal.
         signature = find_signature(self.name)
         parameters = signature.parameters if signature else ()
         full_names = {parameter.alias: parameter.name for parameter in parameters}
@@ -47,119 +54,133 @@ class Call:
 
 @record
 class Train(Term):
-    """How the model is trained."""
+    """Training hyperparameters, and settings for evaluation and checkpointing.
+
+    `steps`, `evaluate` and `checkpoint` also accept `Epochs(n)`.
+
+    Example:
+        >>> schedule = Call("warmup_cosine", (("peak", 3e-4), ("warmup", 200)))
+        >>> train = Train(Call("adamw", (("lr", schedule),)), steps=5000, clip=1.0)
+    """
 
     optimizer: Call = arg(
         "an optax optimizer",
         default=Call("adam", (("learning_rate", 1e-3),)),
         family="optimizer",
     )
-    loss: Loss = arg("what is minimised", default=CrossEntropy(), family="loss")
+    loss: Loss = arg("training loss", default=CrossEntropy(), family="loss")
     steps: int = arg(
         "optimizer steps", default=1000, unit="steps", in_epochs=True, minimum=1
     )
-    seed: int = arg("seed of weights, data order and noise", default=0, minimum=0)
+    seed: int = arg(
+        "seed for initialization, data order and noise", default=0, minimum=0
+    )
     precision: str = arg(
-        "element type of parameters and arithmetic; `bf16` computes the loss and its "
-        "gradient in bf16, and keeps parameters, optimizer and exchanges in fp32",
+        "dtype of parameters and arithmetic; `bf16` is mixed precision, which keeps "
+        "parameters, optimizer state and exchanges in fp32",
         default="fp32",
         choices=("fp32", "fp64", "bf16"),
     )
     clip: float | None = arg(
-        "largest norm of the gradients of all parameters together; larger ones are "
-        "scaled down to it before the optimizer",
+        "maximum global gradient norm, enforced before the optimizer",
         default=None,
         exclusive_minimum=0.0,
     )
     accumulate: int = arg(
-        "microbatches that a device cuts its share of a batch into, to compute one "
-        "after another",
+        "gradient accumulation: sequential microbatches per device and step",
         default=1,
         minimum=1,
     )
     remat: str = arg(
-        "what the backward pass computes again instead of keeping it: nothing, each "
-        "block except its sums over devices, or each block as a whole; `offload` is "
-        "`block` with the blocks' inputs kept in the host's memory",
+        "rematerialization: `block` recomputes each block except its cross-device "
+        "sums, `full` recomputes those too, and `offload` is `block` with the blocks' "
+        "inputs in host memory",
         default="none",
         choices=("none", "block", "full", "offload"),
     )
     statistics: str = arg(
-        "examples whose mean and variance batch normalization takes: `batch`, those of "
-        "all copies that are equal after each step, or each copy's `own`",
+        "scope of batch normalization statistics: the `batch` of all replicas that "
+        "stay identical, or each replica's `own` examples",
         default="batch",
         choices=("batch", "own"),
     )
     average: Ema | None = arg(
-        "average of the parameters over the steps, which evaluations and results use; "
-        "training itself does not",
+        "running average of the parameters, used for evaluation and results only",
         default=None,
         family="average",
     )
     non_finite: str = arg(
-        "what to do when a loss or a parameter is not finite: `stop`, or return to the "
-        "last checkpoint and leave out the last two batches (`skip`), or all since the "
+        "response to a NaN or infinite loss or parameter: `stop`, or restore the last "
+        "checkpoint and skip the last two batches (`skip`) or all batches since the "
         "checkpoint (`roll_back`)",
         default="stop",
         choices=("stop", "skip", "roll_back"),
     )
     metrics: tuple[Metric, ...] = arg(
-        "metrics of the held-out examples, in addition to the loss",
+        "evaluation metrics besides the loss",
         default=(),
         family="metric",
     )
     pretrained: str | None = arg(
-        "weights to start from: a .safetensors file, or a folder that has some",
+        "initial weights: a .safetensors file, or a directory of them",
         default=None,
     )
     adapt: Lora | None = arg(
-        "what is trained in place of the model's own parameters, which stay as they "
-        "are",
+        "adapter to train while the model's parameters stay frozen",
         default=None,
         family="adapter",
     )
     evaluate: int | None = arg(
-        "steps between evaluations; without it, only at the end",
+        "steps between evaluations; by default, only at the end",
         default=None,
         unit="steps",
         in_epochs=True,
         minimum=1,
     )
     checkpoint: int | None = arg(
-        "steps between checkpoints; without it, only at the end",
+        "steps between checkpoints; by default, only at the end",
         default=None,
         unit="steps",
         in_epochs=True,
         minimum=1,
     )
     keep: Best | None = arg(
-        "a checkpoint to keep in addition to the last ones", default=None, family="keep"
+        "checkpoint to keep besides the latest ones", default=None, family="keep"
     )
-    stop: Patience | None = arg(
-        "when to end the run before its last step", default=None, family="stop"
-    )
+    stop: Patience | None = arg("early stopping rule", default=None, family="stop")
 
 
 @record
 class Distill(Term):
-    """One model that is trained on what the members of an ensemble predict."""
+    """Distills a trained ensemble into one student model (Hinton et al., 2015).
+
+    With temperature T, the student minimizes
+
+        (1 - weight) * cross_entropy + weight * T**2 * KL(ensemble || student)
+
+    where both distributions in the KL divergence are softened by T.
+    """
 
     model: Model | None = arg(
-        "the student; without it, the model of the ensemble, with plain feed-forward "
-        "layers where that has experts",
+        "student model; defaults to the ensemble's model, with dense layers in place "
+        "of any experts",
         default=None,
         family="model",
     )
     steps: int = arg(
-        "steps of the student", default=1000, unit="steps", in_epochs=True, minimum=1
+        "student's training steps",
+        default=1000,
+        unit="steps",
+        in_epochs=True,
+        minimum=1,
     )
     temperature: float = arg(
-        "divisor of the logits; a larger one gives less likely classes more weight",
+        "softmax temperature",
         default=2.0,
         exclusive_minimum=0.0,
     )
     weight: float = arg(
-        "weight of the members' predictions in the loss; the targets have the rest",
+        "weight of the distillation loss; the label loss gets `1 - weight`",
         default=0.5,
         unit="ratio",
         minimum=0.0,

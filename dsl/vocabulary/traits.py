@@ -1,8 +1,15 @@
-"""Groups of terms with a common property, derived from the tables."""
+"""Classifies synchronization rules and codecs by capability.
 
-from typing import Final
+The replicas along a mesh axis are configured by a centralization (the communication
+topology), a consistency rule (when to synchronize) and a codec. The legality checks,
+the compiler and the reference engine use the tuples below with `isinstance`. Most are
+derived from the flags in `tables` (see `entries`), so they include new algorithms
+automatically. An axis is "loose" if its replicas may differ after a step.
+"""
 
-from diamond.dsl.vocabulary import centralization, compression, consistency
+from diamond.dsl.vocabulary.centralization import Gossip
+from diamond.dsl.vocabulary.compression import NoCompression
+from diamond.dsl.vocabulary.consistency import Consistency, Local, Synchronous
 from diamond.dsl.vocabulary.losses import (
     BinaryCrossEntropy,
     Huber,
@@ -12,81 +19,74 @@ from diamond.dsl.vocabulary.losses import (
 from diamond.dsl.vocabulary.tables import COMPRESSION, CONSISTENCY, term_name
 
 Terms = tuple[type, ...]
-GRADIENT_RULES: Final[Terms] = tuple(
+GRADIENT_RULES: Terms = tuple(
     row.term for row in CONSISTENCY if row.exchanges == "gradients"
 )
-LOOSE_RULES: Final[Terms] = tuple(row.term for row in CONSISTENCY if row.is_loose)
-VERSIONED_RULES: Final[Terms] = tuple(r.term for r in CONSISTENCY if r.has_versions)
-# Loose rules under which the copies never become equal again, unlike `local`.
-DIVERGING_RULES: Final[Terms] = tuple(
-    rule for rule in LOOSE_RULES if rule is not consistency.Local
-)
+LOOSE_RULES: Terms = tuple(row.term for row in CONSISTENCY if row.is_loose)
+VERSIONED_RULES: Terms = tuple(r.term for r in CONSISTENCY if r.has_versions)
+# Loose rules whose replicas never become identical again, unlike with `Local`.
+DIVERGING_RULES: Terms = tuple(rule for rule in LOOSE_RULES if rule is not Local)
 
-BLOCKWISE_CODECS: Final[Terms] = tuple(
-    row.term for row in COMPRESSION if row.is_blockwise
-)
-VECTOR_CODECS: Final[Terms] = tuple(
-    row.term for row in COMPRESSION if row.encodes_vectors
-)
-ADDITIVE_CODECS: Final[Terms] = tuple(
-    row.term for row in COMPRESSION if row.is_additive
-)
-SHARED_STATE_CODECS: Final[Terms] = tuple(r.term for r in COMPRESSION if r.shares_state)
-GOSSIP_CODECS: Final[Terms] = (
-    compression.NoCompression,
+BLOCKWISE_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.is_blockwise)
+VECTOR_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.encodes_vectors)
+ADDITIVE_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.is_additive)
+SHARED_STATE_CODECS: Terms = tuple(r.term for r in COMPRESSION if r.shares_state)
+# Gossip does not support error feedback.
+GOSSIP_CODECS: Terms = (
+    NoCompression,
     *(row.term for row in COMPRESSION if row.is_blockwise and not row.needs_feedback),
 )
-GRADIENT_ONLY_CODECS: Final[Terms] = tuple(
+GRADIENT_ONLY_CODECS: Terms = tuple(
     row.term for row in COMPRESSION if row.gradients_only
 )
 
-# The rules that support each way to combine contributions.
-SERVER_RULES: Final[Terms] = tuple(r for r in GRADIENT_RULES if r not in LOOSE_RULES)
-GOSSIP_RULES: Final[Terms] = (consistency.Synchronous, consistency.Local)
-ADASUM_RULES: Final[Terms] = (consistency.Synchronous, consistency.Local)
-MAJORITY_RULES: Final[Terms] = (consistency.Synchronous,)
+# The rules that each topology or reduction can be combined with.
+SERVER_RULES: Terms = tuple(r for r in GRADIENT_RULES if r not in LOOSE_RULES)
+GOSSIP_RULES: Terms = (Synchronous, Local)
+ADASUM_RULES: Terms = (Synchronous, Local)
+MAJORITY_RULES: Terms = (Synchronous,)
 
 
-def exchanges_gradients(center: object, rule: object) -> bool:
+def exchanges_gradients(centralization: object, rule: object) -> bool:
     """Whether an axis exchanges gradients, not parameters.
 
     Example:
-        >>> exchanges_gradients(centralization.AllReduce(), consistency.Synchronous())
+        >>> from diamond.dsl.vocabulary import AllReduce
+        >>> exchanges_gradients(AllReduce(), Synchronous())
         True
-        >>> exchanges_gradients(centralization.Gossip(), consistency.Synchronous())
+        >>> exchanges_gradients(Gossip(), Synchronous())
         False
     """
-    return isinstance(rule, GRADIENT_RULES) and not isinstance(
-        center, centralization.Gossip
-    )
+    return isinstance(rule, GRADIENT_RULES) and not isinstance(centralization, Gossip)
 
 
-def is_loose(center: object, rule: object) -> bool:
-    """Whether the copies over an axis may differ between steps."""
-    return isinstance(center, centralization.Gossip) or isinstance(rule, LOOSE_RULES)
+def is_loose(centralization: object, rule: object) -> bool:
+    """Whether the replicas along an axis may have different parameters after a step."""
+    return isinstance(centralization, Gossip) or isinstance(rule, LOOSE_RULES)
 
 
 def is_streaming(rule: object) -> bool:
-    """Whether a rule uses fragments, a delay or partial merging."""
-    if not isinstance(rule, consistency.Local):
+    """Whether a rule uses Streaming DiLoCo's fragments, delay or partial merging."""
+    if not isinstance(rule, Local):
         return False
     return rule.fragments > 1 or rule.delay > 0 or rule.merge > 0
 
 
-def exchange_period(center: object, rule: object) -> int | None:
-    """Returns the steps between two exchanges of parameters; None without exchanges."""
-    if isinstance(rule, consistency.Consistency) and type(rule) not in GRADIENT_RULES:
+def exchange_period(centralization: object, rule: object) -> int | None:
+    """Returns the steps between parameter exchanges, or None if gradients are sent."""
+    if isinstance(rule, Consistency) and type(rule) not in GRADIENT_RULES:
         return int(getattr(rule, "every", 1))
-    return 1 if isinstance(center, centralization.Gossip) else None
+    # Gossip mixes parameters even under `Synchronous`.
+    return 1 if isinstance(centralization, Gossip) else None
 
 
-def exchange_kind(center: object, rule: object) -> str:
-    """Returns the name for how an axis exchanges: its rule, or `gossip`."""
-    return term_name(center if isinstance(center, centralization.Gossip) else rule)
+def exchange_kind(centralization: object, rule: object) -> str:
+    """Returns an axis's algorithm name for messages: `gossip`, or the rule's name."""
+    return term_name(centralization if isinstance(centralization, Gossip) else rule)
 
 
 def is_power_of_two(number: int) -> bool:
-    """Whether a number is 1, 2, 4, 8 and so on.
+    """Whether a positive integer is a power of two.
 
     Example:
         >>> [number for number in range(1, 9) if is_power_of_two(number)]
@@ -96,7 +96,7 @@ def is_power_of_two(number: int) -> bool:
 
 
 def has_numeric_targets(loss: Loss) -> bool:
-    """Whether a loss compares each output with a number, instead of classes.
+    """Whether a loss takes one target value per output, rather than a class index.
 
     Example:
         >>> from diamond.dsl.vocabulary import CrossEntropy

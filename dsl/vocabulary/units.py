@@ -1,4 +1,10 @@
-"""Units of numbers, and their conversion to the base unit."""
+"""Converts numbers with units, such as `30 ms` or `1 Gbit/s`, to and from base units.
+
+Each numeric argument declares the quantity it measures by naming its base unit (a
+`Unit`, e.g. `"seconds"`). The checker stores values in that unit, and the printer
+converts them back. Conversions use exact fractions, so `30 ms` and `0.03 s` give the
+same float and printed values parse back unchanged.
+"""
 
 import math
 from fractions import Fraction
@@ -12,7 +18,7 @@ _DECIMAL = {"": 1, "k": 1000, "M": 1000**2, "G": 1000**3, "T": 1000**4}
 _BINARY = {"Ki": 1024, "Mi": 1024**2, "Gi": 1024**3, "Ti": 1024**4}
 _BYTES = {f"{p}B": Fraction(f) for p, f in (_DECIMAL | _BINARY).items()}
 
-# The units of each kind, with their factors to the base unit.
+# For each quantity, the accepted unit names and their size in the base unit.
 UNITS: dict[Unit, dict[str, Fraction]] = {
     "steps": {"steps": Fraction(1), "step": Fraction(1)},
     "epochs": {"epochs": Fraction(1), "epoch": Fraction(1)},
@@ -34,11 +40,22 @@ UNITS: dict[Unit, dict[str, Fraction]] = {
 
 
 class Measure(NamedTuple):
-    """What a kind of unit measures, an example, and whether it can be omitted."""
+    """Describes a quantity in diagnostics and in the language reference.
+
+    Attributes:
+        noun: The quantity with its article, e.g. "a time".
+        example: Sample values, in backticks.
+        is_optional: Whether a bare number without a unit is accepted.
+    """
 
     noun: str
     example: str
     is_optional: bool
+
+    @property
+    def description(self) -> str:
+        """The noun and its example, for a diagnostic's "expected" line."""
+        return f"{self.noun}, such as {self.example}"
 
 
 MEASURES: dict[Unit, Measure] = {
@@ -53,9 +70,12 @@ MEASURES: dict[Unit, Measure] = {
 
 @record
 class UnitMismatch:
-    """Why the unit of a number is invalid.
+    """The wording of a diagnostic about a missing, unknown or incompatible unit.
 
-    `message` follows the name of the argument, as in "`every` needs a unit".
+    Attributes:
+        message: A phrase to follow the argument's name, e.g. "needs a unit".
+        expected: Description of the valid values.
+        help: A spelling suggestion, if any.
     """
 
     message: str
@@ -64,16 +84,18 @@ class UnitMismatch:
 
 
 def to_base_unit(
-    value: int | float, unit: str | None, kind: Unit | None
+    value: int | float, unit: str | None, quantity: Unit | None
 ) -> int | float | UnitMismatch:
-    """Converts a number to the base unit of its kind, or returns why its unit is wrong.
-
-    The result is the nearest double, or an int if it is whole.
+    """Converts a number to the base unit of `quantity`.
 
     Args:
-        value: The number.
-        unit: The unit that it has, if any.
-        kind: The expected kind of unit; None for a number without a unit.
+        value: The numeric literal.
+        unit: The unit written after the literal, or None.
+        quantity: The expected quantity, or None for a dimensionless number.
+
+    Returns:
+        An int if the converted value is an exact integer, and otherwise the nearest
+        float. A bare number is returned as is. An invalid unit gives a `UnitMismatch`.
 
     Example:
         >>> (
@@ -85,26 +107,23 @@ def to_base_unit(
         'takes a number of steps, not a time'
     """
     if unit is None:
-        if kind is None or MEASURES[kind].is_optional:
+        if quantity is None or MEASURES[quantity].is_optional:
             return value
-        measure = MEASURES[kind]
-        return UnitMismatch(
-            "needs a unit", f"{measure.noun}, such as {measure.example}"
-        )
-    factor = UNITS[kind].get(unit) if kind else None
+        return UnitMismatch("needs a unit", MEASURES[quantity].description)
+    factor = UNITS[quantity].get(unit) if quantity else None
     if factor is None:
-        return _explain_mismatch(unit, kind)
+        return _explain_mismatch(unit, quantity)
     if isinstance(value, float) and not math.isfinite(value):
         return value
     exact = _to_fraction(value) * factor
     # Beyond 2**53 a double cannot represent all whole numbers.
     largest = MAX_INT64 if isinstance(value, int) else 2**53
-    is_whole = exact.denominator == 1 and abs(exact) <= largest
-    return int(exact) if is_whole else _to_float(exact)
+    is_integer = exact.denominator == 1 and abs(exact) <= largest
+    return int(exact) if is_integer else _to_float(exact)
 
 
 def _to_fraction(value: int | float) -> Fraction:
-    """Returns the decimal that was written for a float, not its binary value."""
+    """Converts via the decimal representation, so that 0.1 becomes exactly 1/10."""
     return Fraction(value) if isinstance(value, int) else Fraction(repr(value))
 
 
@@ -115,27 +134,29 @@ def _to_float(exact: Fraction) -> float:
         return math.inf
 
 
-def _explain_mismatch(unit: str, kind: Unit | None) -> UnitMismatch:
-    """Describes why a unit is not of the expected kind."""
-    measure = MEASURES[kind] if kind else None
-    expected = "a number without a unit"
-    if measure:
-        expected = f"{measure.noun}, such as {measure.example}"
+def _explain_mismatch(unit: str, quantity: Unit | None) -> UnitMismatch:
+    """Explains whether `unit` is unknown or measures a different quantity."""
+    measure = MEASURES[quantity] if quantity else None
+    expected = measure.description if measure else "a number without a unit"
     actual = next((other for other, names in UNITS.items() if unit in names), None)
     if actual is None:
-        names = UNITS[kind] if kind else [n for units in UNITS.values() for n in units]
+        names = (
+            UNITS[quantity]
+            if quantity
+            else [n for units in UNITS.values() for n in units]
+        )
         return UnitMismatch(
             f"has a unit that does not exist, `{unit}`",
             expected,
             did_you_mean(canonical_unit(unit), names),
         )
-    takes = measure.noun if measure else "a number without a unit"
-    return UnitMismatch(f"takes {takes}, not {MEASURES[actual].noun}", expected)
+    noun = measure.noun if measure else expected
+    return UnitMismatch(f"takes {noun}, not {MEASURES[actual].noun}", expected)
 
 
-# Spellings of our units in other tools. A spelling is looked up as it is, then in lower
-# case: `Gb/s` are bits, `gb/s` most likely bytes.
-OTHER_UNITS = {
+# Common spellings, used for suggestions only. An exact match takes precedence over a
+# lowercase one: `Gb/s` means bits, whereas `gb/s` most likely means bytes.
+UNIT_SYNONYMS = {
     "Gb/s": "Gbit/s",
     "Mb/s": "Mbit/s",
     "bps": "bit/s",
@@ -160,18 +181,13 @@ OTHER_UNITS = {
 
 
 def canonical_unit(unit: str) -> str:
-    """Returns our name for a unit of other tools; returns others unchanged.
+    """Returns Diamond's spelling of a unit, or `unit` itself if it has no synonym.
 
     Example:
-        >>> (
-        ...     canonical_unit("Gbps"),
-        ...     canonical_unit("Gb/s"),
-        ...     canonical_unit("GB/s"),
-        ...     canonical_unit("ms"),
-        ... )
-        ('Gbit/s', 'Gbit/s', 'GB/s', 'ms')
+        >>> [canonical_unit(unit) for unit in ("Gbps", "Gb/s", "GB/s", "ms")]
+        ['Gbit/s', 'Gbit/s', 'GB/s', 'ms']
     """
-    return OTHER_UNITS.get(unit) or OTHER_UNITS.get(unit.lower(), unit)
+    return UNIT_SYNONYMS.get(unit) or UNIT_SYNONYMS.get(unit.lower(), unit)
 
 
 def list_unit_names(unit: Unit) -> str:
@@ -185,20 +201,21 @@ def list_unit_names(unit: Unit) -> str:
 
 
 def format_quantity(value: int | float, unit: Unit) -> str:
-    """Formats a time, a bandwidth or a size with the unit that gives the shortest text.
+    """Formats a value in base units as the shortest text that parses back exactly.
 
     Example:
         >>> format_quantity(1e9, "bits_per_second"), format_quantity(5e-6, "seconds")
         ('1 Gbit/s', '5 us')
     """
-    texts = []
+    candidates = []
     for name, factor in UNITS[unit].items():
+        # Always print bandwidths in bits, even if `GB/s` would be shorter.
         if unit == "bits_per_second" and "bit" not in name:
             continue
         count = _to_fraction(value) / factor
         largest = MAX_INT64 if isinstance(value, int) else 10**15
-        is_whole = count.denominator == 1 and count <= largest
-        number = int(count) if is_whole else _to_float(count)
-        if to_base_unit(number, name, unit) == value:  # nothing was lost to rounding
-            texts.append(f"{number!r} {name}")
-    return min(texts, key=len)
+        is_integer = count.denominator == 1 and count <= largest
+        number = int(count) if is_integer else _to_float(count)
+        if to_base_unit(number, name, unit) == value:  # Must round-trip exactly.
+            candidates.append(f"{number!r} {name}")
+    return min(candidates, key=len)

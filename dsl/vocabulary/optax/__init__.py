@@ -1,1 +1,1 @@
-"""Optimizers and schedules of optax, as data."""
+"""Descriptions of optax's optimizers and schedules, usable without importing optax."""

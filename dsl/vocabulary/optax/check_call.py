@@ -1,7 +1,8 @@
-"""Diagnostics about calls of optimizers and schedules, from text and from Python.
+"""Validates calls to optax optimizers and schedules against their signatures.
 
-They have no places here: the checker adds those in its text, and the rule for schemes
-from Python adds paths.
+`check_call` validates a `Call` that was built in Python. The checker for `.diamond`
+files works on syntax nodes instead, but shares the other functions here so that both
+give the same messages. The diagnostics have no spans: callers attach the location.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -13,7 +14,6 @@ from diamond.dsl.diagnostics.wording import (
     join_words,
     shorten,
 )
-from diamond.dsl.vocabulary.arguments import matches_hint
 from diamond.dsl.vocabulary.check_value import check_value, describe_expected
 from diamond.dsl.vocabulary.optax.signatures import (
     OPTIMIZERS,
@@ -23,30 +23,38 @@ from diamond.dsl.vocabulary.optax.signatures import (
     find_signature,
 )
 from diamond.dsl.vocabulary.training import Call
+from diamond.dsl.vocabulary.type_hints import matches_hint
 
-Table = Sequence[Signature]
-OPTIMIZER = "an optimizer of optax, such as `adamw(lr = 3e-4)`"
-RATE = "a number, or a schedule such as `warmup_cosine(peak = 3e-4, warmup = 200)`"
+EXPECTED_OPTIMIZER = "an optimizer of optax, such as `adamw(lr = 3e-4)`"
+EXPECTED_SCHEDULE = (
+    "a number, or a schedule such as `warmup_cosine(peak = 3e-4, warmup = 200)`"
+)
 
 
 def check_call(
-    call: Call, taker: str = "`optimizer` of `train`", table: Table = OPTIMIZERS
+    call: Call,
+    subject: str = "`optimizer` of `train`",
+    table: Sequence[Signature] = OPTIMIZERS,
 ) -> Iterator[tuple[tuple[str, ...], Diagnostic]]:
-    """Yields the errors of a call, each with the argument's path.
+    """Validates a call's name and arguments, recursing into nested schedules.
 
     Args:
-        call: The call.
-        taker: The argument that the call is a value of, for messages.
-        table: The valid signatures.
+        call: An optimizer or a schedule, with its keyword arguments.
+        subject: The setting that holds `call`, as worded in messages.
+        table: The functions that are allowed here: `OPTIMIZERS` or `SCHEDULES`.
+
+    Yields:
+        `(path, diagnostic)` pairs. The path lists the argument names that lead to the
+        error, and is empty for an error in the call itself.
 
     Example:
-        >>> [(path, wrong)] = check_call(Call("sgd", (("lr", 0.1), ("momentum", 2.0))))
-        >>> path, wrong.message
+        >>> [(path, error)] = check_call(Call("sgd", (("lr", 0.1), ("momentum", 2.0))))
+        >>> path, error.message
         (('momentum',), '`momentum` of `sgd` must be less than 1, not 2')
     """
     signature = find_signature(call.name, table)
     if signature is None:
-        yield (), unknown_call(call.name, taker, table)
+        yield (), diagnose_unknown_call(call.name, subject, table)
         return
     names = [name for name, _ in call.arguments]
     for name, diagnostic in check_argument_names(signature, names):
@@ -61,78 +69,75 @@ def check_call(
         if isinstance(value, Call) and parameter.kind == "schedule":
             for path, diagnostic in check_call(value, argument, SCHEDULES):
                 yield (name, *path), diagnostic
-        elif refusal := _check_argument(value, parameter, argument):
-            yield (name,), refusal
+        elif error := _check_argument(value, parameter, argument):
+            yield (name,), error
 
 
 def _check_argument(
     value: object, parameter: Parameter, name: str
 ) -> Diagnostic | None:
-    """Returns the error of an argument's value, if any."""
+    """Returns the type or range error of a scalar argument, or None."""
     field = parameter.field
     if isinstance(value, float) and value.is_integer() and field.hint is int:
-        value = int(value)  # as in text, where `1e4` is a whole number
+        value = int(value)  # Accept `1e4` as an integer, as scheme files do.
     if matches_hint(value, field.hint):
         assert isinstance(value, int | float | str)
         return check_value(value, field, name)
-    expected = RATE if parameter.kind == "schedule" else describe_expected(field)
+    expected = (
+        EXPECTED_SCHEDULE if parameter.kind == "schedule" else describe_expected(field)
+    )
     text = value.name if isinstance(value, Call) else repr(value)
     message = f"{name} cannot be `{shorten(text)}`"
     return Diagnostic("D024", message, expected=expected)
 
 
-def unknown_call(
-    name: str, taker: str, table: Table, constants: Iterable[str] = ()
+def diagnose_unknown_call(
+    name: str, subject: str, table: Sequence[Signature], constants: Iterable[str] = ()
 ) -> Diagnostic:
-    """Returns the diagnostic about a name that is not in the table.
+    """Returns the diagnostic for a function name that is not in `table`.
 
     Args:
-        name: The name.
-        taker: The argument, for the message.
+        name: The unknown name.
+        subject: The setting being assigned, as worded in the message.
         table: `OPTIMIZERS` or `SCHEDULES`.
-        constants: Names of constants, for suggestions.
+        constants: Names of `let` constants, as further spelling suggestions.
     """
-    other = SCHEDULES if table is OPTIMIZERS else OPTIMIZERS
-    is_misplaced = find_signature(name, other) is not None
-    kind = "an optimizer" if other is OPTIMIZERS else "a schedule"
-    return Diagnostic(
-        "D023",
-        f"{taker} cannot be `{shorten(name)}`"
-        + (f", which is {kind}" if is_misplaced else ""),
-        expected=OPTIMIZER if table is OPTIMIZERS else RATE,
-        help=did_you_mean(name, [*constants, *(s.name for s in table)]),
-    )
+    message = f"{subject} cannot be `{shorten(name)}`"
+    if find_signature(name) is not None:  # The name is in the other table.
+        actual = "a schedule" if table is OPTIMIZERS else "an optimizer"
+        message += f", which is {actual}"
+    expected = EXPECTED_OPTIMIZER if table is OPTIMIZERS else EXPECTED_SCHEDULE
+    help_text = did_you_mean(name, [*constants, *(entry.name for entry in table)])
+    return Diagnostic("D023", message, expected=expected, help=help_text)
 
 
 def check_argument_names(
     signature: Signature, names: Iterable[str]
 ) -> Iterator[tuple[str | None, Diagnostic]]:
-    """Yields diagnostics about unknown arguments of a call, then about missing ones.
+    """Checks a call's keywords against a signature.
 
-    A required argument that is probably misspelt is not reported as missing.
+    Yields:
+        `(name, diagnostic)` for each unknown keyword, then `(None, diagnostic)` for
+        each missing required argument.
     """
     short_names = [parameter.short_name for parameter in signature.parameters]
     full_names = [parameter.name for parameter in signature.parameters]
-    intended = set()
+    supplied = set()
     for name in names:
         parameter = signature.parameter(name)
         if parameter is None:
             nearest = find_nearest(name, [*short_names, *full_names])
             parameter = signature.parameter(nearest or "")
             message = f"`{signature.name}` has no argument `{shorten(name)}`"
-            advice = f"did you mean `{parameter.short_name}`?" if parameter else None
+            help_text = f"did you mean `{parameter.short_name}`?" if parameter else None
             expected = join_words(short_names)
-            yield name, Diagnostic("D021", message, expected=expected, help=advice)
-        intended.add(parameter)
-    takes = {"schedule": "a number or a schedule", "integer": "a whole number"}
+            yield name, Diagnostic("D021", message, expected=expected, help=help_text)
+        # A misspelled argument counts as supplied, so it is not also reported missing.
+        supplied.add(parameter)
+    descriptions = {"schedule": "a number or a schedule", "integer": "a whole number"}
     for parameter in signature.parameters:
-        if parameter.is_required and parameter not in intended:
-            yield (
-                None,
-                Diagnostic(
-                    "D025",
-                    f"`{signature.name}` needs its argument `{parameter.short_name}`",
-                    expected=takes.get(parameter.kind, f"a {parameter.kind}"),
-                    help=f"write `{signature.name}({parameter.short_name} = ...)`",
-                ),
-            )
+        if parameter.is_required and parameter not in supplied:
+            message = f"`{signature.name}` needs its argument `{parameter.short_name}`"
+            expected = descriptions.get(parameter.kind, f"a {parameter.kind}")
+            help_text = f"write `{signature.name}({parameter.short_name} = ...)`"
+            yield None, Diagnostic("D025", message, expected=expected, help=help_text)

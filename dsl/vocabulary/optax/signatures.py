@@ -1,8 +1,8 @@
-"""The optimizers and schedules for schemes, with their arguments.
+"""Signatures of the optimizers and schedules that a `.diamond` file can call.
 
-Those of optax are data in `signatures.json`, so that a scheme is checked without
-importing optax, which imports jax. `docs/generate/optax_signatures.py` writes the file
-from the installed optax, and lists what it omits.
+Importing optax would import JAX and make `diamondc check` slow, so optax's signatures
+are stored in `signatures.json`. `docs/generate/optax_signatures.py` generates that file
+from the installed optax, and lists the functions and arguments that it omits.
 """
 
 import json
@@ -13,28 +13,28 @@ from typing import Any, Literal
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import ArgumentSpec, Field
-from diamond.dsl.vocabulary.optax.ranges import ANY, RANGE_OVERRIDES, RANGES
+from diamond.dsl.vocabulary.optax.ranges import RANGE_OVERRIDES, RANGES, UNBOUNDED
 
-Kind = Literal["number", "integer", "boolean", "string", "schedule"]
-HINTS = {"integer": int, "boolean": bool, "string": str}
+ParameterKind = Literal["number", "integer", "boolean", "string", "schedule"]
+PYTHON_TYPES = {"integer": int, "boolean": bool, "string": str}
 # Short names, which the language also accepts, and prefers.
 ALIASES = {"learning_rate": "lr"}
 
 
 @record
 class Parameter:
-    """An argument of an optax function.
+    """One argument of an optax function.
 
     Attributes:
-        name: The name in optax.
-        kind: The kind of value; `schedule` is a number or a call of a schedule.
-        is_required: Whether optax has no default for it.
-        default: Its default; None if there is none, or if the default is None.
-        range: Its valid range, if `RANGES` has a different one for its name.
+        name: The keyword in optax.
+        kind: The type of value. `"schedule"` accepts a number or a schedule.
+        is_required: Whether optax has no default.
+        default: optax's default value. Also None if the argument is required.
+        range: Overrides the valid range that `RANGES` lists for `name`.
     """
 
     name: str
-    kind: Kind
+    kind: ParameterKind
     is_required: bool = False
     default: float | int | bool | str | None = None
     range: ArgumentSpec | None = None
@@ -46,26 +46,26 @@ class Parameter:
 
     @property
     def short_name(self) -> str:
-        """The name that the language prefers."""
+        """The alias if there is one, otherwise the name. Used in all output."""
         return self.alias or self.name
 
     @property
     def field(self) -> Field:
-        """The same argument as a `Field`, like those of the language's terms."""
-        spec = self.range or RANGES.get(self.name, ANY)
+        """This parameter as a `Field`, for validation like any built-in argument."""
+        spec = self.range or RANGES.get(self.name, UNBOUNDED)
         default = MISSING if self.is_required else self.default
-        return Field(self.short_name, spec, HINTS.get(self.kind, float), default)
+        return Field(self.short_name, spec, PYTHON_TYPES.get(self.kind, float), default)
 
 
 @record
 class Signature:
-    """An optimizer or a schedule: its name, arguments and module.
+    """The signature of an optimizer or a schedule.
 
     Attributes:
-        name: The name in optax, or Diamond's own short form.
+        name: The function's name, e.g. `adamw`.
         parameters: The arguments, in optax's order.
-        module: `optax`, `optax.contrib`, or `diamond` for short forms.
-        doc: One line for the reference page, for what optax does not document.
+        module: `optax`, `optax.contrib`, or `diamond` for a schedule defined below.
+        doc: Summary for the language reference. Empty for optax's functions.
     """
 
     name: str
@@ -74,11 +74,15 @@ class Signature:
     doc: str = ""
 
     def parameter(self, name: str) -> Parameter | None:
-        """Returns an argument by its name or its short name."""
+        """Returns the parameter with this name or alias, or None."""
         return next((p for p in self.parameters if name in (p.name, p.alias)), None)
 
 
 def _read_signatures(functions: dict[str, dict[str, Any]]) -> tuple[Signature, ...]:
+    """Parses `{"module.function": {argument: [kind, default]}}`.
+
+    A required argument is stored as `[kind]`, without a default.
+    """
     signatures = []
     for path, arguments in functions.items():
         module, _, function = path.rpartition(".")
@@ -102,42 +106,36 @@ _WARMUP = Parameter("warmup", "integer", is_required=True)
 _END = Parameter("end", "number", default=0.0)
 
 OPTIMIZERS = _read_signatures(_OPTAX["optimizers"])
+# Unlike optax's schedules, Diamond's take their total length from `train.steps`.
 SCHEDULES = (
     *_read_signatures(_OPTAX["schedules"]),
     Signature(
         "warmup_cosine",
         (_PEAK, _WARMUP, _END),
         "diamond",
-        "from 0 to `peak` in `warmup` steps, then by half a cosine to `end` at the "
-        "end of the run",
+        "linear warmup to `peak` over `warmup` steps, then cosine decay to `end`",
     ),
     Signature(
         "warmup_linear",
         (_PEAK, _WARMUP, _END),
         "diamond",
-        "from 0 to `peak` in `warmup` steps, then linearly to `end` at the end of the "
-        "run",
+        "linear warmup to `peak` over `warmup` steps, then linear decay to `end`",
     ),
     Signature(
         "warmup_stable_decay",
         (_PEAK, _WARMUP, Parameter("decay_steps", "integer", is_required=True), _END),
         "diamond",
-        "from 0 to `peak` in `warmup` steps, then constant, then linearly to `end` in "
-        "the last `decay_steps` of the run",
+        "linear warmup to `peak` over `warmup` steps, then constant, then linear decay "
+        "to `end` over the last `decay_steps` steps",
     ),
-    Signature(
-        "cosine",
-        (_PEAK, _END),
-        "diamond",
-        "from `peak` by half a cosine to `end` at the end of the run",
-    ),
+    Signature("cosine", (_PEAK, _END), "diamond", "cosine decay from `peak` to `end`"),
 )
 
 
 def find_signature(
     name: str, table: Sequence[Signature] = (*OPTIMIZERS, *SCHEDULES)
 ) -> Signature | None:
-    """Returns the optimizer or the schedule of a name, if there is one.
+    """Returns the signature called `name` in `table`, or None.
 
     Example:
         >>> find_signature("sgd").parameter("lr").name

@@ -1,28 +1,34 @@
-"""Properties of optax's optimizers that decide what they can be combined with."""
+"""Properties of optax's optimizers that restrict how training can be distributed.
 
-_NORMS = "its step depends on norms of whole tensors"
-_ALL = "its step depends on sums over all parameters"
-_SHAPES = "its state depends on the shapes of tensors"
+The legality rules consult these hand-written tables, keyed by optimizer name, to catch
+bad combinations without importing optax. For example, ZeRO runs the optimizer on
+parameter shards, which is only correct if the update is elementwise.
+"""
 
-# Optimizers that are not elementwise, with the reason. A device with a shard of a
-# tensor would compute a different update.
+_USES_TENSOR_NORMS = "its step depends on norms of whole tensors"
+_USES_GLOBAL_SUMS = "its step depends on sums over all parameters"
+_USES_TENSOR_SHAPES = "its state depends on the shapes of tensors"
+
+# Optimizers that would compute a different update on a shard than on the full tensor,
+# with the reason to quote in the error message.
 NOT_ELEMENTWISE: dict[str, str] = {
-    "adafactor": _SHAPES,
-    "dadapt_adamw": _ALL,
-    "dog": _ALL,
-    "dowg": _ALL,
-    "fromage": _NORMS,
-    "galore": _SHAPES,
-    "lamb": _NORMS,
-    "lars": _NORMS,
-    "muon": _SHAPES,
+    "adafactor": _USES_TENSOR_SHAPES,
+    "dadapt_adamw": _USES_GLOBAL_SUMS,
+    "dog": _USES_GLOBAL_SUMS,
+    "dowg": _USES_GLOBAL_SUMS,
+    "fromage": _USES_TENSOR_NORMS,
+    "galore": _USES_TENSOR_SHAPES,
+    "lamb": _USES_TENSOR_NORMS,
+    "lars": _USES_TENSOR_NORMS,
+    "muon": _USES_TENSOR_SHAPES,
     "noisy_sgd": "its noise depends on the layout of values",
-    "novograd": _NORMS,
-    "prodigy": _ALL,
-    "sm3": _SHAPES,
+    "novograd": _USES_TENSOR_NORMS,
+    "prodigy": _USES_GLOBAL_SUMS,
+    "sm3": _USES_TENSOR_SHAPES,
 }
 
-# Optimizers that keep no running mean of gradients, and have no argument for one.
+# Optimizers that never keep a running mean of gradients, whatever their arguments. They
+# are safe with deep gradient compression, which applies momentum itself.
 WITHOUT_MOMENTUM = frozenset(
     {
         "adadelta",

@@ -1,5 +1,7 @@
 """What a file means: the scheme that is made of it, and the errors side by side."""
 
+from pathlib import Path
+
 import pytest
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
@@ -285,3 +287,17 @@ def test_warnings_do_not_refuse() -> None:
 def test_a_whole_number_takes_nothing_else(value: str) -> None:
     with pytest.raises(SchemeError):
         load_text(f"train {{ seed = {value} }}")
+
+
+def test_a_single_codec_in_a_policy_is_told_to_be_a_list() -> None:
+    _, [error] = diagnose(Source("a", "policy { compression = int8 }"))
+    assert error.help == "put it in brackets: `[int8]`"
+
+
+def test_an_invalid_config_may_reach_the_error_limit(tmp_path: Path) -> None:
+    (tmp_path / "base").mkdir()
+    (tmp_path / "base" / "config.json").write_text("{}")
+    text = "".join(f"let unused{i} = 1\n" for i in range(100))
+    text += 'model transformer { }; train { pretrained = "base" }'
+    _, diagnostics = diagnose(Source(str(tmp_path / "a.diamond"), text))
+    assert [diagnostic.code for diagnostic in diagnostics] == ["D150", "D017"]

@@ -36,6 +36,7 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.arguments import fields_of
 from diamond.dsl.vocabulary.metrics import F1
+from diamond.dsl.vocabulary.plugins import PluginData, make_term
 
 
 @pytest.mark.parametrize(
@@ -142,3 +143,10 @@ def test_the_word_of_a_term() -> None:
     assert term_name(Mlp()) == "mlp"
     with pytest.raises(ValueError, match="Axis is not a term"):
         term_name(Axis("a", 1))
+
+
+def test_a_plugin_may_require_a_keyword_after_a_default() -> None:
+    def noise(batch: int = 32, *, size: int) -> tuple[int, int]:
+        return batch, size
+
+    assert make_term(noise, PluginData)(size=3).open() == (32, 3)

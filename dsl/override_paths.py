@@ -1,0 +1,126 @@
+"""Looks up what the path of a `--set path=value` override refers to.
+
+Overrides edit the syntax tree before it is checked (see `overrides`), so the tree may
+be invalid and constants, presets and defaults are still unresolved. These read-only
+helpers resolve just enough to follow a dotted path such as `train.optimizer.lr`. They
+never report errors. A `Field` is the declaration of a setting or argument.
+"""
+
+from typing import TypeAlias
+
+from diamond.dsl.check.presets import load_preset
+from diamond.dsl.diagnostics.wording import SYNONYMS, join_words
+from diamond.dsl.syntax import tree
+from diamond.dsl.syntax.parser import with_span
+from diamond.dsl.syntax.printer import build_node
+from diamond.dsl.vocabulary.arguments import Field, field_of
+from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
+from diamond.dsl.vocabulary.tables import find_block_form, find_term
+from diamond.dsl.vocabulary.training import Train
+
+NamePath: TypeAlias = tuple[tree.Name, ...]
+MAX_PATHS_SHOWN = 3
+
+
+def collect_constants(file: tree.File) -> dict[str, tree.Value]:
+    """Returns the unevaluated value of each `let` constant, by name."""
+    return {i.name.text: i.value for i in file.items if isinstance(i, tree.Let)}
+
+
+def statement_key(statement: tree.Statement) -> str | None:
+    """Returns the path component that selects a statement, or None if it has none."""
+    match statement:
+        case tree.Setting(name):
+            return name.text
+        case tree.LinkSetting(axis) | tree.StrategySetting(_, axis):
+            return axis.text
+    return None
+
+
+def find_preset_value(block: tree.Block, name: tree.Name) -> tree.Value | None:
+    """Returns the value of a setting in the preset that a block includes, if any."""
+    includes = block.select(tree.Include)
+    preset = load_preset(includes[0].name.text) if includes else None
+    for setting in preset.select(tree.Setting) if preset else ():
+        if setting.name.text == name.text:
+            # The preset's spans index another file, so point at the override instead.
+            return with_span(setting.value, name.span)
+    return None
+
+
+def build_default_node(field: Field | None, name: tree.Name) -> tree.Value | None:
+    """Returns a field's default as a syntax node, or None if it has no default value.
+
+    The node gets the span of `name`, so that errors point at the override's path.
+    """
+    if field is None or field.is_required or field.default is None:
+        return None
+    return build_node(field.default, field, span=name.span)
+
+
+def resolve_constant(file: tree.File, value: tree.Value | None) -> tree.Value | None:
+    """Follows references to constants. Any other value is returned unchanged."""
+    constants = collect_constants(file)
+    # The loop is bounded because the definitions may be cyclic.
+    for _ in constants:
+        if isinstance(value, tree.Name) and value.text in constants:
+            value = constants[value.text]
+    return value
+
+
+def find_argument_field(word: str, argument: str, family: str | None) -> Field | None:
+    """Returns the declaration of `argument` in the term called `word`, if any."""
+    entry = find_term(word, family or "")
+    return field_of(entry.term, argument) if entry else None
+
+
+def find_setting_field(block: tree.Block, name: str) -> Field | None:
+    """Returns the declaration of a block's setting, if the block has that setting."""
+    # In `model mlp { ... }`, the settings are the arguments of `mlp`.
+    if block.label is not None:
+        return find_argument_field(block.label.text, name, block.word.text)
+    form = find_block_form(block.word.text)
+    return field_of(form.term, name) if form and form.term else None
+
+
+def takes_string(file: tree.File, path: NamePath) -> bool:
+    """Whether a path leads to a setting or a constant that takes a string."""
+    word, *rest = path
+    if not rest:
+        return isinstance(collect_constants(file).get(word.text), tree.String)
+    block = next((b for b in file.blocks if b.word.text == word.text), None)
+    field = (
+        find_setting_field(block, rest[0].text) if block and len(rest) == 1 else None
+    )
+    if field is None or field.spec.choices:
+        return False
+    # A setting that also takes numbers needs quotes, or `0.1` would become a string.
+    return str in field.plain_types and float not in field.plain_types
+
+
+def suggest_path(file: tree.File, word: str) -> str | None:
+    """Suggests full paths that end in `word`, or returns None if there are none.
+
+    Example:
+        >>> from diamond.dsl.diagnostics.source import Source
+        >>> from diamond.dsl.syntax.parser import parse
+        >>> suggest_path(parse(Source("a", "mesh { site = 2 }"))[0], "site")
+        'did you mean `mesh.site`?'
+    """
+    for name in (word, SYNONYMS.get(word.lower(), word)):
+        paths = []
+        for block in file.blocks:
+            form = find_block_form(block.word.text)
+            is_keyed_by_axis = form is not None and form.body != "settings"
+            axes = map(statement_key, block.statements) if is_keyed_by_axis else ()
+            if name in axes or find_setting_field(block, name):
+                over = f"{block.over.text}." if block.over else ""
+                paths.append(f"{block.word.text}.{over}{name}")
+        # The settings of `train` can be overridden even if the file omits the block.
+        if field_of(Train, name) and all(b.word.text != "train" for b in file.blocks):
+            paths.append(f"train.{name}")
+        if not paths and any(signature.parameter(name) for signature in OPTIMIZERS):
+            paths = [f"train.optimizer.{name}"]
+        if paths:
+            return f"did you mean {join_words(paths[:MAX_PATHS_SHOWN])}?"
+    return None

@@ -1,0 +1,161 @@
+"""Heuristics that guess what the user meant when the parser rejects a token.
+
+The parser uses these guesses to decide how to continue, and `syntax_errors` uses them
+to word the message, so that the two always agree. Token types use Lark's names: `RPAR`
+is `)`, `RSQB` is `]` and `RBRACE` is `}`.
+"""
+
+from lark import Token
+
+from diamond.dsl.records import record
+from diamond.dsl.syntax.lexer import TokenStream
+from diamond.dsl.vocabulary.tables import find_block_form
+
+
+@record
+class ErrorState:
+    """A snapshot of the parser at a syntax error.
+
+    Attributes:
+        tokens: All tokens of the file.
+        index: Index of the rejected token.
+        statement_start: Index of the first token of the current statement.
+        open_brace: Index of the enclosing block's `{`, or None at the top level.
+        accepts: Token types that the grammar would have accepted.
+        noun: The source's description in messages: "file" or "override".
+    """
+
+    tokens: TokenStream
+    index: int
+    statement_start: int
+    open_brace: int | None
+    accepts: frozenset[str]
+    noun: str
+
+    @property
+    def token(self) -> Token:
+        """The rejected token."""
+        return self.tokens.items[self.index]
+
+    @property
+    def preceding(self) -> tuple[Token, ...]:
+        """The statement's tokens before the rejected one."""
+        return self.tokens.items[self.statement_start : self.index]
+
+    @property
+    def first_token(self) -> Token:
+        """The first token of the statement."""
+        return self.tokens.items[self.statement_start]
+
+    def peek(self, distance: int = 1) -> str:
+        """Returns the type of a token after the rejected one; `$END` past the end."""
+        items = self.tokens.items
+        return items[min(self.index + distance, len(items) - 1)].type
+
+
+def is_block_unclosed(state: ErrorState) -> bool:
+    """Whether the error is due to a missing `}` before the current statement.
+
+    That is assumed if the block's `{` is unmatched and the parser has reached the end
+    of the file or a construct that is only valid at the top level.
+    """
+    brace = state.open_brace
+    if brace is None or brace in state.tokens.closing_brackets:
+        return False
+    if state.token.type == "$END":
+        # An unclosed `(` or `[` is the more specific error.
+        return not {"RPAR", "RSQB"} & state.accepts
+    if state.first_token in ("let", "scheme"):
+        return True
+    # `data digits {`: the parser stops at the name or at the brace of a block's head.
+    token_types = [token.type for token in state.preceding]
+    if state.token.type == "LBRACE":
+        return token_types in (["NAME"], ["NAME", "NAME"], ["NAME", "OVER", "NAME"])
+    is_name = token_types == ["NAME"] and state.token.type == "NAME"
+    is_block = is_name and find_block_form(state.first_token) is not None
+    return is_block and state.peek() == "LBRACE"
+
+
+@record
+class TokenFix:
+    """A substitution for a commonly mistyped token.
+
+    Attributes:
+        token: Text of the mistyped token.
+        replacement: Text of the intended token.
+        token_type: Type of the intended token, which the grammar must accept here.
+        help_text: The diagnostic's help line.
+        closer: If set, the fix only applies if this closing bracket is accepted too.
+    """
+
+    token: str
+    replacement: str
+    token_type: str
+    help_text: str
+    closer: str | None = None
+
+
+_USE_EQUAL = "write `=` between a name and its value"
+_USE_SEMICOLON = "end a statement with `;` or a new line"
+TOKEN_FIXES = (
+    TokenFix(":", "=", "EQUAL", _USE_EQUAL),
+    TokenFix(":=", "=", "EQUAL", _USE_EQUAL),
+    TokenFix(",", ";", "SEMICOLON", _USE_SEMICOLON),
+    TokenFix(";", ",", "COMMA", "separate arguments with `,`", closer="RPAR"),
+    TokenFix(";", ",", "COMMA", "separate the items of a list with `,`", closer="RSQB"),
+)
+
+VALUE_ENDS = ("NEWLINE", "SEMICOLON", "RBRACE", "COMMA", "$END")
+
+
+def find_token_fix(state: ErrorState) -> TokenFix | None:
+    """Returns a substitution for the rejected token, or None if none is obvious."""
+    # In these cases a comma is not a mistyped `;`, and a better message exists.
+    if (
+        fix_thousands_separator(state)
+        or lacks_phase_length(state)
+        or has_second_value(state)
+    ):
+        return None
+    for fix in TOKEN_FIXES:
+        is_accepted = fix.token_type in state.accepts and fix.closer in (
+            None,
+            *state.accepts,
+        )
+        if fix.token == state.token and is_accepted:
+            return fix
+    return None
+
+
+def fix_thousands_separator(state: ErrorState) -> str | None:
+    """Returns `"20_000"` if the error is the comma in `20,000`, and None otherwise."""
+    parts = state.tokens.items[state.index - 1 : state.index + 2]
+    if [part.type for part in parts] != ["NUMBER", "COMMA", "NUMBER"]:
+        return None
+    is_spaced = parts[0].end_pos != parts[1].start_pos or len(parts[2]) != 3
+    return None if is_spaced else f"{parts[0]}_{parts[2]}"
+
+
+def lacks_phase_length(state: ErrorState) -> bool:
+    """Whether a phase of a schedule has no length: `X, then Y`."""
+    return (
+        _is_comma_after_value(state)
+        and state.peek() == "THEN"
+        and state.peek(2) != "EQUAL"
+    )
+
+
+def has_second_value(state: ErrorState) -> bool:
+    """Whether a setting has two values, which is only valid for a link."""
+    value, after = state.peek(), state.peek(2)
+    is_value = value in ("NUMBER", "STRING") or (
+        value == "NAME" and after in VALUE_ENDS
+    )
+    return _is_comma_after_value(state) and is_value
+
+
+def _is_comma_after_value(state: ErrorState) -> bool:
+    """Whether the rejected token is a comma after a complete `name = value`."""
+    token_types = [token.type for token in state.preceding]
+    is_after_value = "SEMICOLON" in state.accepts and "EQUAL" in token_types
+    return is_after_value and state.token.type == "COMMA"

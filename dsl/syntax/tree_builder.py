@@ -1,0 +1,177 @@
+"""Lark callbacks that build syntax tree nodes while a `.diamond` file is parsed.
+
+Lark calls the `TreeBuilder` method named after a rule of `diamond.lark` each time it
+reduces that rule. Punctuation and keywords are kept among the children, so that spans
+cover the whole construct and indices follow the syntax in each method's docstring.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from lark import Token, Transformer
+
+from diamond.dsl.diagnostics.source import Span
+from diamond.dsl.syntax import tree
+
+SUFFIXES = {"k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
+MAX_DIGITS = 400  # Converting a literal takes time quadratic in its length.
+# A Lark token, or the result of the callback for a nested rule.
+Child = Any
+
+
+def span_of(child: Child) -> Span:
+    """Returns the span of a token or a node."""
+    if isinstance(child, Token):
+        assert child.start_pos is not None and child.end_pos is not None
+        return Span(child.start_pos, child.end_pos)
+    return child.span  # type: ignore[no-any-return]
+
+
+def _span_all(children: Sequence[Child]) -> Span:
+    """Returns the span from the first child to the last. An empty file has none."""
+    if not children:
+        return Span(0, 0)
+    return span_of(children[0]).to(span_of(children[-1]))
+
+
+def _to_name(token: Token) -> tree.Name:
+    return tree.Name(str(token), span_of(token))
+
+
+def _drop_tokens(children: Sequence[Child]) -> tuple[Child, ...]:
+    return tuple(child for child in children if not isinstance(child, Token))
+
+
+class TreeBuilder(Transformer[Token, tree.File]):
+    """Builds the syntax tree, with a method for each rule of the grammar."""
+
+    def file(self, children: list[Child]) -> tree.File:
+        """The root node, named by the first `scheme NAME` statement."""
+        nodes = _drop_tokens(children)
+        names = [node for node in nodes if isinstance(node, tree.Name)]
+        items = tuple(node for node in nodes if not isinstance(node, tree.Name))
+        return tree.File(names[0] if names else None, items, _span_all(children))
+
+    def scheme(self, children: list[Child]) -> tree.Name:
+        """`scheme NAME`."""
+        return _to_name(children[1])
+
+    def let(self, children: list[Child]) -> tree.Let:
+        """`let NAME = value`."""
+        return tree.Let(_to_name(children[1]), children[3], _span_all(children))
+
+    def block(self, children: list[Child]) -> tree.Block:
+        """`WORD [NAME | over NAME] { statements }`."""
+        types = [c.type if isinstance(c, Token) else "" for c in children]
+        # The brace's position distinguishes `mesh {`, `model mlp {` and
+        # `replicas over site {`.
+        brace = types.index("LBRACE")
+        label = _to_name(children[1]) if brace == 2 else None
+        over = _to_name(children[2]) if brace == 3 else None
+        statements = _drop_tokens(children[brace:])
+        return tree.Block(
+            _to_name(children[0]), label, over, statements, _span_all(children)
+        )
+
+    def setting(self, children: list[Child]) -> tree.Setting:
+        """`NAME = value`."""
+        return tree.Setting(_to_name(children[0]), children[2], _span_all(children))
+
+    def include(self, children: list[Child]) -> tree.Include:
+        """`include NAME`."""
+        return tree.Include(_to_name(children[1]), _span_all(children))
+
+    def link(self, children: list[Child]) -> tree.LinkSetting:
+        """`link NAME = value, value`."""
+        return tree.LinkSetting(
+            _to_name(children[1]), _drop_tokens(children[3:]), _span_all(children)
+        )
+
+    def strategy(self, children: list[Child]) -> tree.StrategySetting:
+        """`strategy over NAME`."""
+        return tree.StrategySetting(
+            children[0], _to_name(children[2]), _span_all(children)
+        )
+
+    def shard(self, children: list[Child]) -> tree.ShardRule:
+        """`shard "pattern" (NAME, ...)`."""
+        tokens = [child for child in children[3:] if isinstance(child, Token)]
+        dims = tuple(_to_name(token) for token in tokens if token.type == "NAME")
+        return tree.ShardRule(children[1], dims, _span_all(children))
+
+    def schedule(self, children: list[Child]) -> tree.ScheduleNode:
+        """`X for N steps, then Y`."""
+        phases = (*children[:-1], (children[-1], None))
+        return tree.ScheduleNode(phases, phases[0][0].span.to(children[-1].span))
+
+    def phase(self, children: list[Child]) -> tuple[tree.Value, tree.Length]:
+        """`X for N steps, then`."""
+        return children[0], children[2]
+
+    def measured(self, children: list[Child]) -> tree.Measured:
+        """`NAME unit`."""
+        return tree.Measured(
+            _to_name(children[0]), _to_name(children[1]), _span_all(children)
+        )
+
+    def number(self, children: list[Child]) -> tree.Number:
+        """`NUMBER [unit]`, where a unit such as `Gbit/s` is several tokens."""
+        text = str(children[0])
+        unit = "".join(children[1:]) or None
+        return tree.Number(parse_number(text), unit, text, _span_all(children))
+
+    def string(self, children: list[Child]) -> tree.String:
+        """A string, without escape sequences."""
+        return tree.String(str(children[0])[1:-1], _span_all(children))
+
+    def name(self, children: list[Child]) -> tree.Name | tree.Boolean | tree.AutoWord:
+        """`NAME`, including the literals `true`, `false` and `auto`."""
+        word = _to_name(children[0])
+        if word.text in ("true", "false"):
+            return tree.Boolean(word.text == "true", word.span)
+        return tree.AutoWord(word.span) if word.text == "auto" else word
+
+    def call(self, children: list[Child]) -> tree.CallNode:
+        """`NAME(arguments)`."""
+        return tree.CallNode(
+            _to_name(children[0]), _drop_tokens(children), _span_all(children)
+        )
+
+    def items(self, children: list[Child]) -> tree.ListNode:
+        """`[value, value]`."""
+        return tree.ListNode(_drop_tokens(children), _span_all(children))
+
+    argument = setting
+
+
+def parse_number(text: str) -> int | float:
+    """Parses a `NUMBER` token, which may have underscores and a suffix k, M, G or T.
+
+    Returns:
+        An int if the text has no decimal point or exponent, and a float otherwise.
+
+    Raises:
+        ValueError: If the literal is too long or out of range for int64 or float64.
+
+    Example:
+        >>> parse_number("20_000"), parse_number("10M"), parse_number("3e-4")
+        (20000, 10000000, 0.0003)
+    """
+    factor = SUFFIXES.get(text[-1], 1)
+    digits = text.rstrip("kMGT").replace("_", "")
+    if len(digits) > MAX_DIGITS:
+        raise ValueError(f"more than {MAX_DIGITS} digits")
+    if digits.lstrip("-").isdigit():
+        integer = int(digits) * factor
+        if not -(2**63) <= integer < 2**63:
+            raise ValueError("does not fit a 64-bit integer")
+        return integer
+    value = float(digits) * factor
+    if not math.isfinite(value):
+        raise ValueError("too large for a 64-bit float")
+    # `float` silently underflows to zero, e.g. for `1e-999`.
+    mantissa = digits.lower().split("e")[0]
+    if value == 0 and mantissa.strip("-0."):
+        raise ValueError("too small for a 64-bit float")
+    return value

@@ -1,0 +1,70 @@
+"""Runtime type checks for the annotations of the vocabulary's dataclasses.
+
+Only the forms that a `.diamond` file can express are supported: classes, unions,
+homogeneous tuples (`tuple[T, ...]`), and `Scheduled[T]` for a value that changes during
+training.
+"""
+
+import types
+import typing
+
+from diamond.dsl.vocabulary.phases import Scheduled
+
+PLAIN_TYPES = (int, float, bool, str)
+
+
+def classes_of(hint: object) -> tuple[type, ...]:
+    """Returns the classes that a hint allows, omitting generics like `tuple[T, ...]`.
+
+    Example:
+        >>> classes_of(int | None)
+        (<class 'int'>, <class 'NoneType'>)
+    """
+    return tuple(member for member in _split_union(hint) if isinstance(member, type))
+
+
+def item_type_of(hint: object) -> type | None:
+    """Returns `T` if the hint allows `tuple[T, ...]`, and None otherwise.
+
+    Example:
+        >>> item_type_of(tuple[str, ...]), item_type_of(str)
+        (<class 'str'>, None)
+        >>> item_type_of(str | tuple[float, ...] | None)
+        <class 'float'>
+    """
+    tuples = (m for m in _split_union(hint) if typing.get_origin(m) is tuple)
+    return next((typing.get_args(member)[0] for member in tuples), None)
+
+
+def _split_union(hint: object) -> tuple[object, ...]:
+    """Returns the members of a union, or `(hint,)` for any other hint."""
+    # `A | B` evaluates to a `typing.Union` if a member is generic, e.g. `Scheduled[T]`.
+    is_union = typing.get_origin(hint) in (types.UnionType, typing.Union)
+    return typing.get_args(hint) if is_union else (hint,)
+
+
+def matches_hint(value: object, hint: object) -> bool:
+    """Like `isinstance` for a type hint, except that an int also matches `float`.
+
+    Tuples and schedules match if all of their elements do.
+
+    Example:
+        >>> matches_hint(1, float), matches_hint(None, int | None)
+        (True, True)
+        >>> matches_hint(True, int), matches_hint(("a", 1), tuple[str, ...])
+        (False, False)
+        >>> matches_hint(("a", "b"), tuple[str, ...])
+        True
+    """
+    if isinstance(value, tuple):
+        item = item_type_of(hint)
+        return item is not None and all(matches_hint(e, item) for e in value)
+    if isinstance(value, Scheduled):
+        return all(matches_hint(item, hint) for item, _ in value.phases)
+    members = classes_of(hint)
+    # `bool` subclasses `int`, but `steps=True` should be an error.
+    if isinstance(value, bool):
+        return bool in members
+    if isinstance(value, int) and float in members:
+        return True
+    return isinstance(value, members)
