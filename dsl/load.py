@@ -186,11 +186,8 @@ def _check_source(
     source_map = replace(source_map, spans=spans)
     relevant = [d for d in diagnostics if not _is_due_to_shortened_run(d, source_map)]
     ordered = sorted([*errors, *relevant], key=lambda d: d.span or Span(0, 0))
-    return (
-        (None if errors else scheme),
-        tuple(map(source_map.localize, ordered)),
-        source_map,
-    )
+    diagnostics = tuple(map(source_map.localize, ordered))
+    return (None if errors else scheme), diagnostics, source_map
 
 
 def _is_due_to_shortened_run(warning: Diagnostic, source_map: SourceMap) -> bool:
@@ -202,11 +199,9 @@ def _is_due_to_shortened_run(warning: Diagnostic, source_map: SourceMap) -> bool
     # These codes warn about phases that never start and settings without effect.
     if warning.code not in ("D053", "D066") or not warning.labels or not warning.span:
         return False
-    return (
-        source_map.source_index(warning.span)
-        == 0
-        < source_map.source_index(warning.labels[0].span)
-    )
+    is_in_file = source_map.source_index(warning.span) == 0
+    cause_is_override = source_map.source_index(warning.labels[0].span) > 0
+    return is_in_file and cause_is_override
 
 
 def verify_scheme(scheme: Scheme) -> tuple[Diagnostic, ...]:

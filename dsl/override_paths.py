@@ -89,9 +89,9 @@ def takes_string(file: tree.File, path: NamePath) -> bool:
     if not rest:
         return isinstance(collect_constants(file).get(word.text), tree.String)
     block = next((b for b in file.blocks if b.word.text == word.text), None)
-    field = (
-        find_setting_field(block, rest[0].text) if block and len(rest) == 1 else None
-    )
+    if block is None or len(rest) > 1:
+        return False
+    field = find_setting_field(block, rest[0].text)
     if field is None or field.spec.choices:
         return False
     # A setting that also takes numbers needs quotes, or `0.1` would become a string.

@@ -195,11 +195,8 @@ def _set_in_block(
         "links": f"`link {key.text}`",
         "strategies": f"strategy over `{key.text}`",
     }
-    if (
-        old is None
-        and form.body in descriptions
-        and not find_setting_field(block, key.text)
-    ):
+    field = find_setting_field(block, key.text)
+    if old is None and field is None and form.body in descriptions:
         message = f"there is no {descriptions[form.body]} to set"
         _reject_path(message, key, filter(None, statements))
     # Build the replacement. The rest of the path selects a part of the old value.
@@ -219,7 +216,6 @@ def _set_in_block(
                 _reject_path("a strategy is a word or a call", key)
             new = replace(old, strategy=strategy)
         case _:
-            field = find_setting_field(block, key.text)
             family = field.spec.family if field else None
             if isinstance(old, tree.Setting):
                 updated = _set_in_value(file, old.value, rest, values[0], family)

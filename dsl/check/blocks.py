@@ -60,10 +60,8 @@ def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
         case "axes":
             return replace(scheme, mesh=_read_axes(block, ctx))
         case "strategies":
-            strategies, shards = (
-                _read_strategies(block, ctx),
-                _read_shard_rules(block, ctx),
-            )
+            strategies = _read_strategies(block, ctx)
+            shards = _read_shard_rules(block, ctx)
             return replace(scheme, parallelism=strategies, shards=shards)
         case "links":
             scheme = replace(scheme, hardware=_read_links(block, ctx))
@@ -87,11 +85,11 @@ def _read_settings(
     assert form.term is not None
     if form.body == "links":
         settings = [s for s in settings if _is_hardware_setting(s)]
-    fields = (
-        fields_with_preset(block, path, ctx) if block.over else fields_of(form.term)
-    )
+    fields = tuple(fields_of(form.term))
+    if block.over is not None:
+        fields = fields_with_preset(block, path, ctx)
     owner = Owner(form.word, path, ctx.spans[path], is_block=True)
-    values = read_arguments(settings, tuple(fields), owner, ctx)
+    values = read_arguments(settings, fields, owner, ctx)
     assert not isinstance(values, Invalid), "every setting of a block has a default"
     if block.over is not None:
         axis = read_name(block.over, "an axis", path[:1], ctx)

@@ -36,7 +36,6 @@ UNKNOWN_NAME_CODES = frozenset({"D023", "D031"})
 ALREADY_CHECKED_CODES = frozenset({"D034", "D035", "D036"})
 # Suppressed if the file has blocks, even if they left the scheme at its defaults.
 EMPTY_SCHEME_CODE = "D067"
-TOO_MANY_ERRORS = Diagnostic("D017", "too many errors: fix these first")
 
 
 def check(
@@ -73,12 +72,9 @@ def check(
         # block it may have hidden a whole block, so invalidate the root path `()`.
         enclosing = [b for b in file.blocks if b.span.start <= span.start < b.span.stop]
         ctx.invalid_paths |= {block_path(block) for block in enclosing} or {()}
-    diagnostics = [
-        d
-        for d in ctx.diagnostics
-        if not error_spans
-        or (d.code not in MISSING_OR_UNUSED_CODES and not _overlaps(d, error_spans))
-    ]
+    diagnostics = [d for d in ctx.diagnostics if not _overlaps(d, error_spans)]
+    if error_spans:
+        diagnostics = [d for d in diagnostics if d.code not in MISSING_OR_UNUSED_CODES]
     for finding in iter_findings(scheme) if scheme else ():
         is_dropped = finding.code in ALREADY_CHECKED_CODES
         is_dropped |= finding.code == EMPTY_SCHEME_CODE and bool(file.blocks)
@@ -90,11 +86,8 @@ def check(
     if scheme is None or len(errors) > MAX_DIAGNOSTICS:
         shown = errors[:MAX_DIAGNOSTICS]
         last = shown[-1].span if shown else None
-        return (
-            None,
-            (*shown, dataclasses.replace(TOO_MANY_ERRORS, span=last)),
-            ctx.spans,
-        )
+        too_many = Diagnostic("D017", "too many errors: fix these first", last)
+        return None, (*shown, too_many), ctx.spans
     warnings = [d for d in diagnostics if d.severity == "warning"]
     shown = _sort_unique(errors + warnings[: MAX_DIAGNOSTICS - len(errors)])
     return (None if errors else scheme), tuple(shown), ctx.spans

@@ -305,7 +305,6 @@ def suggest_without_quotes(
     """
     if not isinstance(node, tree.String):
         return None
-    is_valid = node.value in words or (
-        numeric and re.fullmatch(NUMBER_PATTERN, node.value)
-    )
+    is_number = numeric and re.fullmatch(NUMBER_PATTERN, node.value)
+    is_valid = is_number or node.value in words
     return f"write `{node.value}` without quotes" if is_valid else None

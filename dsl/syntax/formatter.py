@@ -173,9 +173,8 @@ class _Formatter:
                 lines = [f"{key} ="]
                 for value in values:
                     comma = "" if value is values[-1] else ","
-                    lines[-1:] = self.format_value(
-                        f"{lines[-1]} ", value, comma, INDENT
-                    )
+                    prefix = f"{lines.pop()} "
+                    lines += self.format_value(prefix, value, comma, INDENT)
                 covered = _bracket_spans(*values)
             case _:
                 lines, covered = [f"{key} {format_after_key(statement)}".rstrip()], ()
@@ -248,7 +247,7 @@ class _Formatter:
         yield from self.format_comments(Span(offset, region.stop), indent)
 
     def format_comments(self, span: Span, indent: int) -> Iterator[_Chunk]:
-        """Yields the comments of a span."""
+        """Yields one chunk for each comment in `span`."""
         for index in self.find_comments(span):
             line = self.line_at(self.offsets[index])
             text = " " * indent + self.comments[index]
@@ -267,7 +266,7 @@ class _Formatter:
         return last - first - 1 > len(comment_lines - {first})
 
     def line_at(self, offset: int) -> int:
-        """Returns the number of the line of an offset."""
+        """Returns the source line number of an offset."""
         return self.source.locate(offset)[0]
 
     def lines_of(self, span: Span) -> tuple[int, int]:
@@ -298,8 +297,10 @@ def _join_chunks(head: list[str], line: int, chunks: Iterator[_Chunk]) -> list[s
             lines[-1] += f"  {chunk.lines[0].lstrip()}"
             may_attach = False
         else:
-            has_blank = index > 0 and chunk.first - line > 1
-            lines += [*([""] if has_blank else []), *chunk.lines]
+            if index > 0 and chunk.first - line > 1:
+                lines.append("")
+            lines += chunk.lines
+            # Never append a comment to a line that is itself a comment.
             may_attach = not chunk.may_trail
         line = chunk.last
     return lines

@@ -249,10 +249,8 @@ def _drop_continuation_newlines(tokens: list[Token]) -> list[Token]:
         if token.type in ("LPAR", "LSQB"):
             # An unmatched bracket is ignored, or it would swallow the rest of the file.
             bracket_end = max(bracket_end, closing.get(index, 0))
-        is_continued = index < bracket_end or (
-            bool(result) and result[-1].type in CONTINUATION_TOKENS
-        )
-        if token.type != "NEWLINE" or not is_continued:
+        is_continued = bool(result) and result[-1].type in CONTINUATION_TOKENS
+        if token.type != "NEWLINE" or not (index < bracket_end or is_continued):
             result.append(token)
     return result
 

@@ -134,13 +134,10 @@ class RecoveringParser:
     def is_break_after_then(self) -> bool:
         """Whether the next token is the line break between `, then` and a value."""
         nearby = self.tokens.items[self.index - 2 : self.index + 3]
-        token_types = [token.type for token in nearby]
-        if token_types[:3] != ["COMMA", "THEN", "NEWLINE"]:
+        types = [token.type for token in nearby]
+        if types[:3] != ["COMMA", "THEN", "NEWLINE"]:
             return False
-        return (
-            token_types[3] in ("NUMBER", "STRING", "LSQB")
-            or token_types[4:] in AFTER_VALUE_NAME
-        )
+        return types[3] in ("NUMBER", "STRING", "LSQB") or types[4:] in AFTER_VALUE_NAME
 
     def advance(self, token: Token) -> None:
         """Moves past an accepted token."""
@@ -257,13 +254,9 @@ class RecoveringParser:
 
     def is_break_in_schedule(self) -> bool:
         """Whether a schedule continues after the line that ends here."""
-        token_types = [
-            token.type for token in self.tokens.items[self.index : self.index + 3]
-        ]
-        is_end = token_types[0] in ("NEWLINE", "SEMICOLON")
-        is_before_then = (
-            is_end and token_types[1:2] == ["THEN"] and token_types[2:] != ["EQUAL"]
-        )
+        types = [token.type for token in self.tokens.items[self.index : self.index + 3]]
+        is_end = types[0] in ("NEWLINE", "SEMICOLON")
+        is_before_then = is_end and types[1:2] == ["THEN"] and types[2:] != ["EQUAL"]
         return is_before_then or self.is_break_after_then()
 
 

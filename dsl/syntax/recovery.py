@@ -105,6 +105,7 @@ TOKEN_FIXES = (
     TokenFix(";", ",", "COMMA", "separate the items of a list with `,`", closer="RSQB"),
 )
 
+# A name followed by one of these is a value, not the start of another statement.
 VALUE_ENDS = ("NEWLINE", "SEMICOLON", "RBRACE", "COMMA", "$END")
 
 
@@ -118,11 +119,8 @@ def find_token_fix(state: ErrorState) -> TokenFix | None:
     ):
         return None
     for fix in TOKEN_FIXES:
-        is_accepted = fix.token_type in state.accepts and fix.closer in (
-            None,
-            *state.accepts,
-        )
-        if fix.token == state.token and is_accepted:
+        in_context = fix.closer is None or fix.closer in state.accepts
+        if fix.token == state.token and fix.token_type in state.accepts and in_context:
             return fix
     return None
 
@@ -132,25 +130,22 @@ def fix_thousands_separator(state: ErrorState) -> str | None:
     parts = state.tokens.items[state.index - 1 : state.index + 2]
     if [part.type for part in parts] != ["NUMBER", "COMMA", "NUMBER"]:
         return None
-    is_spaced = parts[0].end_pos != parts[1].start_pos or len(parts[2]) != 3
-    return None if is_spaced else f"{parts[0]}_{parts[2]}"
+    left, comma, right = parts
+    is_digit_group = left.end_pos == comma.start_pos and len(right) == 3
+    return f"{left}_{right}" if is_digit_group else None
 
 
 def lacks_phase_length(state: ErrorState) -> bool:
     """Whether a phase of a schedule has no length: `X, then Y`."""
-    return (
-        _is_comma_after_value(state)
-        and state.peek() == "THEN"
-        and state.peek(2) != "EQUAL"
-    )
+    # `then = ...` would be a setting that happens to be called `then`.
+    is_before_then = state.peek() == "THEN" and state.peek(2) != "EQUAL"
+    return _is_comma_after_value(state) and is_before_then
 
 
 def has_second_value(state: ErrorState) -> bool:
     """Whether a setting has two values, which is only valid for a link."""
-    value, after = state.peek(), state.peek(2)
-    is_value = value in ("NUMBER", "STRING") or (
-        value == "NAME" and after in VALUE_ENDS
-    )
+    is_bare_name = state.peek() == "NAME" and state.peek(2) in VALUE_ENDS
+    is_value = is_bare_name or state.peek() in ("NUMBER", "STRING")
     return _is_comma_after_value(state) and is_value
 
 

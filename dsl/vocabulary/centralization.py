@@ -59,11 +59,12 @@ class AllReduce(Centralization):
 
 @record
 class ParameterServer(Centralization):
-    """A sharded parameter server, colocated with the replicas (Li et al., 2014).
+    """A sharded parameter server (Li et al., 2014).
 
-    The flattened parameters are split into equal shards. Each shard's owner holds its
-    optimizer state, averages the gradients pushed to it and applies the update. All
-    replicas then pull the new parameters. Compression only applies to the push.
+    On a device mesh, the flattened parameters are split into equal shards, each owned
+    by one replica. The owner holds the shard's optimizer state, averages the gradients
+    pushed to it and applies the update. All replicas then pull the new parameters.
+    Compression only applies to the push.
 
     Example:
         >>> server = ParameterServer(shards=2, backup=1)

@@ -32,7 +32,7 @@ class TopKAccuracy(Term):
 
 @record
 class F1(Term):
-    """Macro F1: the harmonic mean of precision and recall, averaged over classes."""
+    """F1 score: the harmonic mean of precision and recall, averaged over classes."""
 
 
 @record

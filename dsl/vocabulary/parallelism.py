@@ -126,7 +126,7 @@ class Redundancy(Term):
 
 @record
 class Quorum(Redundancy):
-    """Synchronizes without the stragglers, whose updates are applied on arrival.
+    """Synchronizes without the stragglers, whose updates count once they arrive.
 
     Replicas can only be late if they are separate processes, under
     `launch --engine actors`.

@@ -23,18 +23,12 @@ from diamond.dsl.vocabulary.consistency import Synchronous
 from diamond.dsl.vocabulary.data import Data
 from diamond.dsl.vocabulary.hardware import Hosts
 from diamond.dsl.vocabulary.models import Model
-from diamond.dsl.vocabulary.parallelism import (
-    Redundancy,
-    Strategy,
-)
+from diamond.dsl.vocabulary.parallelism import Redundancy, Strategy
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
 from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss, PluginModel
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.training import Distill, Train
-from diamond.dsl.vocabulary.type_hints import (
-    item_type_of,
-    matches_hint,
-)
+from diamond.dsl.vocabulary.type_hints import item_type_of, matches_hint
 
 
 @record
