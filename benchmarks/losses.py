@@ -104,7 +104,7 @@ def train(
             run.terminate()
         assert run.wait(120) in (0, 128 + signal.SIGTERM), log.read_text()
         assert not find_processes(out), "processes are left"
-        records = read_records(out.metrics).values()
+        records = read_records(out.metrics)
         losses = [
             None,
             *(r["evaluation"]["loss"] for r in records if "evaluation" in r),
@@ -135,7 +135,7 @@ def find_trainers(out: RunFolder) -> list[int]:
 
 def read_step(out: RunFolder) -> int:
     """Returns the last step in the metrics of a run."""
-    return max((each["step"] for each in read_records(out.metrics).values()), default=0)
+    return max((each["step"] for each in read_records(out.metrics)), default=0)
 
 
 def measure_kills(seconds: float, every: float, spares: int, seed: int) -> None:

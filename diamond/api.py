@@ -251,8 +251,8 @@ def run(
         Path(root),
         engine=engine,
         peers=peers,
-        own=UserParts(model, loss, optimizer),
-        own_data=data,
+        user_parts=UserParts(model, loss, optimizer),
+        user_data=data,
         note=reporter.note,
     )
     try:

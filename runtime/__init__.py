@@ -1,1 +1,1 @@
-"""The runtime: models, data, the loop, checkpoints, engines, the command."""
+"""Everything around a compiled program: data, models, training, checkpoints, CLI."""

@@ -1,4 +1,9 @@
-"""Reports the progress of training as a bar, on a terminal."""
+"""A live progress bar for training on a terminal.
+
+The CLI and `diamond.run` call `open_progress` to pick a reporter for the training loop.
+The bar is kept apart from the `Progress` interface in `progress.py` so that only code
+that displays progress has to import `rich`.
+"""
 
 import contextlib
 import time
@@ -20,8 +25,12 @@ from diamond.runtime.progress import (
 )
 
 
-class ProgressBar:
-    """A bar with step, loss, throughput and time left."""
+class ProgressBar(Progress):
+    """Displays the step, loss, throughput and remaining time on one updating row.
+
+    Args:
+        stream: The terminal to draw on, usually `sys.stderr`.
+    """
 
     def __init__(self, stream: TextIO) -> None:
         self._console = Console(file=stream, highlight=False)
@@ -29,67 +38,77 @@ class ProgressBar:
             SpinnerColumn(),
             BarColumn(bar_width=12),
             TextColumn("{task.description}"),
-            Figures(table_column=Column(no_wrap=True)),
+            _StatusColumn(table_column=Column(no_wrap=True)),
             console=self._console,
             transient=True,
         )
         self._pace = Pace()
-        self._task = self._bars.add_task("", visible=False, figures="")
+        # Hidden until `start`: `busy` may open the display before the number of steps
+        # is known.
+        self._task = self._bars.add_task("", visible=False, status="")
 
     def start(self, done: int, total: int) -> None:
-        """See `Progress`."""
+        """Shows the bar at `done` of `total` steps and resets the time estimate."""
         self._pace = Pace(done, total)
         self._bars.update(self._task, total=total, visible=True)
-        self._show()
+        self._refresh()
         self._bars.start()
 
     def advance(self, step: int) -> None:
-        """See `Progress`."""
+        """Moves the bar to `step`."""
         self._pace.advance(step)
-        self._show()
+        self._refresh()
 
     def measure(self, loss: float, examples_per_second: float) -> None:
-        """See `Progress`."""
-        self._pace.measured = format_measurement(loss, examples_per_second)
-        self._show()
+        """Updates the loss and throughput shown next to the bar."""
+        self._pace.measurement = format_measurement(loss, examples_per_second)
+        self._refresh()
 
-    def _show(self) -> None:
+    def _refresh(self) -> None:
         pace = self._pace
-        self._bars.update(self._task, completed=pace.step, figures=pace.line())
+        self._bars.update(self._task, completed=pace.step, status=pace.format_line())
 
     @contextlib.contextmanager
-    def busy(self, what: str) -> Iterator[None]:
-        """See `Progress`."""
+    def busy(self, activity: str) -> Iterator[None]:
+        """Shows a second row with `activity` and a timer while the block runs."""
         start = time.monotonic()
-        row = self._bars.add_task(what, total=None, figures="")
+        # A task without a total is drawn as an indeterminate, pulsing bar.
+        row = self._bars.add_task(activity, total=None, status="")
         self._bars.start()
         try:
             yield
         finally:
             self._bars.remove_task(row)
-            self._pace.leave_out(time.monotonic() - start)
+            self._pace.exclude(time.monotonic() - start)
 
     def note(self, text: str) -> None:
-        """See `Progress`."""
+        """Prints a permanent line above the bar."""
+        # Messages may contain square brackets, which rich would parse as markup.
         self._console.print(text, markup=False)
 
     def stop(self) -> None:
-        """See `Progress`."""
+        """Removes the bar and restores the cursor."""
         self._bars.stop()
 
 
-class Figures(ProgressColumn):
-    """The figures of a row: those of the steps, or the time of something else."""
+class _StatusColumn(ProgressColumn):
+    """The text column to the right of the bar."""
 
     def render(self, task: Task) -> Text:
-        """Returns the text of a row."""
+        """Returns the status line, or the elapsed time for a row added by `busy`."""
         if task.total is None:
             return Text(format_duration(task.elapsed or 0.0))
-        return Text(str(task.fields["figures"]))
+        return Text(str(task.fields["status"]))
 
 
 def open_progress(stream: TextIO) -> Progress:
-    """Returns a bar for a terminal, plain lines for anything else."""
+    """Returns a progress bar if `stream` is a terminal, otherwise a line logger.
+
+    Example:
+        >>> import io
+        >>> type(open_progress(io.StringIO())).__name__
+        'ProgressLines'
+    """
     if not stream.isatty():
         return ProgressLines(stream)
     return ProgressBar(stream)

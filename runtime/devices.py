@@ -1,7 +1,9 @@
-"""Prepares as many devices as the mesh needs, and the memory allocator of CPUs.
+"""Process-wide JAX setup: device selection, 64-bit mode and the CPU allocator.
 
-On a CPU, XLA splits the host into virtual devices, if its flags say so before its first
-use.
+`prepare_devices` runs before a model is built. On CPU it has XLA split the host into
+virtual devices, so that a mesh can be run on a single machine. XLA reads its flags only
+once, when the backend is initialized. JAX is imported lazily because the supervisor
+process uses this module and must stay lightweight.
 """
 
 import ctypes
@@ -16,7 +18,7 @@ if TYPE_CHECKING:
     import jax
 
 FLAG = "--xla_force_host_platform_device_count"
-# JAX's own variable: which of its host's GPUs a process uses.
+# JAX environment variable listing the local GPUs that a process may use.
 LOCAL_DEVICES = "JAX_LOCAL_DEVICE_IDS"
 
 
@@ -28,23 +30,26 @@ def prepare_devices(
     processes: int = 1,
     with_twins: bool = False,
 ) -> "list[jax.Device]":
-    """Returns `num_devices` devices, which on a CPU are virtual.
+    """Initializes the JAX backend and returns the devices for a mesh.
 
-    With several processes each has an equal part of them, in the order of ranks. Must
-    be called before anything else uses a device, since XLA reads its flags once.
+    The first call must precede any other use of a device.
 
     Args:
-        num_devices: Devices that the mesh needs.
-        precision: `fp64` switches JAX's 64-bit types on.
-        are_virtual: Whether to use virtual devices even if there are GPUs, for a
-            program that is compiled and not run.
-        processes: The number of processes that have joined.
-        with_twins: Whether each CPU device needs a twin, for exchanges that cross
-            beside the next steps. GPUs need none.
+        num_devices: Size of the mesh, summed over all processes.
+        precision: Training precision. `"fp64"` enables JAX's 64-bit mode.
+        are_virtual: Whether to force virtual CPU devices even if GPUs are present, for
+            a program that is only compiled.
+        processes: Number of processes connected through `jax.distributed`.
+        with_twins: Whether to add a second CPU device per mesh device, which runs
+            collectives concurrently with later steps. Ignored on accelerators.
+
+    Returns:
+        An equal number of devices from each process, ordered by rank: `num_devices` in
+        total, or twice as many with twins.
 
     Raises:
-        SetupError: If there are too few devices.
-        PeerLostError: If another process has too few, and this one has enough.
+        SetupError: If this process has too few devices.
+        PeerLostError: If only another process has too few.
 
     Example:
         >>> len(prepare_devices(1))
@@ -52,7 +57,8 @@ def prepare_devices(
     """
     num_local = num_devices // processes
     num_virtual = 2 * num_local if with_twins else num_local
-    # GPUs ignore this flag. A number that the user has set stays.
+    # The flag only affects the CPU backend. A count set by the user takes precedence
+    # unless virtual devices are forced.
     flags = os.environ.get("XLA_FLAGS", "")
     if are_virtual:
         flags = re.sub(rf"{FLAG}=\d+", "", flags)
@@ -74,27 +80,31 @@ def prepare_devices(
         devices = jax.devices()
     except (RuntimeError, AssertionError) as error:
         platforms = os.environ.get("JAX_PLATFORMS")
-        variable = f" (JAX_PLATFORMS={platforms})" if platforms else ""
+        setting = f" (JAX_PLATFORMS={platforms})" if platforms else ""
         reason = f": {error}" if str(error) else ""
-        raise SetupError(f"JAX finds no device{variable}{reason}") from error
+        raise SetupError(f"JAX finds no device{setting}{reason}") from error
     platform = devices[0].platform
     num_local *= 2 if with_twins and platform == "cpu" else 1
-    by_process = [
+    devices_by_rank = [
         [d for d in devices if d.process_index == i] for i in range(processes)
     ]
-    fewest = min(map(len, by_process))
-    if len(by_process[jax.process_index()]) >= num_local > fewest:
-        other = min(range(processes), key=lambda i: len(by_process[i]))
+    fewest = min(map(len, devices_by_rank))
+    # Healthy processes report a lost peer, so that the supervisor blames the host that
+    # is actually short of devices.
+    if len(devices_by_rank[jax.process_index()]) >= num_local > fewest:
+        rank = min(range(processes), key=lambda i: len(devices_by_rank[i]))
         raise PeerLostError(
-            f"process {other} has {fewest} devices, and needs {num_local}"
+            f"process {rank} has {fewest} devices, and needs {num_local}"
         )
     if fewest < num_local:
-        raise SetupError(_too_few(num_local, fewest, platform, processes))
-    return [device for local in by_process for device in local[:num_local]]
+        raise SetupError(_describe_shortage(num_local, fewest, platform, processes))
+    return [device for local in devices_by_rank for device in local[:num_local]]
 
 
-def _too_few(needed: int, available: int, platform: str, processes: int = 1) -> str:
-    """Explains a lack of devices, with a way out."""
+def _describe_shortage(
+    needed: int, available: int, platform: str, processes: int = 1
+) -> str:
+    """Returns an error message for too few devices, with the likely cause or fix."""
     text = f"the mesh needs {needed} devices, this machine has {available} ({platform})"
     if processes > 1:
         text = (
@@ -109,22 +119,24 @@ def _too_few(needed: int, available: int, platform: str, processes: int = 1) -> 
     return f"{text}: JAX was in use before the devices were made"
 
 
-# Numbers of <malloc.h>.
+# `mallopt` parameter numbers from <malloc.h>.
 _TRIM_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -4, -8
-_NEVER = 2**31 - 2**12
+# The largest multiple of 4 KiB that fits in a C int.
+_MAX_TRIM_BYTES = 2**31 - 2**12
 
 
 def keep_memory() -> bool:
-    """Makes glibc's malloc keep freed memory for the next step of a program on CPU.
+    """Configures glibc's malloc to retain freed memory, which speeds up CPU steps.
 
-    XLA's CPU client allocates the temporary memory of a program anew at each call. By
-    default, glibc gives so large a block back to the system when it is freed, so that
-    each step pays a page fault for every 4 KiB: a third to a half of the time of a
-    small transformer's step. The price is that the process stays at its largest size.
-    To be called before the first array is made; it concerns the whole process.
+    XLA's CPU client allocates a program's temporary buffers on every call. By default
+    glibc returns such large blocks to the OS when they are freed, so each step takes a
+    page fault per 4 KiB: a third to a half of a small transformer's step time. In
+    exchange, the process stays at its peak memory usage.
+
+    Call this before creating any array. It affects the entire process.
 
     Returns:
-        Whether the allocator took the settings; False where it is not glibc's.
+        Whether the settings were applied. False if the allocator is not glibc's.
 
     Example:
         >>> keep_memory() in (True, False)
@@ -135,5 +147,6 @@ def keep_memory() -> bool:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
         return False
-    settings = ((_ARENA_MAX, 1), (_MMAP_MAX, 0), (_TRIM_THRESHOLD, _NEVER))
+    # Serve all threads from one heap, never use mmap, and avoid shrinking the heap.
+    settings = ((_ARENA_MAX, 1), (_MMAP_MAX, 0), (_TRIM_THRESHOLD, _MAX_TRIM_BYTES))
     return all(mallopt(name, value) == 1 for name, value in settings)

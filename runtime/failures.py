@@ -1,4 +1,10 @@
-"""The errors that end the command and are no bugs, each with an exit code."""
+"""Expected runtime errors and their exit codes.
+
+The CLI prints a `Failure` as a plain message and exits with its `exit_code`. Most other
+exceptions are reported as bugs. The supervisor of a multi-process run uses the exit
+codes to decide whether restarting can help. A "scheme" is the user's training
+configuration. This module must remain importable without JAX.
+"""
 
 import contextlib
 import os
@@ -11,91 +17,99 @@ if TYPE_CHECKING:
     from diamond.compiler.plan import Plan
 
 
+# No `Error` suffix: `diamond.run` documents this name, and user code catches it.
 class Failure(Exception):
-    """An error that the command reports by its message, without a traceback.
+    """Base class of errors that the CLI reports without a traceback.
 
     Attributes:
-        exit_code: The exit code of the command.
+        exit_code: Exit status of the process.
     """
 
     exit_code = 3
 
 
 class InvalidSchemeError(Failure):
-    """The scheme has an error that only the shapes of its model or data show."""
+    """The scheme passed static checks but does not fit its model or data."""
 
     exit_code = 1
 
 
 class SetupError(Failure):
-    """The call or the machine does not fit: devices, folders, versions, flags."""
+    """The invocation or machine is unsuitable: flags, devices, paths or versions."""
 
     exit_code = 2
 
 
 class PortInUseError(SetupError):
-    """Another program uses the port at which processes should meet."""
+    """Another program is listening on the coordinator's port."""
 
 
 class RunError(Failure):
-    """The run itself went wrong: the loss is not finite, the disk is full."""
-
-    exit_code = 3
+    """Training failed after it started, e.g. on a NaN loss or a full disk."""
 
 
 class DataError(RunError, ValueError):
-    """The data cannot be read, or have changed."""
+    """The dataset is unreadable or has changed since the run started."""
 
 
 class UncertifiedError(Failure):
-    """The compiled program sends something else than the plan says: a bug of ours."""
+    """The compiled collectives differ from the planned ones, a bug in Diamond."""
 
-    exit_code = 70
+    exit_code = 70  # EX_SOFTWARE in <sysexits.h>.
 
 
 class RunInterruptedError(Failure):
-    """A signal has stopped the run, which was saved."""
+    """A signal stopped the run. As in shells, the exit code is 128 plus the signal."""
 
     def __init__(self, message: str, signal_number: int) -> None:
         super().__init__(message)
         self.exit_code = 128 + signal_number
 
 
-# Sent by Ctrl-C, by schedulers, and by a terminal that closes.
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
-def list_stop_signals() -> list[signal.Signals]:
-    """Returns the stop signals that this process does not ignore.
-
-    `nohup` starts a process that ignores SIGHUP, and a shell script starts processes in
-    the background that ignore SIGINT. They must not be stopped by these.
-    """
-    return [s for s in STOP_SIGNALS if signal.getsignal(s) != signal.SIG_IGN]
-
-
 class PeerLostError(Failure):
-    """Another process of the run is gone; the same command goes on."""
+    """Another process of the run is gone. Rerunning the command resumes training."""
 
-    exit_code = 75
+    exit_code = 75  # EX_TEMPFAIL in <sysexits.h>.
 
 
 class NativeAbortError(Failure):
-    """Native code has aborted the process: a bug, of ours or of a library."""
+    """Native code called `abort()`, which indicates a bug in Diamond or a library."""
 
     exit_code = 128 + signal.SIGABRT
 
 
 class ChildExitError(Failure):
-    """A supervised process has ended with an exit code, which is the command's, too."""
+    """A supervised process exited with a code that the parent should pass on."""
 
     def __init__(self, message: str, exit_code: int) -> None:
         super().__init__(message)
         self.exit_code = exit_code
 
 
+# Sent by Ctrl-C, by job schedulers, and by a closing terminal, respectively.
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def list_stop_signals() -> list[signal.Signals]:
+    """Returns the `STOP_SIGNALS` that this process should install handlers for.
+
+    Ignored signals must stay ignored: `nohup` ignores SIGHUP, and shell scripts ignore
+    SIGINT for background jobs.
+    """
+    return [s for s in STOP_SIGNALS if signal.getsignal(s) != signal.SIG_IGN]
+
+
+@contextlib.contextmanager
+def wrap_os_errors(message: str, cls: type[Failure] = SetupError) -> Iterator[None]:
+    """Re-raises an `OSError` from the block as `cls("<message>: <reason>")`."""
+    try:
+        yield
+    except OSError as error:
+        raise cls(f"{message}: {format_reason(error)}") from error
+
+
 def format_reason(error: Exception) -> str:
-    """Returns the reason of an error in one line, to follow a colon in a message.
+    """Summarizes an exception in one line, for use after a colon in a message.
 
     Example:
         >>> format_reason(FileNotFoundError(2, "No such file or directory", "notes"))
@@ -104,7 +118,7 @@ def format_reason(error: Exception) -> str:
     if isinstance(error, OSError) and error.strerror:
         return error.strerror.lower()
     text = str(error).strip() or type(error).__name__
-    # Tensorstore wraps the system's errors into its own.
+    # TensorStore, Orbax's storage backend, buries the errno in a long message.
     code = re.search(r"os_error_code='(\d+)'", text)
     return os.strerror(int(code[1])).lower() if code else text.splitlines()[0]
 
@@ -118,7 +132,7 @@ _MEMORY_MESSAGES = ("resource_exhausted", "out of memory")
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether an error says that the host or a device has no memory left.
+    """Returns whether an exception means that the host or a device ran out of memory.
 
     Example:
         >>> is_out_of_memory(MemoryError()), is_out_of_memory(KeyError("memory"))
@@ -132,14 +146,15 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 @contextlib.contextmanager
-def explain_out_of_memory(plan: "Callable[[], Plan]") -> Iterator[None]:
-    """Adds to an out-of-memory error what the plan says of each device's memory.
+def explain_out_of_memory(get_plan: "Callable[[], Plan]") -> Iterator[None]:
+    """Adds a per-device memory breakdown to out-of-memory errors from the block.
 
     Args:
-        plan: Returns the plan; called only if memory runs out.
+        get_plan: Returns the compiler's plan, which holds the memory estimates. Only
+            called if memory runs out.
 
     Raises:
-        RunError: In place of an error for which `is_out_of_memory`.
+        RunError: In place of any exception that satisfies `is_out_of_memory`.
     """
     try:
         yield
@@ -154,6 +169,9 @@ def explain_out_of_memory(plan: "Callable[[], Plan]") -> Iterator[None]:
         lines = [
             f"out of memory: {OUT_OF_MEMORY_ADVICE}",
             "what the plan bills a device, besides what a step computes on the way:",
-            *(f"  {x.name}: {format_quantity(x.bytes, 'B')}" for x in plan().memory),
+            *(
+                f"  {item.name}: {format_quantity(item.bytes, 'B')}"
+                for item in get_plan().memory
+            ),
         ]
         raise RunError("\n".join(lines)) from error

@@ -1,8 +1,9 @@
-"""Opens files of a run folder safely, whoever has made the folder.
+"""Hardened file I/O for run directories and caches.
 
-Inside of it no link is followed, only plain files are read or written, so that a named
-pipe cannot block, and no more is read than a file of its kind may hold. The folder
-itself may be reached over links.
+A run directory may have been downloaded or tampered with, so its contents are
+untrusted. These helpers never follow symlinks inside the directory, open only regular
+files (a FIFO would block forever), and cap the size of reads. The directory itself is
+chosen by the user and may be reached through symlinks.
 """
 
 import contextlib
@@ -17,27 +18,32 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-PARTIAL = ".partial"
-ODD = "is no plain file of this folder"
-# The errors of a link, of a link in place of a folder, and of a pipe without a reader.
-_ODD_ERRORS = {errno.ELOOP, errno.ENOTDIR, errno.ENXIO}
+PARTIAL = ".partial"  # Suffix of a file that `write_atomic` has not renamed yet.
+NOT_REGULAR = "is no plain file of this folder"
+# Raised for a symlink, a symlinked directory and a FIFO without a reader, respectively.
+_NOT_REGULAR_ERRNOS = {errno.ELOOP, errno.ENOTDIR, errno.ENXIO}
+# `O_NONBLOCK` keeps `open` from hanging on a FIFO. Regular files ignore it.
 _SAFE_FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
 def open_regular(
-    folder: Path, name: str, flags: int = os.O_RDONLY, *, may_share: bool = False
+    folder: Path, name: str, flags: int = os.O_RDONLY, *, allow_hard_links: bool = False
 ) -> int:
-    """Opens a plain file in a folder and returns its descriptor.
+    """Opens a regular file below `folder` without following symlinks.
 
     Args:
-        folder: The folder, which may be reached over links.
-        name: The path of the file in it, which may not lead over links.
-        flags: As for `os.open`.
-        may_share: Whether a file opened for writing may have other names, such as in a
-            backup by hard links. The caller must not write to it in that case.
+        folder: Trusted base directory.
+        name: Relative POSIX path. The caller must rule out `..` components.
+        flags: Flags for `os.open`.
+        allow_hard_links: Whether a file with several hard links may be opened for
+            writing. The caller must then check the link count before it writes.
+
+    Returns:
+        A file descriptor, which the caller must close.
 
     Raises:
-        OSError: If it cannot be opened, or is no plain file.
+        OSError: If opening fails. The errno is `EINVAL` for symlinks, special files and
+            disallowed hard links.
 
     Example:
         >>> import tempfile
@@ -47,64 +53,67 @@ def open_regular(
         Traceback (most recent call last):
         OSError: [Errno 22] is no plain file of this folder: 'link'
     """
-    *parts, last = PurePosixPath(name).parts
+    *directories, file_name = PurePosixPath(name).parts
     with contextlib.ExitStack() as stack:
-        # Folder by folder: with the whole path, `O_NOFOLLOW` checks only its end.
+        # `O_NOFOLLOW` only checks the last path component, so open them one at a time.
         parent = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, parent)
         try:
-            for part in parts:
+            for directory in directories:
                 folder_flags = os.O_RDONLY | os.O_DIRECTORY | _SAFE_FLAGS
-                parent = os.open(part, folder_flags, dir_fd=parent)
+                parent = os.open(directory, folder_flags, dir_fd=parent)
                 stack.callback(os.close, parent)
-            descriptor = os.open(last, flags | _SAFE_FLAGS, 0o644, dir_fd=parent)
+            descriptor = os.open(file_name, flags | _SAFE_FLAGS, 0o644, dir_fd=parent)
         except OSError as error:
-            if error.errno in _ODD_ERRORS:
-                raise OSError(errno.EINVAL, ODD, name) from error
+            if error.errno in _NOT_REGULAR_ERRNOS:
+                raise OSError(errno.EINVAL, NOT_REGULAR, name) from error
             raise
     status = os.fstat(descriptor)
-    # Writing to a file with several names would change it elsewhere, too.
-    writes = bool(flags & (os.O_WRONLY | os.O_RDWR)) and not may_share
-    if (writes and status.st_nlink > 1) or not stat.S_ISREG(status.st_mode):
+    # Writing through a hard link would also modify the other copy, e.g. a backup.
+    must_be_unshared = bool(flags & (os.O_WRONLY | os.O_RDWR)) and not allow_hard_links
+    if (must_be_unshared and status.st_nlink > 1) or not stat.S_ISREG(status.st_mode):
         os.close(descriptor)
-        raise OSError(errno.EINVAL, ODD, name)
+        raise OSError(errno.EINVAL, NOT_REGULAR, name)
     return descriptor
 
 
 def read_regular(folder: Path, name: str, max_bytes: int) -> bytes:
-    """Returns the content of a plain file in a folder.
+    """Returns the contents of the regular file `folder / name`.
 
     Raises:
-        OSError: As `open_regular`, or if the file has more than `max_bytes`.
+        OSError: If `open_regular` fails, or the file is larger than `max_bytes`.
     """
     with os.fdopen(open_regular(folder, name), "rb") as file:
-        data = file.read(max_bytes + 1)
+        data = file.read(max_bytes + 1)  # One extra byte reveals an oversized file.
     if len(data) > max_bytes:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), name)
     return data
 
 
 def write_atomic(folder: Path, name: str, data: bytes) -> None:
-    """Creates or replaces a file of a folder, whole or not at all.
+    """Creates or replaces `folder / name` so that readers never see a partial file.
+
+    Concurrent writers of the same file must hold a lock, such as `lock_folder`.
 
     Raises:
-        OSError: If it cannot be written, or exists and is no plain file.
+        OSError: If writing fails, or the path exists and is not a regular file.
     """
     with contextlib.suppress(FileNotFoundError):
-        os.close(open_regular(folder, name))
+        os.close(open_regular(folder, name))  # Opened only to check the file type.
     partial = folder / f"{name}{PARTIAL}"
-    partial.unlink(missing_ok=True)  # left by a write that was cut short, or a link
+    partial.unlink(missing_ok=True)  # May be left over from a crash, or be a symlink.
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     with os.fdopen(open_regular(folder, partial.name, flags), "wb") as file:
         file.write(data)
         file.flush()
+        # Without this, a power loss could persist the rename but not the data.
         os.fsync(file.fileno())
     partial.rename(folder / name)
 
 
 @contextlib.contextmanager
 def lock_folder(folder: Path) -> Iterator[None]:
-    """Lets one of several threads or processes write in a folder, while others wait."""
+    """Holds an advisory lock on a directory, waiting for other threads or processes."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -114,10 +123,10 @@ def lock_folder(folder: Path) -> Iterator[None]:
 
 
 def make_folder(path: Path) -> None:
-    """Creates a folder inside a run folder, unless it exists.
+    """Creates a directory and its parents if they do not exist.
 
     Raises:
-        OSError: If it cannot be created, or something else has its name.
+        OSError: If creation fails, or `path` is a file or a symlink.
     """
     with contextlib.suppress(FileExistsError):
         path.mkdir(parents=True)
@@ -125,20 +134,16 @@ def make_folder(path: Path) -> None:
 
 
 def check_folder(path: Path) -> None:
-    """Checks that a path is a folder, and not a link to one.
-
-    Raises:
-        NotADirectoryError: If it is not, or does not exist.
-    """
+    """Raises `NotADirectoryError` unless `path` is a directory and not a symlink."""
     if path.is_symlink() or not path.is_dir():
         raise NotADirectoryError(errno.ENOTDIR, "is no folder, or a link", str(path))
 
 
 def parse_json(data: bytes) -> Any:
-    """Parses JSON that may come from somebody else.
+    """Parses untrusted JSON.
 
     Raises:
-        ValueError: If it is no JSON, or nested too deep for Python.
+        ValueError: If `data` is malformed or exceeds Python's recursion limit.
     """
     try:
         return json.loads(data)
@@ -146,11 +151,11 @@ def parse_json(data: bytes) -> Any:
         raise ValueError("nested too deep") from error
 
 
-def check_type(kind: type[T], value: Any) -> T:
-    """Returns a value if it has exactly this type.
+def check_type(cls: type[T], value: Any) -> T:
+    """Returns `value` after checking that its type is exactly `cls`.
 
     Raises:
-        TypeError: If it has not.
+        TypeError: If it has any other type, including a subclass of `cls`.
 
     Example:
         >>> check_type(int, 3)
@@ -159,6 +164,6 @@ def check_type(kind: type[T], value: Any) -> T:
         Traceback (most recent call last):
         TypeError: bool, not int
     """
-    if type(value) is not kind:
-        raise TypeError(f"{type(value).__name__}, not {kind.__name__}")
+    if type(value) is not cls:
+        raise TypeError(f"{type(value).__name__}, not {cls.__name__}")
     return value

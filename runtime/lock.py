@@ -1,13 +1,13 @@
-"""The lock on a run folder, which one process at a time can hold.
+"""An exclusive lock that keeps two runs from using the same directory.
 
-The kernel releases its lock on the file when the process that holds it ends, however it
-ends, so a killed run never blocks the next one. Most network file systems share such
-locks between hosts. For those that do not, the holder writes its name into the file and
-renews the file's time, and a process of another host respects a file that is not stale.
+The lock is an `flock`, which the kernel releases however its owner exits, so a killed
+run never blocks the next one. Most network file systems propagate `flock` between
+hosts. As a fallback for the rest, the lock file is also a lease: the owner writes its
+host name into it and keeps refreshing its mtime, and other hosts respect a fresh file.
 
-That second way has limits. Two hosts that start at the same moment may both find the
-file free, and both train; so may a host whose clock is more than `STALE` seconds off
-that of the file system. On such file systems, start a run on one host at a time.
+The lease is best effort. It fails if two hosts start simultaneously, or if a host's
+clock differs from the file system's by more than `LEASE_SECONDS`. On such file systems,
+start a run on one host at a time.
 """
 
 import contextlib
@@ -25,12 +25,12 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.files import open_regular, parse_json, write_atomic
 
 RUN_LOCK = "run.lock"
-# Held by `diamondc launch` from the first restart on, while no process may train.
+# Held by `diamondc launch` from its first restart onwards, so that `diamondc status`
+# can tell a restarting run from a stopped one.
 RESTARTS = "restarts.lock"
 MAX_BYTES = 4096
-# Seconds between two renewals of the file's time, and after which it is stale.
-HEARTBEAT = 15.0
-STALE = 2 * HEARTBEAT
+REFRESH_SECONDS = 15.0
+LEASE_SECONDS = 2 * REFRESH_SECONDS
 
 
 @contextlib.contextmanager
@@ -57,7 +57,7 @@ def hold_lock(folder: Path, name: str = RUN_LOCK) -> Iterator[None]:
     released = threading.Event()
 
     def refresh_mtime() -> None:
-        while not released.wait(HEARTBEAT):
+        while not released.wait(REFRESH_SECONDS):
             with contextlib.suppress(OSError):
                 os.utime(folder / name, follow_symlinks=False)
 
@@ -73,7 +73,9 @@ def hold_lock(folder: Path, name: str = RUN_LOCK) -> Iterator[None]:
 
 def _try_acquire(folder: Path, name: str) -> int | None:
     """Returns the locked descriptor, or None to retry because the file was replaced."""
-    descriptor = open_regular(folder, name, os.O_RDWR | os.O_CREAT, may_share=True)
+    descriptor = open_regular(
+        folder, name, os.O_RDWR | os.O_CREAT, allow_hard_links=True
+    )
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, descriptor)
         try:
@@ -89,7 +91,7 @@ def _try_acquire(folder: Path, name: str) -> int | None:
         status = os.fstat(descriptor)
         age = time.time() - status.st_mtime
         # `flock` may not see a lock taken on another host, so check the lease as well.
-        if owner.get("host", host) != host and abs(age) < STALE:
+        if owner.get("host", host) != host and abs(age) < LEASE_SECONDS:
             raise _make_in_use_error(folder, owner)
         if not os.path.samestat(status, (folder / name).lstat()):
             return None
@@ -117,9 +119,9 @@ def _make_in_use_error(folder: Path, owner: dict[str, Any]) -> SetupError:
 
 
 def find_owner(folder: Path, name: str = RUN_LOCK) -> dict[str, Any] | None:
-    """Returns host, process and start of the run that holds a folder, or None.
+    """Returns the `host`, `pid` and `started` time of a lock's owner, or None if free.
 
-    It takes no lock itself, since a run that starts meanwhile would find it.
+    Does not probe the `flock`, since that could make a concurrent start fail.
 
     Example:
         >>> import tempfile
@@ -137,22 +139,22 @@ def find_owner(folder: Path, name: str = RUN_LOCK) -> dict[str, Any] | None:
     with os.fdopen(descriptor):
         owner = _read_owner(descriptor)
         age = time.time() - os.fstat(descriptor).st_mtime
-    # A process that was killed leaves its name there.
-    if not owner or abs(age) >= STALE:
+    # A killed owner leaves its record behind, so check that it is still alive.
+    if not owner or abs(age) >= LEASE_SECONDS:
         return None
     pid = owner.get("pid")
     if owner.get("host") == platform.node() and type(pid) is int and pid > 0:
         try:
-            os.kill(pid, 0)
+            os.kill(pid, 0)  # Signal 0 only tests whether the process exists.
         except ProcessLookupError:
             return None
-        except PermissionError:  # it is there, and somebody else's
+        except PermissionError:  # Alive, but owned by another user.
             pass
     return owner
 
 
 def _read_owner(descriptor: int) -> dict[str, Any]:
-    """Returns host, process and start of the owner; empty where the file names none."""
+    """Returns the owner record in a lock file, or `{}` if it is empty or malformed."""
     try:
         owner = parse_json(os.pread(descriptor, MAX_BYTES, 0))
     except ValueError:

@@ -1,157 +1,153 @@
-"""Reports the progress of training, as plain lines; `bar` is for terminals."""
+"""Progress reporting and timing for the training loop.
+
+The loop reports to a `Progress` and never prints directly. `ProgressLines` writes plain
+lines suitable for log files, `bar.ProgressBar` draws on a terminal, and `NoProgress` is
+silent. `Pace` estimates the remaining time for both displays, and `Stopwatch` provides
+the loop's throughput measurements.
+"""
 
 import contextlib
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from typing import Protocol, TextIO
+from typing import TextIO
 
-LINE_EVERY = 5.0  # seconds
-
-
-class Progress(Protocol):
-    """Receives the reports of the training loop."""
-
-    def start(self, done: int, total: int) -> None:
-        """Reports the start of training, with `done` of `total` steps taken."""
-
-    def advance(self, step: int) -> None:
-        """Reports that a step was taken."""
-
-    def measure(self, loss: float, examples_per_second: float) -> None:
-        """Reports the loss and the rate of the last steps."""
-
-    def busy(self, what: str) -> AbstractContextManager[None]:
-        """Reports that the block does something else, such as `compiling`."""
-
-    def note(self, text: str) -> None:
-        """Reports an event in a line."""
-
-    def stop(self) -> None:
-        """Reports the end of training, also after an error."""
+LINE_INTERVAL = 5.0  # seconds
 
 
-class NoProgress:
-    """Reports nothing, as in all processes but the first."""
+class Progress:
+    """Callbacks for the training loop. Each does nothing unless overridden."""
 
     def start(self, done: int, total: int) -> None:
-        """See `Progress`."""
+        """Called when training starts, resumes or rolls back.
+
+        Args:
+            done: Number of steps already completed.
+            total: Number of steps in the full run.
+        """
 
     def advance(self, step: int) -> None:
-        """See `Progress`."""
+        """Called with the number of completed steps, possibly more than once."""
 
     def measure(self, loss: float, examples_per_second: float) -> None:
-        """See `Progress`."""
+        """Called with the mean loss and throughput since the previous call."""
 
-    def busy(self, what: str) -> AbstractContextManager[None]:
-        """See `Progress`."""
+    def busy(self, activity: str) -> AbstractContextManager[None]:
+        """Returns a context that wraps slow one-off work, such as `"compiling"`."""
         return contextlib.nullcontext()
 
     def note(self, text: str) -> None:
-        """See `Progress`."""
+        """Called with a message for the user, possibly from another thread."""
 
     def stop(self) -> None:
-        """See `Progress`."""
+        """Called when training ends for any reason. Must be idempotent."""
 
 
-class ProgressLines:
-    """Writes a line every few seconds."""
+class NoProgress(Progress):
+    """Discards all reports. Used for quiet runs and on every rank but 0."""
 
-    def __init__(self, stream: TextIO, every: float = LINE_EVERY) -> None:
+
+class ProgressLines(Progress):
+    """Logs progress as plain lines, for output that is not a terminal.
+
+    Args:
+        stream: Destination of the lines. Flushed after each line.
+        every: Minimum seconds between status lines. The last step is always logged.
+    """
+
+    def __init__(self, stream: TextIO, every: float = LINE_INTERVAL) -> None:
         self._stream = stream
         self._every = every
-        self._next = 0.0
+        self._next_line_time = 0.0
         self._pace = Pace()
 
     def start(self, done: int, total: int) -> None:
-        """See `Progress`."""
+        """Resets the time estimate and schedules the first status line."""
         self._pace = Pace(done, total)
-        self._next = time.monotonic() + self._every
+        self._next_line_time = time.monotonic() + self._every
 
     def advance(self, step: int) -> None:
-        """See `Progress`."""
+        """Writes a status line if one is due."""
         self._pace.advance(step)
-        if time.monotonic() >= self._next and step < self._pace.total:
-            self._write()
+        # The last line is left to `measure`, so that it includes the final loss.
+        if time.monotonic() >= self._next_line_time and step < self._pace.total:
+            self._write_status()
 
     def measure(self, loss: float, examples_per_second: float) -> None:
-        """See `Progress`."""
-        self._pace.measured = format_measurement(loss, examples_per_second)
+        """Records the loss and throughput for the next status line."""
+        self._pace.measurement = format_measurement(loss, examples_per_second)
         if self._pace.step == self._pace.total:
-            self._write()
+            self._write_status()
 
-    def _write(self) -> None:
-        self.note(self._pace.line())
-        self._next = time.monotonic() + self._every
+    def _write_status(self) -> None:
+        self.note(self._pace.format_line())
+        self._next_line_time = time.monotonic() + self._every
 
     @contextlib.contextmanager
-    def busy(self, what: str) -> Iterator[None]:
-        """See `Progress`."""
-        self.note(f"{what} ...")
+    def busy(self, activity: str) -> Iterator[None]:
+        """Announces `activity`, and logs its duration if it took a second or more."""
+        self.note(f"{activity} ...")
         start = time.monotonic()
         yield
         seconds = time.monotonic() - start
-        self._pace.leave_out(seconds)
+        self._pace.exclude(seconds)
         if seconds >= 1:
-            self.note(f"{what} took {seconds:.1f} s")
+            self.note(f"{activity} took {seconds:.1f} s")
 
     def note(self, text: str) -> None:
-        """See `Progress`."""
+        """Writes `text` immediately."""
         print(text, file=self._stream, flush=True)
-
-    def stop(self) -> None:
-        """See `Progress`."""
 
 
 class Pace:
-    """Estimates how long the remaining steps will take.
+    """Estimates the remaining training time from the mean step duration.
 
-    The first step of a start does many things once, and so does the first evaluation.
-    So the first step and the longest one since are left out.
+    The first step and the first evaluation include one-off work such as compilation, so
+    the mean excludes the first step and the slowest step after it.
 
     Attributes:
-        total: Steps to train.
-        step: Steps taken.
-        measured: The text of the last loss and rate.
+        total: Number of steps in the full run.
+        step: Number of completed steps.
+        measurement: Latest result of `format_measurement`, or an empty string.
     """
 
     def __init__(self, done: int = 0, total: int = 0) -> None:
         self.total = total
         self.step = done
-        self.measured = ""
-        self._last = 0.0  # when the last step was reported
-        self._num_steps = -1  # since the first step of this start
-        self._seconds = self._longest = 0.0
+        self.measurement = ""
+        self._last_report_time: float | None = None
+        self._num_steps = 0  # Steps whose duration is included in `_seconds`.
+        self._seconds = self._slowest_step = 0.0
 
     def advance(self, step: int) -> None:
-        """Takes the time of the steps since the last call."""
+        """Records that `step` steps are complete. Repeated reports are ignored."""
         now, num_steps = time.monotonic(), step - self.step
         if num_steps <= 0:
             return
-        if self._num_steps >= 0:
-            seconds = now - self._last
+        if self._last_report_time is not None:
+            seconds = now - self._last_report_time
             self._seconds += seconds
-            self._longest = max(self._longest, seconds / num_steps)
+            self._slowest_step = max(self._slowest_step, seconds / num_steps)
             self._num_steps += num_steps
-        else:
-            self._num_steps = 0
-        self.step, self._last = step, now
+        self.step, self._last_report_time = step, now
 
-    def line(self) -> str:
-        """Returns step, loss, throughput and, if it is known, remaining time."""
-        line = f"step {self.step:,}/{self.total:,}{self.measured}"
+    def format_line(self) -> str:
+        """Returns a status line such as `step 30/110  40 s left`."""
+        line = f"step {self.step:,}/{self.total:,}{self.measurement}"
+        # The slowest step is dropped, so an estimate needs at least two.
         if self._num_steps < 2:
             return line
-        pace = (self._seconds - self._longest) / (self._num_steps - 1)
+        pace = (self._seconds - self._slowest_step) / (self._num_steps - 1)
         return f"{line}  {format_duration(pace * (self.total - self.step))} left"
 
-    def leave_out(self, seconds: float) -> None:
-        """Leaves out time that was spent on something else than steps."""
-        self._last += seconds
+    def exclude(self, seconds: float) -> None:
+        """Deducts time spent on other work from the duration of the current step."""
+        if self._last_report_time is not None:
+            self._last_report_time += seconds
 
 
 def format_measurement(loss: float, examples_per_second: float) -> str:
-    """Formats the loss and the rate of the last steps."""
+    """Formats the loss and throughput as a suffix for the status line."""
     return f"  loss {loss:.4g}  {examples_per_second:,.0f} examples/s"
 
 
@@ -170,7 +166,9 @@ def format_duration(seconds: float) -> str:
 
 
 class Stopwatch:
-    """Measures the time that is spent on steps, without pauses.
+    """Measures wall-clock time, excluding `paused` blocks.
+
+    Readings are always positive, so callers can divide by them to get a rate.
 
     Example:
         >>> watch = Stopwatch()
@@ -186,17 +184,17 @@ class Stopwatch:
 
     @property
     def total(self) -> float:
-        """Seconds since the start, without pauses; more than 0."""
+        """Unpaused seconds since construction."""
         return max(time.monotonic() - self._start, 1e-9)
 
     def lap(self) -> float:
-        """Returns the seconds since the last call, without pauses; more than 0."""
+        """Returns the unpaused seconds since the previous lap or the start."""
         last_lap, self._last_lap = self._last_lap, self.total
         return max(self._last_lap - last_lap, 1e-9)
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Leaves out the time of the `with` block."""
+        """Stops the clock for the duration of the block. Must not be nested."""
         start = time.monotonic()
         try:
             yield

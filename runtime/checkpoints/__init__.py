@@ -1,4 +1,4 @@
-"""Checkpoints: whole or not at all, and held against their digests."""
+"""Atomic, checksummed checkpoints on top of Orbax."""
 
 from diamond.runtime.checkpoints.leaves import abstract_state as abstract_state
 from diamond.runtime.checkpoints.manifest import (

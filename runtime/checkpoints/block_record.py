@@ -1,11 +1,12 @@
-"""Records checksums of the blocks that a run has read of large data files.
+"""Persists checksums of streamed data, so that a resumed run detects modified files.
+
+Large data files are too slow to hash up front. Instead, each block is checksummed as it
+is read, and the training loop saves the checksums before every checkpoint:
 
     blocks/
-      0.npz     by file, the checksum of each block that process 0 has read
+      0.npz     one uint32 array per data file, written by rank 0
 
-So a later start notices when the data have changed. The record is written before each
-checkpoint. Next time a process may read other parts of the files, so each start loads
-the records of all processes.
+A rank may read different blocks after a restart, so it loads the records of all ranks.
 """
 
 import io
@@ -18,19 +19,19 @@ import numpy as np
 
 from diamond.runtime import files
 from diamond.runtime.data.blocks import BlockChecksums, Checksums
-from diamond.runtime.failures import RunError, SetupError, format_reason
+from diamond.runtime.failures import RunError, SetupError, format_reason, wrap_os_errors
 
 MAX_BYTES = 2**30
 
 
 class ChecksumStore:
-    """The checksums of what one process reads.
+    """Saves and loads the block checksums of one process.
 
     Args:
-        folder: The folder of the records of all processes.
-        rank: The number of this process.
-        files: The files that are read in blocks, by name; without any, there is no
-            record.
+        folder: Directory shared by the records of all ranks. Created on demand.
+        rank: Index of this process.
+        data_files: Files that are read block by block, keyed by name. If empty, the
+            store does nothing.
 
     Example:
         >>> import tempfile
@@ -41,68 +42,65 @@ class ChecksumStore:
         >>> _ = file.read(0)
         >>> ChecksumStore(folder / "blocks", 0, {"a": file}).write()
         >>> _ = (folder / "a").write_bytes(b"abd")
-        >>> again = BlockFile(folder / "a")
-        >>> ChecksumStore(folder / "blocks", 0, {"a": again}).load()
-        >>> again.read(0)
+        >>> modified = BlockFile(folder / "a")
+        >>> ChecksumStore(folder / "blocks", 0, {"a": modified}).load()
+        >>> modified.read(0)
         Traceback (most recent call last):
         ...
         diamond.runtime.failures.DataError: ...
     """
 
     def __init__(
-        self, folder: Path, rank: int, files: Mapping[str, BlockChecksums]
+        self, folder: Path, rank: int, data_files: Mapping[str, BlockChecksums]
     ) -> None:
         self._folder = folder
         self._rank = rank
-        self._files = files
+        self._data_files = data_files
 
     def load(self) -> None:
-        """Loads the records of earlier starts, which blocks are checked against.
+        """Passes the saved checksums to the data files, for verifying their reads.
 
         Raises:
-            DataError: If a block that was read already has changed.
-            SetupError: If a record cannot be read.
+            DataError: If a block that has already been read does not match.
+            SetupError: If a record is unreadable or malformed.
         """
-        if not self._files:
+        if not self._data_files:
             return
-        path = self._folder
-        try:
-            files.make_folder(path)
-            for path in sorted(self._folder.glob("*.npz")):
+        with wrap_os_errors(f"{self._folder} cannot be read"):
+            files.make_folder(self._folder)
+            paths = sorted(self._folder.glob("*.npz"))
+        for path in paths:
+            with wrap_os_errors(f"{path} cannot be read"):
                 data = files.read_regular(self._folder, path.name, MAX_BYTES)
-                for name, checksums in _parse(path, data).items():
-                    if name in self._files:
-                        self._files[name].expect(checksums)
-        except OSError as error:
-            raise SetupError(
-                f"{path} cannot be read: {format_reason(error)}"
-            ) from error
+            for name, checksums in _parse_record(path, data).items():
+                if name in self._data_files:
+                    self._data_files[name].expect(checksums)
 
     def write(self) -> None:
-        """Writes the checksums of all blocks that were read so far.
+        """Atomically replaces this rank's record with the checksums known so far.
 
         Raises:
-            RunError: If it cannot be written.
+            RunError: If the record cannot be written.
         """
-        if not self._files:
+        if not self._data_files:
             return
-        checksums: dict[str, Any] = {n: f.checksums for n, f in self._files.items()}
-        data, name = io.BytesIO(), f"{self._rank}.npz"
-        np.savez(data, **checksums)
-        try:
+        checksums: dict[str, Any] = {
+            name: file.checksums for name, file in self._data_files.items()
+        }
+        buffer, record_name = io.BytesIO(), f"{self._rank}.npz"
+        np.savez(buffer, **checksums)
+        with wrap_os_errors(
+            f"{self._folder / record_name} cannot be written", RunError
+        ):
             files.make_folder(self._folder)
-            files.write_atomic(self._folder, name, data.getvalue())
-        except OSError as error:
-            raise RunError(
-                f"{self._folder / name} cannot be written: {format_reason(error)}"
-            ) from error
+            files.write_atomic(self._folder, record_name, buffer.getvalue())
 
 
-def _parse(path: Path, data: bytes) -> dict[str, Checksums]:
-    """Returns the checksums of a record, by file."""
+def _parse_record(path: Path, data: bytes) -> dict[str, Checksums]:
+    """Parses an untrusted `.npz` record. `path` is only used in error messages."""
     try:
-        # `write` compresses nothing: an archive that unpacks to more is no record, and
-        # might fill the memory.
+        # Guard against zip bombs. `write` does not compress, so a genuine record never
+        # unpacks to more than its own size.
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             if sum(entry.file_size for entry in archive.infolist()) > len(data):
                 raise ValueError("it holds more than `write` has written")

@@ -1,17 +1,18 @@
-"""Decides whether a run may go on from a checkpoint, by scheme, engine and data.
+"""Decides whether a run may resume from a checkpoint.
 
-what differs                          may the run go on?
-name, hardware, evaluate, checkpoint, yes: they do not change the numbers
-keep, metrics
-train.steps, stop, non_finite         yes: they say how training goes on
-distill                               yes, but not the student's run
-devices that share one state          yes, with a note (`layout`): sums have another
-                                      order then, so the numbers may differ in bits
-the outermost axis's size             with `may_resize`, if it holds replicas (`resize`)
-any other field, data                 with `may_change`, if the state has the same
-                                      arrays; else the error names what differs
-engine                                no
-versions                              yes, with a note: the numbers may differ in bits
+Each checkpoint stores a `describe_run` summary of its scheme (the user's training
+configuration), data and library versions. On resume, `check_identity` compares it with
+the current summary. Settings are compared as text, e.g. `"site = 4, chip = 2"`.
+
+    Changed setting                         Resumable?
+    name, hardware, evaluate, checkpoint,   Yes: no effect on the numerics.
+      keep, metrics
+    train.steps, stop, non_finite           Yes: only affects future steps.
+    distill                                 Yes, except for the student's run.
+    sharding (`layout.py`), versions        Yes, noting that rounding may differ.
+    size of the outermost replica axis      With `may_resize` (see `resize.py`).
+    any other setting, or the data          With `may_change`, if the arrays match.
+    engine                                  No.
 """
 
 import contextlib
@@ -35,6 +36,7 @@ from diamond.runtime.failures import SetupError
 LIBRARIES = ("diamondc", "jax", "jaxlib", "flax", "optax", "numpy", "orbax-checkpoint")
 OPTIMIZER = "train.optimizer"
 
+# A JSON description of a run. It is stored in checkpoints, so its keys cannot change.
 Meta = dict[str, Any]
 
 
@@ -42,48 +44,62 @@ def describe_run(
     scheme: Scheme,
     engine: str,
     digests: Mapping[str, str],
-    own: Mapping[str, str] | None = None,
+    user_parts: Mapping[str, str] | None = None,
 ) -> Meta:
-    """Returns the description of a run that its checkpoints have as `meta`.
+    """Returns the metadata to store with a run's checkpoints.
 
     Args:
-        scheme: The scheme.
-        engine: `mesh` or `reference`.
-        digests: Digests of the data, by name.
-        own: Descriptions of the caller's own model, loss and optimizer, by the names of
-            the fields that they replace.
+        scheme: The training configuration.
+        engine: Name of the execution engine, e.g. `"mesh"` or `"reference"`.
+        digests: Content digests of the dataset, keyed by display name.
+        user_parts: Descriptions of a user-defined model, loss or optimizer, keyed by
+            the scheme field that each replaces.
+
+    Returns:
+        A JSON-serializable dict. `"fields"` holds the settings that must match on
+        resume, and `"spanning"` lists the schedules that depend on `train.steps`.
 
     Example:
         >>> describe_run(Scheme("tiny"), "mesh", {})["fields"]["train.seed"]
         '0'
     """
-    text, own = emit(scheme), own or {}
+    text, user_parts = emit(scheme), user_parts or {}
     optimizer = scheme.train.optimizer
-    schedules = set() if OPTIMIZER in own else _find_total_schedules(optimizer)
+    schedules = (
+        set() if OPTIMIZER in user_parts else _find_run_length_schedules(optimizer)
+    )
     return {
-        "fields": {**_fields(scheme), "engine": engine, **digests, **own},
+        "fields": {
+            **_describe_fields(scheme),
+            "engine": engine,
+            **digests,
+            **user_parts,
+        },
         "scheme": text,
         "scheme_sha256": hashlib.sha256(text.encode()).hexdigest(),
         "steps": scheme.train.steps,
-        "optimizer": own.get(OPTIMIZER) or format_term(optimizer, with_defaults=True),
+        "optimizer": user_parts.get(OPTIMIZER)
+        or format_term(optimizer, with_defaults=True),
         "spanning": sorted(schedules),
         "mesh": {axis.name: axis.size for axis in scheme.mesh},
         "versions": _read_versions(),
     }
 
 
-def describe_student(scheme: Scheme, members: Meta, digests: Mapping[str, str]) -> Meta:
-    """Returns the description of the run of an ensemble's student.
+def describe_student(
+    scheme: Scheme, ensemble_meta: Meta, digests: Mapping[str, str]
+) -> Meta:
+    """Returns the checkpoint metadata of a student distilled from an ensemble.
 
-    It has what the student depends on: its own scheme and all of the ensemble's.
+    The ensemble's settings are included, since they determine the student's targets.
 
     Args:
-        scheme: The scheme with `distill`.
-        members: The description of the ensemble's run.
-        digests: Digests of the data, by name.
+        scheme: The ensemble's scheme. Must have a `distill` block.
+        ensemble_meta: Result of `describe_run` for the ensemble.
+        digests: Content digests of the dataset.
     """
     assert scheme.distill is not None
-    fields = members["fields"]
+    fields = ensemble_meta["fields"]
     meta = describe_run(student_of(scheme), fields["engine"], digests)
     meta["fields"] |= {
         "distill.temperature": str(scheme.distill.temperature),
@@ -94,15 +110,16 @@ def describe_student(scheme: Scheme, members: Meta, digests: Mapping[str, str]) 
             if meta["fields"].get(name) != value
         },
     }
+    # Overrides the remedy that `check_identity` suggests on a mismatch.
     meta["way_out"] = "move the student's folder away, and it is distilled anew"
     return meta
 
 
 def describe_settings(scheme: Scheme, fingerprint: Fingerprint) -> dict[str, str]:
-    """Returns the settings that processes which train together must share, by name.
+    """Returns the settings that must be equal across the processes of a run.
 
-    They are more than those of a checkpoint, since processes also evaluate and save
-    together.
+    This is stricter than the check on resume, because processes also evaluate, save and
+    stop together.
     """
     train = {
         f"train.{field.name}": str(getattr(scheme.train, field.name))
@@ -112,7 +129,7 @@ def describe_settings(scheme: Scheme, fingerprint: Fingerprint) -> dict[str, str
     del versions["python"]  # the compiled program does not depend on it
     return {
         **train,
-        **_fields(scheme),
+        **_describe_fields(scheme),
         "distill": str(scheme.distill),
         **fingerprint.digests,
         **fingerprint.checksums,
@@ -121,22 +138,25 @@ def describe_settings(scheme: Scheme, fingerprint: Fingerprint) -> dict[str, str
 
 
 def migrate_digests(saved: Meta, fingerprint: Fingerprint) -> Meta:
-    """Returns a checkpoint's description with the digests that it would have today.
+    """Upgrades the data digests of an old checkpoint to the current format.
 
-    Older checkpoints have a single digest of all arrays. If the data still have it,
-    they are the data of the checkpoint.
+    Old checkpoints have one digest for all arrays. If the dataset still matches it, the
+    current digests are substituted. Newer metadata is returned unchanged.
     """
-    fields = _read_texts(saved, "fields")
+    fields = _read_strings(saved, "fields")
     if fingerprint.legacy_digest is None or CONTENTS not in fields:
         return saved
     digest = fields.pop(CONTENTS)
     if digest == fingerprint.legacy_digest():
         return {**saved, "fields": {**fields, **fingerprint.digests}}
+    # The data has changed: keep the old digest so that `check_identity` reports it.
     return {**saved, "fields": {**fields, **dict.fromkeys(fingerprint.digests, digest)}}
 
 
-def find_resized_axis(saved: Meta, now: Meta) -> str | None:
-    """Returns the outermost axis if only its number of replicas has changed, or None.
+def find_resized_axis(saved: Meta, current: Meta) -> str | None:
+    """Returns the outermost axis if the meshes differ only in its replica count.
+
+    Changes that only affect sharding are ignored. Returns None in all other cases.
 
     Example:
         >>> before, after = (
@@ -151,102 +171,99 @@ def find_resized_axis(saved: Meta, now: Meta) -> str | None:
         >>> find_resized_axis(before, after), find_resized_axis(before, before)
         ('site', None)
     """
-    fields, old_fields = (drop_layout(_read_texts(m, "fields")) for m in (now, saved))
-    before, after = old_fields.get(MESH, ""), fields.get(MESH, "")
+    before, after = (drop_layout(_read_strings(m, "fields")) for m in (saved, current))
     # A mesh is written `site = 4, chip = 2`, outermost axis first.
-    (old_axis, _, old_inner), (new_axis, _, new_inner) = (
-        mesh.partition(", ") for mesh in (before, after)
-    )
+    old_axis, _, old_inner = before.get(MESH, "").partition(", ")
+    new_axis, _, new_inner = after.get(MESH, "").partition(", ")
     name = new_axis.partition(" = ")[0]
-    is_same_but_for_size = (
-        old_axis.partition(" = ")[0] == name and old_inner == new_inner
-    )
-    has_replicas = f"replicas over {name}: consistency" in fields
-    is_resized = is_same_but_for_size and old_axis != new_axis and has_replicas
-    return name if is_resized else None
+    if old_axis.partition(" = ")[0] != name or old_inner != new_inner:
+        return None
+    has_replicas = f"replicas over {name}: consistency" in after
+    return name if has_replicas and old_axis != new_axis else None
 
 
-def is_resharded(saved: Meta, now: Meta) -> bool:
-    """Whether other devices share the state, but not other replicas (`layout`)."""
-    before, after = (_read_texts(meta, "fields") for meta in (saved, now))
-    return has_other_layout(before, after) and find_resized_axis(saved, now) is None
+def is_resharded(saved: Meta, current: Meta) -> bool:
+    """Returns whether the device layout changed, other than by `find_resized_axis`."""
+    before, after = (_read_strings(meta, "fields") for meta in (saved, current))
+    return has_other_layout(before, after) and find_resized_axis(saved, current) is None
 
 
 def check_identity(
-    saved: Meta, now: Meta, *, may_resize: bool = False, may_change: bool = False
+    saved: Meta, current: Meta, *, may_resize: bool = False, may_change: bool = False
 ) -> list[str]:
-    """Checks that a run would go on with what the checkpoint was trained with.
+    """Checks that the current run is compatible with a checkpoint.
 
     Args:
-        saved: The checkpoint's description.
-        now: The run's description.
-        may_resize: Whether the outermost axis may have had another number of replicas.
-        may_change: Whether settings may differ, but for the engine.
+        saved: Metadata stored in the checkpoint.
+        current: Result of `describe_run` for the current run.
+        may_resize: Whether to accept a new replica count on the outermost axis.
+        may_change: Whether to accept changes to any setting except the engine.
 
     Returns:
-        A line for each setting that differs.
+        One line per change accepted under `may_change`, for display.
 
     Raises:
-        SetupError: If it would not, with the fields that differ.
+        SetupError: If the run is incompatible. Lists the differences and remedies.
     """
-    before, after = (drop_layout(_read_texts(m, "fields")) for m in (saved, now))
-    if may_resize and find_resized_axis(saved, now):
+    before, after = (drop_layout(_read_strings(m, "fields")) for m in (saved, current))
+    if may_resize and find_resized_axis(saved, current):
         before = {**before, MESH: after[MESH]}
-    if "optimizer" in now:
-        # The same optimizer may be written with other defaults spelt out.
+    if "optimizer" in current:
+        # Compare with defaults filled in: spelling out a default is not a change.
         optimizer = before.get(OPTIMIZER, "")
-        # One that cannot be parsed is of another version of Diamond.
+        # Text from another Diamond version may not parse, and is compared verbatim.
         with contextlib.suppress(SchemeError):
             optimizer = format_term(
                 parse_term("optimizer", optimizer), with_defaults=True
             )
-        if optimizer == now["optimizer"]:
+        if optimizer == current["optimizer"]:
             before = {**before, OPTIMIZER: after[OPTIMIZER]}
-    lines = _describe_differences(before, after)
+    lines = describe_differences(before, after)
     if not lines or (may_change and before.get("engine") == after.get("engine")):
         return [line.strip() for line in lines]
+    # The run is incompatible. Tailor the message and the remedies to what changed.
     title, subject = "the folder's checkpoint belongs to another scheme:", "scheme"
-    names = [name for name in after if before.get(name) != after[name]]
-    if len(names) == len(lines) and all(CONTENTS in name for name in names):
-        file = names[0].partition(" of ")[2] if len(names) == 1 else ""
-        title = (
-            f"{f'`{file}`' if file else 'the data'} has changed since this run began:"
-        )
+    changed = [name for name in after if before.get(name) != after[name]]
+    if len(changed) == len(lines) and all(CONTENTS in name for name in changed):
+        # The digest of a single file is named `<CONTENTS> of <file>`.
+        file = changed[0].partition(" of ")[2] if len(changed) == 1 else ""
+        source = f"`{file}`" if file else "the data"
+        title = f"{source} has changed since this run began:"
         subject = "data"
-    ways_out = [now.get("way_out", "give another folder with --out")]
-    if "engine" in names:
+    remedies = [current.get("way_out", "give another folder with --out")]
+    if "engine" in changed:
         if before.get("engine") == "server":
             subject = "scheme and `diamondc launch --engine actors`,"
-    elif subject == "scheme" and "way_out" not in now:
-        ways_out.append("accept the change with --change")
-    if len(lines) == 1 and find_resized_axis(saved, now):
-        ways_out.append("let its copies come and go with --resize")
-    advice = ", ".join([f"go on with the {subject} as it was", *ways_out[:-1]])
-    advice += f", or {ways_out[-1]}"
+    elif subject == "scheme" and "way_out" not in current:
+        remedies.append("accept the change with --change")
+    if len(lines) == 1 and find_resized_axis(saved, current):
+        remedies.append("let its copies come and go with --resize")
+    advice = ", ".join([f"go on with the {subject} as it was", *remedies[:-1]])
+    advice += f", or {remedies[-1]}"
     raise SetupError("\n".join([title, *lines, advice]))
 
 
-def note_changes(saved: Meta, now: Meta, note: Callable[[str], None]) -> None:
-    """Notes differences with which a run may go on, but which change its numbers."""
-    before, after = saved.get("steps"), now.get("steps")
-    schedules = now.get("spanning")
+def note_changes(saved: Meta, current: Meta, note: Callable[[str], None]) -> None:
+    """Calls `note` for each permitted change that may still affect the numerics."""
+    before, after = saved.get("steps"), current.get("steps")
+    schedules = current.get("spanning")
     if schedules and before != after:
         names = ", ".join(f"`{name}`" for name in schedules)
         note(
             f"train.steps was {before} and is {after}: {names}, which spans all steps,"
             " goes on by the new number"
         )
-    if is_resharded(saved, now):
+    if is_resharded(saved, current):
         old, new = (
-            _read_texts(meta, "fields").get(MESH) or "one device"
-            for meta in (saved, now)
+            _read_strings(meta, "fields").get(MESH) or "one device"
+            for meta in (saved, current)
         )
         note(
             f"the state was shared by {old}, and is by {new} now: sums are formed in "
             "another order, so bits may differ"
         )
-    versions = _describe_differences(
-        _read_texts(saved, "versions"), _read_texts(now, "versions")
+    versions = describe_differences(
+        _read_strings(saved, "versions"), _read_strings(current, "versions")
     )
     if versions:
         note("the checkpoint is from other versions, so bits may differ:")
@@ -254,10 +271,10 @@ def note_changes(saved: Meta, now: Meta, note: Callable[[str], None]) -> None:
             note(line)
 
 
-def _read_texts(meta: Meta, key: str) -> dict[str, str]:
-    """Returns a dict of texts in a description, whatever a checkpoint holds there."""
-    texts = meta.get(key)
-    items = texts.items() if isinstance(texts, dict) else ()
+def _read_strings(meta: Meta, key: str) -> dict[str, str]:
+    """Returns `meta[key]` as a dict of strings, or `{}` if missing or malformed."""
+    section = meta.get(key)
+    items = section.items() if isinstance(section, dict) else ()
     # `distribution` was called `law` in earlier versions of Diamond.
     return {
         name: str(text).replace("delays(law = ", "delays(distribution = ")
@@ -265,56 +282,62 @@ def _read_texts(meta: Meta, key: str) -> dict[str, str]:
     }
 
 
-def _describe_differences(
-    saved: Mapping[str, str], now: Mapping[str, str]
+def describe_differences(
+    saved: Mapping[str, str], current: Mapping[str, str]
 ) -> list[str]:
+    """Returns an indented line for each key whose value differs or is missing."""
     return [
-        f"  {name}: saved {saved.get(name, 'nothing')}, now {now.get(name, 'nothing')}"
-        for name in dict.fromkeys([*saved, *now])
-        if saved.get(name) != now.get(name)
+        f"  {name}: saved {saved.get(name, 'nothing')}, "
+        f"now {current.get(name, 'nothing')}"
+        for name in dict.fromkeys([*saved, *current])
+        if saved.get(name) != current.get(name)
     ]
 
 
-def _fields(scheme: Scheme) -> dict[str, str]:
-    """Returns every field that changes the numbers, as the language writes it."""
+def _describe_fields(scheme: Scheme) -> dict[str, str]:
+    """Returns each setting that affects the numerics, formatted as scheme source."""
 
-    def write(term: object) -> str:
+    def to_text(term: object) -> str:
         return "nothing" if term is None else format_term(term)
 
     train = scheme.train
     fields = {
-        "model": write(scheme.model),
-        "data": write(scheme.data),
-        OPTIMIZER: write(train.optimizer),
-        "train.loss": write(train.loss),
+        "model": to_text(scheme.model),
+        "data": to_text(scheme.data),
+        OPTIMIZER: to_text(train.optimizer),
+        "train.loss": to_text(train.loss),
         "train.seed": str(train.seed),
         "train.precision": train.precision,
         MESH: ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh),
     }
+    # Unset options are omitted, so that checkpoints which predate them still match.
     if train.clip is not None:
         fields["train.clip"] = str(train.clip)
     if train.average is not None:
-        fields["train.average"] = write(train.average)
+        fields["train.average"] = to_text(train.average)
     if train.pretrained is not None:
         fields["train.pretrained"] = train.pretrained
     if train.adapt is not None:
-        fields["train.adapt"] = write(train.adapt)
-    if train.statistics != "batch":  # earlier versions had no other
+        fields["train.adapt"] = to_text(train.adapt)
+    if train.statistics != "batch":
         fields["train.statistics"] = train.statistics
     for clause in scheme.parallelism:
-        fields[f"parallelism over {clause.axis}"] = write(clause.strategy)
+        fields[f"parallelism over {clause.axis}"] = to_text(clause.strategy)
     for block in scheme.replicas:
         for name in ("centralization", "consistency", "compression", "redundancy"):
-            fields[f"replicas over {block.axis}: {name}"] = write(getattr(block, name))
+            fields[f"replicas over {block.axis}: {name}"] = to_text(
+                getattr(block, name)
+            )
     return fields
 
 
-def _find_total_schedules(call: Call) -> set[str]:
-    """Returns the names of an optimizer's schedules that span the whole training."""
+def _find_run_length_schedules(call: Call) -> set[str]:
+    """Returns the schedules in an optimizer expression that depend on `train.steps`."""
+    # Diamond's schedules stretch over the run, whereas optax's take explicit lengths.
     names = {call.name} & {row.name for row in SCHEDULES if row.module == "diamond"}
     for _, value in call.arguments:
         if isinstance(value, Call):
-            names |= _find_total_schedules(value)
+            names |= _find_run_length_schedules(value)
     return names
 
 

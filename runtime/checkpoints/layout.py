@@ -1,10 +1,20 @@
-"""Tells which fields of a run only say how devices share one state."""
+"""Separates a run's device layout from the settings that determine its result.
+
+Some mesh axes only distribute work: with ZeRO, tensor parallelism or plain data
+parallelism, any number of devices computes the same update up to rounding. A run may
+resume with a different layout of such axes, so `identity.py` removes them before
+comparing a run with its checkpoint.
+
+The functions operate on the `"fields"` of `identity.describe_run`, which map setting
+names to source text.
+"""
 
 from collections.abc import Mapping
 
-MESH, STRATEGY = "mesh", "parallelism over "
-SHARING = ("zero", "tensor", "sequence", "features")
-EXACT = {
+MESH, STRATEGY_PREFIX = "mesh", "parallelism over "
+RESHARDABLE_STRATEGIES = ("zero", "tensor", "sequence", "features")
+# Settings of a replica axis that averages uncompressed gradients on every step.
+PLAIN_DATA_PARALLEL = {
     "centralization": "allreduce",
     "consistency": "synchronous",
     "compression": "none",
@@ -13,7 +23,7 @@ EXACT = {
 
 
 def has_other_layout(before: Mapping[str, str], after: Mapping[str, str]) -> bool:
-    """Whether devices share a state in another way than those of a checkpoint."""
+    """Returns whether the mesh or any per-axis setting differs between two runs."""
     return any(
         before.get(name) != after.get(name)
         for name in before.keys() | after.keys()
@@ -22,11 +32,10 @@ def has_other_layout(before: Mapping[str, str], after: Mapping[str, str]) -> boo
 
 
 def drop_layout(fields: Mapping[str, str]) -> dict[str, str]:
-    """Returns a run's fields without those that only say how devices share a state.
+    """Returns a copy of `fields` without the axes that only distribute work.
 
-    These are the axes of `zero`, `tensor`, `sequence` and `features`, and replicas that
-    are equal after each step and exchange exact means. With them, any number of devices
-    computes what one does. If `zero` has a codec, only the size of its axis is dropped.
+    Such axes are removed from the `"mesh"` entry, along with their per-axis settings. A
+    ZeRO axis with compression does affect the result, so it only loses its size.
 
     Example:
         >>> drop_layout(
@@ -39,33 +48,46 @@ def drop_layout(fields: Mapping[str, str]) -> dict[str, str]:
         ... )["mesh"]
         'site = 2'
     """
-    strategies = [text for name, text in fields.items() if name.startswith(STRATEGY)]
-    # How a mixture of experts routes depends on the share of a device. The reference
-    # engine has a state for each replica.
+    strategies = [
+        text for name, text in fields.items() if name.startswith(STRATEGY_PREFIX)
+    ]
+    # Nothing can be dropped for the reference engine, which stores a state per replica,
+    # or for a mixture of experts, whose routing depends on the per-device batch.
     if fields.get("engine") != "mesh" or any(
         s.startswith("expert") for s in strategies
     ):
         return dict(fields)
-    kept, axes = dict(fields), fields.get(MESH, "").split(", ")
+    remaining, axes = dict(fields), fields.get(MESH, "").split(", ")
+    # Walk outwards from the innermost axis. An axis without a strategy holds replicas.
     for index, text in reversed(list(enumerate(axes))):
         axis = text.partition(" = ")[0]
-        strategy = fields.get(f"{STRATEGY}{axis}")
-        if strategy is None and not _is_exact(axis, fields):
-            break  # outside of it, an axis decides which copy gets which examples
-        if strategy is None or strategy.partition("(")[0] in SHARING:
+        strategy = fields.get(f"{STRATEGY_PREFIX}{axis}")
+        if strategy is None and not _is_plain_data_parallel(axis, fields):
+            # These replicas are not interchangeable, and every axis from here outwards
+            # determines which examples each of them receives.
+            break
+        if strategy is None or strategy.partition("(")[0] in RESHARDABLE_STRATEGIES:
             has_codec = "compression" in (strategy or "")
             axes[index] = axis if has_codec else ""
             if not has_codec:
-                kept.pop(f"{STRATEGY}{axis}", None)
-                for name in EXACT:
-                    kept.pop(f"replicas over {axis}: {name}", None)
-    return {**kept, MESH: ", ".join(filter(None, axes))}
+                remaining.pop(f"{STRATEGY_PREFIX}{axis}", None)
+                for name in PLAIN_DATA_PARALLEL:
+                    remaining.pop(f"replicas over {axis}: {name}", None)
+    return {**remaining, MESH: ", ".join(filter(None, axes))}
 
 
-def _is_exact(axis: str, fields: Mapping[str, str]) -> bool:
-    """Whether replicas over an axis compute together what one copy would."""
-    clauses = {name: fields.get(f"replicas over {axis}: {name}") for name in EXACT}
+def _is_plain_data_parallel(axis: str, fields: Mapping[str, str]) -> bool:
+    """Returns whether the replicas along `axis` are equivalent to a single model."""
+    clauses = {
+        name: fields.get(f"replicas over {axis}: {name}")
+        for name in PLAIN_DATA_PARALLEL
+    }
     reduction = clauses["centralization"] or ""
     clauses["centralization"] = reduction.partition("(")[0]
+    # Arguments of `allreduce(...)` are harmless except `reduce`, which replaces the
+    # mean.
     is_mean = "reduce" not in reduction.removeprefix("allreduce")
-    return clauses == EXACT and is_mean and "train.statistics" not in fields
+    # `train.statistics` is only present if batch statistics are not global.
+    return (
+        clauses == PLAIN_DATA_PARALLEL and is_mean and "train.statistics" not in fields
+    )

@@ -1,9 +1,12 @@
-"""Converts a state to a flat dict of arrays for Orbax, and back.
+"""Converts between a training state and the flat dict of arrays that Orbax stores.
 
-Orbax gets names and arrays only: no tuples, no typed random keys, no Python numbers,
-and no arrays of size 0, which it refuses.
+Saving uses `to_arrays`. Restoring passes `to_targets` to Orbax and rebuilds the pytree
+with `from_arrays`. Orbax thus only sees named plain arrays: typed PRNG keys become key
+data, Python scalars become NumPy arrays, and empty arrays, which it rejects, are
+omitted.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -15,14 +18,20 @@ from diamond.runtime.checkpoints.manifest import LeafRecord
 Arrays = dict[str, Any]
 
 
-def name_leaves(state: Any) -> dict[str, Any]:
-    """Returns the leaves of a pytree by the path that leads to each.
+def name_leaves(
+    state: Any, is_leaf: Callable[[Any], bool] | None = None
+) -> dict[str, Any]:
+    """Returns the leaves of a pytree in flattening order, keyed by `/`-joined path.
+
+    Args:
+        state: Any pytree.
+        is_leaf: Optional predicate for subtrees to keep intact, as in `jax.tree.map`.
 
     Example:
         >>> list(name_leaves({"b": 1, "a": (2, 3)}))
         ['a/0', 'a/1', 'b']
     """
-    paths, _ = jax.tree_util.tree_flatten_with_path(state)
+    paths, _ = jax.tree_util.tree_flatten_with_path(state, is_leaf=is_leaf)
     return {
         jax.tree_util.keystr(path, simple=True, separator="/"): leaf
         for path, leaf in paths
@@ -30,7 +39,11 @@ def name_leaves(state: Any) -> dict[str, Any]:
 
 
 def abstract_state(state: Any) -> Any:
-    """Returns a state with shapes and shardings in place of its arrays on devices."""
+    """Replaces device arrays with `ShapeDtypeStruct`s that keep their shardings.
+
+    The result is a restore template that does not keep the arrays alive. PRNG keys and
+    host values are left unchanged.
+    """
 
     def to_shape(leaf: Any) -> Any:
         if isinstance(leaf, jax.Array) and not _is_key(leaf):
@@ -41,7 +54,12 @@ def abstract_state(state: Any) -> Any:
 
 
 def to_arrays(state: Any) -> Arrays:
-    """Returns the arrays of a state as Orbax saves them."""
+    """Flattens a state into the non-empty plain arrays to save, keyed by path.
+
+    Example:
+        >>> to_arrays({"step": 3, "unused": np.zeros(0)})
+        {'step': array(3)}
+    """
     arrays = {}
     for name, leaf in name_leaves(state).items():
         if _is_key(leaf):
@@ -53,12 +71,22 @@ def to_arrays(state: Any) -> Arrays:
 
 
 def to_targets(abstract: Any) -> Arrays:
-    """Returns the shapes, types and shardings with which Orbax restores a state."""
+    """Returns Orbax restore targets with the same keys as `to_arrays`.
+
+    Args:
+        abstract: A state, concrete or from `abstract_state`.
+
+    Returns:
+        A sharded `ShapeDtypeStruct` for each device leaf, and a NumPy array for each
+        host leaf. Leaves without a sharding are placed on the first device.
+    """
     first_device = jax.sharding.SingleDeviceSharding(jax.devices()[0])
     targets: Arrays = {}
     for name, leaf in name_leaves(abstract).items():
         target: Any
         if _is_key(leaf):
+            # Key data has an extra trailing dim. `from_arrays` applies the key's
+            # sharding once the data is wrapped again.
             data = jax.eval_shape(jax.random.key_data, leaf)
             target = jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=first_device)
         elif isinstance(leaf, (jax.Array, jax.ShapeDtypeStruct)):
@@ -72,17 +100,22 @@ def to_targets(abstract: Any) -> Arrays:
 
 
 def from_arrays(abstract: Any, arrays: Arrays) -> Any:
-    """Returns restored arrays in the structure of a state, with its kinds of leaves."""
+    """Rebuilds a state from named arrays. The inverse of `to_arrays`.
+
+    Args:
+        abstract: Template that provides the tree structure and the type of each leaf.
+        arrays: An array for every non-empty leaf, keyed by path.
+    """
 
     def to_leaf(name: str, leaf: Any) -> Any:
         array = arrays.get(name)
-        if array is None:  # its size is 0, so it was not saved
+        if array is None:  # Empty arrays are not saved.
             empty = np.zeros(leaf.shape, leaf.dtype)
             is_on_device = isinstance(leaf, (jax.Array, jax.ShapeDtypeStruct))
             return jax.device_put(empty, leaf.sharding) if is_on_device else empty
         if _is_key(leaf):
             implementations: list[Any] = []
-            # Traced, since of an abstract key only shape and type are known.
+            # `key_impl` needs an array or a tracer, but `leaf` may be abstract.
             jax.eval_shape(
                 lambda key: implementations.append(jax.random.key_impl(key)), leaf
             )
@@ -95,7 +128,7 @@ def from_arrays(abstract: Any, arrays: Arrays) -> Any:
 
 
 def record_leaves(state: Any) -> tuple[LeafRecord, ...]:
-    """Returns name, type and shape of each leaf of a state, abstract or not."""
+    """Returns the path, dtype and shape of every leaf, for a checkpoint's manifest."""
     records = []
     for name, leaf in name_leaves(state).items():
         array = leaf if hasattr(leaf, "dtype") else np.asarray(leaf)

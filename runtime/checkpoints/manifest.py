@@ -1,9 +1,9 @@
-"""The manifest of a checkpoint, with the size and the digest of each of its files.
+"""The checkpoint manifest: a commit marker that also holds each file's checksum.
 
-Orbax restores a file with a flipped bit without an error, so every file is compared
-with its SHA-256 before anything is restored. The manifest is renamed into place after
-everything else is on the disk: a step without one does not exist. It has a canonical
-text and a digest of its own, so that changes in it are found as well.
+Orbax silently restores files with flipped bits, so every file is verified against its
+SHA-256 before restoring. `CheckpointStore` writes the manifest last and atomically, so
+a step directory without one is incomplete and ignored. The manifest is canonical JSON
+and includes its own digest, which exposes changes to the manifest itself.
 """
 
 import contextlib
@@ -24,22 +24,33 @@ from diamond.runtime.files import check_type
 
 NAME = "MANIFEST.json"
 PARTIAL = f"{NAME}{files.PARTIAL}"
-FORMAT = 1
+FORMAT_VERSION = 1
 MAX_BYTES = 64 * 2**20
-OUTSIDE = "outside the checkpoint"
-MAY_LEAD = f", and may lead {OUTSIDE}"
-# The errors of a file that is missing, too large or no plain file, or whose name is
-# impossible. All others come from the machine, and say nothing about the checkpoint.
-DAMAGE = {errno.ENOENT, errno.ENOTDIR, errno.EINVAL, errno.EFBIG, errno.ENAMETOOLONG}
+_ESCAPE_WARNING = ", and may lead outside the checkpoint"
+# A file that is missing, oversized, not regular or impossibly named is corrupt. Other
+# errors, such as `EIO` or `EACCES`, may be transient and must not discard a checkpoint.
+_CORRUPTION_ERRNOS = {
+    errno.ENOENT,
+    errno.ENOTDIR,
+    errno.EINVAL,
+    errno.EFBIG,
+    errno.ENAMETOOLONG,
+}
 
 
 class CorruptCheckpointError(RunError):
-    """A file of a checkpoint has changed since it was written; the message names it."""
+    """A checkpoint file is missing or has changed since it was written."""
 
 
 @dataclass(frozen=True, slots=True)
 class FileRecord:
-    """A file by its path under the step's folder, its size and its digest."""
+    """The expected contents of one file.
+
+    Attributes:
+        path: POSIX path relative to the step directory.
+        bytes: File size.
+        sha256: Hex digest of the contents.
+    """
 
     path: str
     bytes: int
@@ -48,7 +59,7 @@ class FileRecord:
 
 @dataclass(frozen=True, slots=True)
 class LeafRecord:
-    """An array of the state: its name, element type and shape."""
+    """The pytree path (e.g. `params/bias`), dtype and global shape of a saved array."""
 
     name: str
     dtype: str
@@ -57,13 +68,13 @@ class LeafRecord:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The content of a manifest.
+    """The contents of `MANIFEST.json`. Field names are part of the file format.
 
     Attributes:
-        step: Steps taken.
-        meta: The caller's description of the run: scheme, versions, mesh, data.
-        leaves: The arrays, in the state's order.
-        files: Every file, sorted by path.
+        step: Number of completed training steps.
+        meta: JSON metadata from the caller, usually from `identity.describe_run`.
+        leaves: The state's arrays in flattening order.
+        files: All files written by Orbax, sorted by path.
     """
 
     step: int
@@ -72,8 +83,12 @@ class Manifest:
     files: tuple[FileRecord, ...]
 
 
-def record_files(folder: Path, under: str) -> tuple[FileRecord, ...]:
-    """Flushes every file of `folder / under` to the disk and returns their records."""
+def record_files(folder: Path, subdirectory: str) -> tuple[FileRecord, ...]:
+    """Fsyncs and hashes every file below `folder / subdirectory`.
+
+    Returns:
+        One record per file, sorted by path relative to `folder`.
+    """
 
     def record(path: Path) -> FileRecord:
         with path.open("rb") as file:
@@ -81,35 +96,37 @@ def record_files(folder: Path, under: str) -> tuple[FileRecord, ...]:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
             return FileRecord(path.relative_to(folder).as_posix(), file.tell(), digest)
 
-    entries = sorted((folder / under).rglob("*"))
-    with ThreadPoolExecutor() as pool:  # hashing releases the interpreter's lock
+    entries = sorted((folder / subdirectory).rglob("*"))
+    with ThreadPoolExecutor() as pool:  # hashlib releases the GIL.
         paths = [path for path in entries if path.is_file()]
         records = tuple(pool.map(record, paths))
-    for path in (*entries, folder / under):
+    # A new file is only durable once its directory entry has been synced too.
+    for path in (*entries, folder / subdirectory):
         if path.is_dir():
             sync_folder(path)
     return records
 
 
 def write_manifest(manifest: Manifest, folder: Path) -> None:
-    """Writes the manifest beside the files it lists, which completes the step."""
+    """Commits the checkpoint in `folder` by durably writing its manifest."""
     files.write_atomic(folder, NAME, _encode(manifest))
     sync_folder(folder)
     sync_folder(folder.parent)
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """Reads the manifest of a step.
+    """Reads and validates the manifest in the step directory `folder`.
 
     Raises:
-        CorruptCheckpointError: If it has changed since it was written.
-        SetupError: If it cannot be read now.
+        CorruptCheckpointError: If the manifest is missing, malformed or modified.
+        SetupError: On an I/O error that may be transient.
     """
     path = folder / NAME
-    with _explain_read_errors(path):
+    with _classify_read_errors(path):
         data = files.read_regular(folder, NAME, MAX_BYTES)
     try:
         manifest = _decode(data)
+        # Encoding recomputes the digest, so this checks it and the format version.
         is_unchanged = _encode(manifest) == data
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptCheckpointError(f"{path}: the manifest cannot be read") from error
@@ -118,27 +135,28 @@ def read_manifest(folder: Path) -> Manifest:
     return manifest
 
 
-def check_files(manifest: Manifest, folder: Path, under: str) -> None:
-    """Compares every file of `folder / under` with its record.
+def check_files(manifest: Manifest, folder: Path, subdirectory: str) -> None:
+    """Verifies that `folder / subdirectory` holds exactly the files in `manifest`.
 
     Raises:
-        CorruptCheckpointError: If a file is missing, differs, is no plain file or has
-            no record, naming the first.
-        SetupError: If one cannot be read now.
+        CorruptCheckpointError: For the first file that is missing, modified, not a
+            regular file, or unlisted.
+        SetupError: On an I/O error that may be transient.
     """
     with ThreadPoolExecutor() as pool:
+        # Consuming the results re-raises exceptions from the worker threads.
         list(pool.map(lambda record: _check_file(folder, record), manifest.files))
     recorded = {folder / record.path for record in manifest.files}
-    with _explain_read_errors(folder / under):
+    with _classify_read_errors(folder / subdirectory):
         files.check_folder(folder)
-        files.check_folder(folder / under)
-        for path in _list_files(folder / under):
-            if path not in recorded:  # Orbax might read it
+        files.check_folder(folder / subdirectory)
+        for path in _list_files(folder / subdirectory):
+            if path not in recorded:  # Orbax might read an unverified file.
                 raise CorruptCheckpointError(f"{path}: the manifest names no such file")
 
 
 def sync_folder(folder: Path) -> None:
-    """Flushes the entries of a folder to the disk, but not the files in it."""
+    """Fsyncs a directory's entries, but not the contents of its files."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -147,7 +165,7 @@ def sync_folder(folder: Path) -> None:
 
 
 def _list_files(folder: Path) -> Iterator[Path]:
-    """Yields the files under a folder; refuses links and pipes, which Orbax opens."""
+    """Yields files recursively, rejecting symlinks and FIFOs that Orbax would open."""
     for path in folder.iterdir():
         mode = path.lstat().st_mode
         if stat.S_ISDIR(mode):
@@ -155,18 +173,23 @@ def _list_files(folder: Path) -> Iterator[Path]:
         elif stat.S_ISREG(mode):
             yield path
         else:
-            raise CorruptCheckpointError(f"{path}: {files.ODD}{MAY_LEAD}")
+            raise CorruptCheckpointError(
+                f"{path}: {files.NOT_REGULAR}{_ESCAPE_WARNING}"
+            )
 
 
 def _check_file(folder: Path, record: FileRecord) -> None:
+    """Verifies the location, size and digest of a file named by an untrusted record."""
     path, relative = folder / record.path, PurePosixPath(record.path)
     if relative.is_absolute() or ".." in relative.parts or not relative.parts:
-        raise CorruptCheckpointError(f"{path}: the manifest names a file {OUTSIDE}")
+        raise CorruptCheckpointError(
+            f"{path}: the manifest names a file outside the checkpoint"
+        )
     with (
-        _explain_read_errors(path),
+        _classify_read_errors(path),
         os.fdopen(files.open_regular(folder, record.path), "rb") as file,
     ):
-        # The size first, so that a huge file is not read to its end.
+        # Compare sizes first to avoid hashing an arbitrarily large file.
         if os.fstat(file.fileno()).st_size != record.bytes:
             difference = "its size"
         elif hashlib.file_digest(file, "sha256").hexdigest() != record.sha256:
@@ -179,31 +202,33 @@ def _check_file(folder: Path, record: FileRecord) -> None:
 
 
 @contextlib.contextmanager
-def _explain_read_errors(path: Path) -> Iterator[None]:
-    """Tells damage of a file from errors of the machine, which may go away."""
+def _classify_read_errors(path: Path) -> Iterator[None]:
+    """Re-raises read errors as corruption, or as `SetupError` if they may pass."""
     try:
         yield
-    except ValueError as error:  # no file can have such a name
+    except ValueError as error:  # An invalid path, e.g. one with a NUL byte.
         raise CorruptCheckpointError(f"{path}: cannot be read") from error
     except OSError as error:
         reason = format_reason(error)
-        if error.errno not in DAMAGE:
+        if error.errno not in _CORRUPTION_ERRNOS:
             raise SetupError(
                 f"{path} cannot be read: {reason}; its step may be whole: start again"
                 " once it can be read, or move the step away to go on from an older one"
             ) from error
-        warning = MAY_LEAD if reason == files.ODD else ""
+        warning = _ESCAPE_WARNING if reason == files.NOT_REGULAR else ""
         raise CorruptCheckpointError(f"{path}: {reason}{warning}") from error
 
 
 def _encode(manifest: Manifest) -> bytes:
-    content = {"format": FORMAT, **asdict(manifest)}
+    """Serializes a manifest to canonical JSON that includes its own digest."""
+    content = {"format": FORMAT_VERSION, **asdict(manifest)}
     digest = hashlib.sha256(json.dumps(content, sort_keys=True).encode())
     content["sha256"] = digest.hexdigest()
     return json.dumps(content, sort_keys=True, indent=1).encode()
 
 
 def _decode(data: bytes) -> Manifest:
+    """Parses untrusted JSON, checking the type of each field but not the digest."""
     content = files.parse_json(data)
     leaves = tuple(
         LeafRecord(

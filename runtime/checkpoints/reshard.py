@@ -1,17 +1,18 @@
-"""Restores a state for other devices that share it: more, fewer, or in another way.
+"""Converts per-shard checkpoint arrays when a run resumes with different sharding.
 
-A state is one whole, however `zero`, `tensor` and the like shard it. Parameters and the
-optimizer's state are saved whole, and sharded anew. What rules and codecs keep is saved
-as `[outer axes..., shards..., ...]`, and
+Parameters and optimizer state are global arrays, which Orbax reshards by itself. The
+state of synchronization rules (`rules/`) and compression codecs (`mixers/`) is instead
+stored per device, as `[*outer_axes, *shard_axes, ...]`. For such arrays:
 
-arrays like a tensor      are joined from its old shards, and split into the new ones
-arrays equal on shards    are copied, such as counts
-residuals in blocks       start with zeros, since no block spans two shards: what one
-                          exchange has lost to rounding is not sent later
-any other                 cannot be converted, and the run does not go on
+- Values shaped like a parameter shard are reassembled and split again.
+- Values that are equal on all shards, such as counters, are copied.
+- Error-feedback residuals are reset to zero, because their blocks are tied to the old
+  shards. The rounding error of one exchange is therefore never compensated.
+- Anything else raises `ReshardError`.
+
+A `Plan` is the compiler's description of the mesh and of each parameter's sharding.
 """
 
-import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -24,144 +25,167 @@ from diamond.compiler.plan import Plan, TensorSpec, local_tensor
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.step.bound_exchanges import bind_exchanges
 from diamond.compiler.step.state import find_replica_dims
+from diamond.runtime.checkpoints.leaves import name_leaves
+from diamond.runtime.failures import SetupError
 
 Array = np.ndarray[Any, Any]
-Part = tuple[tuple[int, ...], tuple[Any, ...]]
+_ShardSlice = tuple[tuple[int, ...], tuple[Any, ...]]
 
 
-class ReshardError(Exception):
-    """An array belongs to the devices that it was saved from; the message names it."""
+class ReshardError(SetupError):
+    """The checkpoint array at path `name` is tied to the mesh it was saved from."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"`{name}` of the checkpoint belongs to the devices that it was saved "
+            "from: go on with the same mesh and parallelism, or give another "
+            "folder with --out"
+        )
 
 
-class _Layout(NamedTuple):
-    """How the state of a rule or a codec lies on the mesh of a plan.
+class _ShardLayout(NamedTuple):
+    """The meaning of the leading dims in the state of one rule or codec.
 
     Attributes:
-        plan: The plan.
-        num_outer: Leading dims for axes outside of one copy.
-        shards: The axes with the next leading dims, which one copy is sharded over.
-        tensors: The tensors that the state is about.
+        axis_sizes: Size of every mesh axis.
+        num_outer: Number of leading dims that index replicas.
+        shard_axes: Mesh axes of the following dims, which index a replica's shards.
+        tensors: Parameters that the rule or codec operates on, in order.
     """
 
-    plan: Plan
+    axis_sizes: Mapping[str, int]
     num_outer: int
-    shards: tuple[str, ...]
+    shard_axes: tuple[str, ...]
     tensors: tuple[TensorSpec, ...]
 
 
 class Resharding:
-    """Converts the arrays of rules and codecs from the mesh of one plan to another's.
+    """Converts rule and codec state from one mesh to another.
 
     Args:
-        before: The plan of the checkpoint.
-        after: The new plan.
+        old_plan: Plan of the run that saved the checkpoint.
+        new_plan: Plan of the resuming run.
     """
 
-    def __init__(self, before: Plan, after: Plan) -> None:
-        self._before, self._after = _find_layouts(before), _find_layouts(after)
+    def __init__(self, old_plan: Plan, new_plan: Plan) -> None:
+        self._old_layouts = _find_layouts(old_plan)
+        self._new_layouts = _find_layouts(new_plan)
 
-    def concerns(self, name: str) -> bool:
-        """Whether an array of a state is one of a shard, in either plan."""
-        layouts = (self._before.get(find_key(name)), self._after.get(find_key(name)))
-        return any(layout is not None and layout.shards for layout in layouts)
+    def is_per_shard(self, name: str) -> bool:
+        """Returns whether the array at path `name` has shard dims under either plan."""
+        prefix = get_state_prefix(name)
+        layouts = (self._old_layouts.get(prefix), self._new_layouts.get(prefix))
+        return any(layout is not None and layout.shard_axes for layout in layouts)
 
     def convert(self, name: str, saved: Array | None, target: Any) -> jax.Array:
-        """Returns an array for the devices of the new plan.
+        """Converts a saved array and places it on the new mesh.
 
         Args:
-            name: Its name.
-            saved: The saved array, or None to start with zeros.
-            target: Its new shape, type and sharding.
+            name: Path of the array in the state.
+            saved: The full saved array on the host, or None to return zeros.
+            target: `ShapeDtypeStruct` with the result's shape, dtype and sharding.
 
         Raises:
-            ReshardError: If it is neither equal on all shards nor made of shards.
+            ReshardError: If the array's shape does not fit the old or new sharding.
         """
         array = np.zeros(target.shape, target.dtype)
         if saved is not None:
-            old, new = self._before.get(find_key(name)), self._after[find_key(name)]
+            prefix = get_state_prefix(name)
+            old, new = self._old_layouts.get(prefix), self._new_layouts[prefix]
             if old is None:
                 raise ReshardError(name)
+            # Reassemble the full tensor of every replica.
             shards, tensor = _view_shards(name, saved, old)
-            outer = shards.shape[len(old.shards) : shards.ndim - len(tensor.shape)]
-            whole = np.empty((*outer, *tensor.shape), saved.dtype)
-            for place, part in _list_parts(tensor, old):
-                whole[part] = shards[place]
+            outer_shape = shards.shape[
+                len(old.shard_axes) : shards.ndim - len(tensor.shape)
+            ]
+            unsharded = np.empty((*outer_shape, *tensor.shape), saved.dtype)
+            for position, index in _iter_shard_slices(tensor, old):
+                unsharded[index] = shards[position]
+            # Split it again. `shards` is a view, so the assignments fill `array`.
             shards, tensor = _view_shards(name, array, new)
-            for place, part in _list_parts(tensor, new):
-                if shards[place].shape != whole[part].shape:
+            for position, index in _iter_shard_slices(tensor, new):
+                if shards[position].shape != unsharded[index].shape:
                     raise ReshardError(name)
-                shards[place] = whole[part]
+                shards[position] = unsharded[index]
         return put_global_array(array, target.shape, target.sharding)
 
 
-def find_residuals(state: Any) -> tuple[str, ...]:
-    """Returns the prefixes of the arrays that codecs keep for blocks of one shard.
+def find_residual_prefixes(state: Any) -> tuple[str, ...]:
+    """Returns the path prefixes of all error-feedback residuals in a state.
 
     Example:
         >>> feedback = FeedbackState(np.zeros((2, 8)), None)
-        >>> find_residuals({"mixers": {"site.gradients.0": feedback}})
+        >>> find_residual_prefixes({"mixers": {"site.gradients.0": feedback}})
         ('mixers/site.gradients.0/',)
     """
-    kinds = (FeedbackState, ZeroCodecState)
-    nodes, _ = jax.tree_util.tree_flatten_with_path(
-        state, is_leaf=lambda node: isinstance(node, kinds)
-    )
-    return tuple(
-        jax.tree_util.keystr(path, simple=True, separator="/") + "/"
-        for path, node in nodes
-        if isinstance(node, kinds)
-    )
+
+    def is_residual(node: Any) -> bool:
+        return isinstance(node, (FeedbackState, ZeroCodecState))
+
+    nodes = name_leaves(state, is_residual)
+    return tuple(f"{name}/" for name, node in nodes.items() if is_residual(node))
 
 
-def find_key(name: str) -> str:
-    """Returns the part of an array's name that tells its rule or codec.
+def get_state_prefix(name: str) -> str:
+    """Returns the first two components of a path, which identify its rule or codec.
 
     Example:
-        >>> find_key("rules/site.0/anchor/3")
+        >>> get_state_prefix("rules/site.0/anchor/3")
         'rules/site.0'
     """
     return "/".join(name.split("/")[:2])
 
 
-def _find_layouts(plan: Plan) -> dict[str, _Layout]:
-    bounds = bind_exchanges(plan)
-    dims = find_replica_dims(plan, bounds)
-    leaves = {f"rules/{bound.rule_key}": bound.exchange.leaves for bound in bounds}
-    leaves |= {f"mixers/{bound.mixer_key}": bound.exchange.leaves for bound in bounds}
+def _find_layouts(plan: Plan) -> dict[str, _ShardLayout]:
+    """Returns the layout of every rule and codec state, keyed by path prefix."""
+    exchanges = bind_exchanges(plan)
+    dims = find_replica_dims(plan, exchanges)
+    leaves = {f"rules/{bound.rule_key}": bound.exchange.leaves for bound in exchanges}
+    leaves |= {
+        f"mixers/{bound.mixer_key}": bound.exchange.leaves for bound in exchanges
+    }
+    sizes = {axis.name: axis.size for axis in plan.axes}
     layouts = {}
-    for kind, of_kind in (("rules", dims.rules), ("mixers", dims.mixers)):
-        for key, axes in of_kind.items():
-            name, shards = f"{kind}/{key}", set(plan.shard_axes).intersection(axes)
+    for field, axes_by_key in (("rules", dims.rules), ("mixers", dims.mixers)):
+        for key, axes in axes_by_key.items():
+            name, shards = f"{field}/{key}", set(plan.shard_axes).intersection(axes)
             tensors = tuple(plan.tensors[index] for index in leaves.get(name, ()))
             num_outer = len(axes) - len(shards)
-            layouts[name] = _Layout(plan, num_outer, axes[num_outer:], tensors)
+            layouts[name] = _ShardLayout(sizes, num_outer, axes[num_outer:], tensors)
     return layouts
 
 
-def _view_shards(name: str, array: Array, layout: _Layout) -> tuple[Array, TensorSpec]:
-    """Returns an array as `[shards..., outer..., *shard]`, and the tensor of it."""
-    last, num_shards = name.rpartition("/")[2], len(layout.shards)
+def _view_shards(
+    name: str, array: Array, layout: _ShardLayout
+) -> tuple[Array, TensorSpec]:
+    """Returns a `[*shard_axes, *outer, *shard_shape]` view and its parameter's spec."""
+    suffix, num_shard_dims = name.rpartition("/")[2], len(layout.shard_axes)
+    # Per-parameter arrays have paths that end in the parameter's index. Any other array
+    # is treated as an unsharded scalar, so all of its dims are copied unchanged.
     tensor = TensorSpec(name, (), "")
-    if last.isdigit() and int(last) < len(layout.tensors):
-        tensor = layout.tensors[int(last)]
-    sizes = {axis.name: axis.size for axis in layout.plan.axes}
-    shape = local_tensor(tensor, sizes).shape
+    if suffix.isdigit() and int(suffix) < len(layout.tensors):
+        tensor = layout.tensors[int(suffix)]
+    shape = local_tensor(tensor, layout.axis_sizes).shape
     if array.shape[array.ndim - len(shape) :] != shape:
         raise ReshardError(name)
-    first = layout.num_outer
-    axes = range(first, first + num_shards)
-    return np.moveaxis(array, axes, range(num_shards)), tensor
+    dims = range(layout.num_outer, layout.num_outer + num_shard_dims)
+    return np.moveaxis(array, dims, range(num_shard_dims)), tensor
 
 
-def _list_parts(tensor: TensorSpec, layout: _Layout) -> Iterator[Part]:
-    """Yields the place of each shard on the mesh, and its part of the tensor."""
-    sizes: Mapping[str, int] = {axis.name: axis.size for axis in layout.plan.axes}
-    for place in itertools.product(*(range(sizes[axis]) for axis in layout.shards)):
-        at, part = dict(zip(layout.shards, place, strict=True)), []
-        for size, cuts in zip(tensor.shape, tensor.cuts, strict=False):
-            rank, num_parts = 0, 1
-            for axis in cuts:
-                rank, num_parts = rank * sizes[axis] + at[axis], num_parts * sizes[axis]
-            width = size // num_parts
-            part.append(slice(rank * width, (rank + 1) * width))
-        yield place, (Ellipsis, *part)
+def _iter_shard_slices(
+    tensor: TensorSpec, layout: _ShardLayout
+) -> Iterator[_ShardSlice]:
+    """Yields each shard's mesh position and the index of its slice of the tensor."""
+    sizes = layout.axis_sizes
+    for position in np.ndindex(*(sizes[axis] for axis in layout.shard_axes)):
+        coordinates = dict(zip(layout.shard_axes, position, strict=True))
+        slices = []
+        for size, axes in zip(tensor.shape, tensor.cuts, strict=False):
+            # A dim sharded over several axes is split in row-major order.
+            rank, width = 0, size
+            for axis in axes:
+                rank = rank * sizes[axis] + coordinates[axis]
+                width //= sizes[axis]
+            slices.append(slice(rank * width, (rank + 1) * width))
+        yield position, (Ellipsis, *slices)

@@ -1,15 +1,13 @@
-"""Saves the checkpoints of a run, each whole or not at all.
+"""Writes and rotates a run's checkpoints so that a crash never leaves a partial one.
 
     checkpoints/
       step-00000100/
-        state/          written by Orbax
-        MANIFEST.json   renamed in last; without it the step does not exist
+        state/          arrays, written by Orbax
+        MANIFEST.json   checksums, renamed into place last to commit the step
 
-A damaged step is renamed to `step-00000100.damaged`, and the run goes on from an older
-one. Only files that a store wrote are deleted. The caller must hold the run folder's
-lock; to read only, take a `CheckpointReader`. Of several processes each writes the
-parts of arrays that it has. The first one does everything else, and writes the manifest
-once all parts are there.
+In a multi-process run, every process writes its own shards, and rank 0 does all other
+file operations. The caller must hold the run directory's lock. For read-only access,
+use `CheckpointReader`, which needs none.
 """
 
 import contextlib
@@ -32,19 +30,24 @@ from diamond.runtime.checkpoints.manifest import CorruptCheckpointError, Manifes
 from diamond.runtime.checkpoints.reader import (
     STATE,
     CheckpointReader,
-    explain_io_errors,
+    wrap_io_errors,
 )
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes import ALONE, Peers
 
 
 class CheckpointStore(CheckpointReader):
-    """Saves, restores and deletes the checkpoints in a folder.
+    """A `CheckpointReader` that can also save, rotate and recover checkpoints.
+
+    Args:
+        folder: Checkpoint directory. Created on demand.
+        max_to_keep: Number of recent steps to retain. At least 2, so that there is a
+            fallback if the newest one is corrupt.
+        warn: Receives warnings, e.g. when a corrupt step is renamed.
+        peers: The process group. All of its processes must save and restore together.
 
     Attributes:
-        folder: The folder.
-        max_to_keep: How many complete steps to keep; older ones are deleted.
-        best_step: A step that is kept in addition, if any.
+        best_step: A step that is exempt from rotation, or None. Set by the caller.
 
     Example:
         >>> import tempfile
@@ -63,15 +66,6 @@ class CheckpointStore(CheckpointReader):
         warn: Callable[[str], None] = warnings.warn,
         peers: Peers = ALONE,
     ) -> None:
-        """Opens a folder of checkpoints, which need not exist.
-
-        Args:
-            folder: The folder.
-            max_to_keep: How many complete steps to keep, at least 2: the newest may be
-                damaged.
-            warn: Called with a message when a damaged step is renamed.
-            peers: The processes that save and restore together.
-        """
         if max_to_keep < 2:
             raise ValueError(f"at least 2 checkpoints must be kept, not {max_to_keep}")
         super().__init__(folder, warn=warn, peers=peers)
@@ -79,53 +73,59 @@ class CheckpointStore(CheckpointReader):
         self.best_step: int | None = None
 
     def recover(self) -> int | None:
-        """Returns the step to go on from, or None where none was ever saved.
+        """Cleans up after a crash and finds the step to resume from.
 
-        What is left of a save that was cut short is deleted. Damaged steps are renamed,
-        with a warning that names the damaged file.
+        Deletes incomplete saves. Corrupt steps newer than the result are renamed to
+        `step-NNNNNNNN.damaged`, with a warning.
+
+        Returns:
+            The newest intact step, or None if nothing has been saved.
 
         Raises:
-            SetupError: If the folder cannot be used.
-            RunError: If every step is damaged.
+            SetupError: If the directory cannot be used.
+            RunError: If every step is corrupt.
         """
         return self._peers.run_on_first(self._recover)
 
     def _recover(self) -> int | None:
-        with explain_io_errors(f"{self.folder} cannot be used", SetupError):
+        with wrap_io_errors(f"{self.folder} cannot be used", SetupError):
             files.make_folder(self.folder)
-            for step, path in list(self._entries()):
+            for step, path in list(self._iter_step_paths()):
                 if not self._is_complete(step):
-                    _remove(path)
+                    _delete_step(path)
                 if path.is_symlink() or (path.exists() and not path.is_dir()):
-                    damage = CorruptCheckpointError(f"{path}: is no folder, or a link")
-                    self._set_aside(step, damage)
+                    corruption = CorruptCheckpointError(
+                        f"{path}: is no folder, or a link"
+                    )
+                    self._quarantine(step, corruption)
         try:
-            return self._find_newest_undamaged(self._set_aside)
+            return self._find_latest_intact(self._quarantine)
         except RunError as error:
             raise RunError(
                 f"{error}; they were set aside and the next start begins at step 0"
             ) from error
 
     def check_free_space(self, state: Any) -> None:
-        """Checks that a checkpoint can be written, before any step is taken.
+        """Checks that one checkpoint fits on disk, to fail before training starts.
 
         Args:
-            state: The state to save, or its shapes.
+            state: The state to be saved, concrete or abstract.
 
         Raises:
-            SetupError: If the folder cannot be written to, or has no room.
+            SetupError: If the directory is read-only or has too little free space.
         """
         arrays = leaves.to_targets(state).values()
         needed = sum(math.prod(array.shape) * array.dtype.itemsize for array in arrays)
 
         def check() -> None:
             with (
-                explain_io_errors(f"{self.folder} cannot be used", SetupError),
-                tempfile.TemporaryFile(dir=self.folder),  # raises if it may not write
+                wrap_io_errors(f"{self.folder} cannot be used", SetupError),
+                tempfile.TemporaryFile(dir=self.folder),  # Probes write permission.
             ):
                 disk = os.statvfs(self.folder)
             free = disk.f_bavail * disk.f_frsize
-            if disk.f_blocks and free < needed:  # 0 blocks: the file system cannot tell
+            # File systems that do not track their capacity report zero blocks.
+            if disk.f_blocks and free < needed:
                 raise SetupError(
                     f"{self.folder} has no room for one checkpoint, of "
                     f"{format_quantity(needed, 'B')}: {format_quantity(free, 'B')} are "
@@ -135,72 +135,73 @@ class CheckpointStore(CheckpointReader):
         self._peers.run_on_first(check)
 
     def save(self, step: int, state: Any, meta: dict[str, Any]) -> Path:
-        """Saves a state and returns its folder, once everything is on the disk.
+        """Saves a state, blocking until it is durable, and deletes old steps.
 
         Args:
-            step: Steps taken.
-            state: Any pytree of JAX arrays, NumPy arrays and Python numbers.
-            meta: JSON, which `metadata` returns.
+            step: Number of completed training steps. Overwrites an existing save.
+            state: A pytree of JAX arrays, NumPy arrays and Python scalars.
+            meta: JSON-serializable metadata, later returned by `metadata`.
+
+        Returns:
+            The step's directory.
 
         Raises:
-            RunError: If it cannot be written; older steps are untouched.
+            RunError: If writing fails. Older steps are then left untouched.
         """
         path = self.path(step)
 
         def make_folder() -> None:
-            _remove(path)  # what is left of a save that was cut short
+            _delete_step(path)  # An interrupted save may have left files behind.
             files.make_folder(path)
 
-        def complete() -> None:
+        def commit() -> None:
             records = manifest.record_files(path, STATE)
             content = Manifest(step, meta, leaves.record_leaves(state), records)
             manifest.write_manifest(content, path)
-            # Only now, so that there are always `max_to_keep` complete steps.
+            # Rotate after committing, so that a crash never leaves too few steps.
             for old_step in self.all_steps()[: -self.max_to_keep]:
                 if old_step != self.best_step:
-                    _remove(self.path(old_step))
+                    _delete_step(self.path(old_step))
 
         context = ocp.Context()
         if jax.process_count() == 1:
-            # Orbax takes a slice of an array from each replica, by a program that it
-            # compiles for each shape and device. That pays only for large arrays.
+            # Orbax writes a slice of a replicated array from each device, compiling a
+            # program per shape and device. That only pays off for large arrays.
             context.array.saving.min_slice_bytes_for_replica_parallel = 2**20
-        with explain_io_errors(f"the checkpoint of step {step} could not be written"):
+        with wrap_io_errors(f"the checkpoint of step {step} could not be written"):
             self._peers.run_on_first(make_folder)
             with context:
                 ocp.save(path / STATE, leaves.to_arrays(state))
-            self._peers.all_gather("saved")  # the parts of all processes are there
-            self._peers.run_on_first(complete)
+            self._peers.all_gather("saved")  # Barrier: every shard is now written.
+            self._peers.run_on_first(commit)
         return path
 
-    def _set_aside(self, step: int, damage: CorruptCheckpointError) -> None:
-        """Renames a damaged step, so that no later start takes it."""
+    def _quarantine(self, step: int, corruption: CorruptCheckpointError) -> None:
+        """Renames a corrupt step so that it is ignored but can still be inspected."""
         path = self.path(step)
-        number = 0
-        while (
-            renamed := path.with_name(f"{path.name}.damaged{number or ''}")
-        ).exists():
+        renamed, number = path.with_suffix(".damaged"), 0
+        while renamed.exists():
             number += 1
+            renamed = path.with_suffix(f".damaged{number}")
         path.rename(renamed)
         self._warn(
             f"the checkpoint of step {step} is damaged and was set aside"
-            f" as {renamed.name}: {damage}"
+            f" as {renamed.name}: {corruption}"
         )
 
 
-def _remove(path: Path) -> None:
-    """Deletes a step; first its manifest, without which it does not exist.
-
-    Only files that a store writes are deleted. A folder with other files stays.
-    """
+def _delete_step(path: Path) -> None:
+    """Deletes the files that a store wrote for a step, leaving any others in place."""
     if path.is_symlink() or not path.is_dir():
         return
+    # The manifest goes first, so that a half-deleted step is incomplete, not corrupt.
     (path / manifest.NAME).unlink(missing_ok=True)
     (path / manifest.PARTIAL).unlink(missing_ok=True)
+    # The wildcard also matches Orbax's temporary directories.
     for entry in path.glob(f"{STATE}*"):
         if entry.is_symlink() or not entry.is_dir():
             entry.unlink()
         else:
             shutil.rmtree(entry)
-    with contextlib.suppress(OSError):  # other files are in it
+    with contextlib.suppress(OSError):  # Not empty: the user has added files.
         path.rmdir()

@@ -83,7 +83,7 @@ def explain(
         engine="mesh" if certify else None,
         num_devices=devices,
         are_virtual=devices is not None,
-        own_data=local_data,
+        user_data=local_data,
     )
     with source_map.locate_errors():
         # The plan is built on first access and can still reject the scheme. Force it

@@ -102,7 +102,7 @@ def read_run(folder: Path) -> TrainedRun:
             f"{folder} has a scheme that cannot be read: {error}; name its --plugin"
         ) from error
     if scheme.train.keep is not None:
-        evaluations = list_evaluations(read_records(run.metrics).values())
+        evaluations = list_evaluations(read_records(run.metrics))
         step = find_best(evaluations, scheme.train.keep, reader.all_steps()) or step
     params = "params/" if scheme.train.average is None else "average/"
     tensors: Tensors = {}

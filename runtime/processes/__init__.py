@@ -1,4 +1,4 @@
-"""Runs with several processes: how they find each other, agree and fail."""
+"""Multi-process runs: discovery, host-side coordination and failure handling."""
 
 from diamond.runtime.processes.peers import ALONE as ALONE
 from diamond.runtime.processes.peers import Peers as Peers

@@ -1,4 +1,10 @@
-"""Gathers distributed arrays, and checks that arrays are finite."""
+"""Host-side inspection of arrays that may be sharded across processes.
+
+In a multi-process run, `np.asarray` fails on an array with shards on other hosts.
+`gather_to_host` fetches such arrays with a collective. `addressable_mean` and
+`FiniteCheck` read local shards only, so the training loop can call them while other
+collectives are in flight.
+"""
 
 import functools
 from typing import Any
@@ -11,10 +17,10 @@ from numpy.typing import NDArray
 
 
 def gather_to_host(tree: Any) -> Any:
-    """Returns a pytree with whole arrays on the host.
+    """Like `jax.device_get`, but also gathers shards held by other processes.
 
-    If other processes hold parts of them, all processes must call it: a small program
-    then gathers these arrays.
+    If any leaf spans processes, all processes must call this together, and all such
+    leaves must be on the same mesh.
 
     Example:
         >>> gather_to_host({"x": jax.numpy.arange(2)})["x"].tolist()
@@ -26,6 +32,7 @@ def gather_to_host(tree: Any) -> Any:
         arrays = [leaves[i] for i in indices]
         (mesh,) = {array.sharding.mesh for array in arrays}
         replicated = NamedSharding(mesh, PartitionSpec())
+        # An identity function with replicated outputs compiles to an all-gather.
         gathered = jax.jit(_identity, out_shardings=replicated)(arrays)
         for i, array in zip(indices, gathered, strict=True):
             leaves[i] = array
@@ -33,11 +40,12 @@ def gather_to_host(tree: Any) -> Any:
 
 
 def _identity(arrays: list[jax.Array]) -> list[jax.Array]:
-    return arrays  # a function of the module, so that `jax.jit` compiles it once
+    # Not a lambda, because `jax.jit` caches compilations by function identity.
+    return arrays
 
 
 def addressable_mean(array: Any) -> float:
-    """Returns the mean of the part of an array that this process holds.
+    """Returns the mean of this process's shards of `array`, accumulated in float64.
 
     Example:
         >>> addressable_mean(jax.numpy.array([1.0, 2.0]))
@@ -50,78 +58,79 @@ def addressable_mean(array: Any) -> float:
 
 
 def _is_distributed(leaf: Any) -> bool:
-    """Whether some values of an array are only in other processes."""
+    """Returns whether reading all of `leaf` requires data from another process."""
     return isinstance(leaf, jax.Array) and not (
         leaf.is_fully_addressable or leaf.is_fully_replicated
     )
 
 
 class FiniteCheck:
-    """Finds NaN and infinities in a state that the initial one did not have.
+    """Detects NaNs and infinities that appear in a state during training.
 
-    Some optimizers start with an infinity, for example for the smallest loss so far. So
-    the kinds of values in the initial state are allowed.
+    Some optimizers are initialized with infinities, e.g. for the best loss so far. A
+    leaf may therefore contain infinities, or NaNs, if it did so initially.
+
+    Args:
+        initial: The initial state. Later states must have the same tree structure.
 
     Example:
-        >>> check = FiniteCheck({"least": np.array(np.inf), "nu": np.zeros(2)})
+        >>> check = FiniteCheck({"best": np.array(np.inf), "nu": np.zeros(2)})
         >>> check.find_non_finite(
-        ...     {"least": np.array(np.inf), "nu": np.array([1.0, np.inf])}
+        ...     {"best": np.array(np.inf), "nu": np.array([1.0, np.inf])}
         ... )
         'nu'
-        >>> check.find_non_finite({"least": np.array(np.nan), "nu": np.ones(2)})
-        'least'
+        >>> check.find_non_finite({"best": np.array(np.nan), "nu": np.ones(2)})
+        'best'
     """
 
     def __init__(self, initial: Any) -> None:
-        """Records the kinds of non-finite values in the initial state."""
-        self._expected = _find_kinds(jax.tree.leaves(initial))
+        self._allowed_flags = _compute_flags(jax.tree.leaves(initial))
 
     def find_non_finite(self, state: Any) -> str | None:
-        """Returns the path of the first invalid array in this process, or None."""
+        """Returns the path of the first leaf with an offending local shard, or None."""
         leaves, _ = jax.tree_util.tree_flatten_with_path(state)
-        kinds = _find_kinds([leaf for _, leaf in leaves])
-        bad = np.flatnonzero(kinds & ~self._expected)
-        if not bad.size:
+        flags = _compute_flags([leaf for _, leaf in leaves])
+        offenders = np.flatnonzero(flags & ~self._allowed_flags)
+        if not offenders.size:
             return None
-        return jax.tree_util.keystr(leaves[bad[0]][0], simple=True, separator="/")
+        path, _ = leaves[offenders[0]]
+        return jax.tree_util.keystr(path, simple=True, separator="/")
 
 
-def _find_kinds(leaves: list[Any]) -> NDArray[np.int32]:
-    """Returns the kinds of non-finite values in this process's part of each array.
-
-    The kinds are those of `_kinds_of`. Arrays on a mesh are all read by one program
-    without collectives: devices may still run exchanges during the next step, and must
-        not wait for each other here.
-    """
-    kinds = np.zeros(len(leaves), np.int32)
-    indices_on: dict[Mesh, list[int]] = {}
+def _compute_flags(leaves: list[Any]) -> NDArray[np.int32]:
+    """Returns `_flag_non_finite` of each leaf's local shards, shape `[len(leaves)]`."""
+    flags = np.zeros(len(leaves), np.int32)
+    indices_by_mesh: dict[Mesh, list[int]] = {}
     for i, leaf in enumerate(leaves):
         if not jnp.issubdtype(getattr(leaf, "dtype", type(leaf)), jnp.inexact):
             continue
         if isinstance(getattr(leaf, "sharding", None), NamedSharding):
-            indices_on.setdefault(leaf.sharding.mesh, []).append(i)
+            indices_by_mesh.setdefault(leaf.sharding.mesh, []).append(i)
         else:
-            kinds[i] = _kinds_of(np.asarray(leaf))
-    for mesh, indices in indices_on.items():
+            flags[i] = _flag_non_finite(np.asarray(leaf))
+    # Run one collective-free program per mesh and combine its shards on the host.
+    # Devices may still be running overlapped collectives and must not wait for each
+    # other here.
+    for mesh, indices in indices_by_mesh.items():
         arrays = [leaves[i] for i in indices]
-        find_kinds = _compile_find_kinds(
-            mesh, tuple(array.sharding.spec for array in arrays)
-        )
-        for shard in find_kinds(arrays).addressable_shards:
-            kinds[indices] |= np.asarray(shard.data).reshape(-1)
-    return kinds
+        flags_fn = _build_flags_fn(mesh, tuple(array.sharding.spec for array in arrays))
+        for shard in flags_fn(arrays).addressable_shards:
+            flags[indices] |= np.asarray(shard.data).reshape(-1)
+    return flags
 
 
 @functools.cache
-def _compile_find_kinds(mesh: Mesh, specs: tuple[PartitionSpec, ...]) -> Any:
-    """Returns a program: arrays on a mesh -> their kinds, `[*mesh shape, arrays]`."""
+def _build_flags_fn(mesh: Mesh, specs: tuple[PartitionSpec, ...]) -> Any:
+    """Returns a jitted map from arrays to per-device flags, `[*mesh_shape, arrays]`."""
     row_shape = (1,) * mesh.devices.ndim
 
-    def find_kinds(shards: list[jax.Array]) -> jax.Array:
-        return jnp.stack([_kinds_of(shard) for shard in shards]).reshape(*row_shape, -1)
+    def flags_fn(shards: list[jax.Array]) -> jax.Array:
+        return jnp.stack([_flag_non_finite(shard) for shard in shards]).reshape(
+            *row_shape, -1
+        )
 
     mapped = jax.shard_map(
-        find_kinds,
+        flags_fn,
         mesh=mesh,
         in_specs=(list(specs),),
         out_specs=PartitionSpec(*mesh.axis_names),
@@ -130,9 +139,10 @@ def _compile_find_kinds(mesh: Mesh, specs: tuple[PartitionSpec, ...]) -> Any:
     return jax.jit(mapped)
 
 
-def _kinds_of(array: Any) -> Any:
-    """Returns 1 if an array has NaN, 2 if it has infinities, 3 for both, else 0."""
+def _flag_non_finite(array: Any) -> Any:
+    """Returns a scalar bit mask: 1 if any value is NaN, plus 2 if any is infinite."""
     if isinstance(array, np.ndarray):
         return np.isnan(array).any() + 2 * np.isinf(array).any()
-    kinds = jnp.isnan(array) + 2 * jnp.isinf(array).astype(jnp.int32)
-    return jax.lax.reduce(kinds, np.int32(0), jax.lax.bitwise_or, range(array.ndim))
+    # A bitwise-or reduction computes both bits in one pass over the array.
+    flags = jnp.isnan(array) + 2 * jnp.isinf(array).astype(jnp.int32)
+    return jax.lax.reduce(flags, np.int32(0), jax.lax.bitwise_or, range(array.ndim))

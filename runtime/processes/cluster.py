@@ -1,8 +1,9 @@
-"""Finds the other processes of a run, from options or the scheduler's environment.
+"""Determines whether this process is part of a multi-process run.
 
-JAX itself detects the addresses under SLURM, Open MPI and Kubernetes. This module only
-recognizes these schedulers, so that a single process does not try to join others. It
-does not import jax, which is only allowed after the cluster is known.
+The answer comes from command-line options, or from environment variables set by SLURM,
+Open MPI or Kubernetes. JAX can discover addresses under these schedulers itself, so
+this module mostly just recognizes them, which keeps a lone process from waiting for
+peers. It runs before JAX is imported, and `join.join_cluster` consumes its result.
 """
 
 import importlib.util
@@ -11,29 +12,31 @@ from dataclasses import dataclass
 
 from diamond.runtime.failures import SetupError
 
-SLURM = (
+# A scheduler is recognized only if all of its variables are set.
+SLURM_VARIABLES = (
     "SLURM_JOB_ID",
     "SLURM_STEP_NODELIST",
     "SLURM_NTASKS",
     "SLURM_PROCID",
     "SLURM_LOCALID",
 )
-OPEN_MPI = ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK")
+OPEN_MPI_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK")
 # Set by mpirun up to Open MPI 4; jax uses it to find the first process.
 OPEN_MPI_ADDRESS = "OMPI_MCA_orte_hnp_uri"
-KUBERNETES = ("KUBERNETES_SERVICE_HOST", "JOB_COMPLETION_INDEX")
+KUBERNETES_VARIABLES = ("KUBERNETES_SERVICE_HOST", "JOB_COMPLETION_INDEX")
 JAX_ADDRESS = "JAX_COORDINATOR_ADDRESS"
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """The processes of a run, and the index of this one; None for jax to detect.
+    """Arguments for `jax.distributed.initialize`. JAX auto-detects any that are None.
 
     Attributes:
-        detected_by: `options`, `SLURM`, `Open MPI` or `Kubernetes`.
-        coordinator: `HOST:PORT` where process 0 listens.
-        num_processes: The number of processes.
-        process_id: The number of this process, from 0.
+        detected_by: Source of the values, for error messages: `"options"`, `"SLURM"`,
+            `"Open MPI"` or `"Kubernetes"`.
+        coordinator: `HOST:PORT` on which rank 0 listens.
+        num_processes: Total number of processes.
+        process_id: Rank of this process, in `range(num_processes)`.
     """
 
     detected_by: str
@@ -48,17 +51,17 @@ def find_cluster(
     process_id: int | None,
     environment: Mapping[str, str],
 ) -> Cluster | None:
-    """Returns the cluster that this process belongs to, or None if it is alone.
+    """Returns the cluster that this process should join, or None to run alone.
 
     Args:
-        coordinator: The option `--coordinator`, or None.
-        num_processes: The option `--num-processes`, or None; 1 overrides the
-            environment.
-        process_id: The option `--process-id`, or None.
-        environment: The environment variables.
+        coordinator: Value of `--coordinator`, if given.
+        num_processes: Value of `--num-processes`, if given. A value of 1 forces a
+            single-process run even under a scheduler.
+        process_id: Value of `--process-id`, if given.
+        environment: Environment variables, usually `os.environ`.
 
     Raises:
-        SetupError: If the options or the variables are incomplete.
+        SetupError: If the options or variables are incomplete or inconsistent.
 
     Example:
         >>> find_cluster(None, None, None, {})
@@ -69,6 +72,7 @@ def find_cluster(
         return None
     if num_processes is None and process_id is None:
         cluster = _detect_cluster(environment, coordinator)
+        # `--coordinator` alone is only valid if a scheduler supplies the ranks.
         if cluster is not None or coordinator is None:
             return cluster
     if coordinator is None or num_processes is None or process_id is None:
@@ -86,6 +90,7 @@ def find_cluster(
 
 
 def _check_address(address: str) -> None:
+    # Split at the last colon, since IPv6 hosts contain colons too.
     host, _, port = address.rpartition(":")
     if not host or not port.isdigit() or not 0 < int(port) < 2**16:
         raise SetupError(
@@ -97,14 +102,15 @@ def _check_address(address: str) -> None:
 def _detect_cluster(
     environment: Mapping[str, str], coordinator: str | None
 ) -> Cluster | None:
-    """Recognizes the clusters that jax detects, in the same order as jax."""
+    """Detects a scheduler from the environment, with the same precedence as JAX."""
     if coordinator is not None:
         _check_address(coordinator)
-    if all(name in environment for name in OPEN_MPI):
-        size, rank = (int(environment[name]) for name in OPEN_MPI)
+    if all(name in environment for name in OPEN_MPI_VARIABLES):
+        size, rank = (int(environment[name]) for name in OPEN_MPI_VARIABLES)
         if size > 1:
             if OPEN_MPI_ADDRESS in environment:
                 return Cluster("Open MPI", coordinator)
+            # JAX cannot detect Open MPI 5, so every value has to be passed explicitly.
             address = coordinator or environment.get(JAX_ADDRESS)
             if address is None:
                 raise SetupError(
@@ -113,10 +119,10 @@ def _detect_cluster(
                     "free port on its host"
                 )
             return Cluster("Open MPI", address, size, rank)
-    if all(name in environment for name in SLURM):
+    if all(name in environment for name in SLURM_VARIABLES):
         has_others = int(environment["SLURM_NTASKS"]) > 1
         return Cluster("SLURM", coordinator) if has_others else None
-    if all(name in environment for name in KUBERNETES):
+    if all(name in environment for name in KUBERNETES_VARIABLES):
         if importlib.util.find_spec("kubernetes") is None:
             raise SetupError(
                 "this is a pod of an indexed job: install jax[k8s], so that jax can "

@@ -1,8 +1,9 @@
-"""Finds the numbers of hosts on which a scheme can run, and the mesh for each.
+"""Computes the meshes on which a run can continue after losing hosts.
 
-The outermost axis of the mesh must hold replicas. With fewer hosts there are fewer
-replicas, and each host has the same number of devices as before. The batch stays the
-same, so each replica takes a larger shard of it.
+Before an elastic launch, `find_elastic_mesh` validates the scheme (the user's training
+configuration) for each possible host count. The outermost mesh axis, which must hold
+model replicas, shrinks in proportion to the hosts. The devices per host and the global
+batch size stay fixed, so each remaining replica gets a larger shard of the batch.
 """
 
 from dataclasses import dataclass, replace
@@ -16,19 +17,18 @@ from diamond.runtime.processes.layout import devices_per_process, join_choices
 
 @dataclass(frozen=True, slots=True)
 class ElasticMesh:
-    """A mesh whose outermost axis has a size for each number of hosts.
+    """The supported host counts of a run, and the outermost axis size for each.
 
     Attributes:
-        axis: The name of the outermost axis.
-        axis_sizes: Number of hosts -> size of the axis, in ascending order; only these
-            numbers of hosts are possible.
+        axis: Name of the outermost mesh axis.
+        axis_sizes: Maps each supported host count, ascending, to the size of `axis`.
     """
 
     axis: str
     axis_sizes: dict[int, int]
 
     def largest_within(self, num_hosts: int) -> int | None:
-        """Returns how many of some hosts a run can use; None if there are too few.
+        """Returns the largest supported host count up to `num_hosts`, or None.
 
         Example:
             >>> ElasticMesh("host", {2: 4, 4: 8}).largest_within(3)
@@ -38,42 +38,34 @@ class ElasticMesh:
 
 
 def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> ElasticMesh:
-    """Returns the mesh of a scheme for each number of hosts that it can run on.
+    """Finds the host counts in `[min_hosts, max_hosts]` on which a scheme is valid.
 
     Args:
-        scheme: The scheme, whose mesh is that for `max_hosts`.
-        min_hosts: The smallest number of hosts; the scheme must be able to run on it.
-        max_hosts: The largest number of hosts.
+        scheme: A scheme whose mesh is sized for `max_hosts`.
+        min_hosts: Fewest hosts to continue with. Must itself be a valid count.
+        max_hosts: Number of hosts when none is lost.
 
     Raises:
-        SetupError: If the number of copies over the outermost axis cannot
-            change, or the scheme cannot run on `min_hosts`.
+        SetupError: If the outermost axis cannot be resized, `max_hosts` does not divide
+            the mesh, or the scheme is invalid on `min_hosts`.
 
     Example:
-        >>> from diamond.dsl.vocabulary import Digits
-        >>> from diamond.dsl.vocabulary import Mlp
-        >>> from diamond.dsl.vocabulary import Replicas
-        >>> scheme = Scheme(
-        ...     "a",
-        ...     Mlp(),
-        ...     Digits(batch=32),
-        ...     mesh=(Axis("host", 4),),
-        ...     replicas=(Replicas("host"),),
-        ... )
-        >>> find_elastic_mesh(scheme, 1, 4).axis_sizes
+        >>> from diamond.dsl.vocabulary import Digits, Mlp, Replicas
+        >>> layout = {"mesh": (Axis("host", 4),), "replicas": (Replicas("host"),)}
+        >>> scheme = Scheme("a", Mlp(), Digits(batch=32), **layout)
+        >>> find_elastic_mesh(scheme, 1, 4).axis_sizes  # 3 does not divide 32.
         {1: 1, 2: 2, 4: 4}
     """
-    devices_per_process(scheme.mesh, max_hosts)  # raises if they cannot divide the mesh
+    devices_per_process(scheme.mesh, max_hosts)  # Called only for its validation.
     axis = find_elastic_axis(scheme)
     sizes, problems = {}, {}
+    # Include counts below `min_hosts`, so that the error can list every valid choice.
     for num_hosts in range(1, max_hosts + 1):
-        size, rest = divmod(axis.size * num_hosts, max_hosts)
-        if rest:
-            share = f"{num_hosts}/{max_hosts} of `{axis.name} = {axis.size}`"
-            problem = f"{share} is not a whole number"
-        else:
-            problem = find_size_problem(scheme, size)
-        if problem:
+        size, remainder = divmod(axis.size * num_hosts, max_hosts)
+        if remainder:
+            fraction = f"{num_hosts}/{max_hosts} of `{axis.name} = {axis.size}`"
+            problems[num_hosts] = f"{fraction} is not a whole number"
+        elif problem := find_size_problem(scheme, size):
             problems[num_hosts] = problem
         else:
             sizes[num_hosts] = size
@@ -82,14 +74,11 @@ def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> Elastic
             f"the scheme cannot run on {min_hosts} of {max_hosts} hosts: "
             f"{problems[min_hosts]}; it can run on {join_choices(list(sizes))}"
         )
-    sizes = {
-        num_hosts: size for num_hosts, size in sizes.items() if num_hosts >= min_hosts
-    }
-    return ElasticMesh(axis.name, sizes)
+    return ElasticMesh(axis.name, {n: sizes[n] for n in sizes if n >= min_hosts})
 
 
 def find_size_problem(scheme: Scheme, size: int) -> str:
-    """Returns why the outermost axis cannot have another size; "" if it can."""
+    """Returns the first error with the outermost axis at `size`, or `""` if none."""
     outermost, *inner_axes = scheme.mesh
     resized = replace(scheme, mesh=(Axis(outermost.name, size), *inner_axes))
     errors = (f for f in iter_findings(resized) if f.severity == "error")
@@ -97,11 +86,13 @@ def find_size_problem(scheme: Scheme, size: int) -> str:
 
 
 def check_partition(scheme: Scheme) -> None:
-    """Checks that no copy has examples of its own, which would go with it.
+    """Rejects resizing a run in which each replica has a private part of the data.
 
     Raises:
-        SetupError: If the data has a `partition`.
+        SetupError: If the data has a `partition`. Dropping a replica would then drop
+            its examples too.
     """
+    # `data` may be None, and not every data source supports partitioning.
     if getattr(scheme.data, "partition", None) is not None:
         raise SetupError(
             "the number of copies cannot change with `partition`, which gives each "
@@ -110,12 +101,11 @@ def check_partition(scheme: Scheme) -> None:
 
 
 def find_elastic_axis(scheme: Scheme) -> Axis:
-    """Returns the outermost axis, whose number of copies can change.
+    """Returns the outermost mesh axis, after checking that it can be resized.
 
     Raises:
-        SetupError: If it has no replicas, if its members are sites with their
-            own examples, or if it has a parameter server: then a lost member would lose
-            its shard of the optimizer's state.
+        SetupError: If the axis has no replicas, or losing one would lose its data
+            partition or its parameter-server shard of the optimizer state.
     """
     axis = scheme.mesh[0] if scheme.mesh else None
     check_partition(scheme)

@@ -1,7 +1,8 @@
-"""The heartbeat of a process: a file with its last step, for the supervisor.
+"""The heartbeat file through which a worker process reports to its supervisor.
 
-A thread writes the file every second, so its age shows whether the process is frozen. A
-process that fails also writes the reason.
+Under `diamondc launch`, a background thread in each worker rewrites a small JSON file
+every second. The supervisor uses the file's mtime to detect a frozen process, the
+`step` field to detect a stalled run, and the `reason` field to explain an exit.
 """
 
 import contextlib
@@ -14,11 +15,18 @@ from pathlib import Path
 
 from diamond.runtime.progress import NoProgress, Progress
 
-SECONDS = 1.0
+INTERVAL_SECONDS = 1.0
 
 
-class Heartbeat:
-    """Writes the steps that the training loop reports.
+class Heartbeat(Progress):
+    """A progress reporter that also publishes the current step to a file.
+
+    Args:
+        path: The heartbeat file, or None to write nothing in an unsupervised process.
+
+    Attributes:
+        progress: The reporter to which all calls are forwarded. Silent until the caller
+            replaces it, since the heartbeat starts before the rank is known.
 
     Example:
         >>> import tempfile
@@ -36,27 +44,35 @@ class Heartbeat:
         self._path = path
         self._step: int | None = None
         self._reason: str | None = None
-        self._is_over = threading.Event()
 
     @contextlib.contextmanager
     def keep_writing(self) -> Iterator["Heartbeat"]:
-        """Writes every second in the `with` block; does nothing without a path."""
+        """Rewrites the file periodically for the duration of the `with` block."""
         if self._path is None:
             yield self
             return
         self.write()
-        thread = threading.Thread(target=self._beat, daemon=True)
+        finished = threading.Event()
+
+        def beat() -> None:
+            # Survive transient write errors, or the process would look frozen.
+            while not finished.wait(INTERVAL_SECONDS):
+                with contextlib.suppress(OSError):
+                    self.write()
+
+        thread = threading.Thread(target=beat, daemon=True)
         thread.start()
         try:
             yield self
         finally:
-            self._is_over.set()
+            finished.set()
             thread.join()
+            # Publish the steps completed since the last beat.
             with contextlib.suppress(OSError):
                 self.write()
 
     def write(self) -> None:
-        """Writes the file now; does nothing without a path."""
+        """Writes the current step and exit reason immediately."""
         if self._path is None:
             return
         # Renamed into place, so that the supervisor never reads a partial file.
@@ -65,45 +81,40 @@ class Heartbeat:
         partial.replace(self._path)
 
     def set_exit_reason(self, reason: str) -> None:
-        """Writes why the process ends."""
+        """Publishes a one-line explanation for the supervisor to show after an exit."""
         self._reason = reason
         with contextlib.suppress(OSError):
             self.write()
 
-    def _beat(self) -> None:
-        while not self._is_over.wait(SECONDS):
-            with contextlib.suppress(OSError):
-                self.write()
-
     def start(self, done: int, total: int) -> None:
-        """See `Progress`."""
+        """Records the initial step and forwards the call."""
         self._step = done
         self.progress.start(done, total)
 
     def advance(self, step: int) -> None:
-        """See `Progress`."""
+        """Records `step` for the next heartbeat and forwards the call."""
         self._step = step
         self.progress.advance(step)
 
     def measure(self, loss: float, examples_per_second: float) -> None:
-        """See `Progress`."""
+        """Forwards to `progress.measure`."""
         self.progress.measure(loss, examples_per_second)
 
-    def busy(self, what: str) -> AbstractContextManager[None]:
-        """See `Progress`."""
-        return self.progress.busy(what)
+    def busy(self, activity: str) -> AbstractContextManager[None]:
+        """Forwards to `progress.busy`."""
+        return self.progress.busy(activity)
 
     def note(self, text: str) -> None:
-        """See `Progress`."""
+        """Forwards to `progress.note`."""
         self.progress.note(text)
 
     def stop(self) -> None:
-        """See `Progress`."""
+        """Forwards to `progress.stop`. The heartbeat itself continues."""
         self.progress.stop()
 
 
 def read_heartbeat(path: Path) -> tuple[int | None, str | None]:
-    """Returns the last step and the reason for the end, each None if unknown."""
+    """Returns `(step, exit_reason)`. Either is None if unset or unreadable."""
     try:
         record = json.loads(path.read_text())
         return record["step"], record["reason"]

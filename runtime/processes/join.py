@@ -1,4 +1,10 @@
-"""Joins and leaves the other processes of a run, with `jax.distributed`."""
+"""Connects the processes of a run through `jax.distributed`.
+
+The CLI calls `join_cluster` at startup, and `diamond.run` calls `find_peers`. Both
+return a `Peers` object for exchanging small host-side messages, backed by the key-value
+store of JAX's coordination service. That service runs inside rank 0, so rank 0 has to
+exit last (see `leave_cluster`).
+"""
 
 import contextlib
 import functools
@@ -17,11 +23,10 @@ from diamond.runtime.processes.peer_failure import handle_aborts
 from diamond.runtime.processes.peers import ALONE, CoordinatedPeers, Peers
 from diamond.runtime.processes.rendezvous import Participant, wait_for_processes
 
-# Milliseconds that one process waits for another, practically forever: if the other is
-# lost, its heartbeats stop, and JAX ends this process.
-ONE_DAY = 24 * 3600 * 1000
-# Milliseconds that the first process waits for the others to leave.
-LEAVE_TIMEOUT = 5000
+# Effectively unlimited. If a peer dies, JAX's heartbeat timeout aborts this process.
+WAIT_TIMEOUT_MS = 24 * 3600 * 1000
+# Time that rank 0 grants each other rank to report its error.
+LEAVE_TIMEOUT_MS = 5000
 
 
 def join_cluster(
@@ -33,21 +38,23 @@ def join_cluster(
     start_timeout: int = 300,
     note: Callable[[str], None] = print,
 ) -> CoordinatedPeers:
-    """Joins the other processes; must be called before anything uses a device.
+    """Initializes `jax.distributed`. Must be called before any device is used.
+
+    As a side effect, anything that native code writes to stdout is discarded.
 
     Args:
-        cluster: The processes, and their address.
-        heartbeat: Seconds without a heartbeat after which a process counts as lost, and
-            all end.
-        interface: The network interface over which CPUs exchange arrays, or None for
-            the one that the host's name resolves to.
-        run: Identifies the run, so that processes of two runs do not join each other.
-        start_timeout: Seconds to wait for the others.
-        note: Called with a message about the processes that are still missing.
+        cluster: Coordinator address and ranks, from `find_cluster`.
+        heartbeat: Seconds of silence from one process after which JAX aborts all.
+        interface: Network interface for CPU collectives, or None for the one that the
+            host name resolves to.
+        run: Identifier that must match across processes. It keeps two runs that use the
+            same port from joining each other.
+        start_timeout: Seconds to wait for all processes to start.
+        note: Receives a message if processes are still missing after a few seconds.
 
     Raises:
-        SetupError: If they cannot connect, or the interface does not exist.
-        PeerLostError: If one does not connect in time.
+        SetupError: If the connection fails or `interface` does not exist.
+        PeerLostError: If a process does not connect in time.
     """
     if interface is not None:
         names = [name for _, name in socket.if_nameindex()]
@@ -56,14 +63,14 @@ def join_cluster(
                 f"this host has no network interface `{interface}`; it has "
                 f"{', '.join(names)}"
             )
-    # gloo prints its peers to stdout. So file descriptor 1 is redirected to the null
-    # device, and Python uses a copy of the old one.
+    # Gloo logs its connections to stdout, which would corrupt JSON output. Point file
+    # descriptor 1 at the null device and give Python a duplicate of the original.
     sys.stdout.flush()
     sys.stdout = os.fdopen(os.dup(1), "w", encoding="utf-8")
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, 1)
     os.close(null)
-    # This service would handle SIGTERM instead of the training loop.
+    # The preemption service would intercept SIGTERM, which the training loop handles.
     jax.config.update("jax_enable_preemption_service", False)
     try:
         address, num_processes, rank = compat.find_processes(
@@ -72,13 +79,15 @@ def join_cluster(
             cluster.process_id,
             start_timeout,
         )
+        # Our own rendezvous comes first because it gives clear errors where JAX would
+        # abort.
         participant = Participant(address, num_processes, rank, run)
         wait_for_processes(participant, start_timeout, note)
         jax.distributed.initialize(
             address,
             num_processes,
             rank,
-            initialization_timeout=60,  # short, since all are present
+            initialization_timeout=60,  # All processes are known to be up by now.
             heartbeat_timeout_seconds=heartbeat,
         )
     except (RuntimeError, ValueError) as error:
@@ -94,17 +103,18 @@ def join_cluster(
 
 @functools.cache
 def find_peers(heartbeat: int) -> Peers:
-    """Joins the other processes of a Python program, if there are any.
+    """Returns the process group of a user's script, joining it if necessary.
 
-    They are those of `jax.distributed.initialize`, or those that a scheduler has
-    started.
+    Reuses the connection if the script has called `jax.distributed.initialize`, and
+    otherwise looks for a job scheduler. The result is cached because it numbers its
+    messages, and a second instance would reuse their keys.
 
     Args:
-        heartbeat: As for `join_cluster`.
+        heartbeat: Timeout in seconds, passed to `join_cluster`.
 
     Raises:
-        SetupError: If they cannot connect.
-        PeerLostError: If one does not connect in time.
+        SetupError: If the connection fails.
+        PeerLostError: If a process does not connect in time.
 
     Example:
         >>> find_peers(30).num_processes
@@ -123,49 +133,49 @@ def find_peers(heartbeat: int) -> Peers:
 
 
 def leave_cluster(code: int) -> None:
-    """Makes the first process exit last, if all processes fail for the same reason.
+    """Delays the exit of rank 0 until the other ranks have reported their errors.
 
-    The coordinator is in the first process. When it ends, JAX aborts the others, which
-    may not have printed their reason yet. A process that is still aborted exits with
-    its intended code.
+    Once rank 0 exits, JAX aborts the remaining processes, possibly before they print
+    anything. Each process should call this after printing its own error.
 
     Args:
-        code: The exit code of this process, which has printed its reason.
+        code: Exit code to use if JAX aborts this process anyway.
     """
     handle_aborts(lambda _: os._exit(code))
-    with contextlib.suppress(RuntimeError):  # the others have ended, or do not answer
-        store = compat.coordination_client()
+    with contextlib.suppress(RuntimeError):  # The peers are gone or unresponsive.
+        client = compat.coordination_client()
         rank, num_processes = compat.process_index_and_count()
         if rank:
-            store.key_value_set(f"diamond/left/{rank}", "")
+            client.key_value_set(f"diamond/left/{rank}", "")
             return
-        for other in range(1, num_processes):
-            store.blocking_key_value_get(f"diamond/left/{other}", LEAVE_TIMEOUT)
+        for peer in range(1, num_processes):
+            client.blocking_key_value_get(f"diamond/left/{peer}", LEAVE_TIMEOUT_MS)
 
 
 class CoordinatorStore:
-    """The key-value store of JAX's coordinator."""
+    """A `KeyValueStore` backed by JAX's coordination service."""
 
     def __init__(self) -> None:
         self._client = compat.coordination_client()
 
-    def put(self, name: str, text: str) -> None:
-        """See `KeyValueStore`."""
-        self._client.key_value_set(name, text, allow_overwrite=True)
+    def put(self, key: str, value: str) -> None:
+        """Sets `key`, overwriting any existing value."""
+        self._client.key_value_set(key, value, allow_overwrite=True)
 
-    def get(self, name: str) -> str | None:
-        """See `KeyValueStore`."""
+    def get(self, key: str) -> str | None:
+        """Returns the value of `key` without waiting, or None if it is unset."""
         try:
-            return str(self._client.key_value_try_get(name))
+            return str(self._client.key_value_try_get(key))
         except RuntimeError as error:
+            # The client has no dedicated exception type for a missing key.
             if "NOT_FOUND" in str(error):
                 return None
             raise
 
-    def wait_for(self, name: str) -> str:
-        """See `KeyValueStore`."""
-        return str(self._client.blocking_key_value_get(name, ONE_DAY))
+    def wait_for(self, key: str) -> str:
+        """Blocks until `key` is set and returns its value."""
+        return str(self._client.blocking_key_value_get(key, WAIT_TIMEOUT_MS))
 
-    def delete(self, name: str) -> None:
-        """See `KeyValueStore`."""
-        self._client.key_value_delete(name)
+    def delete(self, key: str) -> None:
+        """Removes `key`."""
+        self._client.key_value_delete(key)

@@ -1,4 +1,9 @@
-"""The processes of a launched script, for `diamond.run` inside it."""
+"""Passes the launcher's context to `diamond.run` calls inside a user's script.
+
+With `diamondc launch script.py`, each worker joins its peers and starts a heartbeat
+before it executes the script. The script does not know about either, so the worker
+publishes them in `LAUNCHED`, where `diamond.run` picks them up.
+"""
 
 from contextvars import ContextVar
 from typing import NamedTuple
@@ -8,16 +13,16 @@ from diamond.runtime.progress import Progress
 
 
 class LaunchedProcess(NamedTuple):
-    """One of the processes that `diamondc launch` has started for a script.
+    """The context of one worker that is running a user's script.
 
     Attributes:
-        peers: All processes, already joined.
-        progress: Reports to the supervisor, and in the first process to the user.
+        peers: The process group, already connected.
+        progress: Reports steps to the supervisor and, on rank 0, to the user.
     """
 
     peers: Peers
     progress: Progress
 
 
-# Set while the script runs.
+# Set by `cli/script.py` while the script runs. None in a script started directly.
 LAUNCHED: ContextVar[LaunchedProcess | None] = ContextVar("LAUNCHED", default=None)

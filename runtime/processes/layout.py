@@ -1,8 +1,9 @@
-"""Divides the devices of a mesh among processes.
+"""Checks that a device mesh can be divided evenly among processes.
 
-Devices are numbered process by process, and fill the mesh in that order, its innermost
-axis first. So a process has whole inner axes and an equal part of the next outer one,
-and the outermost axes span processes.
+Devices are ordered by process and fill the mesh in row-major order. Each process must
+own a rectangular block: some complete inner axes and an equal slice of the next axis.
+Only the outer axes then communicate between processes. For example, a 2 x 3 mesh can be
+split among 1, 2 or 6 processes, but not 3.
 """
 
 import math
@@ -13,14 +14,14 @@ from diamond.runtime.failures import SetupError
 
 
 def devices_per_process(mesh: Sequence[Axis], num_processes: int) -> int:
-    """Returns how many devices of a mesh each process has.
+    """Returns the number of mesh devices that each process owns.
 
     Args:
-        mesh: The axes, outermost first.
-        num_processes: The number of processes.
+        mesh: Mesh axes, outermost first. Empty for a single device.
+        num_processes: Total number of processes.
 
     Raises:
-        SetupError: If the processes cannot divide the outermost axes evenly.
+        SetupError: If the mesh cannot be divided. The message lists the valid counts.
 
     Example:
         >>> devices_per_process((Axis("site", 2), Axis("chip", 4)), 4)
@@ -34,27 +35,28 @@ def devices_per_process(mesh: Sequence[Axis], num_processes: int) -> int:
             f"a scheme without a mesh runs in one process, not {num_processes}"
         )
     axes = "; ".join(f"{axis.name} = {axis.size}" for axis in mesh)
-    possible = [n for n in range(1, num_devices + 1) if _can_divide(mesh, n)]
+    valid_counts = [n for n in range(1, num_devices + 1) if _can_divide(mesh, n)]
     raise SetupError(
         f"{num_processes} processes cannot share `mesh {{ {axes} }}`: each takes an "
-        f"equal part, outermost axes first; use {join_choices(possible)} "
-        f"{'process' if possible == [1] else 'processes'}"
+        f"equal part, outermost axes first; use {join_choices(valid_counts)} "
+        f"{'process' if valid_counts == [1] else 'processes'}"
     )
 
 
 def _can_divide(mesh: Sequence[Axis], num_processes: int) -> bool:
-    """Whether processes can have equal parts of the mesh, outermost axes first."""
+    """Returns whether the mesh splits into equal, contiguous, rectangular blocks."""
     for axis in mesh:
         num_parts = math.gcd(num_processes, axis.size)
         num_processes //= num_parts
-        # Otherwise, a process has several positions of this axis, and whole inner axes.
+        # Once a process spans several positions of an axis, it must own all inner axes
+        # in full, so they cannot be split any further.
         if num_parts < axis.size:
             break
     return num_processes == 1
 
 
 def join_choices(numbers: Sequence[int]) -> str:
-    """Lists numbers for a message.
+    """Formats a non-empty list of alternatives for an error message.
 
     Example:
         >>> join_choices([1, 2, 4])

@@ -1,4 +1,10 @@
-"""Explains errors and aborts that are caused by the loss of another process."""
+"""Turns the symptoms of a lost peer process into readable errors.
+
+When one process of a run dies, the survivors either get a generic exception from a
+collective or are aborted by JAX's C++ runtime. `as_peer_failure` recognizes the first
+case and `report_aborts` the second. Both produce a `PeerLostError`, whose exit code
+tells the supervisor that the survivor was not the cause.
+"""
 
 import atexit
 import ctypes
@@ -17,8 +23,8 @@ from diamond.runtime.failures import (
     SetupError,
 )
 
-# Parts of messages of JAX's coordination service, gloo and Orbax about a lost peer.
-PEER_ERRORS = (
+# JAX, Gloo and Orbax have no exception type for a lost peer, so we match message text.
+PEER_LOSS_MARKERS = (
     "coordination service",
     "CoordinationService",
     "[Gloo]",
@@ -29,82 +35,86 @@ PEER_ERRORS = (
     "Connection reset by peer",
     "Socket closed",
 )
-# gloo's message if the processes could not connect at all.
-UNREACHED = "Gloo context initialization failed"
+# Reported by Gloo, the CPU collectives library, if the processes never connected.
+GLOO_INIT_ERROR = "Gloo context initialization failed"
 
 
 def as_peer_failure(error: BaseException) -> Failure | None:
-    """Converts an error to a `Failure` if another process has caused it.
+    """Translates an exception caused by a lost or unreachable peer.
 
-    Returns None for other errors, and if there is only one process.
+    Returns:
+        A `PeerLostError` if a peer died, a `SetupError` if the peers never connected,
+        and None for any other exception.
 
     Example:
         >>> as_peer_failure(RuntimeError("no such file"))  # from this process
     """
+    # There are no peers unless `join` was imported. Checking this way avoids loading
+    # JAX.
     if "diamond.runtime.processes.join" not in sys.modules:
         return None
     text = str(error)
     first_line = next(iter(text.strip().splitlines()), type(error).__name__)
-    if UNREACHED in text:
+    if GLOO_INIT_ERROR in text:
         return SetupError(
             "the processes cannot reach each other: choose the network interface with "
             f"--interface NAME ({first_line})"
         )
-    if any(message in text for message in PEER_ERRORS):
+    if any(message in text for message in PEER_LOSS_MARKERS):
         return PeerLostError(f"another process was lost: {first_line}")
     return None
 
 
-# Kept here, since Python would free a handler that only C code refers to.
-_handlers: list[object] = []
-# Files with the output of native code, if there are several processes.
-_logs: list[Path] = []
+# Keeps ctypes callbacks alive, since references from C do not count.
+_abort_handlers: list[object] = []
+# Files to which `report_aborts` has redirected native stderr.
+_native_logs: list[Path] = []
 
 
 def report_aborts(
-    set_exit_reason: Callable[[str], None], end: Callable[[Failure], object]
+    set_exit_reason: Callable[[str], None], exit_with: Callable[[Failure], object]
 ) -> None:
-    """Reports why native code aborts in one line, instead of a log and a stack trace.
+    """Replaces the log and stack trace of a native abort with a one-line error.
 
-    When a process is lost, JAX aborts the others in C++: no `finally` runs, only the
-    handler of SIGABRT. From now on the output of native code goes to a file, which is
-    deleted if the process succeeds.
+    An abort skips all `finally` blocks, so this installs a SIGABRT handler. It also
+    redirects file descriptor 2 to a temporary log, which is deleted on a normal exit.
 
     Args:
-        set_exit_reason: Writes a reason for the supervisor. It first gets the name of
-            the file, in case the process is killed and no handler runs.
-        end: Prints a failure and exits.
+        set_exit_reason: Passes a one-line explanation to the supervisor.
+        exit_with: Prints a failure and terminates the process.
     """
     descriptor, name = tempfile.mkstemp(prefix="diamondc-", suffix=".log")
     os.dup2(descriptor, 2)
     os.close(descriptor)
     log = Path(name)
-    _logs.append(log)
+    _native_logs.append(log)
     atexit.register(log.unlink, missing_ok=True)
+    # Publish the path now, because no handler runs if the process is killed.
     set_exit_reason(f"the log of native code is in {log}")
 
     def handle(number: int) -> None:
-        text = log.read_text(errors="replace")
+        output = log.read_text(errors="replace")
         failure: Failure = NativeAbortError(f"native code aborted; its log is in {log}")
-        if any(message in text for message in PEER_ERRORS):
+        if any(message in output for message in PEER_LOSS_MARKERS):
             # JAX names the process if its heartbeats stopped.
-            match = re.search(r"stopped sending heartbeats\):\n(\d+)\n", text)
+            match = re.search(r"stopped sending heartbeats\):\n(\d+)\n", output)
             peer = f"process {match[1]}" if match else "another process"
             failure = PeerLostError(f"{peer} was lost; the log of JAX is in {log}")
         set_exit_reason(str(failure))
-        end(failure)
+        exit_with(failure)
 
     handle_aborts(handle)
 
 
 def report_native_log(code: int, note: Callable[[str], None]) -> None:
-    """Prints the name of the file with the output of native code, if a run has failed.
+    """Points the user to a non-empty native log after a failure, or deletes the log.
 
     Args:
-        code: The exit code; above 128 the run was stopped, and the file is deleted.
+        code: Exit code of this process. 128 and above mean that a signal stopped the
+            run, in which case the log is of no interest.
         note: Prints a line.
     """
-    for log in _logs:
+    for log in _native_logs:
         if code < 128 and log.exists() and log.stat().st_size:
             note(f"the log of native code is in {log}")
         else:
@@ -112,12 +122,13 @@ def report_native_log(code: int, note: Callable[[str], None]) -> None:
 
 
 def handle_aborts(handle: Callable[[int], object]) -> None:
-    """Installs a handler of SIGABRT that also runs if native code aborts.
+    """Installs `handle(signal_number)` as the C-level SIGABRT handler.
 
-    Python's own handlers run between two Python instructions, so they would never run.
+    `signal.signal` would not work: it defers handlers to the next bytecode instruction,
+    and `abort()` never returns to the interpreter.
     """
     handler = ctypes.CFUNCTYPE(None, ctypes.c_int)(handle)
-    _handlers.append(handler)
+    _abort_handlers.append(handler)
     ctypes.CDLL(None).signal(signal.SIGABRT, handler)
 
 
@@ -125,10 +136,10 @@ _PR_SET_PDEATHSIG = 1  # from <sys/prctl.h>
 
 
 def die_with_parent(parent: int) -> None:
-    """Makes the Linux kernel kill this process when its parent ends.
+    """Has the kernel kill this process when its parent exits (Linux only).
 
     Args:
-        parent: The parent's process id. If it has ended already, this process exits.
+        parent: Expected parent PID. If that is no longer the parent, exits with code 1.
 
     Example:
         >>> import subprocess
@@ -139,5 +150,6 @@ def die_with_parent(parent: int) -> None:
     """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:  # it ended before the call above
+    # The parent may have died before `prctl` took effect.
+    if os.getppid() != parent:
         os._exit(1)

@@ -1,7 +1,9 @@
-"""Lets the processes of a run exchange short messages and fail together.
+"""Host-side collectives for coordinating the processes of a run.
 
-The messages go through the key-value store of JAX's coordinator, which is in process 0.
-They are rare: at the start, when losses are logged, at checkpoints and at the end.
+Training code is written against `Peers`, so it works unchanged in a single process.
+Messages are small JSON values sent through the key-value store of JAX's coordinator.
+They bypass the devices and therefore cannot deadlock with a step in flight. They are
+meant for infrequent events: startup, logging, checkpoints and shutdown.
 """
 
 import contextlib
@@ -22,42 +24,43 @@ from diamond.runtime.processes.stop_consensus import (
 )
 
 T = TypeVar("T")
-MAX_DIFFERENCES = 8  # in an error message
+MAX_DIFFERENCES = 8  # Mismatched settings to list in an error message.
 
 
 class Peers(Protocol):
-    """The processes of a run.
+    """One process's handle on its process group.
 
-    All processes must call the same methods in the same order, since calls are matched
-    by their number.
+    Calls are matched by sequence number, so all processes must call the same methods in
+    the same order.
     """
 
     @property
     def rank(self) -> int:
-        """The number of this process, from 0."""
+        """Index of this process, in `range(num_processes)`."""
 
     @property
     def num_processes(self) -> int:
-        """The number of processes."""
+        """Size of the group, including this process."""
 
     def all_gather(self, value: Any) -> list[Any]:
-        """Returns the values of all processes, by rank. Values must be JSON."""
+        """Returns every rank's JSON-serializable `value`, in order. Also a barrier."""
 
     def run_on_first(self, function: Callable[[], T]) -> T:
-        """Calls a function in process 0 only, and returns its result in all processes.
+        """Calls `function` on rank 0 and broadcasts its result or exception.
 
-        The result must be JSON. If the function raises, all processes do.
+        Other ranks receive the result through JSON, so tuples arrive as lists and dict
+        keys as strings.
         """
 
     def stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
-        """Returns the consensus on when to stop, given the number of steps so far."""
+        """Returns a context for agreeing on a last step, starting after `step`."""
 
 
-class Alone:
-    """The only process of a run.
+class SingleProcess:
+    """The trivial `Peers` of a single-process run.
 
     Example:
-        >>> Alone().run_on_first(lambda: 3)
+        >>> SingleProcess().run_on_first(lambda: 3)
         3
     """
 
@@ -65,27 +68,28 @@ class Alone:
     num_processes = 1
 
     def all_gather(self, value: Any) -> list[Any]:
-        """See `Peers`."""
+        """Returns `[value]`."""
         return [value]
 
     def run_on_first(self, function: Callable[[], T]) -> T:
-        """See `Peers`."""
+        """Calls `function` directly."""
         return function()
 
     def stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
-        """See `Peers`."""
+        """Returns a consensus that grants every stop request immediately."""
         return contextlib.nullcontext(LocalStop())
 
 
-ALONE = Alone()
+ALONE = SingleProcess()
 
 
 class CoordinatedPeers:
-    """One process among several.
+    """`Peers` that communicate through a shared key-value store.
 
-    Attributes:
-        rank: The number of this process.
-        num_processes: The number of processes.
+    Args:
+        store: A store that all processes can read and write.
+        rank: Index of this process.
+        num_processes: Size of the group.
     """
 
     def __init__(self, store: KeyValueStore, rank: int, num_processes: int) -> None:
@@ -93,58 +97,60 @@ class CoordinatedPeers:
         self.num_processes = num_processes
         self._store = store
         self._num_calls = 0
-        self._last_key: str | None = None
+        self._previous_key: str | None = None
 
     def all_gather(self, value: Any) -> list[Any]:
-        """See `Peers`."""
-        name = self._next_name()
-        keys = [f"{name}/{rank}" for rank in range(self.num_processes)]
+        """Publishes `value` and blocks until every rank has published its own."""
+        prefix = self._next_prefix()
+        keys = [f"{prefix}/{rank}" for rank in range(self.num_processes)]
         self._store.put(keys[self.rank], json.dumps(value))
         values = [json.loads(self._store.wait_for(key)) for key in keys]
-        # All processes have written for this call, so all have read the values of the
-        # last one.
-        if self._last_key is not None:
-            self._store.delete(self._last_key)
-        self._last_key = keys[self.rank]
+        # Every rank has entered this call, so none still needs the previous call's
+        # value. The current key must stay, since slower ranks may not have read it yet.
+        if self._previous_key is not None:
+            self._store.delete(self._previous_key)
+        self._previous_key = keys[self.rank]
         return values
 
     def run_on_first(self, function: Callable[[], T]) -> T:
-        """See `Peers`."""
+        """Calls `function` on rank 0 while the other ranks wait for its outcome."""
         if self.rank:
-            answer = self.all_gather(None)[0]
-            if "failure" in answer:
-                raise _make_failure(answer["failure"], answer["message"])
-            return answer["value"]  # type: ignore[no-any-return]
+            outcome = self.all_gather(None)[0]
+            if "failure" in outcome:
+                raise _make_failure(outcome["failure"], outcome["message"])
+            return outcome["value"]  # type: ignore[no-any-return]
         try:
             value = function()
         except Exception as error:
-            # The others wait for an answer.
+            # Unblock the other ranks before raising.
             self.all_gather({"failure": type(error).__name__, "message": str(error)})
             raise
         self.all_gather({"value": value})
         return value
 
     def stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
-        """See `Peers`."""
+        """Returns a context that listens for stop requests from any rank."""
+        prefix = self._next_prefix()
         return SharedStop(
-            self._store, self._next_name(), self.rank, self.num_processes, step
-        )
+            self._store, prefix, self.rank, self.num_processes, step
+        ).listen()
 
-    def _next_name(self) -> str:
+    def _next_prefix(self) -> str:
         self._num_calls += 1
         return f"diamond/{self._num_calls}"
 
 
 def _make_failure(name: str, message: str) -> failures.Failure:
-    """Returns the failure of another process; other errors become `RunError`."""
+    """Rebuilds a peer's exception from its class name, defaulting to `RunError`."""
     return getattr(failures, name, failures.RunError)(message)
 
 
 @contextlib.contextmanager
 def fail_together(peers: Peers) -> Iterator[None]:
-    """Raises in all processes at the end of the block if one of them has raised.
+    """Propagates an exception in the block on any rank to all ranks.
 
-    Otherwise, the others would continue and wait for it in their next exchange.
+    Without this, the healthy ranks would hang in their next collective. The failing
+    rank re-raises its exception, and the others raise a `Failure` that names that rank.
 
     Example:
         >>> with fail_together(ALONE):
@@ -155,16 +161,17 @@ def fail_together(peers: Peers) -> Iterator[None]:
     except Exception as error:
         peers.all_gather([type(error).__name__, str(error), socket.gethostname()])
         raise
-    for rank, answer in enumerate(peers.all_gather(None)):
-        if answer is not None:
-            name, message, host = answer
+    # Each rank makes exactly one `all_gather` call: the one above, or this one.
+    for rank, outcome in enumerate(peers.all_gather(None)):
+        if outcome is not None:
+            name, message, host = outcome
             raise _make_failure(name, f"process {rank} on {host}: {message}")
 
 
 def gather_results(peers: Peers, function: Callable[[], Any]) -> list[Any]:
-    """Calls a function in all processes, and returns their results, by rank.
+    """Calls `function` on every rank and returns all results, ordered by rank.
 
-    The results must be JSON. If the function raises in one, all processes do.
+    The results must be JSON-serializable. If any rank raises, all ranks do.
 
     Example:
         >>> gather_results(ALONE, lambda: 3)
@@ -176,18 +183,15 @@ def gather_results(peers: Peers, function: Callable[[], Any]) -> list[Any]:
 
 
 def check_same_settings(peers: Peers, settings: Mapping[str, str]) -> None:
-    """Checks that all processes have the same settings.
-
-    Args:
-        peers: The processes.
-        settings: The settings of this process, by name.
+    """Checks that every rank passes the same `settings`.
 
     Raises:
-        SetupError: In all processes if settings differ, with values and hosts.
+        SetupError: On all ranks, listing the values and hosts that differ from rank 0.
 
     Example:
         >>> check_same_settings(ALONE, {"train.seed": "0"})
     """
+    # Compare digests first. The full settings are only sent to explain a mismatch.
     text = json.dumps(settings, sort_keys=True)
     if len(set(peers.all_gather(hashlib.sha256(text.encode()).hexdigest()))) == 1:
         return

@@ -1,10 +1,12 @@
-"""Connects all processes to the first one, before they start JAX's service.
+"""A TCP handshake that gathers all processes before `jax.distributed` starts.
 
-With `jax.distributed` alone, a missing host causes an abort after minutes without a
-message; a port that is in use crashes the process; and processes of two runs can join
-each other. Here each process first connects to the first one and sends a line of JSON
-with its rank and its run. The first one answers when all are present, or why a process
-cannot join. Then it frees the port for JAX's coordinator.
+On its own, `jax.distributed` aborts silently after minutes if a host is missing,
+crashes if the port is taken, and lets processes of different runs join each other. This
+handshake turns those cases into clear errors, then frees the port for JAX.
+
+Messages are JSON lines. Each client sends `{"run", "number", "rank"}` to rank 0, where
+`number` is the process count. Rank 0 may reply with a progress `{"note"}`, and finishes
+with `{}` once everyone is present or `{"refusal"}` with an error message.
 """
 
 import contextlib
@@ -20,13 +22,13 @@ from typing import Any
 from diamond.runtime import files
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
 
-# Seconds after which a process reports, once, which others it waits for.
-SILENCE = 5.0
-# Seconds within which a new connection must send its line.
+# Seconds before a process tells the user, once, that it is still waiting.
+NOTICE_DELAY = 5.0
+# Seconds allowed for connecting, and for a new connection's first message.
 HELLO_TIMEOUT = 5.0
 # Seconds between two attempts to connect.
 RETRY_DELAY = 0.5
-# Maximum bytes of a line. Whoever sends more is not a process of a run.
+# Longest valid message in bytes. Anything longer comes from an unrelated program.
 MAX_LINE = 4096
 
 Note = Callable[[str], None]
@@ -34,13 +36,13 @@ Note = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """One of the processes that connect.
+    """One process's view of the run that it wants to join.
 
     Attributes:
-        address: `HOST:PORT` of the first process.
-        num_processes: The number of processes.
-        rank: The number of this process, from 0.
-        run: Identifies the run; equal in all of its processes.
+        address: `HOST:PORT` of rank 0.
+        num_processes: Expected total number of processes.
+        rank: Index of this process.
+        run: Identifier that must be equal across the processes.
     """
 
     address: str
@@ -50,21 +52,20 @@ class Participant:
 
     @property
     def port(self) -> int:
-        """The port at which the first process listens."""
+        """The port on which rank 0 listens."""
         return int(self.address.rpartition(":")[2])
 
 
-def wait_for_processes(me: Participant, start_timeout: float, note: Note) -> None:
-    """Waits until all processes are present.
+def wait_for_processes(local: Participant, start_timeout: float, note: Note) -> None:
+    """Blocks until every process of the run has connected to rank 0.
 
     Args:
-        me: This process, and the common address.
-        start_timeout: Seconds to wait for the others.
-        note: Called with a message about missing processes, after `SILENCE`.
+        local: Description of the calling process.
+        start_timeout: Seconds to wait for the other processes.
+        note: Receives a message if processes are missing after `NOTICE_DELAY`.
 
     Raises:
-        SetupError: If the port is in use, or this process does not belong to
-            the run.
+        SetupError: If the port is unavailable or rank 0 rejects this process.
         PeerLostError: If a process does not connect in time.
 
     Example:
@@ -74,56 +75,57 @@ def wait_for_processes(me: Participant, start_timeout: float, note: Note) -> Non
         ...     print,
         ... )
     """
-    if me.num_processes == 1:
+    if local.num_processes == 1:
         return
-    deadline = time.monotonic() + start_timeout
-    if me.rank == 0:
-        _wait_for_others(me, deadline, start_timeout, note)
+    if local.rank == 0:
+        _run_server(local, start_timeout, note)
     else:
-        _wait_for_first(me, deadline, start_timeout, note)
+        _run_client(local, start_timeout, note)
 
 
-def _wait_for_others(
-    me: Participant, deadline: float, start_timeout: float, note: Note
-) -> None:
-    """Accepts the others, in the first process, until all are present."""
-    peers: dict[int, socket.socket] = {}  # connections by rank
-    note_at = time.monotonic() + SILENCE
-    with _listen(me.port) as listener:
-        while len(peers) < me.num_processes - 1:
-            ranks = [str(i) for i in range(1, me.num_processes) if i not in peers]
+def _run_server(local: Participant, start_timeout: float, note: Note) -> None:
+    """Accepts connections on rank 0 until all other ranks are present."""
+    peers: dict[int, socket.socket] = {}  # Keyed by rank.
+    deadline = time.monotonic() + start_timeout
+    notice_time = time.monotonic() + NOTICE_DELAY
+    with _listen(local.port) as listener:
+        while len(peers) < local.num_processes - 1:
+            ranks = [str(i) for i in range(1, local.num_processes) if i not in peers]
             names = ", ".join(ranks[:8]) + (", ..." if len(ranks) > 8 else "")
-            missing = f"{len(ranks)} of {me.num_processes} processes ({names})"
+            missing = f"{len(ranks)} of {local.num_processes} processes ({names})"
             now = time.monotonic()
             if now >= deadline:
                 reason = (
-                    f"{missing} did not connect to {me.address} within "
+                    f"{missing} did not connect to {local.address} within "
                     f"{start_timeout:.0f} s"
                 )
-                _send_all(peers, refusal=reason, is_late=True)
+                _broadcast(peers, refusal=reason, is_late=True)
                 raise PeerLostError(reason)
-            if now >= note_at:
-                note_at = deadline
-                text = f"waiting for {missing} at {me.address}"
+            if now >= notice_time:
+                notice_time = deadline
+                text = f"waiting for {missing} at {local.address}"
                 note(text)
-                _send_all(peers, note=text)
-            timeout = min(note_at, deadline) - now
-            ready = _readable([listener, *peers.values()], timeout)
+                _broadcast(peers, note=text)
+            timeout = min(notice_time, deadline) - now
+            ready = _wait_readable([listener, *peers.values()], timeout)
             # Accepted processes send nothing more: a readable connection was closed.
             for rank in [rank for rank, peer in peers.items() if peer in ready]:
                 peers.pop(rank).close()
             if listener in ready:
-                _admit(me, listener, peers)
+                _admit(local, listener, peers)
     # Sent after the listener was closed, since the receivers then connect to JAX's
     # coordinator on the same port.
-    _send_all(peers)
+    _broadcast(peers)
 
 
 def _listen(port: int) -> socket.socket:
-    has_both = socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if has_both else socket.AF_INET
+    """Listens on all interfaces, over both IPv4 and IPv6 if the host supports it."""
+    dual_stack = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if dual_stack else socket.AF_INET
     try:
-        return socket.create_server(("", port), family=family, dualstack_ipv6=has_both)
+        return socket.create_server(
+            ("", port), family=family, dualstack_ipv6=dual_stack
+        )
     except OSError as error:
         is_taken = error.errno == errno.EADDRINUSE
         reason = "is in use" if is_taken else f"cannot be used ({error.strerror})"
@@ -133,8 +135,8 @@ def _listen(port: int) -> socket.socket:
         ) from error
 
 
-def _readable(sockets: Sequence[socket.socket], seconds: float) -> list[Any]:
-    """Waits until sockets are readable, and returns them; none after a timeout."""
+def _wait_readable(sockets: Sequence[socket.socket], seconds: float) -> list[Any]:
+    """Returns the sockets that become readable first, or `[]` after `seconds`."""
     # Not `select.select`, which does not support file descriptors above 1023.
     with selectors.DefaultSelector() as selector:
         for connection in sockets:
@@ -143,27 +145,27 @@ def _readable(sockets: Sequence[socket.socket], seconds: float) -> list[Any]:
 
 
 def _admit(
-    me: Participant, listener: socket.socket, peers: dict[int, socket.socket]
+    local: Participant, listener: socket.socket, peers: dict[int, socket.socket]
 ) -> None:
-    """Accepts a connection, and adds it to `peers` or answers with a refusal."""
+    """Accepts one connection, and either adds it to `peers` or rejects it."""
     # These errors mean that the peer is not a process of a run, or has disconnected.
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         peer, _ = listener.accept()
         with contextlib.ExitStack() as stack:
             stack.enter_context(peer)
-            hello = _read(peer, HELLO_TIMEOUT)
+            hello = _receive(peer, HELLO_TIMEOUT)
             rank = files.check_type(int, hello["rank"])
             refusal = None
-            if hello["run"] != me.run:
+            if hello["run"] != local.run:
                 refusal = (
                     "another run, with a different scheme or folder, uses "
-                    f"{me.address}: give each run its own port, with --coordinator "
+                    f"{local.address}: give each run its own port, with --coordinator "
                     "HOST:PORT"
                 )
-            elif hello["number"] != me.num_processes:
+            elif hello["number"] != local.num_processes:
                 refusal = (
                     f"--num-processes is {hello['number']} in this process, but "
-                    f"{me.num_processes} in the first one at {me.address}"
+                    f"{local.num_processes} in the first one at {local.address}"
                 )
             elif rank in peers:
                 refusal = f"there are two processes with --process-id {rank}"
@@ -174,32 +176,35 @@ def _admit(
                 _send(peer, refusal=refusal)
 
 
-def _wait_for_first(
-    me: Participant, deadline: float, start_timeout: float, note: Note
-) -> None:
-    """Connects to the first process, and waits until all are present."""
-    host = me.address.rpartition(":")[0].strip("[]")
-    note_at = time.monotonic() + SILENCE
+def _run_client(local: Participant, start_timeout: float, note: Note) -> None:
+    """Connects to rank 0 and waits for its final reply."""
+    host = local.address.rpartition(":")[0].strip("[]")  # IPv6 hosts are bracketed.
+    deadline = time.monotonic() + start_timeout
+    notice_time = time.monotonic() + NOTICE_DELAY
     while time.monotonic() < deadline:
-        # Tries again if nobody listens yet, if another program does, or if the first
-        # process is restarted.
+        # Retry if rank 0 is not listening yet or restarts, or another program answers.
         with contextlib.suppress(OSError, ValueError):
-            with socket.create_connection((host, me.port), HELLO_TIMEOUT) as first:
-                _send(first, run=me.run, number=me.num_processes, rank=me.rank)
-                # The first process has waited longer, so it times out earlier.
-                while text := (answer := _read(first, start_timeout)).get("note"):
-                    note(text)
-            if answer.get("is_late"):
-                raise PeerLostError(answer["refusal"])
-            if "refusal" in answer:
-                raise SetupError(answer["refusal"])
+            with socket.create_connection((host, local.port), HELLO_TIMEOUT) as server:
+                _send(
+                    server, run=local.run, number=local.num_processes, rank=local.rank
+                )
+                # Rank 0 is already counting down, so it times out before this read.
+                reply = _receive(server, start_timeout)
+                while "note" in reply:
+                    note(reply["note"])
+                    reply = _receive(server, start_timeout)
+            if reply.get("is_late"):
+                raise PeerLostError(reply["refusal"])
+            if "refusal" in reply:
+                raise SetupError(reply["refusal"])
             return
-        if time.monotonic() >= note_at:
-            note_at = deadline
-            note(f"waiting for the first process at {me.address}")
+        if time.monotonic() >= notice_time:
+            notice_time = deadline
+            note(f"waiting for the first process at {local.address}")
         time.sleep(RETRY_DELAY)
     raise PeerLostError(
-        f"the first process did not listen at {me.address} within {start_timeout:.0f} s"
+        f"the first process did not listen at {local.address} within "
+        f"{start_timeout:.0f} s"
     )
 
 
@@ -207,28 +212,26 @@ def _send(peer: socket.socket, **message: Any) -> None:
     peer.sendall(json.dumps(message).encode() + b"\n")
 
 
-def _send_all(peers: Mapping[int, socket.socket], **message: Any) -> None:
+def _broadcast(peers: Mapping[int, socket.socket], **message: Any) -> None:
+    """Sends a message to every peer, ignoring any that have disconnected."""
     for peer in peers.values():
         with contextlib.suppress(OSError):
             _send(peer, **message)
 
 
-def _read(peer: socket.socket, timeout: float) -> dict[str, Any]:
-    """Reads a message, which is a line of JSON.
-
-    Args:
-        peer: The connection.
-        timeout: Seconds within which the whole line must arrive.
+def _receive(peer: socket.socket, timeout: float) -> dict[str, Any]:
+    """Reads one JSON message, allowing `timeout` seconds for the entire line.
 
     Raises:
-        OSError: If it does not arrive in time.
-        ValueError: If it is not JSON, or the connection was closed.
-        TypeError: If it is not a JSON object.
+        OSError: On a timeout.
+        ValueError: If the line is too long or malformed, or the connection closes.
+        TypeError: If the message is not a JSON object.
     """
     line, deadline = b"", time.monotonic() + timeout
     while not line.endswith(b"\n"):
+        # A timeout of zero would switch the socket to non-blocking mode.
         peer.settimeout(max(deadline - time.monotonic(), 0.001))
-        byte = peer.recv(1)  # not more, since that may belong to the next message
+        byte = peer.recv(1)  # A larger read could consume part of the next message.
         if not byte or len(line) == MAX_LINE:
             raise ValueError("no line")
         line += byte

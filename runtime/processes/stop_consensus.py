@@ -1,122 +1,136 @@
-"""Makes all processes stop after the same step when some of them get a signal.
+"""Lets all processes stop after the same step when any one of them needs to stop.
 
-Between two exchanges processes may be many steps apart, so they must agree:
+A checkpoint needs every process at the same step, but processes that synchronize only
+occasionally can be many steps apart. They agree on a last step as follows:
 
-1. A process that gets a signal writes it to a store that all processes read.
-2. Each process announces the last step that it has started, and starts no new one until
-all have announced theirs.
-3. All stop after the latest of these steps.
+1. The process that wants to stop, e.g. on SIGTERM, publishes its reason.
+2. Every process announces the last step that it has started, and starts no further
+   step until all announcements are in.
+3. Every process continues up to the largest announced step.
 
-A thread reads the store and makes the announcement, since the main thread may be in a
-step that waits for an exchange with the others.
+A background thread makes the announcement, because the main thread may be blocked in a
+collective, waiting for the very process that wants to stop.
 """
 
 import contextlib
 import threading
+from collections.abc import Iterator
 from typing import Protocol
 
-POLL = 0.25  # seconds between two reads of the store
+POLL_SECONDS = 0.25
 
 
 class KeyValueStore(Protocol):
     """A key-value store of strings that all processes share."""
 
-    def put(self, name: str, text: str) -> None:
-        """Writes or replaces a value."""
+    def put(self, key: str, value: str) -> None:
+        """Sets `key`, overwriting any existing value."""
 
-    def get(self, name: str) -> str | None:
-        """Returns a value, or None if it does not exist."""
+    def get(self, key: str) -> str | None:
+        """Returns the value of `key` without waiting, or None if it is unset."""
 
-    def wait_for(self, name: str) -> str:
-        """Returns a value, waiting until it exists."""
+    def wait_for(self, key: str) -> str:
+        """Blocks until `key` is set and returns its value."""
 
-    def delete(self, name: str) -> None:
-        """Deletes a value."""
+    def delete(self, key: str) -> None:
+        """Removes `key`."""
 
 
 class StopConsensus(Protocol):
     """Decides after which step all processes stop."""
 
-    def decide_stop(self, step: int, signal_number: int | None) -> int | None:
-        """Returns the signal for which to stop now, or None to take the next step.
+    def decide_stop(self, step: int, reason: int | None) -> int | None:
+        """Decides whether to stop. Must be called after every step.
 
         Args:
-            step: The last step that this process has taken.
-            signal_number: The signal that this process has received, or None.
+            step: Number of steps that this process has dispatched. Must not decrease.
+            reason: A code such as a signal number to request a stop, otherwise None.
+
+        Returns:
+            A requester's reason if this process must stop now, or None if it must take
+            another step, which can happen even after its own request.
         """
 
 
 class LocalStop:
-    """The consensus of a single process: it stops when it receives a signal."""
+    """The `StopConsensus` of a single process."""
 
-    def decide_stop(self, step: int, signal_number: int | None) -> int | None:
-        """See `StopConsensus`."""
-        return signal_number
+    def decide_stop(self, step: int, reason: int | None) -> int | None:
+        """Grants a stop request immediately."""
+        return reason
 
 
 class SharedStop:
-    """The consensus of several processes.
+    """The `StopConsensus` of several processes. Use it inside `listen()`.
 
     Args:
-        store: The store that they share.
-        name: The prefix of its names in the store, equal in all processes.
-        rank: The number of this process.
-        num_processes: The number of processes.
-        step: Steps taken so far.
+        store: A store shared by all processes.
+        prefix: Unused key prefix in `store`, equal across processes.
+        rank: Index of this process.
+        num_processes: Total number of processes.
+        step: Number of steps completed so far.
     """
 
     def __init__(
-        self, store: KeyValueStore, name: str, rank: int, num_processes: int, step: int
+        self,
+        store: KeyValueStore,
+        prefix: str,
+        rank: int,
+        num_processes: int,
+        step: int,
     ) -> None:
         self._store = store
-        self._name = name
+        self._prefix = prefix
         self._rank = rank
         self._num_processes = num_processes
         self._started_step = step + 1
         self._has_announced = False
-        self._last_step: int | None = None
-        # Protects the two above: after a step is announced, no later one may start.
+        self._agreed_step: int | None = None
+        # Guards `_started_step` and `_has_announced`, so that the main thread cannot
+        # start a step while the background thread announces the previous one.
         self._lock = threading.Lock()
-        self._is_over = threading.Event()
-        self._thread = threading.Thread(target=self._listen, daemon=True)
 
-    def __enter__(self) -> StopConsensus:
-        self._thread.start()
-        return self
+    @contextlib.contextmanager
+    def listen(self) -> Iterator[StopConsensus]:
+        """Answers other processes' stop requests in the background during the block."""
+        finished = threading.Event()
+        thread = threading.Thread(target=self._poll, args=(finished,), daemon=True)
+        thread.start()
+        try:
+            yield self
+        finally:
+            finished.set()
+            thread.join()
 
-    def __exit__(self, *exception: object) -> None:
-        self._is_over.set()
-        self._thread.join()
-
-    def decide_stop(self, step: int, signal_number: int | None) -> int | None:
-        """See `StopConsensus`."""
+    def decide_stop(self, step: int, reason: int | None) -> int | None:
+        """Implements `StopConsensus`. Only uses the store once a stop is requested."""
         with self._lock:
-            if signal_number is not None and not self._has_announced:
-                self._store.put(f"{self._name}/signal", str(signal_number))
+            if reason is not None and not self._has_announced:
+                self._store.put(f"{self._prefix}/signal", str(reason))
                 self._announce(step)
             if not self._has_announced:
                 self._started_step = step + 1
                 return None
-        if self._last_step is None:
-            # This does not take long: the thread of each process makes its announcement
-            # even if its step waits for this process.
-            self._last_step = max(
-                int(self._store.wait_for(f"{self._name}/begun/{rank}"))
+        if self._agreed_step is None:
+            # This cannot deadlock: each peer's background thread announces its step
+            # even while its main thread is waiting for this process.
+            self._agreed_step = max(
+                int(self._store.wait_for(f"{self._prefix}/begun/{rank}"))
                 for rank in range(self._num_processes)
             )
-        if step < self._last_step:
+        if step < self._agreed_step:
             return None
-        return int(self._store.wait_for(f"{self._name}/signal"))
+        return int(self._store.wait_for(f"{self._prefix}/signal"))
 
     def _announce(self, step: int) -> None:
         self._has_announced = True
-        self._store.put(f"{self._name}/begun/{self._rank}", str(step))
+        self._store.put(f"{self._prefix}/begun/{self._rank}", str(step))
 
-    def _listen(self) -> None:
-        """Announces the started step once any process has received a signal."""
-        with contextlib.suppress(RuntimeError):  # raised if the coordinator has ended
-            while not self._is_over.wait(POLL):
-                if self._store.get(f"{self._name}/signal") is None:
+    def _poll(self, finished: threading.Event) -> None:
+        """Waits for a stop request from any process, then announces our step."""
+        with contextlib.suppress(RuntimeError):  # The store's server has shut down.
+            while not finished.wait(POLL_SECONDS):
+                if self._store.get(f"{self._prefix}/signal") is None:
                     continue
                 with self._lock:
                     if not self._has_announced:

@@ -1,4 +1,4 @@
-"""The supervisor of several processes: starts them, and restarts them after a loss."""
+"""The parent process of `diamondc launch`: starts, monitors and restarts workers."""
 
 from diamond.runtime.supervisor.hosts import ElasticConfig as ElasticConfig
 from diamond.runtime.supervisor.supervise import LaunchConfig as LaunchConfig

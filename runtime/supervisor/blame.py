@@ -1,8 +1,9 @@
-"""Finds the process that caused the end of a run.
+"""Root-cause analysis for a failed multi-process run.
 
-When a process is lost, the others fail too: their collectives raise, or JAX aborts them
-when the heartbeats of the lost one stop. So the cause is the process whose end is not a
-consequence of another one's.
+When one worker dies, the others soon fail too, because their collectives raise or JAX
+aborts them. Given a snapshot of all workers, `find_cause` picks the one whose failure
+was not a consequence of another's. The supervisor uses the resulting `Cause` to decide
+whether to restart and which host to drop.
 """
 
 import signal
@@ -11,54 +12,52 @@ from dataclasses import dataclass
 
 from diamond.runtime.failures import STOP_SIGNALS, PeerLostError, SetupError
 
-# Exit codes of a process with an invalid scheme or call.
-REFUSED = (1, 2)
-# Exit codes of a process with invalid numbers or data.
-FAILED = (3,)
-# Exit codes of a process that saved and stopped after a signal.
-STOPPED = tuple(128 + number for number in STOP_SIGNALS)
-# The kind of a cause if all have saved and stopped, to continue with other hosts.
+# Worker exit codes, as defined in `failures.py`: an invalid configuration or setup.
+REJECTED_CODES = (1, 2)
+# Training failed, e.g. on a non-finite loss or unreadable data.
+FAILED_CODES = (3,)
+# The worker stopped on a signal.
+STOPPED_CODES = tuple(128 + number for number in STOP_SIGNALS)
+# The `Cause.kind` used when the supervisor stops the workers to readmit lost hosts.
 PAUSED = "paused"
 # Maximum seconds from the start of a process to its first heartbeat.
-FIRST_HEARTBEAT = 120.0
+STARTUP_TIMEOUT = 120.0
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerStatus:
-    """The state of a process.
+    """A snapshot of one worker process.
 
     Attributes:
-        rank: Its number.
-        exit_code: Its exit code, negative for a signal; None while it runs.
-        seconds_silent: Seconds since its last heartbeat, or since its start.
-        step: The last step that it reported, or None.
-        has_begun: Whether it has written a heartbeat.
-        reason: Its own reason for its end, or None.
+        rank: Index of the worker.
+        exit_code: As in `subprocess`: None while running, `-N` if killed by signal N.
+        seconds_silent: Time since the last heartbeat, or since launch if there is none.
+        step: Last reported training step, or None before training starts.
+        has_heartbeat: Whether the worker has written its first heartbeat.
+        reason: The worker's own explanation of its exit, if any.
     """
 
     rank: int
     exit_code: int | None
     seconds_silent: float
     step: int | None
-    has_begun: bool = True
+    has_heartbeat: bool = True
     reason: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """The reason why a run has to end.
+    """The event that ended one attempt at a run.
 
     Attributes:
-        rank: The process that caused it.
-        step: The last step that it reported, or None.
-        kind: `exit`, `signal`, `frozen` or `stuck`; or `paused`, which is not a
-            failure.
-        code: The exit code or the signal's number; None if the process still ran.
-        text: What happened to the process, such as `was killed by SIGKILL`.
-        reason: The process's own reason, or None.
-        after_change: Whether the same call ran before on other hosts. An unsuitable
-            environment is then the fault of a host, such as one that returned without
-            its GPU.
+        rank: Index of the responsible worker.
+        step: That worker's last reported step, if any.
+        kind: `"exit"`, `"signal"`, `"frozen"` (no heartbeat), `"stuck"` (no progress)
+            or `PAUSED`, which is not a failure.
+        code: Exit code for `"exit"`, signal number for `"signal"`, otherwise None.
+        text: A phrase to follow "rank N", e.g. `"was killed by SIGKILL"`.
+        reason: The worker's own explanation, if any.
+        hosts_changed: Whether an earlier attempt ran on a different set of hosts.
     """
 
     rank: int
@@ -67,50 +66,62 @@ class Cause:
     code: int | None
     text: str
     reason: str | None = None
-    after_change: bool = False
+    hosts_changed: bool = False
 
     @property
     def is_final(self) -> bool:
-        """Whether a restart would end the same way."""
-        is_known = self.kind == "exit" and self.code in REFUSED + FAILED + STOPPED
-        return is_known and not self._is_fault_of_host
+        """Whether the worker exited deliberately, so that restarting is pointless."""
+        is_deliberate = (
+            self.kind == "exit"
+            and self.code in REJECTED_CODES + FAILED_CODES + STOPPED_CODES
+        )
+        return is_deliberate and not self._is_host_fault
 
     @property
     def is_crash(self) -> bool:
-        """Whether the run crashed, and was not refused or stopped."""
-        is_refused = self.kind == "exit" and self.code in REFUSED + STOPPED
-        return not is_refused or self._is_fault_of_host
+        """Whether this merits a crash report, unlike a usage error or a stop signal."""
+        is_orderly = self.kind == "exit" and self.code in REJECTED_CODES + STOPPED_CODES
+        return not is_orderly or self._is_host_fault
 
     @property
-    def _is_fault_of_host(self) -> bool:
-        return self.after_change and self.code == SetupError.exit_code
+    def _is_host_fault(self) -> bool:
+        # The same command has started before, so a setup error must be due to the host,
+        # e.g. one that came back without its GPU.
+        return self.hosts_changed and self.code == SetupError.exit_code
 
 
 def find_cause(statuses: Sequence[WorkerStatus], heartbeat: float) -> Cause | None:
-    """Returns why the run has to end, or None if there is no problem.
+    """Returns the root cause if any worker has failed or frozen, otherwise None.
 
     Args:
-        statuses: The state of each process.
-        heartbeat: Seconds of silence after which a process counts as frozen.
+        statuses: A snapshot of each worker.
+        heartbeat: Seconds of silence after which a worker counts as frozen.
 
     Example:
         >>> running = WorkerStatus(0, None, 0.3, 12)
         >>> find_cause([running, WorkerStatus(1, -9, 0.7, 11)], 30).text
         'was killed by SIGKILL'
     """
-    ended = [status for status in statuses if status.exit_code]
-    # JAX detects a frozen process after the same time, and may abort the others just
-    # before this function does. So half of the time is enough after some have ended.
-    limit = heartbeat / 2 if ended else heartbeat
-    first_limit = max(limit, FIRST_HEARTBEAT)
+    failed = [status for status in statuses if status.exit_code]
+    # JAX uses the same timeout and may abort the healthy workers just before ours
+    # expires. Halve the limit after a failure so that the frozen worker is still found.
+    limit = heartbeat / 2 if failed else heartbeat
+    startup_limit = max(limit, STARTUP_TIMEOUT)
     frozen = [
         status
         for status in statuses
         if status.exit_code is None
-        and status.seconds_silent > (limit if status.has_begun else first_limit)
+        and status.seconds_silent > (limit if status.has_heartbeat else startup_limit)
     ]
-    if ended and not (frozen and all(map(_may_follow, ended))):
-        return _blame_ended(min(ended, key=_blame_order))
+    # A frozen worker takes the blame only if it can explain all of the exits.
+    if failed and not (frozen and all(map(_is_secondary, failed))):
+        status = min(failed, key=_blame_order)
+        code = status.exit_code
+        assert code is not None
+        kind, text = "signal" if code < 0 else "exit", describe_exit(code)
+        # A worker that stopped on request has already printed its reason.
+        reason = None if code in STOPPED_CODES else status.reason
+        return Cause(status.rank, status.step, kind, abs(code), text, reason)
     if frozen:
         status = max(frozen, key=lambda status: status.seconds_silent)
         text = f"had no heartbeat for {status.seconds_silent:.0f} s"
@@ -119,32 +130,30 @@ def find_cause(statuses: Sequence[WorkerStatus], heartbeat: float) -> Cause | No
 
 
 def blame_stuck(statuses: Sequence[WorkerStatus], text: str) -> Cause:
-    """Returns the cause if a run makes no progress, or does not stop.
-
-    It is the process with the lowest step, which the others wait for.
+    """Blames the worker with the lowest step, which the others must be waiting for.
 
     Args:
-        statuses: The states of the processes that run.
-        text: What the process did or failed to do.
+        statuses: Snapshots of the candidate workers. Must not be empty.
+        text: The `Cause.text` to report, e.g. `"took no step for 60 s"`.
     """
     status = min(statuses, key=lambda s: -1 if s.step is None else s.step)
     return Cause(status.rank, status.step, "stuck", None, text, status.reason)
 
 
-def _may_follow(status: WorkerStatus) -> bool:
-    """Whether a process may have ended because another one was lost."""
+def _is_secondary(status: WorkerStatus) -> bool:
+    """Returns whether a worker's exit looks like a reaction to losing a peer."""
     return status.exit_code in (-signal.SIGABRT, PeerLostError.exit_code)
 
 
 def _blame_order(status: WorkerStatus) -> tuple[bool, bool, bool, int]:
-    """Sorts independent ends first, and signals before exits."""
+    """Sort key: kills first, then errors, requested stops and secondary failures."""
     assert status.exit_code is not None
-    is_stopped, is_exit = status.exit_code in STOPPED, status.exit_code > 0
-    return _may_follow(status), is_stopped, is_exit, status.rank
+    is_stopped, is_exit = status.exit_code in STOPPED_CODES, status.exit_code > 0
+    return _is_secondary(status), is_stopped, is_exit, status.rank
 
 
 def describe_exit(code: int) -> str:
-    """Says how a process ended, by the exit code that `subprocess` has for it.
+    """Describes a `subprocess` return code as a verb phrase.
 
     Example:
         >>> describe_exit(3), describe_exit(-9)
@@ -153,12 +162,3 @@ def describe_exit(code: int) -> str:
     if code < 0:
         return f"was killed by {signal.Signals(-code).name}"
     return f"ended with exit code {code}"
-
-
-def _blame_ended(status: WorkerStatus) -> Cause:
-    assert status.exit_code is not None
-    kind, code = "exit", status.exit_code
-    text = describe_exit(code)
-    if code < 0:
-        kind, code = "signal", -code
-    return Cause(status.rank, status.step, kind, code, text, status.reason)

@@ -1,7 +1,8 @@
-"""Selects the hosts of the next start, if a run can continue with fewer.
+"""Tracks which hosts take part in an elastic run.
 
-Hosts keep their numbers, from 0, and therefore their accelerators. The ranks of the
-processes only count the active hosts.
+After a worker is lost, the supervisor drops its host and restarts on a smaller mesh,
+and later tries all hosts again. A host keeps its index, and hence its accelerators,
+across restarts. Ranks are renumbered to count only the active hosts.
 """
 
 from dataclasses import dataclass
@@ -13,11 +14,11 @@ Hosts = tuple[int, ...]
 
 @dataclass(frozen=True, slots=True)
 class ElasticConfig:
-    """How the number of hosts may change.
+    """Settings that allow a run to continue on fewer hosts.
 
     Attributes:
-        elastic: The mesh for each number of hosts that the scheme can run on.
-        rejoin: Seconds with fewer hosts after which all hosts are tried again.
+        elastic: The supported host counts and the mesh size for each.
+        rejoin: Seconds to run on a reduced set before trying all hosts again.
     """
 
     elastic: ElasticMesh
@@ -25,10 +26,14 @@ class ElasticConfig:
 
 
 class ActiveHosts:
-    """The active hosts of a run: all, or with a `ElasticConfig` the available ones.
+    """The set of hosts to use for the next attempt.
+
+    Args:
+        num_hosts: Total number of hosts.
+        config: Elastic settings, or None to always use every host.
 
     Attributes:
-        has_changed: Whether the active hosts have changed.
+        has_changed: Whether a host has ever been dropped or readmitted.
 
     Example:
         >>> active = ActiveHosts(
@@ -45,52 +50,55 @@ class ActiveHosts:
         ((0, 1, 2, 3), False)
     """
 
-    def __init__(self, num_hosts: int, membership: ElasticConfig | None) -> None:
+    def __init__(self, num_hosts: int, config: ElasticConfig | None) -> None:
         self.has_changed = False
-        self._all: Hosts = tuple(range(num_hosts))
-        self._available = self._all
-        self._membership = membership
+        self._all_hosts: Hosts = tuple(range(num_hosts))
+        self._available = self._all_hosts
+        self._config = config
 
     @property
     def hosts(self) -> Hosts:
-        """The numbers of the active hosts, in the order of ranks."""
-        if self._membership is None:
-            return self._all
-        size = self._membership.elastic.largest_within(len(self._available))
+        """Indices of the active hosts. Rank `i` runs on `hosts[i]`."""
+        if self._config is None:
+            return self._all_hosts
+        size = self._config.elastic.largest_within(len(self._available))
+        # Not every host count is supported, so some available hosts may stay idle.
         return self._available[:size]
 
     @property
     def is_reduced(self) -> bool:
-        """Whether some hosts are not active."""
-        return self.hosts != self._all
+        """Whether any host is lost or idle."""
+        return self.hosts != self._all_hosts
 
     @property
     def options(self) -> tuple[str, ...]:
-        """The options that give `run` a mesh for these hosts."""
-        if self._membership is None:
+        """Extra `diamondc run` arguments that resize the mesh to the active hosts."""
+        if self._config is None:
             return ()
-        elastic = self._membership.elastic
+        elastic = self._config.elastic
         size = elastic.axis_sizes[len(self.hosts)]
+        # `--resize` is needed even at full size, since the checkpoint may come from a
+        # reduced run.
         return "--set", f"mesh.{elastic.axis}={size}", "--resize"
 
     def drop_host_of(self, rank: int) -> None:
-        """Removes the host of a process, or readmits all if too few would remain."""
-        if self._membership is None:
+        """Marks the host of `rank` as lost, or readmits all if too few would remain."""
+        if self._config is None:
             return
         lost_host = self.hosts[rank]
-        others = tuple(host for host in self._available if host != lost_host)
-        are_enough = self._membership.elastic.largest_within(len(others)) is not None
-        self._available = others if are_enough else self._all
+        survivors = tuple(host for host in self._available if host != lost_host)
+        are_enough = self._config.elastic.largest_within(len(survivors)) is not None
+        self._available = survivors if are_enough else self._all_hosts
         self.has_changed = True
 
     def readmit_all(self) -> None:
         """Makes all hosts available again."""
-        self._available = self._all
+        self._available = self._all_hosts
         self.has_changed = True
 
     def __str__(self) -> str:
-        if self._membership is None:
+        if self._config is None:
             return "all"
-        elastic, num_hosts = self._membership.elastic, len(self.hosts)
+        elastic, num_hosts = self._config.elastic, len(self.hosts)
         size = f"{elastic.axis} = {elastic.axis_sizes[num_hosts]}"
-        return f"{num_hosts} of {len(self._all)} hosts ({size})"
+        return f"{num_hosts} of {len(self._all_hosts)} hosts ({size})"

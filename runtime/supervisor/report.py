@@ -1,4 +1,9 @@
-"""Writes `crash.json` and `events.jsonl`: causes of failures, and changes of hosts."""
+"""The supervisor's reports of worker failures and host changes.
+
+`crash.json` in the run directory describes the most recent crash, and `events.jsonl`
+gets a line whenever an elastic run changes its set of hosts. Both are informational, so
+a failure to write them prints a warning and does not end the run.
+"""
 
 import contextlib
 import json
@@ -14,17 +19,17 @@ from diamond.runtime.supervisor.hosts import Hosts
 
 CRASH = "crash.json"
 EVENTS = "events.jsonl"
-MAX_BYTES = 2**26
+MAX_BYTES = 2**26  # Largest event log that is read back.
 
 
-def write_crash(folder: Path, cause: Cause, start: int, restarts_left: int) -> None:
-    """Writes why processes ended to the run folder, replacing an earlier cause.
+def write_crash(folder: Path, cause: Cause, attempt: int, restarts_left: int) -> None:
+    """Writes `crash.json`, replacing any earlier report.
 
     Args:
-        folder: The run folder, which need not exist.
-        cause: The process that caused the end, and the reason.
-        start: The number of the start, from 0.
-        restarts_left: The number of restarts that are left.
+        folder: The run directory. Created if necessary.
+        cause: The worker that failed, and how.
+        attempt: Zero-based index of the attempt that crashed.
+        restarts_left: Number of restarts that the supervisor may still make.
 
     Example:
         >>> import tempfile
@@ -40,23 +45,25 @@ def write_crash(folder: Path, cause: Cause, start: int, restarts_left: int) -> N
         "kind": cause.kind,
         "code": cause.code,
         "cause": describe_cause(cause),
-        "time": _now(),
-        "start": start,
+        "time": _format_timestamp(),
+        "start": attempt,
         "restarts_left": restarts_left,
     }
-    with _ignore_os_errors(folder, CRASH):
+    with _prepare_report(folder, CRASH):
         text = json.dumps(record, indent=1) + "\n"
         files.write_atomic(folder, CRASH, text.encode())
 
 
-def write_host_change(folder: Path, before: Hosts, now: Hosts, cause: Cause) -> None:
-    """Records a change of the active hosts in the events of the run folder.
+def write_host_change(
+    folder: Path, old_hosts: Hosts, new_hosts: Hosts, cause: Cause
+) -> None:
+    """Adds a change of the active hosts to `events.jsonl`.
 
     Args:
-        folder: The run folder, which need not exist.
-        before: The old active hosts.
-        now: The new active hosts.
-        cause: Why the last start ended.
+        folder: The run directory. Created if necessary.
+        old_hosts: Host indices of the attempt that just ended.
+        new_hosts: Host indices of the next attempt.
+        cause: The event that ended the previous attempt.
 
     Example:
         >>> import tempfile
@@ -70,33 +77,34 @@ def write_host_change(folder: Path, before: Hosts, now: Hosts, cause: Cause) -> 
     if cause.kind == PAUSED:
         text = "trying the lost hosts again"
     record = {
-        "time": _now(),
+        "time": _format_timestamp(),
         "event": "hosts",
-        "before": before,
-        "hosts": now,
+        "before": old_hosts,
+        "hosts": new_hosts,
         "step": cause.step,
         "cause": text,
     }
-    with _ignore_os_errors(folder, EVENTS):
-        earlier = b""
+    with _prepare_report(folder, EVENTS):
+        history = b""
         with contextlib.suppress(FileNotFoundError):
-            earlier = files.read_regular(folder, EVENTS, MAX_BYTES)
-        # Replaced, not appended to, since backups with hard links share the file.
+            history = files.read_regular(folder, EVENTS, MAX_BYTES)
+        # Rewrite the file, because appending would also modify hard-link backups.
         line = json.dumps(record) + "\n"
-        files.write_atomic(folder, EVENTS, earlier + line.encode())
+        files.write_atomic(folder, EVENTS, history + line.encode())
 
 
 @contextlib.contextmanager
-def _ignore_os_errors(folder: Path, name: str) -> Iterator[None]:
-    """Prints errors while writing a report, which must not end the run."""
+def _prepare_report(folder: Path, name: str) -> Iterator[None]:
+    """Creates `folder` and downgrades I/O errors in the block to a warning."""
     try:
+        # The workers may have crashed before creating the run directory.
         folder.mkdir(parents=True, exist_ok=True)
         yield
     except OSError as error:
         print_note(f"{folder / name} could not be written: {format_reason(error)}")
 
 
-def _now() -> str:
+def _format_timestamp() -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S %z")
 
 

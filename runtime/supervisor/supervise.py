@@ -1,11 +1,15 @@
-"""Starts the processes of a run, and restarts them when one is lost.
+"""The restart loop behind `diamondc launch`.
 
-Nothing here imports jax, so this process is small and uses no device.
+The supervisor starts one local worker process per "host", each with its own devices. A
+`jax.distributed` job cannot survive the loss of a process, so when one fails, the
+supervisor kills the rest and starts a new attempt, which resumes from the latest
+checkpoint. The supervisor never imports JAX, so it is small and holds no device.
 """
 
 import contextlib
 import itertools
 import os
+import signal
 import socket
 import tempfile
 import time
@@ -27,8 +31,8 @@ from diamond.runtime.supervisor.hosts import ActiveHosts, ElasticConfig
 from diamond.runtime.supervisor.watch import SignalCounter, watch
 from diamond.runtime.supervisor.workers import Worker, kill_all, start_worker
 
-# Matches the complete steps of a run folder. `checkpoints.store` would import jax.
-COMPLETE_STEPS = "checkpoints/step-*/MANIFEST.json"
+# Matches complete checkpoints. Asking `CheckpointStore` instead would import JAX.
+MANIFEST_GLOB = "checkpoints/step-*/MANIFEST.json"
 MAX_BACKOFF = 60.0  # seconds
 
 
@@ -37,16 +41,16 @@ class LaunchConfig:
     """The settings of a supervised run.
 
     Attributes:
-        command: The command of a process, without its rank and the coordinator's
-            address.
-        num_hosts: The number of hosts, with one process each.
-        devices_per_host: Devices of each process.
-        folder: The run folder.
-        interface: The network interface over which CPUs exchange arrays.
-        heartbeat: Seconds without a heartbeat after which a process counts as lost.
-        patience: Seconds without a step after which the run counts as stuck, or None.
-        restarts: The maximum number of restarts.
-        membership: How the number of hosts may change; None if it may not.
+        command: Worker command line. The rank and coordinator options are appended.
+        num_hosts: Number of worker processes when none is lost.
+        devices_per_host: Number of devices that each worker uses.
+        folder: The run directory.
+        interface: Network interface for CPU collectives.
+        heartbeat: Seconds without a heartbeat after which a worker counts as frozen.
+        patience: Seconds without a step after which the run counts as stuck, or None
+            for no limit.
+        restarts: Maximum number of restarts after failures.
+        membership: Settings for continuing on fewer hosts, or None to require all.
     """
 
     command: Sequence[str]
@@ -60,109 +64,120 @@ class LaunchConfig:
     membership: ElasticConfig | None = None
 
 
-def supervise(launch: LaunchConfig) -> None:
-    """Runs the processes to the end, and restarts them when one is lost.
+def supervise(config: LaunchConfig) -> None:
+    """Runs the workers to completion, restarting them with backoff after failures.
 
-    With a `membership` they continue without the lost host. All hosts are tried again
-    later, unless there would be no restart left if that failed.
+    An elastic run restarts without the failed host and periodically tries all hosts
+    again. Must be called on the main thread, since it installs signal handlers.
 
     Raises:
-        RunInterruptedError: If a signal ended the run.
-        RunError: If a process was lost and no restart is left.
-        ChildExitError: If a process ended for a reason that a restart would not
-            change; with its exit code.
+        RunInterruptedError: If the supervisor receives a stop signal.
+        RunError: If a worker fails and no restart is left.
+        ChildExitError: If a worker exits for a reason that a restart would not fix.
+            Carries the worker's exit code.
     """
-    active = ActiveHosts(launch.num_hosts, launch.membership)
-    backoff, losses = Backoff(), 0
+    active = ActiveHosts(config.num_hosts, config.membership)
+    backoff, num_restarts = Backoff(), 0
     with SignalCounter().listen() as signals, contextlib.ExitStack() as stack:
-        for start in itertools.count():
-            can_grow = losses < launch.restarts  # if that fails, it needs a restart
-            cause = _run_once(launch, active, signals, can_grow=can_grow)
+        for attempt in itertools.count():
+            # Readmitting a host may fail, so only try while a restart is in reserve.
+            can_grow = num_restarts < config.restarts
+            cause = _run_attempt(config, active, signals, can_grow=can_grow)
             if cause is None:
                 return
-            cause = replace(cause, after_change=active.has_changed)
-            text, before = report.describe_cause(cause), active.hosts
+            cause = replace(cause, hosts_changed=active.has_changed)
+            summary, old_hosts = report.describe_cause(cause), active.hosts
+            # A planned stop to readmit hosts does not count as a restart.
             if cause.kind == PAUSED:
                 _raise_if_signalled(signals)
                 active.readmit_all()
-                report.write_host_change(launch.folder, before, active.hosts, cause)
-                report.print_note(f"{text}; continuing with {active}")
+                report.write_host_change(config.folder, old_hosts, active.hosts, cause)
+                report.print_note(f"{summary}; continuing with {active}")
                 continue
-            # After a signal every end is due to it, except one due to invalid numbers
-            # or data.
+            # After a stop signal, attribute any exit to that signal, except for a
+            # training failure such as a NaN loss, which the user needs to see.
             if not (cause.is_crash and cause.is_final):
                 _raise_if_signalled(signals)
-            restarts_left = 0 if cause.is_final else launch.restarts - losses
+            restarts_left = 0 if cause.is_final else config.restarts - num_restarts
             if cause.is_crash:
-                report.write_crash(launch.folder, cause, start, restarts_left)
+                report.write_crash(config.folder, cause, attempt, restarts_left)
             if cause.is_final:
-                raise ChildExitError(text, cause.code or 0)
+                raise ChildExitError(summary, cause.code or 0)
             if not restarts_left:
-                raise RunError(f"{text}; no restart is left")
-            if not losses:
-                # For `diamondc status` alone, so the run goes on without it.
+                raise RunError(f"{summary}; no restart is left")
+            if not num_restarts:
+                # This lock only lets `diamondc status` show "restarting", so it is
+                # optional.
                 with contextlib.suppress(OSError, SetupError):
-                    stack.enter_context(hold_lock(launch.folder, RESTARTS))
+                    stack.enter_context(hold_lock(config.folder, RESTARTS))
             active.drop_host_of(cause.rank)
-            if active.hosts != before:
-                report.write_host_change(launch.folder, before, active.hosts, cause)
-            seconds = backoff.seconds_after(cause.step)
+            if active.hosts != old_hosts:
+                report.write_host_change(config.folder, old_hosts, active.hosts, cause)
+            delay = backoff.seconds_after(cause.step)
             origin = "the beginning, since there is no checkpoint"
-            if any(launch.folder.glob(COMPLETE_STEPS)):
+            if any(config.folder.glob(MANIFEST_GLOB)):
                 origin = "the last checkpoint"
             noun = "restart" if restarts_left == 1 else "restarts"
             report.print_note(
-                f"{text}; restarting {active} in {seconds:.0f} s from {origin} "
+                f"{summary}; restarting {active} in {delay:.0f} s from {origin} "
                 f"({restarts_left} {noun} left)"
             )
-            start_at = time.monotonic() + seconds
-            while time.monotonic() < start_at and signals.signal_number is None:
+            restart_time = time.monotonic() + delay
+            # Sleep in short slices, because `time.sleep` resumes after a signal
+            # handler.
+            while time.monotonic() < restart_time and signals.signal_number is None:
                 time.sleep(0.1)
             _raise_if_signalled(signals)
-            losses += 1
+            num_restarts += 1
 
 
 def _raise_if_signalled(signals: SignalCounter) -> None:
     if signals.signal_number is not None:
-        raise RunInterruptedError("stopped", signals.signal_number)
+        name = signal.Signals(signals.signal_number).name
+        raise RunInterruptedError(
+            f"{name}: all processes have ended", signals.signal_number
+        )
 
 
-def _run_once(
-    launch: LaunchConfig, active: ActiveHosts, signals: SignalCounter, *, can_grow: bool
+def _run_attempt(
+    config: LaunchConfig, active: ActiveHosts, signals: SignalCounter, *, can_grow: bool
 ) -> Cause | None:
-    """Runs the processes once, and returns why they ended; None if they succeeded."""
+    """Runs one set of workers. Returns why they ended, or None if all succeeded."""
     pause = None
-    if launch.membership is not None and active.is_reduced and can_grow:
-        pause = launch.membership.rejoin
+    if config.membership is not None and active.is_reduced and can_grow:
+        pause = config.membership.rejoin
     num_processes = len(active.hosts)
-    command = [*launch.command, *active.options, "--num-processes", str(num_processes)]
+    command = [*config.command, *active.options, "--num-processes", str(num_processes)]
     if num_processes > 1:
         with socket.create_server(("127.0.0.1", 0)) as listener:
-            # Another program may take the port before the processes do. They then count
-            # as lost, and are restarted with another port.
+            # Let the OS pick a free port. If another program takes it before rank 0
+            # does, the attempt fails and the next one gets a new port.
             port = listener.getsockname()[1]
         command += ["--coordinator", f"127.0.0.1:{port}"]
-        command += ["--interface", launch.interface]
-        command += ["--heartbeat", str(launch.heartbeat)]
+        command += ["--interface", config.interface]
+        command += ["--heartbeat", str(config.heartbeat)]
     workers: list[Worker] = []
     with tempfile.TemporaryDirectory(prefix="diamondc-") as folder:
         try:
             for rank, host in enumerate(active.hosts):
                 options = ["--process-id", str(rank)] if num_processes > 1 else []
-                # Based on the number of the host, so that it keeps its accelerators.
-                first = host * launch.devices_per_host
-                numbers = range(first, first + launch.devices_per_host)
-                environment = {**os.environ, LOCAL_DEVICES: ",".join(map(str, numbers))}
-                file = Path(folder, f"rank-{rank}.json")
-                worker = start_worker(rank, [*command, *options], environment, file)
+                # Use the host index, not the rank, so that a host keeps its
+                # accelerators.
+                first_id = host * config.devices_per_host
+                ids = range(first_id, first_id + config.devices_per_host)
+                environment = {**os.environ, LOCAL_DEVICES: ",".join(map(str, ids))}
+                heartbeat_file = Path(folder, f"rank-{rank}.json")
+                worker = start_worker(
+                    rank, [*command, *options], environment, heartbeat_file
+                )
                 workers.append(worker)
-            return watch(workers, signals, launch.heartbeat, launch.patience, pause)
+            return watch(workers, signals, config.heartbeat, config.patience, pause)
         finally:
             kill_all(workers)
 
 
 class Backoff:
-    """Doubles the wait after each loss, until a run gets further than all before.
+    """Exponential backoff that resets whenever the run reaches a new highest step.
 
     Example:
         >>> backoff = Backoff()
@@ -172,11 +187,11 @@ class Backoff:
 
     def __init__(self) -> None:
         self._furthest_step = 0
-        self._num_losses = 0  # since that step was reached
+        self._num_failures = 0  # since that step was reached
 
     def seconds_after(self, step: int | None) -> float:
-        """Returns the seconds to wait after a loss; None means before any step."""
+        """Records a failure at `step` (None during startup) and returns the delay."""
         if step is not None and step > self._furthest_step:
-            self._furthest_step, self._num_losses = step, 0
-        self._num_losses += 1
-        return min(2.0 ** (self._num_losses - 1), MAX_BACKOFF)
+            self._furthest_step, self._num_failures = step, 0
+        self._num_failures += 1
+        return min(2.0 ** (self._num_failures - 1), MAX_BACKOFF)

@@ -1,22 +1,27 @@
-"""Templates of job files for schedulers."""
+"""Generates job files for SLURM, Open MPI and Kubernetes.
+
+`diamondc launch --print SCHEDULER` prints one of these files instead of starting local
+workers. Each file runs one `diamondc run` process per host and is a starting point for
+the user to edit, so the comments inside the templates are addressed to that user.
+"""
 
 import re
 import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-PORT = 29500
+PORT = 29500  # Coordinator port on Kubernetes, where every pod has its own address.
 
 
 @dataclass(frozen=True, slots=True)
 class SchedulerJob:
-    """A run that is started by a scheduler.
+    """The values to substitute into a job file.
 
     Attributes:
-        name: The scheme's name.
-        arguments: The arguments of `diamondc run`, the file first.
-        num_hosts: Number of hosts, with one process each.
-        devices_per_host: Devices of each host.
+        name: Job name to show in the scheduler.
+        arguments: Unquoted arguments of `diamondc run`, starting with the input file.
+        num_hosts: Number of hosts, each running one process.
+        devices_per_host: Number of GPUs to request on each host.
     """
 
     name: str
@@ -26,17 +31,22 @@ class SchedulerJob:
 
     @property
     def command(self) -> str:
-        """The command line of a process, without the coordinator's address."""
+        """The shell-quoted worker command, without rank or coordinator options."""
         return shlex.join(["diamondc", "run", *self.arguments])
 
     @property
     def local_devices(self) -> str:
-        """The numbers of a process's accelerators on its host."""
+        """The value of `JAX_LOCAL_DEVICE_IDS`, e.g. `"0,1,2,3"`."""
+        # Under SLURM and Open MPI, JAX would otherwise use only one GPU per process.
         return ",".join(map(str, range(self.devices_per_host)))
 
 
 def render_job_file(scheduler: str, job: SchedulerJob) -> str:
-    """Returns a template for `slurm`, `mpi` or `k8s`.
+    """Returns the text of a job file.
+
+    Args:
+        scheduler: `"slurm"`, `"mpi"` or `"k8s"`.
+        job: The command and resources of the run.
 
     Example:
         >>> job = SchedulerJob(
@@ -48,7 +58,8 @@ def render_job_file(scheduler: str, job: SchedulerJob) -> str:
     return TEMPLATES[scheduler](job)
 
 
-def _slurm(job: SchedulerJob) -> str:
+def _render_slurm(job: SchedulerJob) -> str:
+    """Returns an `sbatch` script that checkpoints two minutes before the time limit."""
     return f"""#!/bin/bash
 #SBATCH --job-name={job.name}
 #SBATCH --nodes={job.num_hosts}
@@ -66,7 +77,8 @@ srun --kill-on-bad-exit=1 {job.command}
 """
 
 
-def _mpi(job: SchedulerJob) -> str:
+def _render_mpi(job: SchedulerJob) -> str:
+    """Returns a shell script that calls `mpirun` on the first host."""
     return f"""#!/bin/bash
 # Run on the first host; hosts.txt has a line "NAME slots=1" for each host.
 # The run folder must be on a file system that all hosts share.
@@ -81,7 +93,9 @@ mpirun -n {job.num_hosts} --hostfile hosts.txt --map-by node --bind-to none \\
 """
 
 
-def _k8s(job: SchedulerJob) -> str:
+def _render_k8s(job: SchedulerJob) -> str:
+    """Returns YAML for an indexed Job, plus a headless Service to address pod 0."""
+    # Resource names may only contain lowercase letters, digits and inner hyphens.
     name = re.sub(r"[^a-z0-9-]+", "-", job.name.lower()).strip("-") or "run"
     arguments = "\n".join(
         f"            - {_quote_yaml(text)}" for text in ("run", *job.arguments)
@@ -137,12 +151,13 @@ spec:
 
 
 def _quote_yaml(text: str) -> str:
+    """Double-quotes `text` so that YAML does not parse it as a number or a mapping."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'
 
 
 TEMPLATES: Mapping[str, Callable[[SchedulerJob], str]] = {
-    "slurm": _slurm,
-    "mpi": _mpi,
-    "k8s": _k8s,
+    "slurm": _render_slurm,
+    "mpi": _render_mpi,
+    "k8s": _render_k8s,
 }

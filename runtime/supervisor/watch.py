@@ -1,4 +1,12 @@
-"""Watches processes until all have succeeded, one has failed, or a signal arrives."""
+"""Monitors the worker processes during one attempt at a run.
+
+`watch` polls each worker's exit code and heartbeat file until all succeed or one fails,
+freezes or stalls. It also forwards stop signals: a worker saves a checkpoint and exits
+on the first signal, and exits immediately on the second.
+
+A "pause" is a stop that the supervisor requests itself, so that a run which has lost
+hosts can be restarted on all of them.
+"""
 
 import contextlib
 import signal
@@ -10,7 +18,7 @@ from diamond.runtime.failures import list_stop_signals
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import (
     PAUSED,
-    STOPPED,
+    STOPPED_CODES,
     Cause,
     WorkerStatus,
     blame_stuck,
@@ -18,13 +26,15 @@ from diamond.runtime.supervisor.blame import (
 )
 from diamond.runtime.supervisor.workers import Worker
 
+POLL_SECONDS = 0.2
+
 
 class SignalCounter:
-    """Counts SIGINT, SIGTERM and SIGHUP while the `with` block runs.
+    """Records SIGINT, SIGTERM and SIGHUP instead of letting them end the process.
 
     Attributes:
-        signal_number: The first signal, or None.
-        count: The number of signals.
+        signal_number: The first signal received, or None.
+        count: Total number of signals received.
 
     Example:
         >>> with SignalCounter().listen() as signals:
@@ -51,31 +61,28 @@ class SignalCounter:
         self.count += 1
 
 
-# Seconds between two checks of the processes.
-POLL = 0.2
-
-
 class PauseTimer:
-    """Decides when a run should pause: after some time, and a step of each process.
+    """Triggers a pause once `seconds` have passed and every worker has taken a step.
 
-    Before its first step a process compiles, and would have made no progress.
+    Without the second condition, a run that compiles slowly would never make progress.
     """
 
     def __init__(self, seconds: float) -> None:
-        self._due = time.monotonic() + seconds
+        self._deadline = time.monotonic() + seconds
         self._first_steps: dict[int, int] = {}
 
     def is_due(self, statuses: Sequence[WorkerStatus]) -> bool:
-        """Whether the run should pause now."""
+        """Returns whether to pause now. Must be called on every poll."""
         steps = {s.rank: s.step for s in statuses if s.step is not None}
+        # Existing entries win, so this keeps the first step seen from each rank.
         self._first_steps = {**steps, **self._first_steps}
-        if time.monotonic() < self._due or len(steps) < len(statuses):
+        if time.monotonic() < self._deadline or len(steps) < len(statuses):
             return False
         return all(step > self._first_steps[rank] for rank, step in steps.items())
 
 
 class StallDetector:
-    """Detects a stall: no process has finished a step for too long."""
+    """Detects that no worker has finished a step for `seconds`. None disables it."""
 
     def __init__(self, seconds: float | None) -> None:
         self._seconds = seconds
@@ -83,7 +90,7 @@ class StallDetector:
         self._last_change = time.monotonic()
 
     def find_cause(self, statuses: Sequence[WorkerStatus]) -> Cause | None:
-        """Returns the cause, or None if there is progress."""
+        """Blames the slowest worker if the run has stalled, otherwise returns None."""
         steps = [status.step for status in statuses]
         if steps != self._steps:
             self._steps, self._last_change = steps, time.monotonic()
@@ -100,113 +107,109 @@ def watch(
     patience: float | None = None,
     pause: float | None = None,
 ) -> Cause | None:
-    """Returns why the run has to end, or None when all processes have succeeded.
-
-    Forwards signals to all processes. After one of them has stopped, the others have
-    `heartbeat` seconds to do so.
+    """Blocks until the workers have finished or the attempt has to be abandoned.
 
     Args:
-        workers: The processes.
-        signals: The signals that this process receives.
-        heartbeat: Seconds of silence after which a process counts as lost.
-        patience: Seconds without a step after which the run counts as stuck, or None.
-        pause: Seconds after which all processes must save and stop, or None. They have
-            the same number of seconds to do so, but at least `heartbeat`.
+        workers: The running workers.
+        signals: Signals received by the supervisor, to forward to the workers.
+        heartbeat: Seconds of silence after which a worker counts as frozen. Also the
+            time that the others get to exit once one worker has stopped.
+        patience: Seconds without a step after which the run counts as stuck, or None
+            for no limit.
+        pause: Seconds after which to request a pause, or None for never. Workers then
+            get `max(pause, heartbeat)` seconds to save and exit.
+
+    Returns:
+        None if every worker succeeded, otherwise the root cause. Workers may still be
+        running in that case, and the caller must kill them.
     """
     pause_timer = None if pause is None else PauseTimer(pause)
     stalls = StallDetector(patience)
     while True:
-        statuses = _read_all(workers)
+        statuses = _read_statuses(workers)
         if all(status.exit_code == 0 for status in statuses):
             return None
-        # A process may have got a signal that this one has not. Then all stop.
-        has_stopped = any(status.exit_code in STOPPED for status in statuses)
+        # A signal sent directly to one worker makes all of them stop.
+        has_stopped = any(status.exit_code in STOPPED_CODES for status in statuses)
         if has_stopped or signals.signal_number is not None:
-            _wait_for_end(workers, signals, heartbeat, stalls)
-            return _find_cause_of_end(workers, heartbeat)
+            _wait_for_exit(workers, signals, heartbeat, stalls)
+            return _find_exit_cause(workers, heartbeat)
         if pause is not None and pause_timer and pause_timer.is_due(statuses):
-            # Before the processes tell of a signal, as if somebody had ended the run.
+            # Explain first, or the workers' SIGTERM messages would look like a user's
+            # stop.
             report.print_note("saving and stopping, to try the lost hosts again")
-            _send(workers, signal.SIGTERM)
+            _signal_all(workers, signal.SIGTERM)
             limit = max(heartbeat, pause)
-            cause = _wait_for_end(workers, signals, heartbeat, stalls, limit)
-            cause = cause or _find_cause_of_end(workers, heartbeat)
-            if cause and cause.code in STOPPED and signals.signal_number is None:
+            cause = _wait_for_exit(workers, signals, heartbeat, stalls, limit)
+            cause = cause or _find_exit_cause(workers, heartbeat)
+            if cause and cause.code in STOPPED_CODES and signals.signal_number is None:
                 # It stopped for the pause: the run continues with other hosts.
                 return Cause(cause.rank, cause.step, PAUSED, None, "was stopped")
             return cause
         if find_cause(statuses, heartbeat):
-            # The process that caused the end may be detected just after its
-            # consequences.
-            time.sleep(POLL)
-            cause = find_cause(_read_all(workers), heartbeat)
-            if cause:
+            # A secondary failure can show up just before its cause, so look again.
+            time.sleep(POLL_SECONDS)
+            if cause := find_cause(_read_statuses(workers), heartbeat):
                 return cause
-        cause = stalls.find_cause(statuses)
-        if cause:
+        if cause := stalls.find_cause(statuses):
             return cause
-        time.sleep(POLL)
+        time.sleep(POLL_SECONDS)
 
 
-def _wait_for_end(
+def _wait_for_exit(
     workers: Sequence[Worker],
     signals: SignalCounter,
     heartbeat: float,
     stalls: StallDetector,
-    pause: float | None = None,
+    pause_timeout: float | None = None,
 ) -> Cause | None:
-    """Forwards signals, and waits until all processes have ended.
+    """Forwards signals while waiting for stopping workers to exit.
 
-    Args:
-        workers: The processes.
-        signals: The signals that this process receives.
-        heartbeat: Seconds that the others have after the first has ended.
-        stalls: Detects a lack of progress.
-        pause: Seconds that all have to stop for a pause; None if this is not a pause.
+    `pause_timeout` is the overall limit in seconds during a pause, and None otherwise.
 
     Returns:
-        The cause if a process froze, is stuck or took too long; None if all have ended.
+        None once all have exited, or the cause if one freezes, stalls or times out.
     """
-    num_sent = 0
-    started = last_complete = time.monotonic()
-    while running := [s for s in _read_all(workers) if s.exit_code is None]:
-        for index in range(num_sent, signals.count):
-            if pause is not None and index == 0:
+    num_forwarded = 0
+    started = all_alive_at = time.monotonic()
+    while running := [s for s in _read_statuses(workers) if s.exit_code is None]:
+        for index in range(num_forwarded, signals.count):
+            if pause_timeout is not None and index == 0:
                 # The pause has already sent a signal. A second one would make processes
                 # exit without saving.
                 report.print_note(
                     "already saving and stopping; repeat the signal to exit immediately"
                 )
             else:
-                _send(workers, signals.signal_number or 0)
-        num_sent = signals.count
+                _signal_all(workers, signals.signal_number or 0)
+        num_forwarded = signals.count
         now = time.monotonic()
+        # Saving may take long, so the grace period only starts when one worker exits.
         if len(running) == len(workers):
-            last_complete = now
-        cause = find_cause(running, heartbeat) or stalls.find_cause(running)
-        if cause:
+            all_alive_at = now
+        if cause := find_cause(running, heartbeat) or stalls.find_cause(running):
             return cause
-        if now - last_complete > heartbeat:
+        if now - all_alive_at > heartbeat:
             return blame_stuck(running, f"did not stop within {heartbeat:.0f} s")
-        if pause is not None and now - started > pause:
-            return blame_stuck(running, f"did not stop within {pause:.0f} s")
-        time.sleep(POLL)
+        if pause_timeout is not None and now - started > pause_timeout:
+            return blame_stuck(running, f"did not stop within {pause_timeout:.0f} s")
+        time.sleep(POLL_SECONDS)
     return None
 
 
-def _find_cause_of_end(workers: Sequence[Worker], heartbeat: float) -> Cause | None:
-    """Returns why a run ended after a signal, or None if it had finished."""
-    statuses = _read_all(workers)
+def _find_exit_cause(workers: Sequence[Worker], heartbeat: float) -> Cause | None:
+    """Returns the cause after a stop request, or None if training completed anyway."""
+    statuses = _read_statuses(workers)
     if all(status.exit_code == 0 for status in statuses):
         return None
     text = f"did not stop within {heartbeat:.0f} s"
     return find_cause(statuses, heartbeat) or blame_stuck(statuses, text)
 
 
-def _send(workers: Sequence[Worker], number: int) -> None:
+def _signal_all(workers: Sequence[Worker], number: int) -> None:
     for worker in workers:
         worker.send(number)
 
 
-def _read_all(workers: Sequence[Worker]) -> list[WorkerStatus]:
+def _read_statuses(workers: Sequence[Worker]) -> list[WorkerStatus]:
     return [worker.read_status() for worker in workers]

@@ -1,4 +1,10 @@
-"""Starts the processes of a run, reads their state and kills them."""
+"""Starts, inspects and kills the supervisor's child processes.
+
+Each child runs in its own process group, so that it can be killed together with its
+descendants. It is also passed the supervisor's PID, so that it can arrange to die with
+the supervisor. Training workers additionally report their progress through a heartbeat
+file (see `processes/heartbeat.py`).
+"""
 
 import contextlib
 import os
@@ -19,13 +25,13 @@ from diamond.runtime.supervisor.blame import WorkerStatus
 
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """A process of a run.
+    """A handle on one training process.
 
     Attributes:
-        rank: Its number, from 0.
-        process: The process, in a process group of its own.
-        heartbeat: The file to which it writes its step.
-        started: The time of its start, by the monotonic clock.
+        rank: Index of the worker within the run.
+        process: The child process, which leads its own process group.
+        heartbeat: File that the worker periodically rewrites with its current step.
+        started: `time.monotonic()` at launch.
     """
 
     rank: int
@@ -34,17 +40,17 @@ class Worker:
     started: float
 
     def read_status(self) -> WorkerStatus:
-        """Returns its state."""
-        # The exit code is read first: if there is one, the last heartbeat is in the
-        # file.
+        """Returns a snapshot of the worker's exit code and heartbeat."""
+        # Poll first: if the worker has exited, the heartbeat read below is its last.
         code = self.process.poll()
         if code is not None and -code in STOP_SIGNALS:
-            # A signal ended it before its run began. Later, the same signal gives this
-            # exit code.
+            # Signal N arrived before the worker installed its handlers. Report 128 + N,
+            # as the handlers would, so that this counts as a stop rather than a crash.
             code = 128 - code
         step, reason = read_heartbeat(self.heartbeat)
         seconds = time.monotonic() - self.started
         with contextlib.suppress(FileNotFoundError):
+            # An mtime is wall-clock time, which can jump backwards.
             seconds = max(time.time() - self.heartbeat.stat().st_mtime, 0.0)
         return WorkerStatus(
             rank=self.rank,
@@ -52,32 +58,25 @@ class Worker:
             seconds_silent=seconds,
             step=step,
             reason=reason,
-            has_begun=self.heartbeat.exists(),
+            has_heartbeat=self.heartbeat.exists(),
         )
 
-    def send(self, number: int) -> None:
-        """Sends a signal to the process, if it is still there."""
+    def send(self, signal_number: int) -> None:
+        """Sends a signal to the worker, unless it has already exited."""
         with contextlib.suppress(ProcessLookupError):
-            self.process.send_signal(number)
-
-    def kill(self) -> None:
-        """Kills the process and its children."""
-        kill_process(self.process)
+            self.process.send_signal(signal_number)
 
 
 def start_worker(
     rank: int, command: Sequence[str], environment: Mapping[str, str], heartbeat: Path
 ) -> Worker:
-    """Starts a process that ends with this one.
+    """Starts a training process that reports to the file `heartbeat`.
 
-    The first one inherits stdout and stderr. The output of the others is printed to
-    stderr, with their rank.
+    Rank 0 inherits stdout and stderr. Output from other ranks is relayed to stderr with
+    a `[rank N]` prefix. See `start_process` for `command` and `environment`.
     """
-    process = start_process(
-        [*command, "--heartbeat-file", str(heartbeat)],
-        environment,
-        f"rank {rank}" if rank else None,
-    )
+    command = [*command, "--heartbeat-file", str(heartbeat)]
+    process = start_process(command, environment, f"rank {rank}" if rank else None)
     return Worker(rank, process, heartbeat, time.monotonic())
 
 
@@ -87,10 +86,15 @@ def start_process(
     label: str | None,
     descriptors: Sequence[int] = (),
 ) -> "subprocess.Popen[str]":
-    """Starts a process that ends with this one, given its own number by `--parent`.
+    """Starts a child process in a new process group.
 
-    Its output is printed to stderr, each line with the label; without one it inherits
-    stdout and stderr. Of other open files it inherits only `descriptors`.
+    Args:
+        command: Command line. `--parent PID` is appended, and the child is expected to
+            exit when that process does.
+        environment: The child's complete environment.
+        label: Prefix with which the child's output lines are relayed to stderr, or None
+            to let the child inherit stdout and stderr.
+        descriptors: Additional file descriptors for the child to inherit.
     """
     process = subprocess.Popen(
         [*command, "--parent", str(os.getpid())],
@@ -101,31 +105,31 @@ def start_process(
         pass_fds=descriptors,
         text=True,
         errors="replace",
-        # Ctrl-C goes to all processes of the terminal's group. In their own group they
-        # only get it from this process, once.
+        # Ctrl-C signals the terminal's entire foreground group. A separate group
+        # ensures that the child gets the signal only once, forwarded by this process.
         process_group=0,
     )
     if process.stdout is not None:
         arguments = (process.stdout, label)
-        threading.Thread(target=_relay, args=arguments, daemon=True).start()
+        threading.Thread(target=_relay_output, args=arguments, daemon=True).start()
     return process
 
 
 def kill_process(process: "subprocess.Popen[str]") -> None:
-    """Kills a process and its children, and does not wait for their end."""
+    """Sends SIGKILL to a child's process group, without waiting for it to exit."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
 
 
 def kill_all(workers: Sequence[Worker]) -> None:
-    """Kills the processes and their children, and waits for their end."""
+    """Kills all workers and their descendants, then reaps the workers."""
     for worker in workers:
-        worker.kill()
+        kill_process(worker.process)
     for worker in workers:
         worker.process.wait()
 
 
-def _relay(stream: IO[str], label: str) -> None:
+def _relay_output(stream: IO[str], label: str) -> None:
     with stream:
         for line in stream:
             print(f"[{label}] {line}", end="", file=sys.stderr, flush=True)

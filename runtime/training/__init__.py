@@ -1,1 +1,1 @@
-"""Training: session, loop, run folder and metrics."""
+"""The training loop and its setup, checkpointing, logging and run directory."""

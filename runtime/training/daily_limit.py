@@ -1,13 +1,13 @@
-"""The bytes that the policy of a site lets leave it in a day.
+"""Enforces a site's quota on outgoing bytes over a rolling 24-hour window.
 
-They are counted over all runs and processes with the same policy file, beside which
-stands what was sent:
+A site is one participant in a federated run, and its policy file may cap its daily
+traffic. Usage is shared by all runs under that policy, through a ledger beside it:
 
-    site.diamond
-    site.diamond.sent    [[seconds since 1970, bytes], ...] of the last 24 hours
+    site.diamond         the policy
+    site.diamond.sent    [[unix_time, bytes], ...] for the last 24 hours
 
-Bytes are reserved before they are sent. So a process that is killed never makes the
-site forget any, and the file is written once for about a hundredth of the limit.
+Bytes are recorded before they are sent, so a killed process can only overcount. In this
+module, an "exchange" is a step that sends anything to other sites.
 """
 
 import contextlib
@@ -27,132 +27,151 @@ from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.training.sent_bytes import make_byte_counter
 
 DAY = 24 * 60 * 60
-MAX_BYTES = 2**20  # of the file
+MAX_LEDGER_BYTES = 2**20
 
 
 class DailyLimit:
-    """Decides before each step whether what it sends may still leave the site today.
+    """Reserves quota for upcoming steps, and tells the training loop when to stop.
 
     Args:
-        file: What was sent.
-        most: The bytes that may leave in 24 hours.
-        count: Step, from 0 -> the bytes that leave the site in it.
-        steps: Steps of the run.
+        ledger: Path of the ledger. Created on first use.
+        max_bytes: Bytes that may leave the site within any 24 hours.
+        bytes_at: Maps a zero-based step to the bytes that the site sends in it.
+        steps: Length of the run.
 
     Example:
         >>> import tempfile
-        >>> file = Path(tempfile.mkdtemp()) / "site.diamond.sent"
-        >>> limit = DailyLimit(file, most=100, count=lambda step: 30, steps=9)
+        >>> ledger = Path(tempfile.mkdtemp()) / "site.diamond.sent"
+        >>> limit = DailyLimit(ledger, max_bytes=100, bytes_at=lambda _: 30, steps=9)
         >>> limit.reserve_bytes(0) is None, limit.reserve_bytes(2)
         (True, "this site's policy allows 100 B a day, and 90 B ... go on after ...")
     """
 
     def __init__(
-        self, file: Path, most: float, count: Callable[[int], float], steps: int
+        self,
+        ledger: Path,
+        max_bytes: float,
+        bytes_at: Callable[[int], float],
+        steps: int,
     ) -> None:
-        self._file, self._most, self._count, self._steps = file, most, count, steps
+        self._ledger, self._max_bytes = ledger, max_bytes
+        self._bytes_at, self._steps = bytes_at, steps
         self._last_step: int | None = None
-        self._reserved = 0  # all steps before it are
-        self._exchange = -1  # the next one, which is reserved with the one after it
+        self._reserved_until = 0  # All earlier steps are recorded in the ledger.
+        self._next_exchange = -1  # No new reservation is needed until after this step.
 
     def reserve_bytes(self, step: int) -> str | None:
-        """Returns why a run may not go on after some steps, or None if it may.
+        """Reserves quota for continuing. Call at startup and after every step.
+
+        Args:
+            step: Number of steps taken so far.
+
+        Returns:
+            None on success, or a message that explains why the run must stop.
 
         Raises:
-            SetupError: If the file cannot be read or written.
+            SetupError: If the ledger cannot be read or written.
         """
         if self._last_step is None:
-            self._reserved = step
+            self._reserved_until = step
         elif step <= self._last_step:
-            # The run went back to a checkpoint, and has taken a step anew since.
-            self._reserved, self._exchange = step - 1, -1
+            # The run rolled back and has since repeated one step. Repeated steps send
+            # their bytes again, so they are charged again.
+            self._reserved_until, self._next_exchange = step - 1, -1
         self._last_step = step
-        if step <= self._exchange:
-            return None  # which was decided after the exchange before it
-        # Processes can only stop together. When this one says that it must, others may
-        # be in the next exchange, with another step in flight, and it has to follow
-        # them. So that exchange is reserved already, and the one after it is refused.
+        if step <= self._next_exchange:
+            return None
+        # Reserve two exchanges ahead. Processes can only stop together, and by the time
+        # this one asks to stop, its peers may be in the next exchange with another step
+        # in flight. It has to follow them, so that exchange must already be covered.
         exchange = self._find_exchange(step)
         end = self._find_exchange(exchange + 1) + MAX_STEPS_IN_FLIGHT
         end = min(end, self._steps)
-        if end > self._reserved:
-            needed = sum(self._count(each) for each in range(self._reserved, end))
-            # Some steps more, so that the file is not written at each.
-            while end < self._steps and needed + self._count(end) <= self._most / 100:
-                needed += self._count(end)
+        if end > self._reserved_until:
+            needed = sum(map(self._bytes_at, range(self._reserved_until, end)))
+            # Reserve up to 1% of the quota at once to avoid a file write per step.
+            chunk = self._max_bytes / 100
+            while end < self._steps and needed + self._bytes_at(end) <= chunk:
+                needed += self._bytes_at(end)
                 end += 1
-            refusal = self._reserve(needed)
-            if refusal is not None:
-                return refusal
-            self._reserved = end
-        self._exchange = exchange
+            if error := self._reserve(needed):
+                return error
+            self._reserved_until = end
+        self._next_exchange = exchange
         return None
 
     def _find_exchange(self, step: int) -> int:
-        """Returns the first step from a certain one on in which something is sent."""
-        while step < self._steps and not self._count(step):
+        """Returns the first exchange at or after `step`, or a step past the last."""
+        while step < self._steps and not self._bytes_at(step):
             step += 1
         return step
 
     def _reserve(self, needed: float) -> str | None:
-        most = format_quantity(self._most, "B")
-        if needed > self._most:
+        """Adds `needed` bytes to the ledger, or returns why they do not fit."""
+        limit = format_quantity(self._max_bytes, "B")
+        if needed > self._max_bytes:
             return (
-                f"this site's policy allows {most} a day, and the next two exchanges "
+                f"this site's policy allows {limit} a day, and the next two exchanges "
                 f"send {format_quantity(needed, 'B')}: choose a smaller codec"
             )
-        with self._open() as entries:
+        with self._edit_ledger() as entries:
             total = sum(size for _, size in entries) + needed
-            if total <= self._most:
+            if total <= self._max_bytes:
                 entries.append([int(time.time()), needed])
                 return None
-        sent, until = format_quantity(total - needed, "B"), 0.0
-        for when, size in entries:  # the oldest first
-            total, until = total - size, when + DAY
-            if total <= self._most:
+        sent, retry_time = format_quantity(total - needed, "B"), 0.0
+        # Expire entries, oldest first, to find out when the request will fit.
+        for timestamp, size in entries:
+            total, retry_time = total - size, timestamp + DAY
+            if total <= self._max_bytes:
                 break
-        moment = datetime.fromtimestamp(until).strftime("%Y-%m-%d %H:%M")
+        retry_at = datetime.fromtimestamp(retry_time).strftime("%Y-%m-%d %H:%M")
         return (
-            f"this site's policy allows {most} a day, and {sent} have left it in the "
-            f"last 24 hours: the same command can go on after {moment}"
+            f"this site's policy allows {limit} a day, and {sent} have left it in the "
+            f"last 24 hours: the same command can go on after {retry_at}"
         )
 
     @contextlib.contextmanager
-    def _open(self) -> Iterator[list[list[float]]]:
-        """Yields what was sent in the last 24 hours, and writes what is added."""
-        folder, name = self._file.parent, self._file.name
+    def _edit_ledger(self) -> Iterator[list[list[float]]]:
+        """Yields the unexpired entries under a lock, then writes the list back."""
+        folder, name = self._ledger.parent, self._ledger.name
         try:
             with files.lock_folder(folder):
                 entries = []
                 with contextlib.suppress(FileNotFoundError):
-                    entries = files.parse_json(
-                        files.read_regular(folder, name, MAX_BYTES)
-                    )
+                    data = files.read_regular(folder, name, MAX_LEDGER_BYTES)
+                    entries = files.parse_json(data)
                 recent = [e for e in entries if e[0] > time.time() - DAY]
                 yield recent
                 files.write_atomic(folder, name, json.dumps(recent).encode())
         except (OSError, ValueError, TypeError, LookupError) as error:
             raise SetupError(
-                f"{self._file}, which counts what has left this site, cannot be used: "
-                f"{format_reason(error)}"
+                f"{self._ledger}, which counts what has left this site, cannot be "
+                f"used: {format_reason(error)}"
             ) from error
 
 
 def make_daily_limit(
-    scheme: Scheme, plan: Plan, policy: Policy, file: Path
+    scheme: Scheme, plan: Plan, policy: Policy, ledger: Path
 ) -> DailyLimit | None:
-    """Returns the limit of a policy for a run; None if it has none.
+    """Builds the `DailyLimit` that a site's policy imposes on a run.
 
     Args:
-        scheme: The scheme.
-        plan: Its plan.
-        policy: The policy.
-        file: Where is kept what was sent.
+        scheme: The training configuration, which determines the inter-site mesh axis.
+        plan: The compiler's schedule of messages for `scheme`.
+        policy: The site's restrictions.
+        ledger: Path of the site's ledger.
+
+    Returns:
+        The limit, or None if the policy has no daily quota or no axis connects sites.
     """
     axis = find_inter_site_axis(scheme)
     if axis is None or policy.daily is None:
         return None
-    devices, count = plan.num_devices // axis.size, make_byte_counter(plan)
-    return DailyLimit(
-        file, policy.daily, lambda step: devices * count(step)[axis.name], plan.steps
-    )
+    devices_per_site = plan.num_devices // axis.size
+    count_bytes = make_byte_counter(plan)
+
+    def bytes_at(step: int) -> int:
+        return devices_per_site * count_bytes(step)[axis.name]
+
+    return DailyLimit(ledger, policy.daily, bytes_at, plan.steps)

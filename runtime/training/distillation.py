@@ -1,12 +1,14 @@
-"""Distillation: one student learns the mean prediction of an ensemble's members.
+"""Distills a trained ensemble into a single student model.
 
-    z = log of the mean over the members of softmax(f(x_k))    once a step, of the batch
+With member logits f_k, student logits s, labels y, weight w and temperature T:
+
+    z = log(mean_k softmax(f_k))
     L = (1 - w) CE(y, s) + w T^2 KL(softmax(z / T) || softmax(s / T))
 
-with s the student's logits. A temperature T above 1 gives more weight to classes that
-are less likely, and T^2 keeps the scale of the gradient. All devices of the mesh train
-the student as replicas, each with its share of the batch and with all members. They
-average gradients, and send nothing else.
+T > 1 emphasizes unlikely classes, and the factor T^2 keeps the gradient's scale
+independent of T. The student is trained with plain data parallelism on the ensemble's
+mesh. Every device holds all members and computes z for its shard of the batch, so only
+gradients are communicated. A `Task` bundles a model, loss and optimizer.
 
 References: G. Hinton, O. Vinyals and J. Dean, "Distilling the knowledge in a neural
 network", arXiv 1503.02531, 2015.
@@ -24,7 +26,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.build import build_program
-from diamond.compiler.step.task import Batch, Params, Predictions, Task
+from diamond.compiler.step.task import Batch, Params, Task
 from diamond.dsl.vocabulary import Distill, Scheme
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.data import Dataset
@@ -34,17 +36,17 @@ from diamond.runtime.reference.ensemble import predict_ensemble
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.training.engine import Engine
 
-TEACHER_LOGITS = "members"  # the name of z in a batch
+TEACHER_LOGITS = "members"  # Batch key under which the loss receives z.
 
 
 @dataclass(frozen=True, slots=True)
 class Student:
-    """The engine of a student, which adds the members' predictions to each batch.
+    """An `Engine` that adds the teacher logits z to each training batch.
 
     Attributes:
-        engine: Takes the steps, on batches with z.
-        evaluator: Evaluates against the targets, on batches without z.
-        label: Batch -> z.
+        engine: Trains with the distillation loss, on batches that include z.
+        evaluator: Evaluates against the true labels, on batches without z.
+        label: Computes z, of shape `[examples, ..., classes]`, for a batch.
     """
 
     engine: Engine
@@ -52,88 +54,101 @@ class Student:
     label: Callable[[Mapping[str, Any]], Any]
 
     def init(self, key: jax.Array) -> Any:
-        """Returns the state before the first step."""
+        """Returns the student's initial state."""
         return self.engine.init(key)
 
     def step(
         self, state: Any, batch: Mapping[str, Any]
     ) -> tuple[Any, Mapping[str, Any]]:
-        """Returns the next state and `loss`, an array with one loss a member."""
+        """Labels `batch` with the ensemble, then takes one training step."""
         return self.engine.step(state, {**batch, TEACHER_LOGITS: self.label(batch)})
 
     def evaluate(self, state: Any, data: Mapping[str, Any]) -> dict[str, float]:
-        """Returns metrics over any number of examples, against their targets."""
+        """Returns the student's metrics against the true labels of `data`."""
         return self.evaluator.evaluate(state, dict(data))
 
     def evaluate_parts(
         self, state: Any, data: Mapping[str, Any], parts: Sequence[Any]
     ) -> list[dict[str, float]]:
-        """Returns metrics over examples, and then over parts, given by indices."""
+        """Returns metrics for all of `data`, then for each index array in `parts`."""
         return self.evaluator.evaluate_parts(state, dict(data), parts)
 
     def is_compiled(self, state: Any) -> bool:
-        """Whether the next step runs without compiling first."""
+        """Returns whether the next training step is already compiled."""
         return self.engine.is_compiled(state)
 
 
 def compile_student(
     scheme: Scheme,
-    teachers: Task,
-    members: Params,
+    teacher_task: Task,
+    member_params: Params,
     data: Dataset,
     devices: Sequence[jax.Device] | None = None,
 ) -> Student:
-    """Compiles the programs that train and evaluate a student on a mesh.
+    """Builds a student that trains and evaluates on a device mesh.
 
     Args:
-        scheme: The scheme of the ensemble, with `distill`.
-        teachers: The task of the ensemble's members.
-        members: The members' parameters, with a leading dim of members.
-        data: The data.
-        devices: The devices of the mesh; those of jax by default.
+        scheme: The ensemble's training configuration. Must have a `distill` block.
+        teacher_task: The task on which the ensemble was trained.
+        member_params: Trained parameters on the host, with leaves `[members, ...]`.
+        data: The dataset, which determines the batch shapes.
+        devices: Devices for the mesh. Defaults to JAX's devices.
     """
-    student, shapes = student_of(scheme), data.example_shapes()
-    task, predictions = make_task(student, data), _predictions(teachers)
+    student_scheme, shapes = student_of(scheme), data.example_shapes()
+    task, predictions = make_task(student_scheme, data), teacher_task.predictions
+    assert predictions is not None and scheme.distill is not None
 
-    def label(members: Params, batch: Batch) -> jax.Array:
-        outputs = jax.vmap(predictions.predict, (0, None))(members, batch)
+    def label(member_params: Params, batch: Batch) -> jax.Array:
+        outputs = jax.vmap(predictions.predict, (0, None))(member_params, batch)
         return average_predictions(outputs, True)
 
-    labels = {TEACHER_LOGITS: jax.eval_shape(label, members, shapes)}
-    distillation = make_distillation_task(task, _distill_term(scheme))
-    trainer = build_program(student, distillation, shapes | labels, devices)
-    evaluator = build_program(student, task, shapes, devices)
-    replicated = NamedSharding(trainer.mesh, PartitionSpec())
-    members = jax.tree.map(
-        lambda leaf: put_global_array(leaf, leaf.shape, replicated), members
+    label_shapes = {TEACHER_LOGITS: jax.eval_shape(label, member_params, shapes)}
+    distillation = make_distillation_task(task, scheme.distill)
+    trainer = build_program(
+        student_scheme, distillation, shapes | label_shapes, devices
     )
+    # Held-out batches have no z, so evaluation needs a program with other input shapes.
+    evaluator = build_program(student_scheme, task, shapes, devices)
+    replicated = NamedSharding(trainer.mesh, PartitionSpec())
+    member_params = jax.tree.map(
+        lambda leaf: put_global_array(leaf, leaf.shape, replicated), member_params
+    )
+    # Produce z in the sharding that the step expects, so that it never leaves its
+    # device.
     sharding = trainer.executables.batch_shardings[TEACHER_LOGITS]
     compiled_label = jax.jit(label, out_shardings=sharding)
     return Student(
         trainer,
         evaluator,
-        lambda batch: compiled_label(members, dict(evaluator.shard(batch))),
+        lambda batch: compiled_label(member_params, dict(evaluator.shard(batch))),
     )
 
 
 def make_reference_student(
-    scheme: Scheme, teachers: Task, members: Params, data: Dataset
+    scheme: Scheme, teacher_task: Task, member_params: Params, data: Dataset
 ) -> Student:
-    """Returns a student on the reference engine; see `compile_student`."""
-    student, num_members = student_of(scheme), len(jax.tree.leaves(members)[0])
-    task = make_distillation_task(make_task(student, data), _distill_term(scheme))
-    models = [jax.tree.map(lambda x, k=k: x[k], members) for k in range(num_members)]
+    """Like `compile_student`, on the NumPy reference engine used for verification."""
+    student, num_members = student_of(scheme), len(jax.tree.leaves(member_params)[0])
+    assert scheme.distill is not None
+    task = make_distillation_task(make_task(student, data), scheme.distill)
+    models = [
+        jax.tree.map(lambda x, k=k: x[k], member_params) for k in range(num_members)
+    ]
     engine = ReferenceEngine(student, task)
     return Student(
-        engine, engine, lambda batch: predict_ensemble(teachers, models, batch)
+        engine, engine, lambda batch: predict_ensemble(teacher_task, models, batch)
     )
 
 
 def make_distillation_task(task: Task, term: Distill) -> Task:
-    """Returns a task with the loss of distillation, which takes batches with z.
+    """Replaces a task's loss with L, which reads z from `batch[TEACHER_LOGITS]`.
+
+    Args:
+        task: The student's ordinary task.
+        term: The `distill` settings, which provide w and T.
 
     Raises:
-        ValueError: If the student has batch statistics, dropout or the like.
+        ValueError: If the model has state besides parameters, e.g. batch statistics.
     """
     if task.variables is not None:
         raise ValueError(
@@ -141,7 +156,8 @@ def make_distillation_task(task: Task, term: Distill) -> Task:
             "statistics, dropout or other variables beside its parameters: name "
             "another `model` in `distill`"
         )
-    predictions, weight = _predictions(task), term.weight
+    predictions, weight = task.predictions, term.weight
+    assert predictions is not None
 
     def loss(params: Params, batch: Batch) -> jax.Array:
         logits = predictions.predict(params, batch)
@@ -149,16 +165,17 @@ def make_distillation_task(task: Task, term: Distill) -> Task:
         divergences = divergence(batch[TEACHER_LOGITS], logits, term.temperature)
         return (1 - weight) * target_loss + weight * jnp.mean(divergences)
 
+    # The model-parallel variants would still compute the original loss, so drop them.
     return task._replace(loss=loss, sharded_loss=None, pipeline_parts=None)
 
 
 def divergence(teacher: jax.Array, student: jax.Array, temperature: float) -> jax.Array:
-    """Returns T^2 KL(softmax(z / T) || softmax(s / T)), `[examples, ...]`.
+    """Returns T^2 KL(softmax(z / T) || softmax(s / T)), of shape `[examples, ...]`.
 
     Args:
-        teacher: z, `[examples, ..., classes]`.
-        student: s, likewise.
-        temperature: T.
+        teacher: Teacher logits z, `[examples, ..., classes]`.
+        student: Student logits s, of the same shape.
+        temperature: The softening temperature T > 0.
 
     Example:
         >>> logits = jnp.log(jnp.array([[0.25, 0.75]]))
@@ -171,19 +188,9 @@ def divergence(teacher: jax.Array, student: jax.Array, temperature: float) -> ja
 
 
 def gather_members(engine: Engine, state: Any) -> Params:
-    """Returns the parameters of an ensemble's members on the host, stacked."""
+    """Returns an ensemble's parameters on the host, with leaves `[members, ...]`."""
     if isinstance(engine, ReferenceEngine):
         return jax.tree.map(lambda *leaves: np.stack(leaves), *engine.models(state))
     consolidate = engine.executables.consolidate  # type: ignore[attr-defined]
     params: Params = gather_to_host(consolidate(state))
     return params
-
-
-def _predictions(task: Task) -> Predictions:
-    assert task.predictions is not None
-    return task.predictions
-
-
-def _distill_term(scheme: Scheme) -> Distill:
-    assert scheme.distill is not None
-    return scheme.distill

@@ -1,4 +1,9 @@
-"""The interface of what takes training steps."""
+"""The interface between the training loop and the code that computes a step.
+
+It has three implementations: `Program`, the compiled JAX program that runs on a device
+mesh, `ReferenceEngine`, a slow NumPy simulation used to verify it, and `Student`, which
+wraps either for distillation.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
@@ -9,24 +14,47 @@ from diamond.runtime.data import Batch
 
 
 class Engine(Protocol):
-    """Takes training steps: a compiled program, or the reference engine.
+    """Initializes, trains and evaluates a model.
 
-    Its state is a pytree with `params`, and on the host `step`, the steps taken.
+    The state is a checkpointable pytree with at least `params` and `step`, the number
+    of steps taken. `step` lives on the host, so reading it never waits for a device.
     """
 
     def init(self, key: jax.Array) -> Any:
-        """Returns the state before the first step."""
+        """Returns the state at step 0, with parameters initialized from a PRNG key."""
 
     def step(self, state: Any, batch: Batch) -> tuple[Any, Mapping[str, Any]]:
-        """Returns the next state and `loss`, an array with one loss a member."""
+        """Takes one training step, possibly asynchronously.
+
+        Args:
+            state: The current state. May be donated, so it must not be used again.
+            batch: Named arrays with a leading batch dim.
+
+        Returns:
+            The next state and a dict of training metrics. Its `"loss"` entry is an
+            array with one loss per replica.
+        """
 
     def evaluate(self, state: Any, data: Batch) -> dict[str, float]:
-        """Returns metrics over any number of examples."""
+        """Returns metrics over `data`, which may hold any number of examples."""
 
     def evaluate_parts(
         self, state: Any, data: Batch, parts: Sequence[Any]
     ) -> list[dict[str, float]]:
-        """Returns metrics over examples, and then over parts, given by indices."""
+        """Evaluates `data` as a whole and in subsets.
+
+        Args:
+            state: The state to evaluate.
+            data: Named arrays with a leading dim of examples.
+            parts: Non-empty integer arrays, each selecting a subset of the examples.
+
+        Returns:
+            The metrics of all examples, followed by the metrics of each subset.
+        """
 
     def is_compiled(self, state: Any) -> bool:
-        """Whether the next step runs without compiling first."""
+        """Returns whether the next step can run without compiling first.
+
+        This can become False again, since steps that communicate differently use
+        different executables.
+        """

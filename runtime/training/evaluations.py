@@ -1,4 +1,9 @@
-"""What the evaluations of a run decide: its best state, and whether it stops early."""
+"""Best-checkpoint selection and early stopping.
+
+These implement the training options `keep = best(...)` and `stop = patience(...)`. Both
+are pure functions of the evaluation history in the metrics log, so they need no
+checkpointed state, and a resumed run or `diamondc status` reaches the same decision.
+"""
 
 import math
 from collections.abc import Container, Iterable, Mapping, Sequence
@@ -8,72 +13,84 @@ from diamond.dsl.vocabulary.evaluation import Best, Patience, is_lower_better
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.failures import InvalidSchemeError
 
-Metrics = Mapping[str, float | None]
+# Non-finite values come back from the JSON log as None.
+LoggedMetrics = Mapping[str, float | None]
 
 
-def check_metrics(terms: Iterable[Best | Patience], names: Sequence[str]) -> None:
-    """Checks that evaluations have the metrics that terms compare.
+def check_metrics(criteria: Iterable[Best | Patience], names: Sequence[str]) -> None:
+    """Checks, before training, that every criterion refers to an available metric.
+
+    Args:
+        criteria: The run's `keep` and `stop` settings.
+        names: The metrics that evaluation will report.
 
     Raises:
-        InvalidSchemeError: If they do not.
+        InvalidSchemeError: If a criterion names any other metric.
     """
-    for term in terms:
-        if term.metric not in names:
+    for criterion in criteria:
+        if criterion.metric not in names:
             raise InvalidSchemeError(
-                f"`{term_name(term)}` cannot compare evaluations by `{term.metric}`: "
-                f"those of this run have {join_words(names, 'and')}"
+                f"`{term_name(criterion)}` cannot compare evaluations by "
+                f"`{criterion.metric}`: those of this run have "
+                f"{join_words(names, 'and')}"
             )
 
 
 def find_best(
-    evaluations: Mapping[int, Metrics],
-    term: Best | Patience,
+    evaluations: Mapping[int, LoggedMetrics],
+    criterion: Best | Patience,
     among: Container[int] | None = None,
 ) -> int | None:
-    """Returns the step with the best value of a metric, or None without a finite one.
+    """Returns the step with the best metric, or None if no value is finite.
 
-    Of equal ones it is that with the least loss, and then the last.
+    Ties are broken by the lower loss, and then by the later step.
 
     Args:
-        evaluations: Metrics by step.
-        term: Names the metric, and says which values are better.
-        among: The steps to choose from; None for all.
+        evaluations: Held-out metrics, keyed by step.
+        criterion: The metric to compare, and whether lower or higher is better.
+        among: Candidate steps, e.g. the steps with a checkpoint. None allows all.
 
     Example:
         >>> find_best({5: {"loss": 0.3}, 10: {"loss": 0.2}, 15: {"loss": 0.4}}, Best())
         10
     """
-    scores, losses = _list_scores(evaluations, term), _list_scores(evaluations, Best())
+    scores = _compute_scores(evaluations, criterion)
+    loss_scores = _compute_scores(evaluations, Best())  # `Best` defaults to the loss.
     return max(
         (step for step in scores if among is None or step in among),
-        key=lambda step: (scores[step], losses.get(step, -math.inf), step),
+        key=lambda step: (scores[step], loss_scores.get(step, -math.inf), step),
         default=None,
     )
 
 
-def _list_scores(
-    evaluations: Mapping[int, Metrics], term: Best | Patience
+def _compute_scores(
+    evaluations: Mapping[int, LoggedMetrics], criterion: Best | Patience
 ) -> dict[int, float]:
-    """Returns the finite values of a metric by step, negated if lower is better."""
-    sign = -1 if is_lower_better(term) else 1
-    values = {step: evaluations[step].get(term.metric) for step in sorted(evaluations)}
+    """Returns a metric's finite values in step order, signed so higher is better."""
+    sign = -1 if is_lower_better(criterion) else 1
+    metric = criterion.metric
+    values = {step: evaluations[step].get(metric) for step in sorted(evaluations)}
     return {
         step: sign * value
         for step, value in values.items()
-        # A log that something else has written may hold anything.
+        # The log may have been edited, so values can be of any type.
         if isinstance(value, int | float) and math.isfinite(value)
     }
 
 
-def should_stop_early(evaluations: Mapping[int, Metrics], term: Patience) -> bool:
-    """Whether a metric has not improved for as many evaluations as a run waits.
+def should_stop_early(
+    evaluations: Mapping[int, LoggedMetrics], criterion: Patience
+) -> bool:
+    """Returns whether `criterion.evaluations` evaluations have passed since the best.
+
+    Evaluations with a non-finite metric count as not improving.
 
     Example:
         >>> losses = {5: {"loss": 0.2}, 10: {"loss": 0.3}, 15: {"loss": 0.2}}
         >>> should_stop_early(losses, Patience(evaluations=2))
         True
     """
-    scores = _list_scores(evaluations, term)
-    # The first of equal ones, since a value that is reached again is no improvement.
-    best = max(scores, key=scores.__getitem__, default=0)
-    return sum(step > best for step in evaluations) >= term.evaluations
+    scores = _compute_scores(evaluations, criterion)
+    # `max` returns the earliest of tied steps, so matching the best is no improvement.
+    best_step = max(scores, key=scores.__getitem__, default=0)
+    return sum(step > best_step for step in evaluations) >= criterion.evaluations

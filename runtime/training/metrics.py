@@ -1,11 +1,14 @@
-"""`metrics.jsonl`: one JSON object a line, in the order of steps.
+"""Reads and writes a run's `metrics.jsonl`, with one JSON record per line.
 
-A training record has `step`, `loss` (mean over the members and over the steps since
-the record before), `examples_per_second`, `sent_bytes` and `seconds`; an evaluation has
-`step`, `evaluation` and `seconds`, and where sites have examples of their own, `sites`
-with the metrics of each. `seconds` and `sent_bytes`, those that a device has sent over
-each axis, count from the first step on, over all starts of the run. NaN and infinities
-are written as null, since JSON has neither.
+Every record has `step` and `seconds`. The two main types add:
+
+- Training: `loss` (averaged over replicas and over the steps since the last record),
+  `examples_per_second`, and `sent_bytes` (per device, keyed by mesh axis).
+- Evaluation: `evaluation` with the held-out metrics and, in a federated run, `sites`
+  with the metrics of each participant.
+
+`seconds` and `sent_bytes` are cumulative across restarts. NaN and infinities are
+written as null, since JSON cannot represent them.
 """
 
 import contextlib
@@ -14,28 +17,42 @@ import math
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import NoneType
 from typing import Any, TypeAlias, TypeGuard
 
 from diamond.runtime import files
-from diamond.runtime.failures import Failure, RunError, SetupError, format_reason
+from diamond.runtime.failures import (
+    RunError,
+    wrap_os_errors,
+)
 
 MAX_BYTES = 2**30
 Metrics = dict[str, float]
 Record = dict[str, Any]
 Log: TypeAlias = Callable[[dict[str, float], int], object]
-"""Receives metrics by their names, and the step: `wandb.log`, `mlflow.log_metrics`."""
+"""A callback `(metrics, step)`, such as `wandb.log` or `mlflow.log_metrics`."""
 
 
 class MetricsLog:
-    """Appends records to a file that other programs may read meanwhile.
+    """Appends records to a metrics file, flushing each so that others can tail it.
+
+    Args:
+        path: The file. Created if it does not exist.
+        after: The step from which training resumes. Later records are dropped, because
+            their steps will be repeated.
+        count_sent: Maps a zero-based step to the bytes sent per device, by mesh axis.
+            If None, `sent_bytes` is not added to the records.
+        log: Optional callback that receives the numbers of each record.
 
     Attributes:
-        last_loss: The loss of the last record; None where there was none.
-        evaluations: The metrics of each evaluation, by its step.
-        sent_bytes: Those of the last record, by axis.
+        last_loss: The most recently logged training loss, or None.
+        evaluations: Held-out metrics, keyed by step.
+        sent_bytes: Cumulative bytes per mesh axis, as of the last training record.
+
+    Raises:
+        SetupError: If the file cannot be read or written.
 
     Example:
         >>> import tempfile
@@ -53,94 +70,75 @@ class MetricsLog:
         count_sent: Callable[[int], Mapping[str, int]] | None = None,
         log: Log | None = None,
     ) -> None:
-        """Opens the file, and drops records of steps that will be taken again.
-
-        Args:
-            path: The file; it need not exist.
-            after: The step of the checkpoint that training goes on from.
-            count_sent: Step -> the bytes that a device sends in it, by axis.
-            log: Receives the numbers of each record, too.
-
-        Raises:
-            SetupError: If the file cannot be used.
-        """
         self._path = path
         self._count_sent = count_sent
-        self._log = log
+        self._callback = log
+        # Backdate the clock, so that `seconds` continues from the previous start.
         self._start = time.monotonic() - self._open(after)
 
     def rewind(self, after: int) -> None:
-        """Drops the records of steps that will be taken again.
-
-        Args:
-            after: The step of the checkpoint that training goes on from.
-
-        Raises:
-            SetupError: If the file cannot be used.
-        """
+        """Drops the records beyond step `after`, following a rollback."""
         self._file.close()
         self._open(after)
 
     def _open(self, after: int) -> float:
-        """Returns the seconds that the steps whose records are kept have taken."""
+        """Truncates the log at a step, reloads the totals and returns `seconds`."""
         path = self._path
-        with _explain_os_errors(path, SetupError):
-            records = read_records(path, after)
-            text = b"".join(line + b"\n" for line in records)
+        with wrap_os_errors(f"{path} cannot be written"):
+            lines = {k: v for k, v in _parse_lines(path).items() if v["step"] <= after}
+            # Rewriting also removes a line torn by a crash, and detaches the file from
+            # any hard-link backup before we append to it.
+            text = b"".join(line + b"\n" for line in lines)
             files.write_atomic(path.parent, path.name, text)
             flags = os.O_WRONLY | os.O_APPEND
             descriptor = files.open_regular(path.parent, path.name, flags)
             self._file = os.fdopen(descriptor, "a", encoding="utf-8")
-        self._sent_step, self.sent_bytes = 0, Counter[str]()
-        for record in records.values():
+        self._counted_steps, self.sent_bytes = 0, Counter[str]()
+        records = lines.values()
+        for record in records:
             sent = record.get("sent_bytes")
             if isinstance(sent, dict) and all(map(is_number, sent.values())):
-                self._sent_step, self.sent_bytes = record["step"], Counter(sent)
-        losses = [record["loss"] for record in records.values() if "loss" in record]
+                self._counted_steps, self.sent_bytes = record["step"], Counter(sent)
+        losses = [record["loss"] for record in records if "loss" in record]
         self.last_loss: float | None = losses[-1] if losses else None
-        self.evaluations = list_evaluations(records.values())
-        seconds = (record.get("seconds") for record in records.values())
-        return max((each for each in seconds if is_number(each)), default=0.0)
+        self.evaluations = list_evaluations(records)
+        seconds = (record.get("seconds") for record in records)
+        return max(filter(is_number, seconds), default=0.0)
 
     def __enter__(self) -> "MetricsLog":
         return self
 
     def __exit__(self, *exception: object) -> None:
-        # Every record was flushed; only one that could not be written is still here.
+        # Closing can only fail on a record for which `write` has already raised.
         with contextlib.suppress(OSError):
             self._file.close()
 
     def write(self, record: dict[str, Any]) -> None:
-        """Writes a record, adding `seconds`, and `sent_bytes` to one with a loss.
+        """Appends a record, which must have a `step`, adding the cumulative fields.
 
         Raises:
-            RunError: If it cannot be written.
+            RunError: If writing fails.
         """
         if "loss" in record and self._count_sent:
-            for step in range(self._sent_step, record["step"]):
+            for step in range(self._counted_steps, record["step"]):
                 self.sent_bytes.update(self._count_sent(step))
-            self._sent_step = record["step"]
+            self._counted_steps = record["step"]
             record = {**record, "sent_bytes": dict(self.sent_bytes)}
         seconds = round(time.monotonic() - self._start, 3)
-        with _explain_os_errors(self._path, RunError):
+        with wrap_os_errors(f"{self._path} cannot be written", RunError):
             self._file.write(to_json_line({**record, "seconds": seconds}) + "\n")
             self._file.flush()
         self.last_loss = record.get("loss", self.last_loss)
         numbers = flatten_numbers(record)
         del numbers["step"]
-        if self._log and numbers:
-            self._log(numbers, record["step"])
+        if self._callback and numbers:
+            self._callback(numbers, record["step"])
 
     def write_evaluation(
         self, step: int, metrics: Metrics, sites: Sequence[Metrics] = ()
     ) -> None:
-        """Writes the metrics of held-out data, unless an earlier start has done so.
-
-        Args:
-            step: Steps taken.
-            metrics: Those of all examples.
-            sites: Those of each site.
-        """
+        """Appends the overall and per-site held-out metrics for `step`."""
+        # Rerunning a finished run evaluates its last step again. Log it only once.
         if step not in self.evaluations:
             self.evaluations[step] = dict(metrics)
             record: dict[str, Any] = {"step": step, "evaluation": metrics}
@@ -148,7 +146,7 @@ class MetricsLog:
 
 
 def format_metrics(metrics: Metrics) -> str:
-    """Returns names and values of metrics.
+    """Formats metrics on one line, with four significant digits.
 
     Example:
         >>> format_metrics({"loss": 0.5, "accuracy": 0.9})
@@ -158,11 +156,11 @@ def format_metrics(metrics: Metrics) -> str:
 
 
 class NullMetricsLog:
-    """Writes nothing: the log of processes other than the first.
+    """A `MetricsLog` without a file, for ranks other than 0.
 
     Attributes:
-        last_loss: The loss of the last record; None where there was none.
-        evaluations: Nothing.
+        last_loss: The most recent training loss, or None.
+        evaluations: Always empty.
     """
 
     def __init__(self) -> None:
@@ -182,11 +180,17 @@ class NullMetricsLog:
         """Does nothing."""
 
 
-def read_records(path: Path, last_step: int | None = None) -> dict[bytes, Record]:
-    """Returns the records, or those up to a step, by their lines.
+def read_records(path: Path) -> list[Record]:
+    """Returns the records of a metrics file in order, or `[]` if it does not exist.
 
-    Lines that a crash cut short, or that something else wrote, are left out.
+    Malformed lines are skipped. Every returned record has an integer `step`, and a
+    `loss` that is a number or None if present. Other fields are not validated.
     """
+    return list(_parse_lines(path).values())
+
+
+def _parse_lines(path: Path) -> dict[bytes, Record]:
+    """Maps each valid line of a metrics file to its parsed record."""
     try:
         data = files.read_regular(path.parent, path.name, MAX_BYTES)
     except FileNotFoundError:
@@ -200,7 +204,6 @@ def read_records(path: Path, last_step: int | None = None) -> dict[bytes, Record
         if (
             isinstance(record, dict)
             and type(record.get("step")) is int
-            and (last_step is None or record["step"] <= last_step)
             and isinstance(record.get("loss", 0.0), (int, float, NoneType))
         ):
             records[line] = record
@@ -208,7 +211,7 @@ def read_records(path: Path, last_step: int | None = None) -> dict[bytes, Record
 
 
 def list_evaluations(records: Iterable[Record]) -> dict[int, dict[str, float | None]]:
-    """Returns the metrics of each evaluation, by its step.
+    """Extracts the held-out metrics from log records, keyed by step.
 
     Example:
         >>> list_evaluations([{"step": 9, "evaluation": {"loss": 0.5}}, {"step": 10}])
@@ -222,7 +225,7 @@ def list_evaluations(records: Iterable[Record]) -> dict[int, dict[str, float | N
 
 
 def flatten_numbers(record: Mapping[str, Any]) -> dict[str, float]:
-    """Returns the numbers of a record by their paths, as loggers show them.
+    """Flattens a record's numbers into `/`-separated names for experiment trackers.
 
     Example:
         >>> flatten_numbers({"step": 9, "evaluation": {"loss": 0.5}, "left_out": [3]})
@@ -230,7 +233,7 @@ def flatten_numbers(record: Mapping[str, Any]) -> dict[str, float]:
     """
     numbers: dict[str, float] = {}
     for name, value in record.items():
-        if name == "sites" and isinstance(value, Sequence):  # the metrics of each
+        if name == "sites" and isinstance(value, Sequence):  # Yields `sites/0/loss`.
             value = {str(site): metrics for site, metrics in enumerate(value)}
         if isinstance(value, Mapping):
             inner = flatten_numbers(value)
@@ -241,7 +244,7 @@ def flatten_numbers(record: Mapping[str, Any]) -> dict[str, float]:
 
 
 def is_number(value: object) -> TypeGuard[float]:
-    """Whether a value of a record is a number.
+    """Returns whether `value` is an int or a float, excluding bools.
 
     Example:
         >>> is_number(1.5), is_number(None), is_number(True)
@@ -250,16 +253,8 @@ def is_number(value: object) -> TypeGuard[float]:
     return isinstance(value, (int, float)) and not isinstance(value, bool)
 
 
-@contextlib.contextmanager
-def _explain_os_errors(path: Path, failure: type[Failure]) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise failure(f"{path} cannot be written: {format_reason(error)}") from error
-
-
 def to_json_line(data: Any) -> str:
-    """Returns data as one line of JSON.
+    """Serializes `data` as one line of strict JSON, with null for non-finite floats.
 
     Example:
         >>> to_json_line({"loss": float("nan"), "step": 3})

@@ -1,26 +1,32 @@
-"""Draws the losses of runs, and the costs of schemes; needs matplotlib."""
+"""Charts for `diamondc plot` and `diamondc compare --plot`.
+
+`plot_runs` compares loss curves by steps, wall-clock time and communication volume,
+using only each run's metrics log. Figures are built without `pyplot`, so no display is
+needed. Import this module lazily, since matplotlib is an optional dependency.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 import matplotlib as mpl
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import EngFormatter, FuncFormatter
+from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.progress import format_duration
 from diamond.runtime.training.metrics import is_number, read_records
 from diamond.runtime.training.run_folder import RunFolder
-from diamond.runtime.training.status import read_mark
+from diamond.runtime.training.status import read_run_info
 
-# From this ratio of its largest value to its smallest on, an axis is logarithmic.
-WIDE = 10.0
-# Okabe and Ito's colours, which can be told apart with any colour vision.
+# A plot axis becomes logarithmic when its values differ by at least this factor.
+LOG_SCALE_RATIO = 10.0
+# The colour-blind-safe Okabe-Ito palette.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
-DASHES = ("-", "--", ":", "-.")  # for more runs than there are colours
+LINE_STYLES = ("-", "--", ":", "-.")  # for more runs than there are colours
 STYLE = {
     "axes.axisbelow": True,
     "axes.edgecolor": "#888888",
@@ -38,9 +44,13 @@ STYLE = {
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """A loss, and the cost at which it was reached.
+    """A logged loss and the cumulative cost of reaching it.
 
-    `sent` has the bytes that a device had sent over each mesh axis.
+    Attributes:
+        loss: Training or held-out loss.
+        step: Steps taken.
+        seconds: Wall-clock time, summed over restarts.
+        sent: Bytes sent per device, keyed by mesh axis, outermost first.
     """
 
     loss: float
@@ -51,79 +61,85 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """The losses of a run: those of training, and of held-out examples."""
+    """The training and held-out losses of a run. `training` is never empty."""
 
     name: str
     training: list[Point]
     held_out: list[Point]
 
     def find_sending_axis(self) -> str | None:
-        """Returns the outermost mesh axis over which something was sent, or None."""
+        """Returns the outermost mesh axis with any traffic, or None."""
         sent = self.training[-1].sent
         return next((axis for axis, num_bytes in sent.items() if num_bytes), None)
 
 
+class _Panel(NamedTuple):
+    """One subplot of the loss against a measure of cost."""
+
+    label: str
+    get_x: Callable[[Curve, Point], float]
+    formatter: Formatter
+    curves: list[Curve]
+
+
 def plot_runs(folders: Sequence[Path], to: Path, axis: str | None = None) -> None:
-    """Draws the losses of runs in one picture.
+    """Plots the losses of runs against steps, time and bytes sent, side by side.
 
     Args:
-        folders: The run folders.
-        to: The file to write, whose suffix says the format, such as `.png` or `.pdf`.
-        axis: The mesh axis whose bytes count; by default the outermost one over which
-            a run has sent something.
+        folders: Run directories, which also serve as legend labels.
+        to: Output file. Its suffix selects the format, e.g. `.png` or `.pdf`.
+        axis: Mesh axis whose traffic is shown. Defaults to each run's outermost axis
+            with traffic. The panel is omitted if no run has any.
 
     Raises:
-        SetupError: If a folder has no losses, or nothing was sent over the
-            axis, or the file cannot be written.
+        SetupError: If a run has no losses yet, no run used `axis`, or saving fails.
     """
     curves = [read_curve(folder) for folder in folders]
-    axes = {curve.name: axis or curve.find_sending_axis() for curve in curves}
-    senders = [c for c in curves if c.training[-1].sent.get(axes[c.name] or "")]
+    # A run without traffic gets the name "", which matches no mesh axis.
+    mesh_axes = {c.name: axis or c.find_sending_axis() or "" for c in curves}
+
+    def get_bytes(curve: Curve, point: Point) -> float:
+        return point.sent.get(mesh_axes[curve.name], 0.0)
+
+    senders = [curve for curve in curves if get_bytes(curve, curve.training[-1])]
     if axis and not senders:
         known = dict.fromkeys(name for c in curves for name in c.training[-1].sent)
         raise SetupError(
             f"no run has sent anything over `{axis}`: their axes are "
             f"{join_words(known, 'and') or 'none'}"
         )
-    names = {axes[curve.name] for curve in senders}
-    over = f"`{names.pop()}`" if len(names) == 1 else "the outermost axis"
-    panels: list[tuple[str, Callable[[Curve, Point], float], Any, list[Curve]]] = [
-        ("steps", lambda curve, point: point.step, EngFormatter(sep=""), curves),
-        (
-            "time of training",
-            lambda curve, point: point.seconds,
-            FuncFormatter(lambda seconds, _: format_duration(seconds)),
-            curves,
-        ),
-        (
-            f"sent by a device over {over}",
-            lambda curve, point: point.sent.get(axes[curve.name] or "", 0.0),
-            EngFormatter("B"),
-            senders,
-        ),
+    format_time = FuncFormatter(lambda seconds, _: format_duration(seconds))
+    panels = [
+        _Panel("steps", lambda _, point: point.step, EngFormatter(sep=""), curves),
+        _Panel("time of training", lambda _, point: point.seconds, format_time, curves),
     ]
-    panels = [panel for panel in panels if panel[3]]
+    if senders:
+        names = {mesh_axes[curve.name] for curve in senders}
+        axis_label = f"`{names.pop()}`" if len(names) == 1 else "the outermost axis"
+        label = f"sent by a device over {axis_label}"
+        panels.append(_Panel(label, get_bytes, EngFormatter("B"), senders))
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(4.2 * len(panels), 4), dpi=200, layout="constrained")
-        plots = figure.subplots(1, len(panels), sharey=True)
-        for plot, (label, measure, formatter, shown) in zip(plots, panels, strict=True):
-            for curve in shown:
-                _draw_curve(plot, curve, curves.index(curve), measure)
-            reached = [measure(curve, curve.training[-1]) for curve in shown]
-            if max(reached) >= WIDE * min(reached):
-                plot.set_xscale("log")
+        subplots = figure.subplots(1, len(panels), sharey=True)
+        for ax, panel in zip(subplots, panels, strict=True):
+            for curve in panel.curves:
+                # Index into all curves, so that a run has one colour in every panel.
+                _draw_curve(ax, curve, curves.index(curve), panel.get_x)
+            totals = [panel.get_x(curve, curve.training[-1]) for curve in panel.curves]
+            if max(totals) >= LOG_SCALE_RATIO * min(totals):
+                ax.set_xscale("log")
             else:
-                plot.set_xlim(left=0)
-                plot.locator_params(axis="x", nbins=5)  # units make labels wide
-            plot.xaxis.set_major_formatter(formatter)
-            plot.set_xlabel(label)
+                ax.set_xlim(left=0)
+                ax.locator_params(axis="x", nbins=5)  # Labels with units are wide.
+            ax.xaxis.set_major_formatter(panel.formatter)
+            ax.set_xlabel(panel.label)
         losses = [p.loss for curve in curves for p in curve.training + curve.held_out]
-        if min(losses) > 0 and max(losses) >= WIDE * min(losses):
-            plots[0].set_yscale("log")
-            plots[0].yaxis.set_major_formatter(FuncFormatter(lambda y, _: f"{y:g}"))
-        plots[0].set_ylabel("loss (line: training, dot: held out)")
+        if min(losses) > 0 and max(losses) >= LOG_SCALE_RATIO * min(losses):
+            subplots[0].set_yscale("log")
+            subplots[0].yaxis.set_major_formatter(FuncFormatter(lambda y, _: f"{y:g}"))
+        subplots[0].set_ylabel("loss (line: training, dot: held out)")
         figure.legend(
-            *plots[0].get_legend_handles_labels(),
+            *subplots[0].get_legend_handles_labels(),
             loc="outside upper left",
             ncols=4,
             frameon=False,
@@ -132,28 +148,28 @@ def plot_runs(folders: Sequence[Path], to: Path, axis: str | None = None) -> Non
 
 
 def plot_bars(bars: Mapping[str, float], label: str, unit: str, to: Path) -> None:
-    """Draws a number for each name, the first on top.
+    """Plots a horizontal bar chart.
 
     Args:
-        bars: The numbers.
-        label: What they are.
-        unit: Their unit, such as `s`.
-        to: As for `plot_runs`.
+        bars: Value of each named bar, from top to bottom.
+        label: Title of the value axis.
+        unit: Unit of the values, e.g. `"s"`. SI prefixes are added automatically.
+        to: Output file. Its suffix selects the format.
 
     Raises:
-        SetupError: If the file cannot be written.
+        SetupError: If saving fails.
     """
     with mpl.rc_context(STYLE):
         height = 1 + 0.4 * len(bars)
         figure = Figure(figsize=(8, height), dpi=200, layout="constrained")
-        plot = figure.subplots()
-        drawn = plot.barh(list(bars), list(bars.values()), color=COLOURS[0])
-        plot.bar_label(drawn, fmt=EngFormatter(unit, places=1), padding=4)
-        plot.invert_yaxis()
-        plot.grid(visible=False, axis="y")
-        plot.margins(x=0.12)  # for the numbers beside the bars
-        plot.xaxis.set_major_formatter(EngFormatter(unit))
-        plot.set_xlabel(label)
+        ax = figure.subplots()
+        container = ax.barh(list(bars), list(bars.values()), color=COLOURS[0])
+        ax.bar_label(container, fmt=EngFormatter(unit, places=1), padding=4)
+        ax.invert_yaxis()
+        ax.grid(visible=False, axis="y")
+        ax.margins(x=0.12)  # for the numbers beside the bars
+        ax.xaxis.set_major_formatter(EngFormatter(unit))
+        ax.set_xlabel(label)
         _save(figure, to)
 
 
@@ -165,16 +181,17 @@ def _save(figure: Figure, to: Path) -> None:
 
 
 def read_curve(folder: Path) -> Curve:
-    """Reads the losses of a run.
+    """Reads the finite losses from a run directory's metrics log.
 
     Raises:
-        SetupError: If the folder holds no run, or no loss yet.
+        SetupError: If the directory is not a run or has no training loss yet.
     """
-    read_mark(folder)
+    read_run_info(folder)  # Raises unless this is a run directory.
     training: list[Point] = []
     held_out: list[Point] = []
+    # Evaluation records have no byte counts, and inherit the latest training record's.
     sent: dict[str, float] = {}
-    for record in read_records(RunFolder(folder).metrics).values():
+    for record in read_records(RunFolder(folder).metrics):
         evaluation = record.get("evaluation")
         if isinstance(evaluation, dict):
             points, loss = held_out, evaluation.get("loss")
@@ -189,19 +206,14 @@ def read_curve(folder: Path) -> Curve:
 
 
 def _draw_curve(
-    plot: Any, curve: Curve, index: int, measure: Callable[[Curve, Point], float]
+    ax: Axes, curve: Curve, index: int, get_x: Callable[[Curve, Point], float]
 ) -> None:
-    look = {
-        "color": COLOURS[index % len(COLOURS)],
-        "linestyle": DASHES[index // len(COLOURS) % len(DASHES)],
-    }
-    xs = [measure(curve, point) for point in curve.training]
-    plot.plot(xs, [p.loss for p in curve.training], lw=1.6, label=curve.name, **look)
-    plot.plot(
-        [measure(curve, point) for point in curve.held_out],
-        [point.loss for point in curve.held_out],
-        "o",
-        color=look["color"],
-        markeredgecolor="white",
-        markersize=7,
-    )
+    """Draws the training loss as a line and the held-out loss as dots."""
+    colour = COLOURS[index % len(COLOURS)]
+    line_style = LINE_STYLES[index // len(COLOURS) % len(LINE_STYLES)]
+    xs = [get_x(curve, point) for point in curve.training]
+    losses = [point.loss for point in curve.training]
+    ax.plot(xs, losses, lw=1.6, label=curve.name, color=colour, linestyle=line_style)
+    xs = [get_x(curve, point) for point in curve.held_out]
+    losses = [point.loss for point in curve.held_out]
+    ax.plot(xs, losses, "o", color=colour, markeredgecolor="white", markersize=7)

@@ -1,4 +1,9 @@
-"""The result of a run: figures, and the trained model."""
+"""The value returned by `diamond.run`.
+
+A result holds metrics and the path of the final checkpoint, but no parameters, so
+keeping it does not keep the training state in device memory. `load_model` reads the
+trained model back from disk on demand.
+"""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,22 +15,22 @@ from diamond.runtime.checkpoints import CheckpointReader
 
 @dataclass(frozen=True, slots=True)
 class TrainingResult:
-    """What a finished training gives.
+    """Summary of a finished training run.
 
     Attributes:
-        steps: Steps taken, over all starts.
-        loss: Mean loss of the last record; None where there is none.
-        metrics: Metrics of the last step, even where `keep` keeps a better one; empty
-            where no data is held out.
-        steps_per_second: Rate of this start, without compiling, evaluating and saving;
-            None where it took no step.
-        checkpoint: The folder of the final state.
-        best_step: The step of the checkpoint that `keep` has kept, whose model
-            `load_model`, `predict` and `export` take; None without it.
-        best_metrics: Metrics of that step; empty without it.
-        student: The result of the student of an ensemble, if there is one.
-        sites: Metrics of the held-out examples of each site; empty without sites.
-        program: The compiled program, if `diamond.run` trained with one.
+        steps: Total steps taken, including any before the run was resumed.
+        loss: Mean training loss over the last logging interval, or None if unknown.
+        metrics: Held-out metrics at the final step, even if an earlier step was better.
+            Empty if no data is held out.
+        steps_per_second: Throughput of this invocation, excluding compilation,
+            evaluation and checkpointing. None if no steps were left to take.
+        checkpoint: Directory of the final checkpoint.
+        best_step: Step selected by the training option `keep = best(...)`, or None. If
+            set, `load_model`, `predict` and `export` use this step.
+        best_metrics: Held-out metrics at `best_step`. Empty if that is None.
+        student: Result of distilling an ensemble, if the run has a `distill` block.
+        sites: Held-out metrics of each site in a federated run, otherwise empty.
+        program: The compiled program. Set by `diamond.run` with `engine="mesh"`.
     """
 
     steps: int
@@ -40,15 +45,16 @@ class TrainingResult:
     program: Program | None = field(default=None, repr=False, compare=False)
 
     def load_model(self, member: int | None = None) -> Any:
-        """Returns the trained model, such as an nnx module.
-
-        It is the best one where `keep` of the scheme keeps that, and else the last.
+        """Loads the model at `best_step`, or at the final step if that is None.
 
         Args:
-            member: The member of an ensemble.
+            member: For an ensemble, the index of the model to load.
+
+        Returns:
+            The model with its trained parameters, e.g. a Flax NNX module.
 
         Raises:
-            ValueError: If there is no program, as with the reference engine.
+            ValueError: If `program` is None, as with `engine="reference"`.
 
         Example:
             >>> import tempfile, diamond, jax

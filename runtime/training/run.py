@@ -1,4 +1,9 @@
-"""Trains a session's scheme in a run folder, from its newest checkpoint if any."""
+"""Runs a prepared `Session`: the common path of `diamondc run` and `diamond.run`.
+
+A session holds a scheme (the user's training configuration) with its data and model.
+`run_session` locks the run directory, builds the engine and calls the training loop. If
+the scheme distills an ensemble, a second run then trains the student.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -50,19 +55,25 @@ def run_session(
     log: Log | None = None,
     limits: Sequence[DailyLimit] = (),
 ) -> TrainingResult:
-    """Trains a session's scheme in a run folder, from its newest checkpoint if any.
+    """Trains a session, resuming from the latest checkpoint in `out` if there is one.
 
-    An ensemble with `distill` is then distilled into one model.
+    All processes of a multi-process run must call this together.
 
     Args:
-        session: The session.
-        out: The run folder, which need not exist.
-        engine: `mesh` or `reference`.
-        progress: Reports to the user.
-        may_resize: As for `train`.
-        may_change: As for `train`.
-        log: Receives the metrics, in the first process.
-        limits: What policies of this site let leave it in a day.
+        session: Result of `open_session`.
+        out: The run directory. Created if necessary.
+        engine: `"mesh"` for the compiled program, `"reference"` for the NumPy engine.
+        progress: Receives progress reports and notes for the user.
+        may_resize: Whether to accept a checkpoint with a different replica count.
+        may_change: Whether to accept a checkpoint with different settings.
+        log: Optional callback `(metrics, step)`, called on rank 0 only.
+        limits: Daily traffic quotas to enforce in addition to the scheme's own.
+
+    Returns:
+        The result of training, with `student` set if an ensemble was distilled.
+
+    Raises:
+        Failure: If the directory is unusable, or as documented for `loop.train`.
     """
     scheme, peers = session.scheme, session.peers
     if may_resize:
@@ -70,27 +81,24 @@ def run_session(
     if scheme.policy is not None and engine == "mesh":
         limits = [*limits, *session.enforce(scheme.policy, out / SENT)]
     explain_memory = failures.explain_out_of_memory(lambda: session.plan)
-    steps = scheme.train.steps
-    stop = scheme.train.stop
+    steps, stop = scheme.train.steps, scheme.train.stop
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
         peers.run_on_first(lambda: run.write_inputs(session.inputs))
-        terms = [t for t in (scheme.train.keep, scheme.train.stop) if t is not None]
-        if terms:
+        # Catch a misspelled metric now rather than at the first evaluation.
+        if criteria := [c for c in (scheme.train.keep, stop) if c is not None]:
             shapes = session.data.example_shapes()
-            names = list_metrics(session.task, scheme.train, shapes)
-            check_metrics(terms, names)
+            check_metrics(criteria, list_metrics(session.task, scheme.train, shapes))
         digests = session.data.fingerprint.digests
         meta = describe_run(scheme, engine, digests, session.user_parts)
         trainer = session.engine(engine)
         if isinstance(trainer, Program) and trainer.executables.overlapped:
             axes = join_words(trainer.executables.overlapped, "and")
             progress.note(f"exchanges over {axes} cross beside the next steps")
-        data = _local_data(session, trainer)
-        evaluate = make_evaluation(trainer, session.data, session.task, peers)
+        # The reference engine only simulates communication, so it logs no traffic.
         count_sent = make_byte_counter(session.plan) if engine == "mesh" else None
         result = train(
             trainer,
-            data,
+            _select_local_data(session, trainer),
             make_schedule(scheme.train, limits),
             run,
             seed=scheme.train.seed,
@@ -99,7 +107,7 @@ def run_session(
             peers=peers,
             may_resize=may_resize,
             may_change=may_change,
-            evaluate=evaluate,
+            evaluate=make_evaluation(trainer, session.data, session.task, peers),
             open_log=partial(MetricsLog, count_sent=count_sent, log=log),
         )
         if scheme.distill is None:
@@ -116,23 +124,26 @@ def _distill(
     progress: Progress,
     step: int,
 ) -> TrainingResult:
-    """Trains the student in a folder of its own, named by the members' last step."""
+    """Trains a student on the ensemble that `trainer` saved at `step`."""
     scheme, peers = session.scheme, session.peers
     progress.note(f"distilling the ensemble of step {step:,} into one model")
+    # The training loop does not return its state, so read it back from the checkpoint.
     abstract = abstract_state(trainer.init(jax.random.key(scheme.train.seed)))
     state = CheckpointReader(run.checkpoints, peers=peers).restore(step, abstract)
-    teachers = (scheme, session.task, gather_members(trainer, state), session.data)
+    student_args = (scheme, session.task, gather_members(trainer, state), session.data)
     with wrap_value_errors():
         if isinstance(trainer, ReferenceEngine):
-            student = make_reference_student(*teachers)
+            student = make_reference_student(*student_args)
         else:
             mesh_devices = devices.prepare_devices(
                 mesh_size(scheme), processes=peers.num_processes
             )
-            student = compile_student(*teachers, mesh_devices)
+            student = compile_student(*student_args, mesh_devices)
     meta = describe_student(scheme, meta, session.data.fingerprint.digests)
-    data, scheme = _local_data(session, student.engine), student_of(scheme)
+    data, scheme = _select_local_data(session, student.engine), student_of(scheme)
     steps, preprocessing = scheme.train.steps, session.data.fingerprint.preprocessing
+    # The directory is named after `step`, so training the ensemble further starts a new
+    # student instead of resuming one with an outdated teacher.
     with open_run(run.student(step), scheme.name, peers, steps) as folder:
         peers.run_on_first(lambda: folder.write_inputs(preprocessing))
         return train(
@@ -147,8 +158,8 @@ def _distill(
         )
 
 
-def _local_data(session: Session, engine: Engine) -> Dataset:
-    """Returns the data, or the part that this process feeds where there are several."""
+def _select_local_data(session: Session, engine: Engine) -> Dataset:
+    """Restricts batches to the rows that this process's devices consume."""
     if isinstance(engine, Program) and session.peers.num_processes > 1:
         return LocalDataset(session.data, engine.rows)
     return session.data

@@ -1,19 +1,18 @@
-"""The folder of a run, locked by one run at a time.
+"""The layout of a run directory, and how a run takes ownership of it.
 
-Of processes that train together the first one holds the lock, and all must see it.
+    run.json        marks the directory as a run: name, length and stopping rule
+    run.lock        held by rank 0 while it trains
+    restarts.lock   held by a supervisor that has restarted its workers
+    crash.json      cause of the last worker crash
+    events.jsonl    changes to the set of participating hosts
+    metrics.jsonl   training losses and evaluations
+    sent.json       bytes sent in the last 24 hours, if the run has a daily quota
+    inputs.json     preprocessing and pretrained-model files, for inference and export
+    checkpoints/    saved training states
+    blocks/         checksums of the blocks read from large data files
+    student-*/      nested runs that distill an ensemble
 
-run.json        marks the folder as one that Diamond made: the scheme's name, its steps
-run.lock        which process is using it
-restarts.lock   which supervisor starts its processes again
-crash.json      why a supervisor last had to start processes again
-events.jsonl    which hosts took part from when on, if the number of hosts may change
-metrics.jsonl   losses and evaluations
-sent.json       what was sent in 24 hours, if the scheme has a policy that limits it
-inputs.json     how the inputs were made, for predictions and text; and what lay beside
-                the weights that the run began from, for `export`
-checkpoints/    the states to go on from
-blocks/         checksums of the blocks that were read of large data files
-student-*/      the run of a student, by the step of the ensemble that it learnt from
+All processes of a run must see the directory at the same path.
 """
 
 import contextlib
@@ -28,64 +27,59 @@ from typing import Any
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime import files, lock
-from diamond.runtime.failures import SetupError, format_reason
+from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.supervisor.report import CRASH, EVENTS
 
-MARK = "run.json"
+RUN_INFO = "run.json"
 METRICS = "metrics.jsonl"
 SENT = "sent.json"
 INPUTS = "inputs.json"
-# A network file system may show late what another host has written: it is read again
-# for 5 seconds.
-NUM_TRIES, SECONDS_BETWEEN = 20, 0.25
+# Allow 5 seconds for another host's write to show up on a network file system.
+NUM_TRIES, RETRY_SECONDS = 20, 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class RunFolder:
-    """The paths in the folder of a run."""
+    """Paths within a run directory. Constructing one neither creates nor locks it."""
 
     path: Path
 
     @property
     def metrics(self) -> Path:
-        """The log of metrics."""
+        """Path of the metrics log."""
         return self.path / METRICS
 
     @property
     def checkpoints(self) -> Path:
-        """The folder of checkpoints."""
+        """Directory with one subdirectory per saved step."""
         return self.path / "checkpoints"
 
     @property
     def blocks(self) -> Path:
-        """The folder of the checksums of large data files."""
+        """Directory with the checksums of streamed data files."""
         return self.path / "blocks"
 
     def saved_steps(self) -> tuple[int, ...]:
-        """The complete steps, oldest first, without reading them."""
+        """Returns the complete checkpoint steps, oldest first, unverified."""
+        # `CheckpointReader` would import JAX, which `diamondc status` avoids.
         manifests = self.checkpoints.glob("step-*/MANIFEST.json")
         names = (path.parent.name.removeprefix("step-") for path in manifests)
         return tuple(sorted(int(name) for name in names if name.isdecimal()))
 
     def write_inputs(self, inputs: Mapping[str, Any]) -> None:
-        """Writes how the inputs are made, for predictions; see `Session.inputs`.
+        """Saves the JSON-serializable `Session.inputs`, unless it is empty.
 
         Raises:
-            SetupError: If it cannot be written.
+            SetupError: If writing fails.
         """
-        if not inputs:
-            return
-        text = json.dumps(inputs) + "\n"
-        try:
-            files.write_atomic(self.path, INPUTS, text.encode())
-        except OSError as error:
-            raise SetupError(
-                f"{self.path / INPUTS} cannot be written: {format_reason(error)}"
-            ) from error
+        if inputs:
+            text = json.dumps(inputs) + "\n"
+            with wrap_os_errors(f"{self.path / INPUTS} cannot be written"):
+                files.write_atomic(self.path, INPUTS, text.encode())
 
     def student(self, step: int) -> Path:
-        """The folder of a student's run, by the last step of its ensemble."""
+        """Returns the run directory for distilling the ensemble saved at `step`."""
         return self.path / f"student-{step:08}"
 
 
@@ -97,18 +91,18 @@ def open_run(
     steps: int | None = None,
     stop: Patience | None = None,
 ) -> Iterator[RunFolder]:
-    """Creates or reopens the folder of a run, and holds its lock in the `with` block.
+    """Creates or reopens a run directory, and locks it for the `with` block.
 
     Args:
-        path: The folder of an earlier start, an empty one, or one to create.
-        name: The scheme's name, for people who look into `run.json`.
-        peers: The processes that train together, the first of which holds the lock.
-        steps: Steps to train, for `diamondc status`.
-        stop: When the run ends before, likewise.
+        path: An existing run directory, an empty directory, or a path to create.
+        name: Display name of the run.
+        peers: The process group. Every rank must call this, and rank 0 takes the lock.
+        steps: Length of the run, recorded for `diamondc status`.
+        stop: Early-stopping rule, recorded for `diamondc status`.
 
     Raises:
-        SetupError: If the folder holds something else than a run, is in use, or
-            is not the same for all processes.
+        SetupError: If the directory holds unrelated files, is locked by another run, or
+            is not shared by all processes.
 
     Example:
         >>> import tempfile
@@ -117,46 +111,52 @@ def open_run(
         'metrics.jsonl'
     """
     path = path.resolve()
-    mark = {"scheme": name} | ({} if steps is None else {"steps": steps})
-    mark |= {} if stop is None else {"stop": format_term(stop)}
+    info = {"scheme": name} | ({} if steps is None else {"steps": steps})
+    info |= {} if stop is None else {"stop": format_term(stop)}
     with contextlib.ExitStack() as stack:
-        lock_text = peers.run_on_first(lambda: _lock_folder(path, mark, stack))
+        lock_text = peers.run_on_first(lambda: _claim_folder(path, info, stack))
         if peers.num_processes > 1:
             _check_shared(path, lock_text, peers)
         yield RunFolder(path)
 
 
 def list_runs(parent: Path) -> list[Path]:
-    """Returns the run folders in a folder, by name.
+    """Returns the run directories directly inside `parent`, sorted by name.
 
     Raises:
         SetupError: If there are none.
     """
-    folders = sorted(mark.parent for mark in parent.glob(f"*/{MARK}"))
+    folders = sorted(info.parent for info in parent.glob(f"*/{RUN_INFO}"))
     if not folders:
         raise SetupError(f"there are no runs in {parent}/: name their folders")
     return folders
 
 
-def _lock_folder(path: Path, mark: dict[str, Any], stack: contextlib.ExitStack) -> str:
-    """Creates and locks the folder, and returns the text of the lock's file."""
+def _claim_folder(path: Path, info: dict[str, Any], stack: contextlib.ExitStack) -> str:
+    """Locks the directory until `stack` closes, and returns the lock file's text."""
     try:
         path.mkdir(parents=True, exist_ok=True)
         names = {entry.name.removesuffix(files.PARTIAL) for entry in path.iterdir()}
-        # Without `run.json` there may only be what a supervisor or a start that was cut
-        # short has left.
-        if MARK not in names and names - {lock.RUN_LOCK, lock.RESTARTS, CRASH, EVENTS}:
+        # Never adopt a directory with the user's own files. A supervisor or an
+        # interrupted start may have created these few before `run.json` was written.
+        if RUN_INFO not in names and names - {
+            lock.RUN_LOCK,
+            lock.RESTARTS,
+            CRASH,
+            EVENTS,
+        }:
             raise SetupError(
                 f"{path} is not empty and holds no run; give another folder with --out"
             )
         stack.enter_context(lock.hold_lock(path))
-        # Refuses links and the like now: at the first write, steps would be lost.
+        # Reject symlinks and special files now. Failing at a later write would lose
+        # steps.
         for file_name in (METRICS, CRASH, EVENTS):
             with contextlib.suppress(FileNotFoundError):
                 os.close(files.open_regular(path, file_name))
         for student in path.glob("student-*"):
             files.check_folder(student)
-        files.write_atomic(path, MARK, (json.dumps(mark) + "\n").encode())
+        files.write_atomic(path, RUN_INFO, (json.dumps(info) + "\n").encode())
         return _read_lock(path)
     except OSError as error:
         file = f"`{Path(error.filename).name}`: " if error.filename else ""
@@ -172,9 +172,10 @@ def _read_lock(path: Path) -> str:
 
 
 def _check_shared(path: Path, lock_text: str, peers: Peers) -> None:
-    """Checks that all processes see the lock of the first one, under one path.
+    """Checks that all ranks see the same directory, at the same path.
 
-    Orbax would only find at the first save that the paths differ.
+    The lock file names rank 0's host, PID and start time, so it identifies the
+    directory.
     """
     is_shared = False
     for _ in range(NUM_TRIES):
@@ -182,15 +183,15 @@ def _check_shared(path: Path, lock_text: str, peers: Peers) -> None:
             is_shared = _read_lock(path) == lock_text
         if is_shared:
             break
-        time.sleep(SECONDS_BETWEEN)
-    answers = peers.all_gather([is_shared, str(path)])
-    if not all(is_shared for is_shared, _ in answers):
-        ranks = ", ".join(str(i) for i, (shared, _) in enumerate(answers) if not shared)
+        time.sleep(RETRY_SECONDS)
+    reports = peers.all_gather([is_shared, str(path)])
+    if ranks := ", ".join(str(i) for i, (ok, _) in enumerate(reports) if not ok):
         raise SetupError(
             f"{path} must be one folder that all processes share, and process {ranks} "
             "sees another one, or none: give a shared one with --out"
         )
-    paths = sorted({path for _, path in answers})
+    # Orbax requires equal paths, but would only complain at the first save.
+    paths = sorted({path for _, path in reports})
     if len(paths) > 1:
         raise SetupError(
             f"the processes know this folder by several names, {' and '.join(paths)}:"

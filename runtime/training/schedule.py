@@ -1,4 +1,9 @@
-"""How long a run trains, and what it does meanwhile."""
+"""The settings that control the training loop, as opposed to a single step.
+
+`make_schedule` extracts them from the user's `train` block, so that `loop.train` does
+not need the full configuration and can be driven directly by tests and benchmarks. This
+is unrelated to learning-rate schedules.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -10,17 +15,22 @@ from diamond.runtime.training.daily_limit import DailyLimit
 
 @dataclass(frozen=True, slots=True)
 class TrainingSchedule:
-    """How long to train, and how often to evaluate, save and log.
+    """Run length, stopping rules, and the intervals of periodic work.
+
+    The final step is always evaluated and saved, regardless of the intervals.
 
     Attributes:
-        steps: Steps to train.
-        evaluate_every: Steps between evaluations; None for one at the end.
-        checkpoint_every: Steps between checkpoints; None for one at the end.
-        log_every: Steps between records of the loss.
-        non_finite: What to do when a step is not finite, as in `Train`.
-        keep: The checkpoint to keep in addition to the last ones.
-        stop: When to stop before the last step.
-        reserve_bytes: Steps taken -> why this site lets the run not go on, or None.
+        steps: Total number of steps, including any taken before resuming.
+        evaluate_every: Steps between evaluations, or None for only the final one.
+        checkpoint_every: Steps between checkpoints, or None for only the final one.
+        log_every: Steps between fetching and logging the training loss.
+        non_finite: Response to a NaN or infinity. `"stop"` raises an error. `"skip"`
+            restores the latest checkpoint and omits the last two batches, and
+            `"roll_back"` omits every batch since that checkpoint.
+        keep: Criterion for a best checkpoint to retain besides the latest, or None.
+        stop: Early-stopping criterion, or None.
+        reserve_bytes: Called with the number of steps taken, to reserve traffic quota.
+            Returns None to continue, or a message that stops the run.
     """
 
     steps: int
@@ -36,21 +46,22 @@ class TrainingSchedule:
 def make_schedule(
     options: Train, limits: Sequence[DailyLimit] = ()
 ) -> TrainingSchedule:
-    """Returns the schedule of a scheme's `train` block, whose epochs are steps.
+    """Builds the schedule for a `train` block.
 
     Args:
-        options: The block.
-        limits: What policies of this site let leave it in a day.
+        options: Training options, with any epoch counts already converted to steps.
+        limits: Daily traffic quotas. The run stops when any of them is exhausted.
     """
 
     def reserve_bytes(step: int) -> str | None:
-        refusals = [limit.reserve_bytes(step) for limit in limits]
-        return next(filter(None, refusals), None)
+        # Do not short-circuit: each limit has to record the traffic in its own ledger.
+        errors = [limit.reserve_bytes(step) for limit in limits]
+        return next(filter(None, errors), None)
 
     return TrainingSchedule(
-        options.steps,
-        options.evaluate,
-        options.checkpoint,
+        steps=options.steps,
+        evaluate_every=options.evaluate,
+        checkpoint_every=options.checkpoint,
         non_finite=options.non_finite,
         keep=options.keep,
         stop=options.stop,
@@ -59,5 +70,5 @@ def make_schedule(
 
 
 def is_due(step: int, every: int | None) -> bool:
-    """Whether something that is done every so many steps is due after a step."""
+    """Returns whether `step` is a multiple of `every`. None means never."""
     return every is not None and step % every == 0

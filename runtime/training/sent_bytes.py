@@ -1,4 +1,10 @@
-"""Counts the bytes that a run sends, and holds them against the policy of a site."""
+"""Computes a run's network traffic from its plan, without measuring anything.
+
+The plan is the compiler's schedule of every message: the model-parallel `traffic` sent
+on each step, and the "exchanges" that synchronize replicas on certain steps. The counts
+feed the metrics log and enforce the policy with which a site, i.e. a participant in a
+federated run, limits its outgoing bytes.
+"""
 
 import functools
 from collections.abc import Callable, Mapping
@@ -12,22 +18,24 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError
 
 
 def make_byte_counter(plan: Plan) -> Callable[[int], Mapping[str, int]]:
-    """Returns a function from a step to the bytes that a device sends in it.
+    """Returns a function that maps a zero-based step to the bytes sent per device.
 
-    They are given by axis, outermost first. An axis whose messages XLA's partitioner
-    chooses is left out.
+    The counts are keyed by mesh axis, outermost first. Axes whose collectives are
+    inserted by XLA's partitioner are omitted, since their volume is unknown.
 
     Example:
         >>> make_byte_counter(Plan("tiny", 10, 8, "fp32"))(0)
         {}
     """
-    unknown = {
+    unknown_axes = {
         axis for item in plan.traffic if item.by_partitioner for axis in item.axes
     }
 
+    # Many steps share the same set of due exchanges, so cache by that set.
     @functools.cache
-    def count(due: DueExchanges) -> dict[str, int]:
+    def count_bytes(due: DueExchanges) -> dict[str, int]:
         sent = {axis.name: 0.0 for axis in plan.axes}
+        # If devices send different amounts, as pipeline stages do, count the busiest.
         for traffic in select_busiest_traffic(plan.traffic):
             for name in traffic.axes:
                 for message in traffic.messages:
@@ -36,26 +44,26 @@ def make_byte_counter(plan: Plan) -> Callable[[int], Mapping[str, int]]:
             for message in messages:
                 name = message.axis or exchange.agreement.axis
                 sent[name] += message.wire_bytes(plan.axis(name).size)
-        return {n: round(num) for n, num in sent.items() if n not in unknown}
+        return {axis: round(sent[axis]) for axis in sent if axis not in unknown_axes}
 
-    return lambda step: count(due_exchanges(plan, step))
+    return lambda step: count_bytes(due_exchanges(plan, step))
 
 
 def check_sent_bytes(
     scheme: Scheme, plan: Plan, policy: Policy, num_processes: int = 1
 ) -> None:
-    """Checks that a whole run sends no more from a site than a policy allows.
+    """Checks, before training, that a full run stays within a site's total quota.
 
     Args:
-        scheme: The scheme.
-        plan: Its plan.
-        policy: The policy.
-        num_processes: The number of processes that train together.
+        scheme: The training configuration, which determines the inter-site mesh axis.
+        plan: The message schedule compiled from `scheme`.
+        policy: The site's restrictions. `policy.bytes` is the quota, or None.
+        num_processes: Total number of processes in the run.
 
     Raises:
-        SetupError: If processes share a member of the axis between sites: then
-            the axes inside it cross processes, too, and are not counted.
-        InvalidSchemeError: If the run sends more.
+        SetupError: If there are more processes than sites. Inner mesh axes would then
+            cross the network too, and their traffic is not counted.
+        InvalidSchemeError: If the run would exceed the quota.
     """
     axis = find_inter_site_axis(scheme)
     if axis is None:
@@ -65,9 +73,9 @@ def check_sent_bytes(
             f"a policy needs a process for each site, but {num_processes} processes "
             f"share the {axis.size} members of `{axis.name}`"
         )
-    # Every device of a site sends its own part over the axis of the sites.
-    devices = plan.num_devices // axis.size
-    sent = plan.wire_bytes()[axis.name] * devices * plan.steps
+    # `wire_bytes` is per device and per average step, and every device of a site sends.
+    devices_per_site = plan.num_devices // axis.size
+    sent = plan.wire_bytes()[axis.name] * devices_per_site * plan.steps
     if policy.bytes is not None and sent > policy.bytes:
         raise InvalidSchemeError(
             f"{format_quantity(sent, 'B')} would leave this site in {plan.steps:,} "

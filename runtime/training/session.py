@@ -1,4 +1,12 @@
-"""A session: what a scheme needs to run, from devices and data to the program."""
+"""Turns a checked scheme into everything needed to plan, compile or train it.
+
+A scheme is the user's training configuration. `open_session` loads its data, sets up
+the devices and builds its task: the model, loss and optimizer as pure functions. The
+resulting `Session` lazily derives the plan (the compiler's schedule of communication)
+and the program (the compiled JAX step), so each command only pays for what it uses.
+
+A "site" is a participant in a federated run, whose "policy" limits what it sends.
+"""
 
 import contextlib
 import functools
@@ -29,9 +37,7 @@ from diamond.dsl.legality.sites import find_site_axis
 from diamond.dsl.vocabulary import Policy, Quorum, Scheme, Table
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import devices
-from diamond.runtime.checkpoints.identity import (
-    describe_settings,
-)
+from diamond.runtime.checkpoints.identity import describe_settings
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.open import convert_epochs
@@ -59,7 +65,7 @@ from diamond.runtime.training.sent_bytes import check_sent_bytes
 from diamond.runtime.weights.pretrained_files import encode_files
 from diamond.runtime.weights.start import start_from_weights
 
-NOTHING_OVERLAPS = (
+_NO_OVERLAP_MESSAGE = (
     "--overlap, but nothing can: it is for `pipelined`, and `local` with a delay, over "
     "an all-reduce of several copies, on the mesh engine; leave it out"
 )
@@ -67,18 +73,19 @@ NOTHING_OVERLAPS = (
 
 @dataclass(frozen=True)
 class Session:
-    """A scheme with its data opened and its task made; it plans and compiles on demand.
+    """A scheme with its dataset and task. Create one with `open_session`.
 
     Attributes:
-        scheme: The scheme.
-        data: The data.
-        task: Model, loss and optimizer.
-        peers: The processes that train together.
-        has_twins: Whether each device has a twin, on which exchanges can cross beside
-            the next steps; see `compiler/program/wire_lane.py`.
-        student: The session of the student, where an ensemble is distilled.
-        own: Describes what the caller brought in place of what the scheme names.
-        pretrained: The files beside the weights that it starts from; `encode_files`.
+        scheme: The configuration, with epoch counts converted to steps.
+        data: The training and held-out examples.
+        task: The model, loss and optimizer.
+        peers: The process group.
+        has_twins: Whether each CPU device has a second, "twin" device that runs
+            collectives concurrently with later steps.
+        student: Session of the student model if an ensemble is distilled, or None.
+        user_parts: Descriptions of a user-defined model, loss or optimizer, keyed by
+            the scheme field that each replaces.
+        pretrained: Encoded side files of the pretrained weights, such as a tokenizer.
     """
 
     scheme: Scheme
@@ -92,13 +99,13 @@ class Session:
 
     @property
     def inputs(self) -> dict[str, Any]:
-        """What the run folder keeps for predictions, text and `export`."""
+        """Preprocessing and pretrained-model files to save for inference and export."""
         inputs = dict(self.data.fingerprint.preprocessing)
         return inputs | ({"pretrained": self.pretrained} if self.pretrained else {})
 
     @cached_property
     def plan(self) -> Plan:
-        """The plan, for which no device is needed."""
+        """The communication plan, derived from shapes without using the mesh."""
         with wrap_value_errors():
             return plan_scheme(self.scheme, self.task, self.data.example_shapes())
 
@@ -108,20 +115,19 @@ class Session:
         return add_activation_memory(self.plan, self.task, shapes)
 
     def explain(self) -> str:
-        """Describes the plan in words and figures; no device is needed."""
+        """Returns the report printed by `diamondc explain`."""
         shapes = self.data.example_shapes()
-        text = explain(add_flops(self.estimate_activations(), self.task, shapes))
+        sections = [explain(add_flops(self.estimate_activations(), self.task, shapes))]
         if self.scheme.interruptions is not None:
-            text = f"{text}\n\n{describe_interruptions(self.scheme)}"
+            sections.append(describe_interruptions(self.scheme))
         if isinstance(self.scheme.data, Table) and self.scheme.data.key is not None:
-            text = f"{text}\n\n{describe_parties(self.scheme.data)}"
+            sections.append(describe_parties(self.scheme.data))
         if pushes := describe_pushes(self.scheme, self.plan):
-            text = f"{text}\n\n{pushes}"
-        axis = find_site_axis(self.scheme)
-        if axis is None or not isinstance(self.data, SiteDataset):
-            return text
-        sites = describe_sites(self.data.counts, axis.name, self.data.absent)
-        return f"{text}\n\n{sites}"
+            sections.append(pushes)
+        axis, data = find_site_axis(self.scheme), self.data
+        if axis is not None and isinstance(data, SiteDataset):
+            sections.append(describe_sites(data.counts, axis.name, data.absent))
+        return "\n\n".join(sections)
 
     @cached_property
     def program(self) -> Program:
@@ -131,6 +137,8 @@ class Session:
             num_devices, processes=self.peers.num_processes, with_twins=self.has_twins
         )
         with wrap_value_errors():
+            # Twins are requested before planning and only granted on CPU. Discard them
+            # if the plan turns out to have nothing to overlap.
             has_twins = len(mesh_devices) > num_devices
             overlap = has_twins and can_overlap(self.plan)
             if has_twins and not overlap:
@@ -145,39 +153,38 @@ class Session:
             )
 
     def certify(self) -> Certificate:
-        """Checks that the compiled program sends what the plan says.
+        """Verifies that the collectives in the compiled HLO match the plan.
 
         Raises:
-            UncertifiedError: If it does not, naming the exchange.
+            UncertifiedError: On a mismatch, which is a compiler bug.
         """
         try:
             return self.program.certify()
         except CertificateError as error:
             raise UncertifiedError(str(error)) from error
 
-    def enforce(self, policy: Policy, sent: Path) -> list[DailyLimit]:
-        """Checks that a run keeps to the policy of a site, before its first step.
+    def enforce(self, policy: Policy, ledger: Path) -> list[DailyLimit]:
+        """Checks a site's traffic limits before training.
 
         Args:
-            policy: The policy.
-            sent: The file that counts what has left the site; see `DailyLimit`.
+            policy: The site's restrictions.
+            ledger: File that records the site's recent traffic. See `DailyLimit`.
 
         Returns:
-            What must be asked before each step, if anything.
+            The daily limit for the training loop to enforce, as a list of zero or one.
 
         Raises:
-            InvalidSchemeError: If it sends more bytes than the policy allows.
-            UncertifiedError: If the compiled program sends something else than was
-                counted.
+            InvalidSchemeError: If the run would exceed the policy's total quota.
+            UncertifiedError: If the compiled program does not match the plan.
         """
-        num_processes = self.peers.num_processes
-        check_sent_bytes(self.scheme, self.plan, policy, num_processes)
+        check_sent_bytes(self.scheme, self.plan, policy, self.peers.num_processes)
+        # The bytes are counted from the plan, so the program has to match it.
         self.certify()
-        limit = make_daily_limit(self.scheme, self.plan, policy, sent)
+        limit = make_daily_limit(self.scheme, self.plan, policy, ledger)
         return [] if limit is None else [limit]
 
     def engine(self, name: str) -> Engine:
-        """Returns the engine that takes the steps: `mesh` or `reference`."""
+        """Returns the program for `"mesh"`, or the NumPy engine for `"reference"`."""
         if name == "mesh":
             return self.program
         verify_tensors(self.scheme, list_tensors(self.task))
@@ -194,119 +201,146 @@ def open_session(
     are_virtual: bool = False,
     peers: Peers = ALONE,
     overlap: bool | None = None,
-    own: UserParts = NO_USER_PARTS,
-    own_data: Dataset | None = None,
+    user_parts: UserParts = NO_USER_PARTS,
+    user_data: Dataset | None = None,
     note: LogFn = no_log,
 ) -> Session:
-    """Prepares the devices, opens a scheme's data and makes its task.
+    """Loads a scheme's data, initializes the devices and builds the task.
+
+    Call this before anything else uses a JAX device, and on all processes together.
 
     Args:
-        scheme: The scheme, checked.
-        root: The folder that paths in the scheme are relative to.
-        engine: `mesh` needs a device a member. `reference` needs one device, and so
-            does None, for a session that only plans.
-        num_devices: The number of devices that the caller expects; None for any.
-        are_virtual: Whether virtual devices do, since nothing is to run.
-        peers: The processes that train together, having joined.
-        overlap: Whether exchanges whose means are used late cross beside the next
-            steps; None for yes where there are several processes.
-        own: A model, a loss and an optimizer of the caller's own.
-        own_data: Data of the caller's own.
-        note: Reports what takes long before the first step, such as converting files.
+        scheme: A scheme that has passed the static checks.
+        root: Directory against which paths in the scheme are resolved.
+        engine: `"mesh"` to set up all devices of the mesh. `"reference"` needs only one
+            device, as does None, for a session that is only planned.
+        num_devices: Mesh size that the caller expects, or None to accept any.
+        are_virtual: Whether to force virtual CPU devices, to compile without running.
+        peers: The connected process group.
+        overlap: Whether collectives whose results are applied with a delay run
+            concurrently with later steps. None enables this for multi-process runs if
+            possible.
+        user_parts: A user-defined model, loss or optimizer that overrides the scheme's.
+        user_data: A dataset that overrides the scheme's, or None.
+        note: Receives messages about slow preparation, such as converting data files.
 
     Raises:
-        SetupError: If there are not enough devices, or if the processes do not
-            divide the mesh, or were given different schemes or data.
-        InvalidSchemeError: If model, data and loss do not fit together.
-        DataError: If the data cannot be used.
+        SetupError: If devices are missing, or the processes cannot divide the mesh or
+            have different settings.
+        InvalidSchemeError: If the model, data and loss are incompatible.
+        DataError: If the data cannot be loaded.
 
     Example:
-        >>> from diamond.dsl.vocabulary import Digits
-        >>> from diamond.dsl.vocabulary import Mlp
+        >>> from diamond.dsl.vocabulary import Digits, Mlp
         >>> scheme = Scheme("tiny", Mlp(width=8, layers=1), Digits(batch=32))
         >>> open_session(scheme, Path(".")).plan.num_parameters
         610
     """
-    if engine not in ("mesh", "reference", None):
-        raise SetupError(
-            f"`engine` is `mesh` or `reference`, not `{engine}`; actors are started "
-            "by `diamondc launch FILE.diamond --engine actors`"
-        )
-    num_members, num_processes = mesh_size(scheme), peers.num_processes
-    if num_devices not in (None, num_members):
-        raise SetupError(_explain_device_count(scheme, num_members, num_devices))
-    if num_processes > 1:
-        if engine != "mesh":
-            raise SetupError(
-                f"the {engine} engine runs in one process, not in {num_processes}"
-            )
-        devices_per_process(scheme.mesh, num_processes)  # raises if it is no integer
+    num_processes = peers.num_processes
+    _check_options(scheme, engine, num_devices, num_processes)
     has_twins = engine == "mesh" and has_delayed_means(scheme)
     has_twins &= num_processes > 1 if overlap is None else overlap
-    prepare_devices = functools.partial(
-        devices.prepare_devices,
-        num_members if engine == "mesh" else 1,
-        precision=scheme.train.precision,
-        are_virtual=are_virtual,
-        processes=num_processes,
-    )
     has_quorum = any(isinstance(b.redundancy, Quorum) for b in scheme.replicas)
     if engine is not None and has_quorum:
         note(
             "in one program nobody is late, so all meet: a `quorum` goes on without "
             "some under `diamondc launch --engine actors`"
         )
-    if scheme.data is None and own_data is None:
+    if scheme.data is None and user_data is None:
         raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
-    # The settings are compared before the devices are prepared: processes with
-    # different meshes would fail there with messages that do not tell why.
+    # Load the data. This may fail on a single host, e.g. on a missing file.
     with fail_together(peers), wrap_value_errors():
-        data = own_data
-        if scheme.data is not None and own_data is None:
+        data = user_data
+        if data is None:
             gather = functools.partial(gather_results, peers)
             data = open_scheme_data(
                 scheme, root, peers.rank, num_processes, note, gather
             )
-        assert data is not None
     data = sync_site_metadata(data, peers.all_gather)
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)
     if num_processes > 1:
+        # Compare before setting up devices, where different meshes would fail
+        # obscurely.
         settings = describe_settings(scheme, data.fingerprint)
         check_same_settings(peers, {**settings, "--overlap": str(has_twins)})
+
+    # Initialize the backend before building the model creates any array.
+    prepare_devices = functools.partial(
+        devices.prepare_devices,
+        mesh_size(scheme) if engine == "mesh" else 1,
+        precision=scheme.train.precision,
+        are_virtual=are_virtual,
+        processes=num_processes,
+    )
     try:
         prepare_devices(with_twins=has_twins)
     except SetupError:
         if overlap or not has_twins:
             raise
-        # The user's XLA_FLAGS may ask for too few devices to have twins.
+        # The user's XLA_FLAGS may allow too few devices for twins. Overlap was only a
+        # default, so do without it.
         has_twins = False
         prepare_devices()
+
+    # Build the task.
     with wrap_value_errors():
         shapes = data.example_shapes()
-        own = own.with_plugins(scheme)
-        if scheme.distill is not None and own.model is not None:
+        user_parts = user_parts.with_plugins(scheme)
+        if scheme.distill is not None and user_parts.model is not None:
             raise InvalidSchemeError(
                 "`distill` trains models of the language: leave it out, or take one"
             )
-        is_whole = not isinstance(data, SiteDataset) or data.has_all_sites
-        read_batch = (lambda: data.batch_at(0)) if is_whole else None
-        task = own.make_task(scheme, data, shapes, read_batch)
+        # A process that holds only its own site's data cannot read a full sample batch.
+        has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites
+        read_batch = (lambda: data.batch_at(0)) if has_all_data else None
+        task = user_parts.make_task(scheme, data, shapes, read_batch)
         task = start_from_weights(task, scheme, root)
         tokenizer = data.fingerprint.preprocessing.get("tokenizer")
         pretrained = encode_files(scheme, root, tokenizer)
-        description, student = own.describe(task), None
+        description, student = user_parts.describe(task), None
         if description and num_processes > 1:
             check_same_settings(peers, description)
         if scheme.distill is not None:
-            distilled = student_of(scheme)
-            student = Session(distilled, data, make_task(distilled, data), peers)
+            student_scheme = student_of(scheme)
+            student = Session(
+                student_scheme, data, make_task(student_scheme, data), peers
+            )
         session = Session(
             scheme, data, task, peers, has_twins, student, description, pretrained
         )
         if overlap and not (has_twins and can_overlap(session.plan)):
-            raise InvalidSchemeError(NOTHING_OVERLAPS)
+            raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)
         return session
+
+
+def _check_options(
+    scheme: Scheme, engine: str | None, num_devices: int | None, num_processes: int
+) -> None:
+    """Raises `SetupError` unless the engine and the counts fit the scheme's mesh."""
+    if engine not in ("mesh", "reference", None):
+        raise SetupError(
+            f"`engine` is `mesh` or `reference`, not `{engine}`; actors are started "
+            "by `diamondc launch FILE.diamond --engine actors`"
+        )
+    size = mesh_size(scheme)
+    if num_devices is not None and num_devices != size:
+        axes = ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh)
+        # Suggest the outermost axis that can be rescaled to give `num_devices`.
+        hints = (
+            f", with --set mesh.{axis.name}={num_devices * axis.size // size}"
+            for axis in scheme.mesh
+            if num_devices * axis.size % size == 0
+        )
+        raise SetupError(
+            f"--devices {num_devices}, but the mesh ({axes}) has {size} members; "
+            f"change the mesh{next(hints, '')}, or leave --devices out"
+        )
+    if num_processes > 1 and engine != "mesh":
+        raise SetupError(
+            f"the {engine} engine runs in one process, not in {num_processes}"
+        )
+    devices_per_process(scheme.mesh, num_processes)  # Called only for its validation.
 
 
 def mesh_size(scheme: Scheme) -> int:
@@ -314,27 +348,12 @@ def mesh_size(scheme: Scheme) -> int:
     return math.prod(axis.size for axis in scheme.mesh)
 
 
-def _explain_device_count(scheme: Scheme, num_members: int, num_devices: int) -> str:
-    """Says that `--devices` does not fit the mesh, with a mesh that would."""
-    axes = ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh)
-    mesh = f"the mesh ({axes}) has {num_members} members"
-    examples = [
-        f", with --set mesh.{axis.name}={num_devices * axis.size // num_members}"
-        for axis in scheme.mesh
-        if num_devices * axis.size % num_members == 0
-    ]
-    return (
-        f"--devices {num_devices}, but {mesh}; change the mesh"
-        f"{examples[0] if examples else ''}, or leave --devices out"
-    )
-
-
 @contextlib.contextmanager
 def wrap_value_errors() -> Iterator[None]:
-    """Turns the errors of task and compiler into a failure with an exit code."""
+    """Re-raises a `ValueError` from the model or compiler as `InvalidSchemeError`."""
     try:
         yield
-    except Failure:
+    except Failure:  # `DataError` is also a `ValueError`, but has its own exit code.
         raise
     except ValueError as error:
         raise InvalidSchemeError(str(error)) from error

@@ -1,10 +1,12 @@
-"""Stops a run on signals: the first lets it save, the second ends it at once.
+"""Graceful shutdown: the first signal requests a checkpoint, the second exits at once.
 
-Ending at once depends on the handler that the signal had before. Where that was the
-default, which ends the process, as in the command, a thread that reads Python's wakeup
-file ends it: Python runs handlers between two instructions of its main thread, and so
-not while XLA compiles. Where it was a function, such as the one that raises
-`KeyboardInterrupt`, it is called, and the program around this run decides what follows.
+How a signal is delivered depends on the handler that was installed before training:
+
+- With the default action, as in the CLI, a background thread reads the signal from
+  Python's wakeup descriptor and can end the process. An ordinary handler would be too
+  late, since it only runs between bytecodes and XLA can compile for minutes.
+- With a Python handler, such as the one that raises `KeyboardInterrupt`, exiting means
+  calling that handler, so that the surrounding program stays in control.
 """
 
 import contextlib
@@ -21,88 +23,89 @@ from diamond.runtime.progress import Progress
 
 
 class SignalListener:
-    """Listens to SIGINT, SIGTERM and SIGHUP while the `with` block runs.
+    """Records SIGINT, SIGTERM and SIGHUP for the training loop to act on.
+
+    Args:
+        progress: Tells the user about a signal. May be called from another thread.
 
     Attributes:
-        signal_number: The signal that came, or None.
+        signal_number: The latest signal received, or None. Poll it after every step.
 
     Example:
         >>> from diamond.runtime.progress import NoProgress
-        >>> with SignalListener(NoProgress()) as listener:
+        >>> with SignalListener(NoProgress()).listen() as listener:
         ...     listener.signal_number is None
         True
     """
 
     def __init__(self, progress: Progress) -> None:
-        """Makes a listener.
-
-        Args:
-            progress: Says what a signal will lead to; called from another thread.
-        """
         self.signal_number: int | None = None
         self._progress = progress
-        self._nothing_to_save = False
-        self._earlier_handlers: dict[int, Any] = {}
-        self._cleanup = contextlib.ExitStack()
-
-    def __enter__(self) -> "SignalListener":
-        if threading.current_thread() is not threading.main_thread():
-            return self  # Python lets no other thread listen to signals
-        reader, writer = socket.socketpair()
-        writer.setblocking(False)
-        self._cleanup.callback(writer.close)  # which ends the thread that reads
-        earlier_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
-        self._cleanup.callback(signal.set_wakeup_fd, earlier_fd)
-        for number in list_stop_signals():
-            handler = self._earlier_handlers[number] = signal.getsignal(number)
-            signal.signal(number, self._handle)
-            self._cleanup.callback(signal.signal, number, handler)
-        threading.Thread(target=self._listen, args=(reader,), daemon=True).start()
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._cleanup.close()
+        self._exit_immediately = False
+        self._previous_handlers: dict[int, Any] = {}
 
     @contextlib.contextmanager
-    def nothing_to_save(self) -> Iterator[None]:
-        """In this block the first signal ends the run at once."""
-        self._nothing_to_save = True
+    def listen(self) -> Iterator["SignalListener"]:
+        """Installs the signal handlers for the duration of the `with` block."""
+        if threading.current_thread() is not threading.main_thread():
+            yield self  # Only the main thread may install handlers.
+            return
+        reader, writer = socket.socketpair()
+        writer.setblocking(False)  # Required by `set_wakeup_fd`.
+        threading.Thread(target=self._read_wakeups, args=(reader,), daemon=True).start()
+        with writer, contextlib.ExitStack() as stack:  # Closing ends the thread.
+            old_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+            stack.callback(signal.set_wakeup_fd, old_fd)
+            for number in list_stop_signals():
+                handler = self._previous_handlers[number] = signal.getsignal(number)
+                signal.signal(number, self._handle)
+                stack.callback(signal.signal, number, handler)
+            yield self
+
+    @contextlib.contextmanager
+    def exit_immediately(self) -> Iterator[None]:
+        """Marks a block without unsaved progress, in which even a first signal exits.
+
+        A signal that was received earlier takes effect on entry.
+        """
+        self._exit_immediately = True
         if self.signal_number is not None:
-            self._end_now(self.signal_number)
+            self._exit_now(self.signal_number)
         try:
             yield
         finally:
-            self._nothing_to_save = False
+            self._exit_immediately = False
 
-    def _listen(self, reader: socket.socket) -> None:
+    def _read_wakeups(self, reader: socket.socket) -> None:
+        """Handles, on a background thread, the signals that had the default action."""
         with reader:
-            while numbers := reader.recv(16):  # Python writes one byte a signal
+            while numbers := reader.recv(16):  # Each byte is one signal number.
                 for number in numbers:
-                    if self._earlier_handlers.get(number) == signal.SIG_DFL:
-                        self._receive(number)
+                    if self._previous_handlers.get(number) == signal.SIG_DFL:
+                        self._on_signal(number)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        if callable(self._earlier_handlers[number]):  # else `_listen` receives it
-            self._receive(number)
+        """Handles, on the main thread, the signals that had a Python handler."""
+        if callable(self._previous_handlers[number]):
+            self._on_signal(number)
 
-    def _receive(self, number: int) -> None:
-        # This thread writes `signal_number` and then reads `_nothing_to_save`; the
-        # main thread writes the latter and then reads the former. So at least one of
-        # them sees both, and the signal is not missed.
-        earlier_signal, self.signal_number = self.signal_number, number
-        if earlier_signal is not None or self._nothing_to_save:
-            self._end_now(number)
+    def _on_signal(self, number: int) -> None:
+        # No lock is needed. We write `signal_number` and then read the flag, while
+        # `exit_immediately` does the reverse, so at least one side sees both writes.
+        previous_signal, self.signal_number = self.signal_number, number
+        if previous_signal is not None or self._exit_immediately:
+            self._exit_now(number)
         name = signal.Signals(number).name
         self._progress.note(
             f"{name}: stopping after this step; repeat the signal to exit immediately"
         )
 
-    def _end_now(self, number: int) -> None:
-        handler = self._earlier_handlers[number]
+    def _exit_now(self, number: int) -> None:
+        handler = self._previous_handlers[number]
         if callable(handler):
             handler(number, None)
-            return  # it raised nothing, so the run ends after this step
+            return  # The handler did not raise, so stop gracefully after this step.
         self._progress.note(f"{signal.Signals(number).name}: leaving")
         self._progress.stop()
-        # `sys.exit` would run `finally` blocks and wait for XLA in the main thread.
+        # `sys.exit` cannot interrupt a main thread that is busy inside XLA.
         os._exit(128 + number)

@@ -1,7 +1,13 @@
-"""The metrics of each site's held-out examples, and the site with the worst ones."""
+"""Per-site evaluation for federated training.
 
-from collections import Counter
-from collections.abc import Callable, Sequence
+A site is a replica with its own examples, such as one hospital. An average can hide a
+site on which the model does badly, so metrics are reported both overall and per site.
+If every process can read all sites' data, the engine evaluates it directly. Otherwise
+each process evaluates its own sites, and only sums of metrics leave the process.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -18,35 +24,37 @@ from diamond.runtime.processes import Peers
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.metrics import Metrics, format_metrics
 
-Evaluation = Callable[[Any, Batch], list[Metrics]]
+# Maps `(state, held_out)` to `[overall, *per_site]`. A site without held-out examples
+# gets an empty dict.
+EvaluateFn = Callable[[Any, Batch], list[Metrics]]
 
 
 def make_evaluation(
     engine: Engine, data: Dataset, task: Task, peers: Peers
-) -> Evaluation | None:
-    """Returns how a run is evaluated whose sites have examples of their own.
-
-    Where each process has the examples of its own sites, it evaluates these, and only
-    sums leave it.
+) -> EvaluateFn | None:
+    """Builds the per-site evaluation function for the training loop.
 
     Args:
-        engine: Takes the steps.
-        data: The data.
-        task: What is trained.
-        peers: The processes that train together.
+        engine: The engine whose state will be evaluated.
+        data: The run's dataset.
+        task: The model with its loss and metrics.
+        peers: The process group. All ranks must call the result together.
 
     Returns:
-        (state, held-out examples) -> metrics of all examples, then those of each site;
-        or None where there are no sites, or where the loss compares the examples of a
-        batch, which says nothing of a single site.
+        The function, or None to use the engine's ordinary evaluation. That is the case
+        without sites, and for a joint (e.g. contrastive) loss, which couples the
+        examples of a batch and so has no per-site value.
 
     Raises:
-        InvalidSchemeError: If a metric needs the examples of all sites in one place.
+        InvalidSchemeError: If the loss or a metric needs all examples in one process,
+            but the sites' data is private.
     """
     if not isinstance(data, SiteDataset) or (task.is_joint and data.has_all_sites):
         return None
     if data.has_all_sites:
-        return partial(_evaluate_whole, engine, data.held_out_by_site())
+        return partial(_evaluate_centrally, engine, data.held_out_by_site())
+    # Joint losses and dataset-level scores such as AUC cannot be built from per-site
+    # sums.
     is_evaluated = any(site.held_out for site in data.counts)
     if is_evaluated and (task.is_joint or task.score is not None):
         raise InvalidSchemeError(
@@ -56,19 +64,20 @@ def make_evaluation(
             + ("" if task.is_joint else ", or leave `metrics` out")
         )
     assert isinstance(engine, Program)
-    return partial(_evaluate_apart, engine, data, jax.jit(task.measure), peers)
+    return partial(_evaluate_federated, engine, data, jax.jit(task.measure), peers)
 
 
-def _evaluate_whole(
+def _evaluate_centrally(
     engine: Engine, sites: Sequence[Integers], state: Any, examples: Batch
 ) -> list[Metrics]:
-    with_examples = [indices for indices in sites if len(indices)]
-    whole, *others = engine.evaluate_parts(state, examples, with_examples)
-    of_sites = iter(others)
-    return [whole, *(next(of_sites) if len(indices) else {} for indices in sites)]
+    """Evaluates all sites, given each site's row indices into `examples`."""
+    non_empty = [indices for indices in sites if len(indices)]
+    overall, *results = engine.evaluate_parts(state, examples, non_empty)
+    per_site = iter(results)
+    return [overall, *(next(per_site) if len(indices) else {} for indices in sites)]
 
 
-def _evaluate_apart(
+def _evaluate_federated(
     program: Program,
     data: SiteDataset,
     measure: Callable[[Any, Batch], dict[str, Any]],
@@ -76,52 +85,53 @@ def _evaluate_apart(
     state: Any,
     examples: Batch,
 ) -> list[Metrics]:
-    """Evaluates the sites of this process, and adds up the sums of all processes."""
+    """Evaluates the local sites, then combines the metric sums of all processes."""
     params = program.local_params(state)
-    sums: list[Any] = []  # names and numbers, or None for a site of another process
-    for part, rows in zip(data.parts, data.held_out_by_site(), strict=True):
-        sums.append(None if part is None else Counter())
+    sums: list[Any] = []  # Per site. Empty for a site that belongs to another process.
+    for rows in data.held_out_by_site():
+        site_sums: dict[str, float] = defaultdict(float)
         for start in range(0, len(rows), program.plan.batch):
             chunk = rows[start : start + program.plan.batch]
-            measured = measure(params, {n: a[chunk] for n, a in examples.items()})
-            sums[-1].update(
-                {
-                    n: float(np.asarray(v).sum(dtype=np.float64))
-                    for n, v in measured.items()
-                }
-            )
-    for of_process in peers.all_gather(sums):
-        sums = [mine or other for mine, other in zip(sums, of_process, strict=True)]
-    numbers = [site.held_out for site in data.counts]
-    totals = Counter[str]()
-    for of_site in sums:
-        totals.update(of_site or {})
-    return [
-        program.task.report({name: value / num for name, value in total.items()})
-        if num
-        else {}
-        for total, num in zip([totals, *sums], [sum(numbers), *numbers], strict=True)
-    ]
+            batch = {name: array[chunk] for name, array in examples.items()}
+            for name, values in measure(params, batch).items():
+                site_sums[name] += float(np.asarray(values).sum(dtype=np.float64))
+        sums.append(site_sums)
+    # Take each site from a single process, so that none is counted twice.
+    for peer_sums in peers.all_gather(sums):
+        sums = [ours or theirs for ours, theirs in zip(sums, peer_sums, strict=True)]
+    overall = Counter[str]()
+    for site_sums in sums:
+        overall.update(site_sums)
+
+    def average(totals: Mapping[str, float], count: int) -> Metrics:
+        if not count:
+            return {}
+        return program.task.report({name: x / count for name, x in totals.items()})
+
+    counts = [site.held_out for site in data.counts]
+    return [average(overall, sum(counts)), *map(average, sums, counts)]
 
 
 def find_worst_site(sites: Sequence[Metrics]) -> int | None:
-    """Returns the site with the lowest accuracy, or else with the largest loss.
+    """Returns the index of the worst site, or None if no site has metrics.
+
+    Sites are compared by accuracy if it is available, and otherwise by loss.
 
     Example:
         >>> find_worst_site([{"loss": 1.0}, {}, {"loss": 3.0}])
         2
     """
 
-    def rank(site: int) -> float:
+    def score(site: int) -> float:
         metrics = sites[site]
         return metrics["accuracy"] if "accuracy" in metrics else -metrics["loss"]
 
     evaluated = [site for site, metrics in enumerate(sites) if metrics]
-    return min(evaluated, key=rank, default=None)
+    return min(evaluated, key=score, default=None)
 
 
 def describe_metrics(metrics: Metrics, sites: Sequence[Metrics]) -> list[str]:
-    """Returns a line with the metrics of all examples, and one with the worst site's.
+    """Formats the overall metrics and, if there are sites, the worst site's metrics.
 
     Example:
         >>> describe_metrics({"accuracy": 0.6}, [{"accuracy": 0.9}, {"accuracy": 0.25}])

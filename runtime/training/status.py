@@ -1,4 +1,9 @@
-"""Reads how far a run is from its folder, without jax and without a lock."""
+"""Inspects a run directory for `diamondc status`.
+
+The status is pieced together from `run.json`, the lock files, the metrics log and the
+checkpoint names. Nothing here takes a lock or imports JAX, so it is fast and safe to
+use while the run is training, even from another host.
+"""
 
 import statistics
 from collections.abc import Sequence
@@ -10,35 +15,39 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime import files
-from diamond.runtime.failures import SetupError, format_reason
+from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.lock import RESTARTS, find_owner
 from diamond.runtime.training.evaluations import should_stop_early
-from diamond.runtime.training.metrics import Record, is_number, read_records
-from diamond.runtime.training.run_folder import MARK, RunFolder
+from diamond.runtime.training.metrics import (
+    Record,
+    is_number,
+    list_evaluations,
+    read_records,
+)
+from diamond.runtime.training.run_folder import RUN_INFO, RunFolder
 
 MAX_BYTES = 2**16
-NUM_INTERVALS = 10  # between records, whose median is the pace
+NUM_INTERVALS = 10  # Recent logging intervals used to estimate the remaining time.
 
 
 @dataclass(frozen=True, slots=True)
 class RunStatus:
-    """How far a run is.
+    """A snapshot of a run's progress. Optional fields are None if not yet known.
 
     Attributes:
-        run: The run folder.
-        scheme: The scheme's name.
-        state: `training` if a process trains there now, `finished` if all steps are
-            taken, `finished early` if `patience` has ended the run, `restarting` while
-            `diamondc launch` starts lost processes again, else `stopped`.
-        step: Steps taken, as the last line of `metrics.jsonl` has it.
-        steps: Steps to train; None for a run of an earlier version.
-        loss: The last loss; None where there is none yet, or it is not finite.
-        evaluation: The metrics of the last evaluation.
-        evaluated_step: The step of that evaluation.
-        examples_per_second: The last rate.
-        seconds_left: An estimate; None where nothing trains or too little is known.
-        checkpoint: The step of the newest checkpoint.
-        process: Host, process and start of what trains there now.
+        run: Path of the run directory.
+        scheme: Name of the training configuration.
+        state: `"training"`, `"finished"`, `"finished early"` (by early stopping),
+            `"restarting"` (by `diamondc launch`, after a failure) or `"stopped"`.
+        step: Highest step that was logged or saved.
+        steps: Planned length of the run. Older Diamond versions did not record it.
+        loss: Latest training loss. Also None if it was not finite.
+        evaluation: Latest held-out metrics.
+        evaluated_step: Step at which `evaluation` was computed.
+        examples_per_second: Latest throughput.
+        seconds_left: Estimated time to completion. Only set while training.
+        checkpoint: Step of the newest checkpoint.
+        process: The `host`, `pid` and `started` time of the training process, if any.
     """
 
     run: str
@@ -56,13 +65,10 @@ class RunStatus:
 
 
 def read_status(folder: Path) -> RunStatus:
-    """Reads how far a run is.
-
-    Args:
-        folder: The run folder.
+    """Returns the current status of the run in `folder`.
 
     Raises:
-        SetupError: If it holds no run, or cannot be read.
+        SetupError: If the directory is not a run or cannot be read.
 
     Example:
         >>> import tempfile
@@ -72,28 +78,33 @@ def read_status(folder: Path) -> RunStatus:
         ...     read_status(folder).state
         'training'
     """
-    run, mark = RunFolder(folder), read_mark(folder)
-    try:
+    run, info = RunFolder(folder), read_run_info(folder)
+    with wrap_os_errors(f"{folder} cannot be read"):
         owner, supervisor = find_owner(folder), find_owner(folder, RESTARTS)
-        records = list(read_records(run.metrics).values())
-    except OSError as error:
-        raise SetupError(f"{folder} cannot be read: {format_reason(error)}") from error
+        records = read_records(run.metrics)
     losses = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
     evaluations = [r for r in records if isinstance(r.get("evaluation"), dict)]
     last_loss = losses[-1] if losses else {}
     last_evaluation = evaluations[-1] if evaluations else {}
-    saved = run.saved_steps()
-    step, steps = max([0, *saved, *(r["step"] for r in records)]), mark.get("steps")
-    state = "stopped" if steps is None or step < steps else "finished"
-    if state == "stopped" and _has_ended_early(mark, evaluations):
+    saved_steps = run.saved_steps()
+    step, steps = (
+        max([0, *saved_steps, *(r["step"] for r in records)]),
+        info.get("steps"),
+    )
+    if owner:
+        state = "training"
+    elif steps is not None and step >= steps:
+        state = "finished"
+    elif _has_stopped_early(info, records):
         state = "finished early"
-    if state == "stopped" and supervisor:
-        state = "restarting"
-    pace = _measure_pace(losses)
+    else:
+        # Between two attempts only the supervisor's lock is held.
+        state = "restarting" if supervisor else "stopped"
+    pace = _estimate_step_seconds(losses)
     return RunStatus(
         run=str(folder),
-        scheme=str(mark.get("scheme")),
-        state="training" if owner else state,
+        scheme=str(info.get("scheme")),
+        state=state,
         step=step,
         steps=steps,
         loss=last_loss.get("loss"),
@@ -101,45 +112,45 @@ def read_status(folder: Path) -> RunStatus:
         evaluated_step=last_evaluation.get("step"),
         examples_per_second=last_loss.get("examples_per_second"),
         seconds_left=pace * (steps - step) if owner and steps and pace else None,
-        checkpoint=max(saved, default=None),
+        checkpoint=max(saved_steps, default=None),
         process=owner,
     )
 
 
-def _has_ended_early(mark: Record, evaluations: Sequence[Record]) -> bool:
-    """Whether `patience`, as `run.json` has it, was over after the last evaluation."""
+def _has_stopped_early(info: Record, records: Sequence[Record]) -> bool:
+    """Replays the run's early-stopping rule on its logged evaluations."""
     try:
-        stop = parse_term("stop", mark["stop"])
-    except (KeyError, TypeError, SchemeError):  # none, or of another version
+        stop = parse_term("stop", info["stop"])
+    except (KeyError, TypeError, SchemeError):  # No rule, or from another version.
         return False
-    metrics = {record["step"]: record["evaluation"] for record in evaluations}
-    return isinstance(stop, Patience) and should_stop_early(metrics, stop)
+    history = list_evaluations(records)
+    return isinstance(stop, Patience) and should_stop_early(history, stop)
 
 
-def read_mark(folder: Path) -> Record:
-    """Returns what `run.json` says: the scheme's name, and its steps.
+def read_run_info(folder: Path) -> Record:
+    """Returns the contents of `run.json`: `scheme`, and optionally `steps` and `stop`.
 
     Raises:
-        SetupError: If the folder holds no run.
+        SetupError: If the file is missing or malformed.
     """
     try:
-        mark = files.parse_json(files.read_regular(folder, MARK, MAX_BYTES))
+        info = files.parse_json(files.read_regular(folder, RUN_INFO, MAX_BYTES))
     except (OSError, ValueError) as error:
         raise SetupError(
             f"{folder} holds no run: give a folder that `diamondc run` has trained in, "
             "such as runs/NAME"
         ) from error
-    steps = mark.get("steps") if isinstance(mark, dict) else None
-    if not isinstance(mark, dict) or not isinstance(steps, int | None):
-        raise SetupError(f"{folder / MARK} is not what a run has written")
-    return mark
+    if not isinstance(info, dict) or not isinstance(info.get("steps"), int | None):
+        raise SetupError(f"{folder / RUN_INFO} is not what a run has written")
+    return info
 
 
-def _measure_pace(losses: Sequence[Record]) -> float | None:
-    """Returns the seconds of a step: the median, which leaves out pauses."""
+def _estimate_step_seconds(losses: Sequence[Record]) -> float | None:
+    """Returns the recent seconds per step, or None if there are too few records."""
     intervals = [
         (later["seconds"] - earlier["seconds"]) / (later["step"] - earlier["step"])
         for earlier, later in pairwise(losses[-NUM_INTERVALS - 1 :])
         if later["step"] > earlier["step"] and later["seconds"] > earlier["seconds"]
     ]
+    # The median ignores intervals that include an evaluation, a save or a compilation.
     return statistics.median(intervals) if intervals else None

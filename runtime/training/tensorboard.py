@@ -1,4 +1,8 @@
-"""Logs metrics for TensorBoard, which needs no TensorFlow for it."""
+"""A metrics callback that writes TensorBoard event files.
+
+It is exported as `diamond.tensorboard` and used by `diamondc run --tensorboard`. Only
+the optional `tensorboard` package is required, not TensorFlow.
+"""
 
 import time
 from collections.abc import Mapping
@@ -10,13 +14,20 @@ from diamond.runtime.training.metrics import Log
 
 
 def tensorboard(folder: str | Path) -> Log:
-    """Returns a logger for `diamond.run` whose files `tensorboard --logdir` shows.
+    """Creates a callback for the `log` argument of `diamond.run`.
+
+    If the run resumes or rolls back, TensorBoard hides the earlier values of the steps
+    that are repeated.
 
     Args:
-        folder: The folder to write to, one for each run.
+        folder: Directory for the event files, to be passed to `tensorboard --logdir`.
+            Use a separate one for each run.
+
+    Returns:
+        A function `(metrics, step)` that writes each metric as a scalar and flushes.
 
     Raises:
-        diamond.runtime.failures.Failure: If TensorBoard is missing.
+        diamond.runtime.failures.Failure: If the `tensorboard` package is not installed.
 
     Example:
         >>> import tempfile, diamond
@@ -43,11 +54,13 @@ def tensorboard(folder: str | Path) -> Log:
     def log(metrics: Mapping[str, float], step: int) -> None:
         nonlocal writer, last_step
         if writer is None:
+            # Open lazily: only rank 0 logs, and a new run directory must stay empty
+            # until the run has claimed it.
             writer = EventFileWriter(str(folder))
-            last_step = step + 1  # an earlier start may have logged more steps
+            last_step = step + 1  # Force a purge in case this run is being resumed.
         events = []
         if step < last_step:
-            # Hides what was logged of steps that are taken again.
+            # A START event makes TensorBoard purge older events from this step onwards.
             start = event_pb2.SessionLog(status=event_pb2.SessionLog.START)
             events.append(event_pb2.Event(session_log=start))
         values = [Summary.Value(tag=n, simple_value=v) for n, v in metrics.items()]

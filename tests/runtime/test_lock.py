@@ -10,7 +10,7 @@ import pytest
 
 from diamond.runtime import files
 from diamond.runtime.failures import SetupError
-from diamond.runtime.lock import STALE, hold_lock
+from diamond.runtime.lock import LEASE_SECONDS, hold_lock
 
 HOLD = """
 import sys, time
@@ -66,13 +66,13 @@ def write_foreign_lock(folder, age):
 
 
 def test_a_fresh_lock_of_another_host_is_respected(tmp_path):
-    write_foreign_lock(tmp_path, age=STALE / 2)
+    write_foreign_lock(tmp_path, age=LEASE_SECONDS / 2)
     with pytest.raises(SetupError, match="process 7 on elsewhere"):
         hold_lock(tmp_path).__enter__()
 
 
 def test_an_old_lock_of_another_host_is_taken_over(tmp_path):
-    write_foreign_lock(tmp_path, age=STALE + 1)
+    write_foreign_lock(tmp_path, age=LEASE_SECONDS + 1)
     with hold_lock(tmp_path):
         assert "elsewhere" not in (tmp_path / "run.lock").read_text()
 

@@ -91,10 +91,10 @@ def test_time_left_is_extrapolated_without_what_happens_once(hands):
     for step in range(11, 31):
         hands.now += 0.5 + once.get(step, 0)
         if step == 15:
-            pace.leave_out(10)
+            pace.exclude(10)
         pace.advance(step)
-        assert ("left" in pace.line()) == (step >= 13)
-    assert pace.line() == "step 30/110  40 s left"
+        assert ("left" in pace.format_line()) == (step >= 13)
+    assert pace.format_line() == "step 30/110  40 s left"
 
 
 def test_clock():

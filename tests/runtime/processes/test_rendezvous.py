@@ -150,7 +150,7 @@ def test_two_by_one_number(address):
 
 
 def test_one_that_does_not_come_is_waited_for_and_named(address, monkeypatch):
-    monkeypatch.setattr(rendezvous, "SILENCE", 0)
+    monkeypatch.setattr(rendezvous, "NOTICE_DELAY", 0)
     told = []
     results = met([Participant(address, 3, rank, "tiny") for rank in (0, 2)], 3, told)
     assert [type(each) for each in results] == [PeerLostError, PeerLostError]
@@ -163,7 +163,7 @@ def test_one_that_does_not_come_is_waited_for_and_named(address, monkeypatch):
 
 
 def test_the_first_does_not_come(address, monkeypatch):
-    monkeypatch.setattr(rendezvous, "SILENCE", 0)
+    monkeypatch.setattr(rendezvous, "NOTICE_DELAY", 0)
     told = []
     (error,) = met([Participant(address, 2, 1, "tiny")], 2, told)
     assert type(error) is PeerLostError

@@ -15,7 +15,7 @@ from tests.runtime.processes.stores import Texts, in_threads
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch):
-    monkeypatch.setattr(folder, "SECONDS_BETWEEN", 0.001)
+    monkeypatch.setattr(folder, "RETRY_SECONDS", 0.001)
 
 
 def opened(paths):

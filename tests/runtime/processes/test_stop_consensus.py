@@ -14,7 +14,7 @@ NUMBER, STEPS, MEET = 3, 400, 8
 def run(store, rank, asked_at, seed):
     """Takes steps, the MEETth of which waits for all; returns where it stopped."""
     draw = random.Random(f"{seed} {rank}")
-    with SharedStop(store, "stop", rank, NUMBER, 0) as consensus:
+    with SharedStop(store, "stop", rank, NUMBER, 0).listen() as consensus:
         for done in range(1, STEPS + 1):
             time.sleep(draw.uniform(0, 0.004))
             if done % MEET == 0:

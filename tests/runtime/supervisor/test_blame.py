@@ -46,8 +46,8 @@ def test_the_one_that_did_not_follow_is_named(ranks, rank, kind, code):
 
 
 def test_a_process_has_time_to_begin():
-    one = WorkerStatus(0, None, 60.0, None, has_begun=False)
-    late = WorkerStatus(0, None, 200.0, None, has_begun=False)
+    one = WorkerStatus(0, None, 60.0, None, has_heartbeat=False)
+    late = WorkerStatus(0, None, 200.0, None, has_heartbeat=False)
     assert find_cause([one], heartbeat=30) is None
     assert find_cause([late], heartbeat=30).kind == "frozen"
 

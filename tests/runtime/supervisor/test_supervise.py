@@ -183,6 +183,7 @@ def test_one_that_is_asked_to_stop_ends_the_run(tmp_path, starts, monkeypatch):
     with pytest.raises(ChildExitError) as ended:
         launched(tmp_path)
     assert ended.value.exit_code == 143
+    assert "it was told" not in str(ended.value)  # the process has printed it already
     none_is_left(starts, 2)
     assert not (tmp_path / "run").exists()
 

@@ -63,6 +63,18 @@ def test_a_run_stops_when_nothing_gets_better(tmp_path) -> None:
     assert result.steps == 40
 
 
+def test_early_stopping_evaluates_the_last_step_once(tmp_path) -> None:
+    class Flat(Drift):
+        def evaluate(self, state, data):
+            return super().evaluate(state, data) | {"loss": 1.0}
+
+    engine, schedule = Flat(), TrainingSchedule(40, 5, stop=Patience(evaluations=2))
+    with open_run(tmp_path, "flat") as opened:
+        result = train(engine, Numbers(), schedule, opened)
+    assert engine.evaluated == [5, 10, 15]
+    assert result.metrics["loss"] == 1.0
+
+
 def test_higher_values_are_better_unless_they_are_losses() -> None:
     metrics = {1: {"accuracy": 0.5, "loss": 1.0}, 2: {"accuracy": 0.9, "loss": 2.0}}
     assert find_best(metrics, Best(metric="accuracy")) == 2

@@ -349,7 +349,7 @@ def test_held_out_data_may_go_away_too(tmp_path):
 
 @pytest.mark.parametrize(
     ("rank", "failing"),
-    [(0, "loop.MetricsLog.__init__"), (1, "loop.ChecksumStore.write")],
+    [(0, "loop.MetricsLog.__init__"), (1, "checkpointer.ChecksumStore.write")],
     ids=["metrics", "checksums"],
 )
 def test_no_process_waits_for_one_that_cannot_write(

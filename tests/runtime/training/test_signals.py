@@ -14,13 +14,13 @@ from diamond.runtime.training.signals import SignalListener
 
 def test_ctrl_c_with_nothing_to_save_is_raised_in_the_caller():
     stopper = SignalListener(NoProgress())
-    with pytest.raises(KeyboardInterrupt), stopper, stopper.nothing_to_save():
+    with pytest.raises(KeyboardInterrupt), stopper.listen(), stopper.exit_immediately():
         signal.raise_signal(signal.SIGINT)
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
 def test_a_second_ctrl_c_is_raised_in_the_caller():
-    with SignalListener(NoProgress()) as stopper:
+    with SignalListener(NoProgress()).listen() as stopper:
         signal.raise_signal(signal.SIGINT)
         assert stopper.signal_number == signal.SIGINT
         with pytest.raises(KeyboardInterrupt):

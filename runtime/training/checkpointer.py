@@ -1,0 +1,249 @@
+"""Saves and restores the state on behalf of the training loop.
+
+`CheckpointStore` handles the files. This module adds the policy: a checkpoint must be
+finite and compatible with the current run, and it is converted on resume if the mesh or
+the scheme (the user's training configuration) has changed. An "exchange" is the
+synchronization of replicas along one mesh axis, which may be stateful.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import jax
+
+from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
+from diamond.compiler.plan import Plan
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.bound_exchanges import bind_exchanges
+from diamond.compiler.step.state import State, StateArrays
+from diamond.dsl.load import load_text
+from diamond.runtime.checkpoints import CheckpointStore, abstract_state, identity
+from diamond.runtime.checkpoints.block_record import ChecksumStore
+from diamond.runtime.checkpoints.leaves import name_leaves
+from diamond.runtime.checkpoints.reader import RESETTABLE_PREFIXES
+from diamond.runtime.data.dataset import Fingerprint
+from diamond.runtime.failures import RunError, SetupError
+from diamond.runtime.processes.arrays import FiniteCheck
+from diamond.runtime.processes.peers import Peers, fail_together
+from diamond.runtime.progress import Progress
+from diamond.runtime.training.engine import Engine
+from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
+
+
+class Checkpointer:
+    """Manages the checkpoints of one training run. Call `restore_or_init` first.
+
+    Args:
+        engine: Creates the initial state.
+        run: The locked run directory.
+        fingerprint: Digests and block checksums that identify the dataset.
+        meta: Result of `describe_run`, stored in checkpoints and checked on resume.
+        progress: Receives notes for the user.
+        peers: The process group. All ranks must save and restore together.
+
+    Attributes:
+        store: The underlying checkpoint files.
+        latest_step: Step of the newest checkpoint, or None if there is none.
+        saved_steps: Steps found at startup or saved since, even if rotated out.
+        skipped: Batches skipped after rollbacks. Saved with every checkpoint.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        run: RunFolder,
+        fingerprint: Fingerprint,
+        meta: identity.Meta,
+        progress: Progress,
+        peers: Peers,
+    ) -> None:
+        self._engine, self._fingerprint, self._meta = engine, fingerprint, meta
+        self._progress, self._peers = progress, peers
+        self._checksums = ChecksumStore(run.blocks, peers.rank, fingerprint.files)
+        self.store = CheckpointStore(run.checkpoints, warn=progress.note, peers=peers)
+        self.skipped = SkippedBatches()
+
+    def restore_or_init(
+        self, seed: int, total_steps: int, *, may_resize: bool, may_change: bool
+    ) -> tuple[Any, list[str]]:
+        """Restores the newest intact checkpoint, or initializes a new state.
+
+        Args:
+            seed: Seed for the initial state.
+            total_steps: Length of the run.
+            may_resize: Whether to accept a checkpoint with a different replica count.
+            may_change: Whether to accept a checkpoint with different settings.
+
+        Returns:
+            The state, and one line per setting that differs from the checkpoint.
+
+        Raises:
+            SetupError: If the checkpoint is incompatible or beyond `total_steps`, or
+                the disk has no room for another one.
+            RunError: If the checkpoint is not finite, or all checkpoints are corrupt.
+        """
+        self._seed = seed
+        self.latest_step = step = self.store.recover()
+        self.saved_steps = set(self._peers.run_on_first(self.store.all_steps))
+        changes: list[str] = []
+        if step is None:
+            with self._progress.busy("initializing"):
+                state = self._init_state()
+        else:
+            saved = identity.migrate_digests(
+                self.store.metadata(step), self._fingerprint
+            )
+            changes = identity.check_identity(
+                saved, self._meta, may_resize=may_resize, may_change=may_change
+            )
+            if changes:
+                self._progress.note("\n  ".join(["the scheme has changed:", *changes]))
+            state = self._resume(step, total_steps, saved, has_changes=bool(changes))
+        self._abstract = abstract_state(state)
+        with fail_together(self._peers):
+            self._checksums.load()
+        if int(state.step) < total_steps:
+            self.store.check_free_space(state)
+        return state, changes
+
+    def restore_latest(self) -> Any:
+        """Returns the last saved state for a rollback, or else the initial state."""
+        if self.latest_step is None:
+            return self._init_state()
+        return self.store.restore(self.latest_step, self._abstract)
+
+    def save(self, state: Any) -> None:
+        """Saves `state`, unless its step is already the latest checkpoint.
+
+        Raises:
+            NonFiniteError: If the state has a NaN or infinity on any rank.
+            RunError: If writing fails.
+        """
+        step = int(state.step)
+        if step == self.latest_step:
+            return
+        if name := self._find_non_finite(state):
+            raise NonFiniteError(f"`{name}` after step {step} is not finite", step)
+        # Checksums go first, so that they cover the data behind every checkpoint.
+        with fail_together(self._peers):
+            self._checksums.write()
+        self.store.save(step, state, self._meta | self.skipped.to_meta())
+        self.latest_step, self.skipped.num_rollbacks = step, 0
+        self.saved_steps.add(step)
+
+    def describe_latest(self) -> str:
+        """Returns a clause for error messages that says how much progress is saved."""
+        if self.latest_step is None:
+            return "nothing was saved yet"
+        return f"the checkpoint of step {self.latest_step} is kept"
+
+    def _init_state(self) -> Any:
+        """Returns the initial state, and records which leaves start out non-finite."""
+        state = self._engine.init(jax.random.key(self._seed))
+        self._finite_check = FiniteCheck(state)
+        return state
+
+    def _resume(
+        self, step: int, total_steps: int, saved: identity.Meta, *, has_changes: bool
+    ) -> Any:
+        """Restores `step`, converting it if its metadata `saved` differs from ours."""
+        engine, store, meta = self._engine, self.store, self._meta
+        if step > total_steps:
+            raise SetupError(
+                f"{store.folder.parent} is at step {step},"
+                f" beyond the {total_steps} steps of the scheme"
+            )
+        identity.note_changes(saved, meta, self._progress.note)
+        resized_axis = identity.find_resized_axis(saved, meta)
+        self.skipped = SkippedBatches.from_meta(saved)
+        with self._progress.busy("initializing"):
+            # Even a resumed run is initialized, to get the shardings to restore to.
+            state = self._init_state()
+            abstract = abstract_state(state)
+            initial = {
+                name: leaf
+                for name, leaf in name_leaves(state).items()
+                if has_changes and name.startswith(RESETTABLE_PREFIXES)
+            }
+            del state  # Two full states may not fit in device memory.
+            if has_changes:
+                state, reset = store.restore_changed(step, abstract, initial)
+                state = _restart_exchanges(engine, state, reset)
+            elif resized_axis is not None:
+                state = store.restore_resized(step, abstract, resized_axis)
+            elif isinstance(engine, Program) and identity.is_resharded(saved, meta):
+                old_plan = _rebuild_saved_plan(engine, saved)
+                state = store.restore_resharded(step, abstract, old_plan, engine.plan)
+            else:
+                state = store.restore(step, abstract)
+        note = f"going on from the checkpoint of step {step}"
+        if resized_axis is not None:
+            note += f", with another number of copies over {resized_axis}"
+        if step == total_steps:
+            note += "; nothing is left to train"
+        self._progress.note(note)
+        if name := self._find_non_finite(state):
+            raise RunError(
+                f"`{name}` in the checkpoint of step {step} is not finite: move"
+                f" {store.path(step)} away, or give another folder with --out"
+            )
+        return state
+
+    def _find_non_finite(self, state: Any) -> str | None:
+        """Returns the name of an array that is non-finite on any rank, or None."""
+        names = self._peers.all_gather(self._finite_check.find_non_finite(state))
+        return next((name.removeprefix("params/") for name in names if name), None)
+
+
+def _restart_exchanges(engine: Engine, state: Any, reset: set[str]) -> Any:
+    """Reinitializes reset exchanges and the parameter average from restored params.
+
+    `restore_changed` fills the subtrees in `reset` with values derived from the initial
+    parameters, which would pull the model back towards its initialization.
+
+    Raises:
+        SetupError: If the engine is not compiled, or an affected axis lets its replicas
+            diverge, so that there are no common parameters to start from.
+    """
+    if not reset:
+        return state
+    if not isinstance(engine, Program):
+        raise SetupError(
+            "the reference engine cannot begin exchanges anew: go on with them as they "
+            "were, or give another folder with --out"
+        )
+    exchanges = [
+        bound
+        for bound in bind_exchanges(engine.plan)
+        if f"rules/{bound.rule_key}" in reset
+    ]
+    for bound in exchanges:
+        if engine.plan.axis(bound.wire.axis).is_loose:
+            raise SetupError(
+                f"the copies over `{bound.wire.axis}` differ, and cannot begin with "
+                "another `consistency`: go on with it as it was, or give another "
+                "folder with --out"
+            )
+    names = frozenset(bound.exchange.name for bound in exchanges)
+    # The slice omits the state's first and last fields, `step` and `average`.
+    arrays = engine.executables.start_agreements(StateArrays(*state[1:-1]), names)
+    mean, average = state.average, engine.executables.average
+    if average is not None and any(prefix.startswith("average/") for prefix in reset):
+        mean = average.start(arrays.params)
+    return State(state.step, *arrays, mean)
+
+
+def _rebuild_saved_plan(program: Program, saved: Mapping[str, Any]) -> Plan:
+    """Plans the current model on the checkpoint's mesh, to recover its sharding."""
+    old, _ = load_text(str(saved.get("scheme")))
+    scheme = replace(
+        program.scheme,
+        mesh=old.mesh,
+        parallelism=old.parallelism,
+        replicas=old.replicas,
+        hardware=(),
+    )
+    shapes = program.executables.batch_shapes
+    return plan_scheme(scheme, assign_dim_names(scheme, program.task), shapes)

@@ -1,0 +1,112 @@
+"""Fetches, checks and logs training losses without stalling the devices.
+
+Reading a loss on the host blocks until its step has finished. The training loop
+therefore hands each step's device outputs to a `LossTracker`, which reads them in
+batches, after the next step has already been dispatched. As a result, a non-finite loss
+is detected up to `log_every` steps late.
+"""
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from diamond.runtime.processes import Peers
+from diamond.runtime.processes.arrays import addressable_mean
+from diamond.runtime.progress import Progress, Stopwatch
+from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog
+from diamond.runtime.training.skipped_batches import NonFiniteError
+
+
+class LossTracker:
+    """Buffers the outputs of training steps and periodically logs their means.
+
+    Args:
+        log: Receives one record per flush.
+        progress: Receives the completed steps, mean loss and throughput.
+        peers: The process group. All ranks must flush at the same steps.
+        batch_size: Examples per step, for computing the throughput.
+        log_every: Steps between automatic flushes.
+
+    Attributes:
+        stopwatch: Times the steps. Pause it to exclude other work from the throughput.
+    """
+
+    def __init__(
+        self,
+        log: MetricsLog | NullMetricsLog,
+        progress: Progress,
+        peers: Peers,
+        batch_size: int,
+        log_every: int,
+    ) -> None:
+        self._log, self._progress, self._peers = log, progress, peers
+        self._batch_size, self._log_every = batch_size, log_every
+        self.stopwatch = Stopwatch()
+        self._pending: dict[int, dict[str, Any]] = {}  # Unread outputs, keyed by step.
+        self._steps_since_lap = 0
+        self._examples_per_second = 0.0
+
+    def add(self, step: int, outputs: Mapping[str, Any]) -> None:
+        """Buffers a newly dispatched step, flushing the earlier ones if they are due.
+
+        Args:
+            step: One-based index of the step. Steps must be added consecutively.
+            outputs: Arrays for `"loss"` and any auxiliary metrics, possibly not ready.
+        """
+        self._steps_since_lap += 1
+        if self._pending:
+            # Waiting for the previous step keeps at most two steps in flight.
+            jax.block_until_ready(self._pending[step - 1])
+            self._progress.advance(step - 1)
+        if (step - 1) % self._log_every == 0:
+            # NumPy results have no `is_ready`, and are complete on return.
+            loss = outputs["loss"]
+            is_ready = not hasattr(loss, "is_ready") or loss.is_ready()
+            self.flush(steps_in_flight=0 if is_ready else 1)
+        self._pending[step] = dict(outputs)
+
+    def flush(self, steps_in_flight: int = 0) -> None:
+        """Waits for the buffered steps and logs their mean over steps and processes.
+
+        Args:
+            steps_in_flight: Unfinished steps, which count towards the next throughput.
+
+        Raises:
+            NonFiniteError: On all ranks, for the first step with a non-finite loss.
+        """
+        if not self._pending:
+            return
+        steps, outputs = zip(*self._pending.items(), strict=True)
+        aux_names = [name for name in outputs[0] if name != "loss"]
+        # Gather `[ranks, metrics, steps]` on the host: a device collective could
+        # deadlock with the collectives of the step in flight.
+        means = self._peers.all_gather(
+            [
+                [addressable_mean(x[name]) for x in outputs]
+                for name in ["loss", *aux_names]
+            ]
+        )
+        losses, *aux_values = np.mean(means, axis=0)
+        for step, value in zip(steps, losses, strict=True):
+            if not math.isfinite(value):
+                raise NonFiniteError(f"the loss of step {step} is not finite", step)
+        self._pending.clear()
+        # If no step has finished since the last lap, report the previous throughput.
+        if num_examples := (self._steps_since_lap - steps_in_flight) * self._batch_size:
+            self._examples_per_second = num_examples / self.stopwatch.lap()
+            self._steps_since_lap = steps_in_flight
+        step, loss, rate = steps[-1], float(np.mean(losses)), self._examples_per_second
+        record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
+        for name, values in zip(aux_names, aux_values, strict=True):
+            record[name] = float(np.mean(values))
+        self._log.write(record)
+        self._progress.advance(step)
+        self._progress.measure(loss, rate)
+
+    def discard(self) -> None:
+        """Drops the buffered steps without logging them, after a rollback."""
+        self._pending.clear()
+        self._steps_since_lap = 0
