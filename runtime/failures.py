@@ -168,7 +168,7 @@ def explain_out_of_memory(get_plan: "Callable[[], Plan]") -> Iterator[None]:
 
         lines = [
             f"out of memory: {OUT_OF_MEMORY_ADVICE}",
-            "what the plan bills a device, besides what a step computes on the way:",
+            "planned memory per device, excluding a step's temporary buffers:",
             *(
                 f"  {item.name}: {format_quantity(item.bytes, 'B')}"
                 for item in get_plan().memory

@@ -64,22 +64,17 @@ def describe_run(
         '0'
     """
     text, user_parts = emit(scheme), user_parts or {}
-    optimizer = scheme.train.optimizer
-    schedules = (
-        set() if OPTIMIZER in user_parts else _find_run_length_schedules(optimizer)
-    )
+    fields = {**_describe_fields(scheme), "engine": engine, **digests, **user_parts}
+    optimizer, schedules = user_parts.get(OPTIMIZER), set[str]()
+    if optimizer is None:
+        optimizer = format_term(scheme.train.optimizer, with_defaults=True)
+        schedules = _find_run_length_schedules(scheme.train.optimizer)
     return {
-        "fields": {
-            **_describe_fields(scheme),
-            "engine": engine,
-            **digests,
-            **user_parts,
-        },
+        "fields": fields,
         "scheme": text,
         "scheme_sha256": hashlib.sha256(text.encode()).hexdigest(),
         "steps": scheme.train.steps,
-        "optimizer": user_parts.get(OPTIMIZER)
-        or format_term(optimizer, with_defaults=True),
+        "optimizer": optimizer,
         "spanning": sorted(schedules),
         "mesh": {axis.name: axis.size for axis in scheme.mesh},
         "versions": _read_versions(),
@@ -101,17 +96,13 @@ def describe_student(
     assert scheme.distill is not None
     fields = ensemble_meta["fields"]
     meta = describe_run(student_of(scheme), fields["engine"], digests)
-    meta["fields"] |= {
-        "distill.temperature": str(scheme.distill.temperature),
-        "distill.weight": str(scheme.distill.weight),
-        **{
-            f"members' {name}": value
-            for name, value in fields.items()
-            if meta["fields"].get(name) != value
-        },
-    }
+    meta["fields"]["distill.temperature"] = str(scheme.distill.temperature)
+    meta["fields"]["distill.weight"] = str(scheme.distill.weight)
+    for name, value in fields.items():
+        if meta["fields"].get(name) != value:
+            meta["fields"][f"members' {name}"] = value
     # Overrides the remedy that `check_identity` suggests on a mismatch.
-    meta["way_out"] = "move the student's folder away, and it is distilled anew"
+    meta["way_out"] = "move the student's folder away to distill it again"
     return meta
 
 
@@ -159,15 +150,9 @@ def find_resized_axis(saved: Meta, current: Meta) -> str | None:
     Changes that only affect sharding are ignored. Returns None in all other cases.
 
     Example:
-        >>> before, after = (
-        ...     {
-        ...         "fields": {
-        ...             "mesh": f"site = {size}, chip = 2",
-        ...             "replicas over site: consistency": "synchronous",
-        ...         }
-        ...     }
-        ...     for size in (4, 3)
-        ... )
+        >>> replicas = {"replicas over site: consistency": "synchronous"}
+        >>> before = {"fields": {"mesh": "site = 4, chip = 2", **replicas}}
+        >>> after = {"fields": {"mesh": "site = 3, chip = 2", **replicas}}
         >>> find_resized_axis(before, after), find_resized_axis(before, before)
         ('site', None)
     """
@@ -207,17 +192,14 @@ def check_identity(
     """
     before, after = (drop_layout(_read_strings(m, "fields")) for m in (saved, current))
     if may_resize and find_resized_axis(saved, current):
-        before = {**before, MESH: after[MESH]}
+        before[MESH] = after[MESH]
     if "optimizer" in current:
         # Compare with defaults filled in: spelling out a default is not a change.
-        optimizer = before.get(OPTIMIZER, "")
         # Text from another Diamond version may not parse, and is compared verbatim.
         with contextlib.suppress(SchemeError):
-            optimizer = format_term(
-                parse_term("optimizer", optimizer), with_defaults=True
-            )
-        if optimizer == current["optimizer"]:
-            before = {**before, OPTIMIZER: after[OPTIMIZER]}
+            optimizer = parse_term("optimizer", before.get(OPTIMIZER, ""))
+            if format_term(optimizer, with_defaults=True) == current["optimizer"]:
+                before[OPTIMIZER] = after[OPTIMIZER]
     lines = describe_differences(before, after)
     if not lines or (may_change and before.get("engine") == after.get("engine")):
         return [line.strip() for line in lines]

@@ -48,46 +48,42 @@ def drop_layout(fields: Mapping[str, str]) -> dict[str, str]:
         ... )["mesh"]
         'site = 2'
     """
-    strategies = [
-        text for name, text in fields.items() if name.startswith(STRATEGY_PREFIX)
-    ]
+    has_experts = any(
+        name.startswith(STRATEGY_PREFIX) and text.startswith("expert")
+        for name, text in fields.items()
+    )
     # Nothing can be dropped for the reference engine, which stores a state per replica,
     # or for a mixture of experts, whose routing depends on the per-device batch.
-    if fields.get("engine") != "mesh" or any(
-        s.startswith("expert") for s in strategies
-    ):
+    if fields.get("engine") != "mesh" or has_experts:
         return dict(fields)
     remaining, axes = dict(fields), fields.get(MESH, "").split(", ")
     # Walk outwards from the innermost axis. An axis without a strategy holds replicas.
     for index, text in reversed(list(enumerate(axes))):
         axis = text.partition(" = ")[0]
         strategy = fields.get(f"{STRATEGY_PREFIX}{axis}")
-        if strategy is None and not _is_plain_data_parallel(axis, fields):
-            # These replicas are not interchangeable, and every axis from here outwards
-            # determines which examples each of them receives.
-            break
-        if strategy is None or strategy.partition("(")[0] in RESHARDABLE_STRATEGIES:
-            has_codec = "compression" in (strategy or "")
-            axes[index] = axis if has_codec else ""
-            if not has_codec:
-                remaining.pop(f"{STRATEGY_PREFIX}{axis}", None)
-                for name in PLAIN_DATA_PARALLEL:
-                    remaining.pop(f"replicas over {axis}: {name}", None)
-    return {**remaining, MESH: ", ".join(filter(None, axes))}
+        if strategy is None:
+            if not _is_plain_data_parallel(axis, fields):
+                # These replicas are not interchangeable, and every axis from here
+                # outwards determines which examples each of them receives.
+                break
+        elif strategy.partition("(")[0] not in RESHARDABLE_STRATEGIES:
+            continue
+        elif "compression" in strategy:
+            axes[index] = axis
+            continue
+        del axes[index]
+        remaining.pop(f"{STRATEGY_PREFIX}{axis}", None)
+        for name in PLAIN_DATA_PARALLEL:
+            remaining.pop(f"replicas over {axis}: {name}", None)
+    return {**remaining, MESH: ", ".join(axes)}
 
 
 def _is_plain_data_parallel(axis: str, fields: Mapping[str, str]) -> bool:
     """Returns whether the replicas along `axis` are equivalent to a single model."""
-    clauses = {
-        name: fields.get(f"replicas over {axis}: {name}")
-        for name in PLAIN_DATA_PARALLEL
-    }
-    reduction = clauses["centralization"] or ""
-    clauses["centralization"] = reduction.partition("(")[0]
-    # Arguments of `allreduce(...)` are harmless except `reduce`, which replaces the
-    # mean.
-    is_mean = "reduce" not in reduction.removeprefix("allreduce")
-    # `train.statistics` is only present if batch statistics are not global.
-    return (
-        clauses == PLAIN_DATA_PARALLEL and is_mean and "train.statistics" not in fields
-    )
+    if "train.statistics" in fields:  # Only present if batch statistics are not global.
+        return False
+    prefix = f"replicas over {axis}: "
+    clauses = {name: fields.get(prefix + name, "") for name in PLAIN_DATA_PARALLEL}
+    # Only one argument of `allreduce(...)` matters: `reduce` replaces the mean.
+    clauses["centralization"], _, arguments = clauses["centralization"].partition("(")
+    return clauses == PLAIN_DATA_PARALLEL and "reduce" not in arguments

@@ -203,7 +203,7 @@ def _check_file(folder: Path, record: FileRecord) -> None:
 
 @contextlib.contextmanager
 def _classify_read_errors(path: Path) -> Iterator[None]:
-    """Re-raises read errors as corruption, or as `SetupError` if they may pass."""
+    """Re-raises read errors as corruption, or as `SetupError` if maybe transient."""
     try:
         yield
     except ValueError as error:  # An invalid path, e.g. one with a NUL byte.

@@ -71,11 +71,8 @@ class Cause:
     @property
     def is_final(self) -> bool:
         """Whether the worker exited deliberately, so that restarting is pointless."""
-        is_deliberate = (
-            self.kind == "exit"
-            and self.code in REJECTED_CODES + FAILED_CODES + STOPPED_CODES
-        )
-        return is_deliberate and not self._is_host_fault
+        codes = REJECTED_CODES + FAILED_CODES + STOPPED_CODES
+        return self.kind == "exit" and self.code in codes and not self._is_host_fault
 
     @property
     def is_crash(self) -> bool:

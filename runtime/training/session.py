@@ -66,8 +66,8 @@ from diamond.runtime.weights.pretrained_files import encode_files
 from diamond.runtime.weights.start import start_from_weights
 
 _NO_OVERLAP_MESSAGE = (
-    "--overlap, but nothing can: it is for `pipelined`, and `local` with a delay, over "
-    "an all-reduce of several copies, on the mesh engine; leave it out"
+    "--overlap has no effect here: it needs `pipelined`, or `local` with a delay, over "
+    "an all-reduce of several replicas, on the mesh engine"
 )
 
 
@@ -243,8 +243,8 @@ def open_session(
     has_quorum = any(isinstance(b.redundancy, Quorum) for b in scheme.replicas)
     if engine is not None and has_quorum:
         note(
-            "in one program nobody is late, so all meet: a `quorum` goes on without "
-            "some under `diamondc launch --engine actors`"
+            "`quorum` has no effect in a single program, where no replica can be late: "
+            "it applies under `diamondc launch --engine actors`"
         )
     if scheme.data is None and user_data is None:
         raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
@@ -289,7 +289,7 @@ def open_session(
         user_parts = user_parts.with_plugins(scheme)
         if scheme.distill is not None and user_parts.model is not None:
             raise InvalidSchemeError(
-                "`distill` trains models of the language: leave it out, or take one"
+                "`distill` supports only built-in models: remove it, or use one of them"
             )
         # A process that holds only its own site's data cannot read a full sample batch.
         has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites

@@ -83,19 +83,16 @@ def read_status(folder: Path) -> RunStatus:
         owner, supervisor = find_owner(folder), find_owner(folder, RESTARTS)
         records = read_records(run.metrics)
     losses = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
-    evaluations = [r for r in records if isinstance(r.get("evaluation"), dict)]
     last_loss = losses[-1] if losses else {}
-    last_evaluation = evaluations[-1] if evaluations else {}
-    saved_steps = run.saved_steps()
-    step, steps = (
-        max([0, *saved_steps, *(r["step"] for r in records)]),
-        info.get("steps"),
-    )
+    evaluations = list_evaluations(records)
+    evaluated_step = max(evaluations, default=None)
+    saved_steps, steps = run.saved_steps(), info.get("steps")
+    step = max([0, *saved_steps, *(record["step"] for record in records)])
     if owner:
         state = "training"
     elif steps is not None and step >= steps:
         state = "finished"
-    elif _has_stopped_early(info, records):
+    elif (stop := _read_stop_rule(info)) and should_stop_early(evaluations, stop):
         state = "finished early"
     else:
         # Between two attempts only the supervisor's lock is held.
@@ -108,8 +105,8 @@ def read_status(folder: Path) -> RunStatus:
         step=step,
         steps=steps,
         loss=last_loss.get("loss"),
-        evaluation=last_evaluation.get("evaluation", {}),
-        evaluated_step=last_evaluation.get("step"),
+        evaluation={} if evaluated_step is None else evaluations[evaluated_step],
+        evaluated_step=evaluated_step,
         examples_per_second=last_loss.get("examples_per_second"),
         seconds_left=pace * (steps - step) if owner and steps and pace else None,
         checkpoint=max(saved_steps, default=None),
@@ -117,14 +114,13 @@ def read_status(folder: Path) -> RunStatus:
     )
 
 
-def _has_stopped_early(info: Record, records: Sequence[Record]) -> bool:
-    """Replays the run's early-stopping rule on its logged evaluations."""
+def _read_stop_rule(info: Record) -> Patience | None:
+    """Returns the early-stopping rule recorded in `run.json`, if any."""
     try:
         stop = parse_term("stop", info["stop"])
     except (KeyError, TypeError, SchemeError):  # No rule, or from another version.
-        return False
-    history = list_evaluations(records)
-    return isinstance(stop, Patience) and should_stop_early(history, stop)
+        return None
+    return stop if isinstance(stop, Patience) else None
 
 
 def read_run_info(folder: Path) -> Record:

@@ -37,7 +37,7 @@ def test_out_of_memory_says_what_to_do(call, scheme, tmp_path, monkeypatch, kind
     code, out, err = call("run", scheme, "--out", tmp_path / "run")
     assert (code, out) == (3, "")
     assert "error: out of memory: take a smaller batch" in err
-    assert "what the plan bills a device" in err
+    assert "planned memory per device" in err
     assert "parameters: 2.38 KiB" in err
 
 

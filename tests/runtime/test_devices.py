@@ -88,7 +88,7 @@ def test_the_process_that_has_too_few_is_the_one_to_blame(monkeypatch, mine, fai
 
 
 def test_a_machine_with_too_few_gpus_is_told_of_virtual_devices():
-    text = devices._too_few(8, 1, "gpu")
+    text = devices._describe_shortage(8, 1, "gpu")
     assert text == (
         "the mesh needs 8 devices, this machine has 1 (gpu);"
         " JAX_PLATFORMS=cpu trains on virtual CPU devices instead"

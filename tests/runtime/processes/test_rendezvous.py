@@ -113,7 +113,7 @@ def test_a_greeting_has_one_deadline_for_all_of_its_bytes():
     thread = threading.Thread(target=dribble, daemon=True)
     thread.start()
     with ours, pytest.raises(TimeoutError):
-        rendezvous._read(ours, 0.5)
+        rendezvous._receive(ours, 0.5)
     is_over.set()
     thread.join()
 
@@ -128,7 +128,7 @@ def test_sockets_beyond_the_first_thousand_descriptors_are_heard():
         number = fcntl.fcntl(ours, fcntl.F_DUPFD, 1500)
         with ours, theirs, socket.socket(fileno=number) as high:
             theirs.sendall(b" ")
-            assert rendezvous._readable([high], 5) == [high]
+            assert rendezvous._wait_readable([high], 5) == [high]
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
