@@ -1,1 +1,7 @@
-"""Parallelism: how one copy of a model is sharded; one file per strategy."""
+"""Strategies that shard one model replica across devices.
+
+A strategy (`zero`, `tensor`, `sequence`, `pipeline`, `expert`, `features`) is attached
+to a mesh axis and has one module here. `sharding` selects the parameter dims to split,
+`layers` provides the collectives that sharded layers call, and `stages` implements
+pipeline schedules. `ensemble` is the exception: it trains independent models.
+"""

@@ -1,35 +1,35 @@
 """Ensemble: members train independently, and their predictions are combined.
 
-    x_k <- step of member k on its share of each batch     nothing is sent
+    x_k <- step of member k on its shard of each batch     no communication
     p(c) = (1/K) sum over k of softmax(f(x_k))(c)          consolidation = average
     c    = the class that most members predict             consolidation = vote
 
-Members start from different weights: member k draws them with the run's key folded with
-k. A member may have replicas or be sharded, like a separate run, on its 1/K of each
-batch.
+Each of the K positions along the mesh axis (a member) trains a separate model on 1/K of
+every batch. Member k is initialized with the run's key folded with k. Inner mesh axes
+may replicate or shard a member like any other model.
 
-Evaluation combines predictions, not weights: classes and tokens by the mean of their
-probabilities, numbers by their mean. A vote gives no probabilities, so under `vote` the
-loss is that of the mean and only the accuracy that of the vote; ties go to the smaller
-class. There is no vote on tokens and numbers. The members' average metrics are reported
-too: `member_loss`, `member_accuracy`.
+Evaluation combines predictions, never weights: probabilities are averaged for classes
+and tokens, and outputs for regression. Voting applies to classification only, and
+breaks ties toward the lowest class index. A vote yields no probabilities, so it affects
+the accuracy while the loss still uses the average. The members' mean metrics are
+reported as `member_loss` and `member_accuracy`.
 
-With `distill`, a run then trains one model of any size on the combined predictions: z =
-log of the mean probabilities, s = the student's logits, temperature T,
+With `distill`, the run then trains a student model of any size on the combined
+predictions. For log mean probabilities z, student logits s and temperature T,
 
     L = (1 - weight) CE(y, s) + weight T^2 KL(softmax(z / T) || softmax(s / T))
 
-on all devices of the mesh, each with a copy of the student and all members.
+In this phase every device holds a replica of the student and all members.
 
-Cost: members send each other nothing while they train; the student's gradients are
-summed over all devices. There are K models, so K times the memory over the axis, and K
-predictions per example.
+Cost: members do not communicate during training; the student's gradients are summed
+over all devices. K models take K times the total memory and K forward passes per
+prediction.
 
-Special cases: one member is ordinary training. The mean's loss is never more than the
-members' mean loss, since the logarithm is concave, and the square convex.
+Special cases: K = 1 is ordinary training. By Jensen's inequality, the loss of the
+averaged prediction never exceeds the members' mean loss.
 
-Pitfalls: each member sees 1/K of the examples of a step. There is no mean of the
-weights: `params` of a program has a leading dim for the members.
+Pitfalls: each member sees only 1/K of the examples. Weights are not averaged, so
+`Program.params` returns arrays with a leading member dim.
 
 References: L. K. Hansen and P. Salamon, "Neural network ensembles", IEEE Transactions
 on Pattern Analysis and Machine Intelligence, 1990; B. Lakshminarayanan, A. Pritzel and
@@ -48,7 +48,7 @@ from diamond.dsl import vocabulary
 
 
 def find_ensemble_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
-    """Returns the axis of an ensemble, if there is one.
+    """Returns the mesh axis with the `ensemble` strategy, or None.
 
     Example:
         >>> seat = MeshAxis("seat", 4, strategy=vocabulary.Ensemble())
@@ -59,31 +59,39 @@ def find_ensemble_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
 
 
 def average_predictions(outputs: jax.Array, are_logits: bool) -> jax.Array:
-    """Returns the mean of predictions; for logits, the log of the mean probabilities.
+    """Averages the members' predictions.
 
     Args:
-        outputs: `[members, examples, ..., classes]`, or numbers
+        outputs: Logits `[members, examples, ..., classes]`, or regression outputs
             `[members, examples, ...]`.
-        are_logits: Whether they are logits.
+        are_logits: Whether to average in probability space.
+
+    Returns:
+        The log of the mean probabilities for logits, otherwise the plain mean. The
+        member dim is removed.
 
     Example:
-        >>> sure = jnp.log(jnp.array([[[0.9, 0.1]], [[0.5, 0.5]]]))
-        >>> [round(float(p), 4) for p in jnp.exp(average_predictions(sure, True))[0]]
+        >>> logits = jnp.log(jnp.array([[[0.9, 0.1]], [[0.5, 0.5]]]))
+        >>> [round(float(p), 4) for p in jnp.exp(average_predictions(logits, True))[0]]
         [0.7, 0.3]
     """
     if not are_logits:
         return jnp.mean(outputs, axis=0)
-    logs = jax.nn.log_softmax(outputs, axis=-1)
-    return jax.nn.logsumexp(logs, axis=0) - jnp.log(len(outputs)).astype(logs.dtype)
+    log_probs = jax.nn.log_softmax(outputs, axis=-1)
+    # Averaging in log space keeps small probabilities from underflowing.
+    log_sum = jax.nn.logsumexp(log_probs, axis=0)
+    return log_sum - jnp.log(len(outputs)).astype(log_sum.dtype)
 
 
 def count_votes(logits: jax.Array) -> jax.Array:
-    """Counts the members that predict each class: `[examples, classes]`.
-
-    `argmax` of the result is the winner; ties go to the smaller class.
+    """Counts how many members predict each class.
 
     Args:
-        logits: `[members, examples, classes]`.
+        logits: Member outputs, `[members, examples, classes]`.
+
+    Returns:
+        Counts `[examples, classes]` in the dtype of `logits`. Taking their `argmax`
+        selects the winner and breaks ties toward the lowest class index.
 
     Example:
         >>> count_votes(jnp.array([[[1.0, 0.0]], [[0.0, 1.0]], [[0.0, 3.0]]])).tolist()

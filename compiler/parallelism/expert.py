@@ -1,40 +1,40 @@
 """Expert parallelism: devices share the experts of mixture-of-experts layers.
 
-Each device of the axis takes its own shard of the batch and holds E/N of the E experts
-of each layer; everything else is replicated. With R the router, `[width, E]`, a token x
+Each of the N devices along the axis processes a different shard of the batch and holds
+E/N of each layer's E experts. All other parameters are replicated. Given router weights
+R of shape `[width, E]`, the output for a token x is
 
     p = softmax(x R)
-    e_1 .. e_k  the experts of the k largest p, the first of equals
-    w_j = p[e_j] / (p[e_1] + .. + p[e_k]), and w_1 = p[e_1] where k = 1
+    e_1 .. e_k  the top-k experts by p, with ties going to the lower index
+    w_j = p[e_j] / (p[e_1] + .. + p[e_k]), or w_1 = p[e_1] if k = 1
     y = sum over j of w_j expert[e_j](x)
 
-is sent to its experts and back in two all-to-alls of `[E, C, width]`. Of T tokens that
-are routed together an expert takes C = ceil(capacity k T/E), at most T. Choices beyond
-that are dropped, so that the token only passes through the residual connection. Slots
-are assigned in the order of tokens, and then of each token's choices, so a token never
-depends on a later one.
+Tokens travel to their experts and back in two all-to-alls of `[E, C, width]`. When T
+tokens are routed together, each expert has C = min(T, ceil(capacity k T/E)) slots. A
+choice (one token's selection of one expert) that finds no free slot is dropped. A token
+with no remaining choice only passes through the residual connection. Slots are filled
+in token order, so routing is causal.
 
 The loss includes `balance` times the mean over the layers of
 
-    E sum over e of f_e P_e     f_e: share of the choices that name e, room or not
+    E sum over e of f_e P_e     f_e: fraction of choices for e, before dropping
                                 P_e: mean of p[e]
 
-which is 1 for a balanced router. The tokens that a device processes at once, one
-microbatch of its shard, are routed and balanced together; with `sequence` these are a
-part of each row, with proportional capacity. So the result depends on how the batch is
-split, but not on which device holds which expert. In evaluation each whole example is
-routed separately: `dropped` is the fraction of dropped choices, and the loss has no
-balance term.
+which is 1 for a balanced router. Tokens are routed and balanced per device and
+microbatch. With `sequence`, a device routes only its local tokens, with proportionally
+less capacity. The result therefore depends on how the batch is split, but not on where
+the experts are stored. Evaluation routes each example separately, omits the balance
+term, and reports the fraction of dropped choices as `dropped`.
 
 Losses are scaled by 1/N. The gradients of replicated parameters are summed over the
-axis; those of an expert are sums already, through the transpose of the all-to-all. With
-a tensor axis each expert is sharded like any feed-forward layer, and each device of
+axis; expert gradients are already summed by the transposed all-to-all. With a tensor
+axis, each expert is sharded like a dense feed-forward layer, and every device along
 that axis sends all tokens.
 
 Cost: a block sends 4 all-to-alls of `E C width` values for each microbatch, two forward
 and two back, about `capacity k T width` each; `remat = full` repeats the forward ones.
-In a pipeline all chunks but the last repeat the forward ones, at F. Each step sums the
-gradients of everything but the experts once.
+In a pipeline, recomputation repeats them for every chunk but the last. Non-expert
+gradients are all-reduced once per step.
 
 Special cases: with N = 1 it is a mixture on one device, and N devices compute the same
 as one device that takes their shards as microbatches. With `capacity = E/k` nothing is
@@ -62,39 +62,39 @@ from jax.custom_derivatives import custom_vjp
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.dsl.vocabulary.parallelism import Expert
 
+# Logical name of the parameter dim that stacks experts.
 EXPERT_DIM = "expert"
 
 
 class ExpertGroup(DeviceGroup):
-    """The devices along an axis that hold some experts each, inside `shard_map`."""
+    """The N devices that split the experts. Methods must run inside `shard_map`."""
 
     def to_experts(self, inputs: jax.Array) -> jax.Array:
-        """Gives each expert its tokens: `[E, C, width]` -> `[E/N, N C, width]`."""
+        """Sends tokens to their experts: `[E, C, width]` -> `[E/N, N C, width]`."""
         return self.all_to_all(inputs, 0, 1)
 
     def from_experts(self, outputs: jax.Array) -> jax.Array:
-        """Gives each device its tokens back: `[E/N, N C, width]` -> `[E, C, width]`."""
+        """Sends expert outputs back: `[E/N, N C, width]` -> `[E, C, width]`."""
         return self.all_to_all(outputs, 1, 0)
 
-    def sum_unsharded(self, is_cut: Sequence[bool], gradients: Any) -> Any:
-        """Sums gradients over the devices, except those of experts."""
-        leaves, tree = jax.tree.flatten(gradients)
-        with jax.named_scope(self.scope):
-            sums = [
-                g if cut else jax.lax.psum(g, self.axis)
-                for g, cut in zip(leaves, is_cut, strict=True)
-            ]
-        return jax.tree.unflatten(tree, sums)
+    def sum_unsharded(self, is_expert: Sequence[bool], gradients: Any) -> Any:
+        """All-reduces the gradient leaves for which `is_expert` is False."""
+        leaves, treedef = jax.tree.flatten(gradients)
+        pairs = zip(leaves, is_expert, strict=True)
+        leaves = [g if skip else self.sum(g) for g, skip in pairs]
+        return jax.tree.unflatten(treedef, leaves)
 
 
 class ExpertSlots(NamedTuple):
-    """The slots of the choices of T tokens: C at each of E experts.
+    """A two-way mapping between the T k routing choices and the E C expert slots.
+
+    Missing entries are out-of-range indices, so that gathers fill them with zeros.
 
     Attributes:
-        slot_of_choice: Slot of each choice, `int32[T, k]`; E C if it is dropped.
-        choice_in_slot: Number of the choice in each slot, `int32[E C]`, those
-            of a token next to each other; T k where it is empty.
-        capacity: C.
+        slot_of_choice: Slot index of each choice, `int32[T, k]`, or E C if dropped.
+        choice_in_slot: Row-major index into `[T, k]` of each slot's choice,
+            `int32[E C]`, or T k if the slot is empty.
+        capacity: Number of slots per expert, C.
     """
 
     slot_of_choice: jax.Array
@@ -113,11 +113,11 @@ class ExpertSlots(NamedTuple):
         return dispatched.reshape(-1, self.capacity, dispatched.shape[1])
 
     def combine(self, outputs: jax.Array, weights: jax.Array) -> jax.Array:
-        """Returns the weighted sum of the experts' outputs for each token.
+        """Returns each token's weighted sum of expert outputs, `[T, width]`.
 
         Args:
-            outputs: `[E, C, width]`, of the experts.
-            weights: `[T, k]`.
+            outputs: Expert outputs, `[E, C, width]`.
+            weights: Router weights, `[T, k]`. Dropped choices contribute zero.
         """
         flat = outputs.reshape(-1, outputs.shape[2])
         choices = _take_rows(
@@ -127,23 +127,25 @@ class ExpertSlots(NamedTuple):
 
 
 def expert_capacity(term: Expert, tokens: int) -> int:
-    """Returns the number of tokens that an expert takes.
+    """Returns the slots per expert, C, when routing `tokens` tokens together.
 
     Example:
         >>> expert_capacity(Expert(experts=4, top_k=2, capacity=1.25), tokens=16)
         10
     """
-    room = Fraction(str(term.capacity)) * term.top_k * tokens / term.experts
-    return min(tokens, math.ceil(room))
+    # Use exact decimal arithmetic: a float error just above an integer would be rounded
+    # up to an extra slot.
+    capacity = Fraction(str(term.capacity)) * term.top_k * tokens / term.experts
+    return min(tokens, math.ceil(capacity))
 
 
 def assign_to_experts(choices: jax.Array, experts: int, capacity: int) -> ExpertSlots:
-    """Assigns slots to choices in order, until an expert has none left.
+    """Assigns expert slots to routing choices, first come first served.
 
     Args:
-        choices: Each token's experts, `int32[T, k]`.
-        experts: E.
-        capacity: C.
+        choices: Expert indices selected by each token, `int32[T, k]`.
+        experts: Number of experts, E.
+        capacity: Slots per expert, C. Further choices of a full expert are dropped.
 
     Example:
         >>> slots = assign_to_experts(
@@ -152,22 +154,24 @@ def assign_to_experts(choices: jax.Array, experts: int, capacity: int) -> Expert
         >>> slots.slot_of_choice.ravel().tolist(), slots.choice_in_slot.tolist()
         ([0, 2, 1, 4], [0, 2, 1, 4])
     """
-    flat, num_slots = choices.reshape(-1), experts * capacity
-    one_hot = jax.nn.one_hot(flat, experts, dtype=jnp.int32)
-    num_earlier = jnp.sum((jnp.cumsum(one_hot, axis=0) - one_hot) * one_hot, axis=1)
-    slots = jnp.where(num_earlier < capacity, flat * capacity + num_earlier, num_slots)
-    numbers = jnp.arange(len(flat), dtype=jnp.int32)
-    empty = jnp.full(num_slots, len(flat), jnp.int32)
-    choice_in_slot = empty.at[slots].set(numbers, mode="drop")
+    expert_ids, num_slots = choices.reshape(-1), experts * capacity
+    one_hot = jax.nn.one_hot(expert_ids, experts, dtype=jnp.int32)
+    # The exclusive cumsum counts the earlier choices of the same expert.
+    offset = jnp.sum((jnp.cumsum(one_hot, axis=0) - one_hot) * one_hot, axis=1)
+    slots = jnp.where(offset < capacity, expert_ids * capacity + offset, num_slots)
+    # Invert the mapping. Dropped choices are out of range, so the scatter skips them.
+    choice_ids = jnp.arange(len(expert_ids), dtype=jnp.int32)
+    empty = jnp.full(num_slots, len(expert_ids), jnp.int32)
+    choice_in_slot = empty.at[slots].set(choice_ids, mode="drop")
     return ExpertSlots(slots.reshape(choices.shape), choice_in_slot, capacity)
 
 
 def balance_loss(probabilities: jax.Array, choices: jax.Array) -> jax.Array:
-    """Returns E times the sum of f_e P_e: 1 for a balanced router.
+    """Returns the load-balancing loss E sum_e f_e P_e, which is 1 if balanced.
 
     Args:
-        probabilities: `[T, E]`.
-        choices: Each token's experts, `int32[T, k]`.
+        probabilities: Router softmax, `[T, E]`. The gradient flows through this only.
+        choices: Expert indices selected by each token, `int32[T, k]`.
 
     Example:
         >>> even = jnp.full((4, 2), 0.5)
@@ -180,29 +184,26 @@ def balance_loss(probabilities: jax.Array, choices: jax.Array) -> jax.Array:
 
 
 @custom_vjp
-def _take_rows(x: jax.Array, rows: jax.Array, uses: jax.Array) -> jax.Array:
-    """Returns some rows of `x`; zeros for indices beyond the last one.
+def _take_rows(x: jax.Array, rows: jax.Array, inverse: jax.Array) -> jax.Array:
+    """Gathers `x[rows]`, with zeros for out-of-range indices.
 
-    Its gradient is a gather too, for which `uses` is the inverse of `rows`. JAX would
-    use a scatter-add, which is slow, and nondeterministic on GPUs.
+    The custom VJP is also a gather. JAX's default is a scatter-add, which is slow, and
+    nondeterministic on GPUs.
 
     Args:
-        x: `[n, width]`.
-        rows: For each row of the result its index in `x`, `int32[m]`.
-        uses: For each row of `x` its indices in the result, `int32[n, times]`; m for
-            none.
+        x: Source array, `[n, width]`.
+        rows: Source row of each output row, `int32[m]`.
+        inverse: Output rows that read each source row, `int32[n, max_reads]`, padded
+            with m.
     """
     return jnp.take(x, rows, axis=0, mode="fill", fill_value=0)
 
 
-def _take_rows_fwd(x: jax.Array, rows: jax.Array, uses: jax.Array) -> tuple[Any, Any]:
-    return _take_rows(x, rows, uses), (uses,)
+def _take_rows_bwd(inverse: jax.Array, grad: jax.Array) -> tuple[jax.Array, None, None]:
+    grad_per_read = jnp.take(grad, inverse, axis=0, mode="fill", fill_value=0)
+    return grad_per_read.sum(axis=1), None, None
 
 
-def _take_rows_bwd(residuals: Any, gradient: jax.Array) -> tuple[jax.Array, None, None]:
-    [uses] = residuals
-    gradients = jnp.take(gradient, uses, axis=0, mode="fill", fill_value=0)
-    return gradients.sum(axis=1), None, None
-
-
-_take_rows.defvjp(_take_rows_fwd, _take_rows_bwd)
+_take_rows.defvjp(
+    lambda x, rows, inverse: (_take_rows(x, rows, inverse), inverse), _take_rows_bwd
+)

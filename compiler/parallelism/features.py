@@ -1,27 +1,26 @@
 """Feature parallelism: each device holds some columns of the data.
 
-Each device of the axis takes the same examples, but only some columns x_k, and holds
-the rows A_k of the first layer for these columns. The products are summed:
+All N devices along the axis see the same examples. Device k holds the input columns x_k
+and the matching rows A_k of the first layer's kernel:
 
-    h = sum over k of x_k A_k     only products are sent, and no columns
-    dA_k = x_k^T dh               each device updates its own rows
+    h = sum over k of x_k A_k     partial products are sent, raw columns are not
+    dA_k = x_k^T dh               each device updates its rows locally
 
-All later layers and the loss are replicated, and computed from the same sum. So no
-other gradient has to be sent, and the copies stay equal to the last bit.
+Later layers and the loss are replicated. They all start from the same sum, so they stay
+bitwise identical without any gradient communication.
 
-The columns of an example `[columns]` are its values; an example with more dims is split
-along the first one (an image, along its rows), before it is flattened. Device k of N
-holds the k-th of N equal parts.
+An example is split into N contiguous, equal parts along its first dim before it is
+flattened. Images are therefore split by rows.
 
-Cost: `[examples, width]` of the first layer is summed once per step; the backward pass
-sends nothing. A device holds 1/N of the first layer and all of the others.
+Cost: one all-reduce of the first layer's `[examples, width]` output per step, and none
+in the backward pass. A device stores 1/N of the first layer and all other layers.
 
-Special cases: the result equals that of training on one device. Without hidden layers
-it is a linear model over columns that several parties hold.
+Special cases: the result equals single-device training. Without hidden layers, this is
+a linear model whose features are distributed among several parties.
 
-Pitfalls: the targets are on all devices. This is the computation of vertical federated
-learning without its privacy: sums are sent in the clear, and together with the targets
-they reveal information about the columns of others.
+Pitfalls: every device sees the targets. This is vertical federated learning without its
+privacy mechanisms: sums are sent in the clear and, combined with the targets, leak
+information about the other parties' columns.
 
 References: Q. Yang, Y. Liu, T. Chen and Y. Tong, "Federated machine learning: concept
 and applications", ACM Transactions on Intelligent Systems and Technology, 2019, arXiv
@@ -36,12 +35,12 @@ from diamond.compiler.plan import MeshAxis
 from diamond.dsl import vocabulary
 from diamond.dsl.legality.finding import format_near_multiples
 
-FEATURES_DIM = "features"
-INPUTS_KEY = "x"  # the array of a batch that models of the language take
+FEATURES_DIM = "features"  # Logical name of the first layer's input dim.
+INPUTS_KEY = "x"  # Batch entry that built-in models read their inputs from.
 
 
 def find_features_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
-    """Returns the axis of `features`, if it has several devices.
+    """Returns the `features` mesh axis, or None if it is absent or has size 1.
 
     Example:
         >>> party = MeshAxis("party", 2, strategy=vocabulary.Features())
@@ -55,37 +54,38 @@ def find_features_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
 
 
 def shard_columns(
-    axes: Sequence[MeshAxis], share: Mapping[str, jax.ShapeDtypeStruct]
+    axes: Sequence[MeshAxis], batch_shapes: Mapping[str, jax.ShapeDtypeStruct]
 ) -> dict[str, jax.ShapeDtypeStruct]:
-    """Returns the shapes of a batch of which each device has only some columns.
+    """Returns per-device batch shapes with the input columns split across devices.
+
+    Args:
+        axes: Mesh axes. Without a `features` axis the shapes are unchanged.
+        batch_shapes: Shapes `[examples, ...]` by batch key. Only dim 1 of the inputs is
+            split. Targets and other entries are replicated.
 
     Raises:
-        ValueError: If an example has no columns, or their number is not a multiple of
-            the axis's size.
+        ValueError: If examples are scalars, or the number of columns is not divisible
+            by the axis size.
     """
-    axis, shapes = find_features_axis(axes), dict(share)
+    axis, shapes = find_features_axis(axes), dict(batch_shapes)
     if axis is None or INPUTS_KEY not in shapes:
         return shapes
     inputs = shapes[INPUTS_KEY]
-    over = f"`features over {axis.name}`"
+    clause = f"`features over {axis.name}`"
     if len(inputs.shape) < 2:
         raise ValueError(
-            f"{over} splits the columns of examples, but `{INPUTS_KEY}` of an "
+            f"{clause} splits the columns of examples, but `{INPUTS_KEY}` of an "
             "example is a single value"
         )
-    examples, columns, *others = inputs.shape
+    examples, columns, *row_shape = inputs.shape
     if columns % axis.size:
-        of = (
-            "columns"
-            if not others
-            else f"rows of {' x '.join(map(str, others))} values"
-        )
+        row_size = " x ".join(map(str, row_shape))
+        unit = f"rows of {row_size} values" if row_shape else "columns"
         raise ValueError(
-            f"{over} cannot split {columns} {of} of an example into {axis.size} equal "
-            f"parts: use {format_near_multiples(columns, axis.size)}, "
-            "or another size of "
-            f"`{axis.name}`"
+            f"{clause} cannot split {columns} {unit} of an example into {axis.size} "
+            f"equal parts: use {format_near_multiples(columns, axis.size)}, or another "
+            f"size of `{axis.name}`"
         )
-    local = (examples, columns // axis.size, *others)
-    shapes[INPUTS_KEY] = jax.ShapeDtypeStruct(local, inputs.dtype)
+    local_shape = (examples, columns // axis.size, *row_shape)
+    shapes[INPUTS_KEY] = jax.ShapeDtypeStruct(local_shape, inputs.dtype)
     return shapes

@@ -1,4 +1,10 @@
-"""The groups of devices that share one copy, for the layers of a model."""
+"""Describes to a model's layers which mesh axes shard them.
+
+The compiler derives a `ModelAxes` from the mesh and passes it to the constructors of
+the built-in layers. A layer uses it to size its local parameter shards and to find the
+device group for its collectives. Parameter dims are identified by logical names such as
+`mlp` or `heads`.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -14,24 +20,21 @@ from diamond.dsl import vocabulary
 
 
 class ModelAxes(NamedTuple):
-    """The groups that share a model; None where there is no such axis.
+    """The device group of each strategy that shards layers, or None if unused.
 
     Attributes:
-        tensor: Devices that hold parts of layers.
-        sequence: Devices that hold parts of each row of tokens; only attention and
-            positions use it.
-        expert: Devices that hold some experts of each mixture.
-        features: Devices that hold some columns of the data each, and the rows of the
-            first layer for them.
+        tensor: Splits attention heads, hidden units and the vocabulary.
+        sequence: Splits the tokens of each example. Only attention and position
+            embeddings need this group.
+        expert: Splits the experts of mixture-of-experts layers.
+        features: Splits the input columns and the matching rows of the first layer.
 
     Example:
         >>> axes = ModelAxes(tensor=DeviceGroup("chip", 2, "chip.tensor"))
-        >>> (
-        ...     axes.local_size("mlp", 8),
-        ...     axes.local_size("embed", 8),
-        ...     UNSHARDED.local_size("mlp", 8),
-        ... )
-        (4, 8, 8)
+        >>> axes.local_size("mlp", 8), axes.local_size("embed", 8)
+        (4, 8)
+        >>> UNSHARDED.local_size("mlp", 8)
+        8
     """
 
     tensor: DeviceGroup | None = None
@@ -40,7 +43,7 @@ class ModelAxes(NamedTuple):
     features: DeviceGroup | None = None
 
     def local_size(self, name: str, size: int) -> int:
-        """Returns the size of one device's shard of a layer's dim."""
+        """Returns the per-device size of a dim, given its name and global size."""
         if name == EXPERT_DIM:
             return size // (self.expert.size if self.expert else 1)
         if name == FEATURES_DIM and self.features is not None:
@@ -48,7 +51,7 @@ class ModelAxes(NamedTuple):
         return size // count_shards(name, size, self.tensor.size if self.tensor else 1)
 
     def row_group(self, names: Sequence[str]) -> DeviceGroup | None:
-        """Returns the group that shards the rows of a layer, if any."""
+        """Returns the group that splits a kernel's input dims, given their names."""
         return self.features if FEATURES_DIM in names else self.tensor
 
 
@@ -56,7 +59,9 @@ UNSHARDED = ModelAxes()
 
 
 def find_model_axes(axes: Sequence[MeshAxis]) -> ModelAxes:
-    """Returns the groups of devices for the strategies of a mesh.
+    """Creates a device group for each mesh axis that shards layers.
+
+    Axes of size 1 are ignored, so they add no collectives to the program.
 
     Example:
         >>> chip = MeshAxis("chip", 2, strategy=vocabulary.Tensor())
@@ -68,11 +73,12 @@ def find_model_axes(axes: Sequence[MeshAxis]) -> ModelAxes:
         if axis.size == 1 or axis.strategy is None:
             continue
         name, size, scope = axis.name, axis.size, SCOPE + strategy_scope(axis)
+        # ZeRO and pipelines act outside the layers and need no entry here.
         match axis.strategy:
             case vocabulary.Tensor():
                 groups = groups._replace(tensor=DeviceGroup(name, size, scope))
             case vocabulary.Sequence(method=method):
-                group = SequenceGroup(name, size, method, scope)
+                group = SequenceGroup(name, size, scope, method)
                 groups = groups._replace(sequence=group)
             case vocabulary.Expert():
                 groups = groups._replace(expert=ExpertGroup(name, size, scope))

@@ -1,8 +1,9 @@
-"""Finds which arrays of an optimizer's state belong to which parameter.
+"""Matches the arrays of an optimizer state to the parameters they belong to.
 
-`optax.tree_map_params` calls `init` with a placeholder, which breaks user functions
-such as labels by the names of parameters. Here, parts of the state with the tree
-structure of the parameters are recognized instead.
+Sharding an optimizer state requires telling per-parameter arrays, such as Adam's
+moments, from others, such as step counts. `optax.tree_map_params` does so by calling
+`init` on a placeholder, which breaks user functions that inspect parameter names. This
+module instead looks for subtrees with the same structure as the parameters.
 """
 
 from collections.abc import Callable
@@ -15,19 +16,19 @@ Tree = Any
 
 
 def map_param_trees(
-    change: Callable[[Tree], Tree],
+    fn: Callable[[Tree], Tree],
     state: Tree,
     params: Tree,
-    change_other: Callable[[Any], Any] = lambda array: array,
+    other_fn: Callable[[Any], Any] = lambda array: array,
 ) -> Tree:
-    """Maps a function over the parts of a state that have the parameters' structure.
+    """Applies `fn` to each subtree of `state` that is structured like `params`.
 
     Args:
-        change: Function of such a subtree, in which an `optax.MaskedNode` may stand for
-            parameters that are left out.
-        state: The optimizer's state.
-        params: A tree with the structure of the parameters; not a single array.
-        change_other: Function of each other array.
+        fn: Maps a matching subtree to its replacement. The subtree may contain an
+            `optax.MaskedNode` in place of masked parameters.
+        state: An optax optimizer state.
+        params: Pytree with the parameters' structure. Must not be a single array.
+        other_fn: Applied to each leaf outside the matching subtrees.
 
     Example:
         >>> params = {"w": 1.0, "b": 2.0}
@@ -36,23 +37,23 @@ def map_param_trees(
         ['b', 'w']
     """
 
-    def is_kept(node: Tree) -> bool:
-        return _has_form(node, params)
+    def is_param_tree(node: Tree) -> bool:
+        return _matches_structure(node, params)
 
     return jax.tree.map(
-        lambda node: change(node) if is_kept(node) else change_other(node),
+        lambda node: fn(node) if is_param_tree(node) else other_fn(node),
         state,
-        is_leaf=is_kept,
+        is_leaf=is_param_tree,
     )
 
 
 def label_param_arrays(state: Tree, labels: Tree, other: Any) -> Tree:
-    """Replaces each array of a state by the label of its parameter.
+    """Replaces each array in an optimizer state with its parameter's label.
 
     Args:
-        state: The optimizer's state.
-        labels: A tree like the parameters.
-        other: The label of arrays that belong to no parameter.
+        state: An optax optimizer state. Masked nodes are preserved.
+        labels: Pytree with the parameters' structure and one label per leaf.
+        other: Label for arrays that belong to no parameter, such as step counts.
 
     Example:
         >>> state = optax.adam(0.1).init({"w": 1.0, "b": 2.0})
@@ -60,32 +61,34 @@ def label_param_arrays(state: Tree, labels: Tree, other: Any) -> Tree:
         ScaleByAdamState(count=-1, mu={'b': 1, 'w': 0}, nu={'b': 1, 'w': 0})
     """
 
-    def label(part: Tree) -> Tree:
+    def label(subtree: Tree) -> Tree:
         return jax.tree.map(
-            lambda array, label: array if _is_left_out(array) else label,
-            part,
+            lambda array, label: array if _is_masked(array) else label,
+            subtree,
             labels,
-            is_leaf=_is_left_out,
+            is_leaf=_is_masked,
         )
 
     return map_param_trees(label, state, labels, lambda _: other)
 
 
-def _has_form(node: Tree, params: Tree) -> bool:
+def _matches_structure(node: Tree, params: Tree) -> bool:
     """Whether a node has the parameters' structure, except for masked nodes."""
-    if _is_left_out(node):
+    if _is_masked(node):
         return False
 
-    def fits(array: Any, param: Tree) -> bool:
-        return _is_left_out(array) or jax.tree_util.all_leaves([param])
+    def matches_leaf(array: Any, param: Tree) -> bool:
+        # `tree.map` also accepts a prefix of `params`. Only a masked node may cover an
+        # entire subtree, otherwise any lone array would match.
+        return _is_masked(array) or jax.tree_util.all_leaves([param])
 
     try:
-        matches = jax.tree.map(fits, node, params, is_leaf=_is_left_out)
-    except ValueError:  # other containers
+        matches = jax.tree.map(matches_leaf, node, params, is_leaf=_is_masked)
+    except ValueError:  # The container types or keys differ.
         return False
     return all(jax.tree.leaves(matches))
 
 
-def _is_left_out(node: Any) -> bool:
-    """Whether a node stands for parameters that an optimizer skips."""
+def _is_masked(node: Any) -> bool:
+    """Whether `node` is the placeholder that `optax.masked` puts in a state."""
     return isinstance(node, optax.MaskedNode)

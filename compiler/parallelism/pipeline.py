@@ -1,172 +1,100 @@
 """Pipeline parallelism: each device is a stage that holds some of the blocks.
 
-Each stage works on one microbatch at a time. Activations are sent to the next stage,
-and gradients to the previous one. A table (`stages/schedules.py`) says what each stage
-does at each tick:
+The batch is split into M microbatches that flow through S stages. A stage holds one or
+more chunks of consecutive blocks, sends activations to the next stage, and sends
+gradients to the previous one. Time advances in ticks, and a schedule
+(`stages/schedules.py`) assigns each stage at most one operation per tick:
 
-    F    y = chunk(x); x is kept, y is sent on B    the chunk is computed again from x,
-    and differentiated with the gradient by y that
-         has arrived; the gradient by x is sent back, that by the weights is added up
-    W    with `zero_bubble` B stops at the gradient by x, and W does the rest
+    F    compute y = chunk(x), keep x, and send y forward
+    B    recompute the chunk from x, backpropagate the received dy, send dx backward,
+         and accumulate the weight gradient
+    W    `zero_bubble` only: compute the weight gradient, which B then omits
 
-    gradient = sum over microbatches of g_m (1/M), as of the whole share at once
+    gradient = (1/M) sum over microbatches of g_m
 
-Only the inputs of chunks are kept until B: those of M microbatches with `gpipe`, of at
-most S with `one_f_one_b` over S stages. With `zero_bubble` the arrays that W needs are
-kept from B on: inputs of linear maps and gradients by their outputs, of at most S
-microbatches.
+Only chunk inputs are stored until B: M of them with `gpipe`, and at most S with
+`one_f_one_b`. Between B and W, `zero_bubble` also stores the inputs and output
+gradients of linear layers for at most S microbatches.
 
-The first stage has the embedding, and the last one the final norm, the head and the
-loss. But all devices run one program, so each keeps a copy of these parameters and of
-the batch. Their gradients are zero where a stage does not use them, and are summed over
-the axis.
+The first stage runs the embedding, and the last stage runs the final norm, the head and
+the loss. Because all devices execute one SPMD program, the parameters of these two
+"ends" and the batch are replicated. The ends' gradients are zero on stages that do not
+use them and are summed over the axis, so the two ends may share parameters.
 
-What blocks add to the loss, as mixtures of experts do, is a second output of a chunk.
-The stage accumulates it at B, and differentiates both outputs together.
+An auxiliary loss, such as the balance loss of a mixture of experts, is a second output
+of a chunk and is accumulated and differentiated at B. Batch statistics and dropout
+masks are identical at F and B. Only B updates running averages, so each microbatch
+counts once, and the stages sum their updates after the last tick.
 
-If layers use batch statistics or random numbers, a chunk computes the same ones at F
-and at B. Only B keeps the running averages, so that each microbatch counts once. After
-the last tick, the stages sum their changes.
+A user-defined model must have the attributes `embed`, `blocks` (a list) and `head`. The
+loss function is split at its single call to the model: the first stage runs the code
+before the call, and the last stage the code after it. Compilation checks that the parts
+reproduce the unsplit model.
 
-A user's model is split by the names of its parts: `embed`, a list `blocks`, and `head`.
-Its loss is split at its one call of the model: the first stage runs the code before it,
-and the last one the code after it. Both ends may share parameters, since every device
-has them. When the model is compiled, the parts are checked against the model's own
-call.
+Built-in models may also be sharded over other axes, since all devices of a stage run
+the same operation at each tick. ZeRO stage 3 then gathers the parameters once per step,
+in fp32.
 
-The built-in models may be sharded over other axes too: all devices of a stage do the
-same work at a tick, so that they can communicate in it. Stage 3 of `zero` gathers the
-parameters once per step, in fp32, and not at each tick.
+Cost: a device sends one microbatch of activations to each neighbor at every tick,
+needed or not, except that backward sends start with the first gradient and forward
+sends stop after the last activation. That makes M + S - 1 sends each way with `gpipe`,
+and up to twice as many with other schedules. The ends' gradients are all-reduced once
+per step. With `interleaved`, the last stage also sends to the first.
 
-Cost: with V values of activations in a microbatch, a device sends V to each neighbour
-at every tick, needed or not. Only the ticks before the first gradient send nothing
-back, and those after the last activation nothing forward: M + S - 1 times each way with
-`gpipe`, up to twice as often with the others. Once per step it sums the gradients of
-both ends. With `interleaved`, the last stage also sends to the first.
+Special cases: the result equals gradient accumulation (`accumulate`) on one device.
 
-Special cases: the result equals that of `accumulate` on one device.
-
-References: as in the files of the schedules. We always recompute chunks, as GPipe does;
-in the other papers this is optional.
+References: see `stages/schedules.py`. Like GPipe, we always recompute chunks, which is
+optional in the other papers.
 """
 
+import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.layers.precision import move_as_bits
-from diamond.compiler.parallelism.stages.schedules import make_axis_table
+from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.slots import UNUSED, StageTick, assign_slots
 from diamond.compiler.parallelism.stages.split_backward import split_backward
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.parallelism.stages.stage import (
-    Carry,
     Stage,
-    Variables,
+    StageCarry,
+    StageVariables,
     write_slot,
 )
-from diamond.compiler.parallelism.stages.table import ScheduleTable
 from diamond.compiler.parallelism.stages.ticks import TickRange, split_ticks
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.scopes import SCOPE, strategy_scope
-
-T = TypeVar("T")
-Step = Callable[[Any, Any, Any], tuple[jax.Array, Any, Any]]
-
-
-class Pipeline(NamedTuple):
-    """The stages along one axis, inside `shard_map`.
-
-    Attributes:
-        axis: Name of the axis.
-        table: The schedule.
-        scope: Name that its collectives carry in compiled programs.
-    """
-
-    axis: str
-    table: ScheduleTable
-    scope: str
-
-    def send(self, x: jax.Array, by: int) -> jax.Array:
-        """Sends to the stage `by` positions on, around the ring with several chunks."""
-        stages = self.table.stages
-        pairs = [(stage, stage + by) for stage in range(stages)]
-        if self.table.chunks == 1:
-            pairs = [(a, b) for a, b in pairs if 0 <= b < stages]
-        pairs = [(a, b % stages) for a, b in pairs]
-        with jax.named_scope(self.scope):
-            return move_as_bits(lambda x: jax.lax.ppermute(x, self.axis, pairs), x)
-
-    def sum_stages(self, tree: T) -> T:
-        """Sums over all stages."""
-        with jax.named_scope(self.scope):
-            summed: T = jax.tree.map(lambda x: jax.lax.psum(x, self.axis), tree)
-            return summed
-
-    def take_own_variables(self, variables: Any, blocks: Any) -> Variables:
-        """Returns the variables of both ends and of this stage's blocks.
-
-        Args:
-            variables: Those of the whole model, equal on all devices, or None.
-            blocks: Parameters of this stage's blocks.
-        """
-        if variables is None:
-            return Variables(None, None)
-        num_blocks = len(jax.tree.leaves(blocks)[0])
-        first = jax.lax.axis_index(self.axis) * num_blocks
-        own_blocks = jax.tree.map(
-            lambda leaf: jax.lax.dynamic_slice_in_dim(leaf, first, num_blocks),
-            variables.get(BLOCKS, {}),
-        )
-        ends = {name: part for name, part in variables.items() if name != BLOCKS}
-        return Variables(ends, own_blocks)
-
-    def join_variables(
-        self, variables: Any, before: Variables, after: Variables
-    ) -> Any:
-        """Returns the variables of the whole model, with the changes of all stages."""
-        if variables is None:
-            return None
-
-        def add_changes(whole: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
-            if not jnp.issubdtype(whole.dtype, jnp.floating):
-                return whole  # keys of random streams, which no stage changes
-            change = new - old
-            if change.shape != whole.shape:
-                first = jax.lax.axis_index(self.axis) * len(change)
-                change = jax.lax.dynamic_update_slice_in_dim(
-                    jnp.zeros_like(whole), change, first, 0
-                )
-            return whole + self.sum_stages(change)
-
-        old, new = (
-            each.ends | ({BLOCKS: each.blocks} if BLOCKS in variables else {})
-            for each in (before, after)
-        )
-        return jax.tree.map(add_changes, variables, old, new)
+from diamond.dsl import vocabulary
 
 
 def pipeline_value_and_grad(
-    axis: MeshAxis, stack: PipelineParts, share: float = 1.0
-) -> Step:
-    """Returns a function (parameters, variables, batch) -> (loss, gradient, variables).
-
-    The loss is a mean, and the gradient is multiplied by `share`.
+    axis: MeshAxis, parts: PipelineParts, grad_scale: float = 1.0
+) -> Callable[[Any, Any, Any], tuple[jax.Array, Any, Any]]:
+    """Builds the pipelined equivalent of `jax.value_and_grad` for a model's loss.
 
     Args:
-        axis: The stages.
-        stack: The model in parts.
-        share: Factor of all gradients.
+        axis: Mesh axis with the `pipeline` strategy.
+        parts: The model's embedding, block and loss functions.
+        grad_scale: Factor applied to the gradients but not to the returned loss.
+
+    Returns:
+        A function `(params, variables, batch) -> (mean loss, gradients, variables)` to
+        run inside `shard_map`. `params["blocks"]` holds only this stage's blocks.
+        `variables` is the replicated non-parameter state of the full model, or None.
     """
-    pipeline = Pipeline(axis.name, make_axis_table(axis), SCOPE + strategy_scope(axis))
-    table, rows = pipeline.table, assign_slots(pipeline.table)
+    assert isinstance(axis.strategy, vocabulary.Pipeline)
+    group = DeviceGroup(axis.name, axis.size, SCOPE + strategy_scope(axis))
+    table = make_table(axis.strategy, axis.size)
+    slots = assign_slots(table)
 
     def step(params: Any, variables: Any, batch: Any) -> tuple[jax.Array, Any, Any]:
         if variables is not None and table.is_split:
             raise ValueError(
-                f"`schedule = zero_bubble` over `{pipeline.axis}` cannot be combined "
+                f"`schedule = zero_bubble` over `{axis.name}` cannot be combined "
                 "with dropout or batch statistics: use `one_f_one_b`"
             )
         blocks = params[BLOCKS]
@@ -175,50 +103,89 @@ def pipeline_value_and_grad(
             name: array.reshape(table.microbatches, -1, *array.shape[1:])
             for name, array in batch.items()
         }
-        own = pipeline.take_own_variables(variables, blocks)
-        stage = Stage(table, stack, share, ends, blocks, microbatches, own)
+        local_vars = _select_local_variables(group, variables, blocks)
+        stage = Stage(table, parts, grad_scale, ends, blocks, microbatches, local_vars)
         if table.is_split:
             split = split_backward(
                 stage.apply_stateless_chunk, blocks, stage.activation_shape()
             )
             stage = stage._replace(split_backward=split)
-        carry = stage.init_carry(rows)
-        for ticks in split_ticks(rows):
-            carry, _ = jax.lax.scan(_tick(pipeline, stage, ticks), carry, ticks.rows)
-        loss, ends = pipeline.sum_stages((carry.sums.loss, carry.sums.ends))
-        variables = pipeline.join_variables(variables, own, carry.variables)
-        return loss, {**ends, BLOCKS: carry.sums.blocks}, variables
+
+        # Warmup, steady state and cooldown are separate scans, since the first and the
+        # last communicate in one direction only.
+        carry = stage.init_carry(slots)
+        for ticks in split_ticks(slots):
+            run_tick = functools.partial(_run_tick, group, stage, ticks)
+            carry, _ = jax.lax.scan(run_tick, carry, ticks.rows)
+
+        loss, end_grads = group.sum((carry.sums.loss, carry.sums.end_grads))
+        if variables is not None:
+            variables = _merge_variables(group, variables, local_vars, carry.variables)
+        return loss, {**end_grads, BLOCKS: carry.sums.block_grads}, variables
 
     return step
 
 
-def _tick(
-    pipeline: Pipeline, stage: Stage, span: TickRange
-) -> Callable[[Carry, StageTick], tuple[Carry, None]]:
-    """Returns the function of one tick: a stage's work, and then all messages."""
-    branches = stage.make_branches(span)
+def _run_tick(
+    group: DeviceGroup, stage: Stage, ticks: TickRange, carry: StageCarry, row: Any
+) -> tuple[StageCarry, None]:
+    """Runs this stage's entry in a schedule row, then communicates the results."""
+    rank = group.rank
+    tick = StageTick(*(field[rank] for field in row))
+    carry, outbox = jax.lax.switch(tick.kind, stage.make_branches(ticks), carry, tick)
 
-    def run(carry: Carry, rows: Any) -> tuple[Carry, None]:
-        own_stage = jax.lax.axis_index(pipeline.axis)
-        row = StageTick(*(field[own_stage] for field in rows))
-        carry, sent = jax.lax.switch(row.kind, branches, carry, row)
-        # Messages are outside the branches, since a permute of XLA waits for the
-        # devices of all stages, which take different branches.
-        inputs, gradients = carry.buffers.inputs, carry.buffers.gradients
-        if span.forward:
-            arrived = pipeline.send(sent.forward, 1)
-            inputs = _write_arrival(inputs, arrived, row.arriving_input)
-        if span.backward:
-            arrived = pipeline.send(sent.backward, -1)
-            gradients = _write_arrival(gradients, arrived, row.arriving_gradient)
-        buffers = carry.buffers._replace(inputs=inputs, gradients=gradients)
-        return carry._replace(buffers=buffers), None
+    def transfer(x: jax.Array, offset: int, buffer: jax.Array, slot: int) -> Any:
+        # With interleaved chunks, the last stage feeds the first.
+        x = group.shift(x, offset, wrap=stage.table.chunks > 1)
+        return jax.lax.cond(
+            slot == UNUSED, lambda: buffer, lambda: write_slot(buffer, x, slot)
+        )
 
-    return run
+    # The permutes must be outside the switch: a permute waits for the devices of all
+    # stages, and these take different branches.
+    inputs, gradients = carry.buffers.inputs, carry.buffers.gradients
+    if ticks.sends_forward:
+        inputs = transfer(outbox.activation, 1, inputs, tick.arriving_input)
+    if ticks.sends_backward:
+        gradients = transfer(outbox.gradient, -1, gradients, tick.arriving_gradient)
+    buffers = carry.buffers._replace(inputs=inputs, gradients=gradients)
+    return carry._replace(buffers=buffers), None
 
 
-def _write_arrival(buffer: jax.Array, x: jax.Array, slot: Any) -> jax.Array:
-    """Writes a received array to its slot, if this stage uses it."""
-    return jax.lax.cond(  # type: ignore[no-any-return]
-        slot == UNUSED, lambda: buffer, lambda: write_slot(buffer, x, slot)
+def _select_local_variables(
+    group: DeviceGroup, variables: Any, block_params: Any
+) -> StageVariables:
+    """Extracts the variables of both ends and of this stage's blocks."""
+    if variables is None:
+        return StageVariables(None, None)
+    num_blocks = len(jax.tree.leaves(block_params)[0])
+    start = group.rank * num_blocks
+    blocks = jax.tree.map(
+        lambda leaf: jax.lax.dynamic_slice_in_dim(leaf, start, num_blocks),
+        variables.get(BLOCKS, {}),
     )
+    ends = {name: part for name, part in variables.items() if name != BLOCKS}
+    return StageVariables(ends, blocks)
+
+
+def _merge_variables(
+    group: DeviceGroup, variables: Any, before: StageVariables, after: StageVariables
+) -> Any:
+    """Adds every stage's update, `after - before`, to the replicated `variables`."""
+
+    def add_updates(full: jax.Array, old: jax.Array, new: jax.Array) -> Any:
+        if not jnp.issubdtype(full.dtype, jnp.floating):
+            return full  # RNG keys and counters do not change within a step.
+        delta = new - old
+        if delta.shape != full.shape:
+            # Zero-pad this stage's blocks to the full stack, so the sum assembles it.
+            start = group.rank * len(delta)
+            zeros = jnp.zeros_like(full)
+            delta = jax.lax.dynamic_update_slice_in_dim(zeros, delta, start, 0)
+        return full + group.sum(delta)
+
+    old, new = (
+        local.ends | ({BLOCKS: local.blocks} if BLOCKS in variables else {})
+        for local in (before, after)
+    )
+    return jax.tree.map(add_updates, variables, old, new)

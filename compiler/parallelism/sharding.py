@@ -1,9 +1,15 @@
-"""Decides which dims of each parameter are sharded over which axes.
+"""Assigns parameter dims to mesh axes during planning.
 
-`pipeline` shards the dim that stacks blocks, and `expert` the one that stacks experts.
-`tensor` shards dims by their logical names if the size is divisible, and `features` the
-dim of the data's columns. `zero` comes last: it shards the largest divisible local dim,
-the first of equal ones. A parameter without such a dim is replicated.
+The strategy of each mesh axis shards at most one dim of a parameter:
+
+    pipeline   the leading dim of stacked blocks
+    expert     the dim that stacks experts
+    features   the input dim of the first layer
+    tensor     the first divisible dim with a shardable name, such as `mlp`
+    zero       the largest dim that is still divisible after the above
+
+A parameter with no suitable dim is replicated. The sharded is recorded in
+`TensorSpec.cuts`, which lists the mesh axes of each dim like a `PartitionSpec`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,7 +29,7 @@ from diamond.dsl import vocabulary
 def shard_tensors(
     tensors: Sequence[TensorSpec], axes: Sequence[MeshAxis]
 ) -> tuple[TensorSpec, ...]:
-    """Returns the tensors with the shardings of the axes' strategies.
+    """Returns the parameter specs with `cuts` filled in for the mesh `axes`.
 
     Example:
         >>> host = MeshAxis("host", 4, strategy=vocabulary.Zero())
@@ -32,24 +38,24 @@ def shard_tensors(
         ((), ('host',))
     """
     sizes = {axis.name: axis.size for axis in axes}
-    # `zero` comes last, since it shards what the others leave.
+    # ZeRO goes last because it subdivides the shards of the other strategies.
     ordered = sorted(axes, key=lambda axis: isinstance(axis.strategy, vocabulary.Zero))
-    result = []
+    sharded = []
     for tensor in tensors:
         for axis in ordered:
-            dim = _find_dim(tensor, axis, sizes)
+            dim = _select_dim(tensor, axis, sizes)
             if dim is not None:
                 cuts = list(tensor.cuts or ((),) * len(tensor.shape))
                 cuts[dim] = (*cuts[dim], axis.name)
                 tensor = replace(tensor, cuts=tuple(cuts))
-        result.append(tensor)
-    return tuple(result)
+        sharded.append(tensor)
+    return tuple(sharded)
 
 
-def _find_dim(
+def _select_dim(
     tensor: TensorSpec, axis: MeshAxis, sizes: Mapping[str, int]
 ) -> int | None:
-    """Returns the dim of a tensor that is sharded over an axis, if there is one."""
+    """Returns the dim to shard over `axis`, or None to replicate the tensor."""
     if axis.size == 1:
         return None
     candidates: list[int] = []
@@ -63,28 +69,30 @@ def _find_dim(
                 i for i, name in enumerate(tensor.dims) if name == FEATURES_DIM
             ]
         case vocabulary.Tensor():
-            named = enumerate(zip(tensor.dims, tensor.shape, strict=False))
+            named_dims = enumerate(zip(tensor.dims, tensor.shape, strict=False))
             candidates = [
                 i
-                for i, (name, size) in named
+                for i, (name, size) in named_dims
                 if count_shards(name, size, axis.size) > 1
             ]
-        # What is frozen is whole on each device before an update, and so after it.
+        # Stages 1 and 2 shard only the update, and a frozen parameter has none.
         case vocabulary.Zero(stage=1 | 2) if tensor.is_frozen:
             pass
         case vocabulary.Zero():
             shape = local_tensor(tensor, sizes).shape
-            fitting = [
+            divisible = [
                 i for i, size in enumerate(shape) if size and not size % axis.size
             ]
-            candidates = sorted(fitting, key=lambda i: -shape[i])
+            # The sort is stable, so ties go to the first dim.
+            candidates = sorted(divisible, key=lambda i: -shape[i])
     return candidates[0] if candidates else None
 
 
 def drop_gathered_axes(tensor: TensorSpec, axes: Sequence[MeshAxis]) -> TensorSpec:
-    """Returns a tensor with the shardings that it has between steps.
+    """Returns the spec of a parameter as it is stored between steps.
 
-    Stages 1 and 2 of `zero` shard the update, but not the parameters.
+    ZeRO stages 1 and 2 update a shard and then all-gather it, so their axes are removed
+    from `cuts`.
     """
     gathered = {axis.name for axis in axes if is_gathered_after_update(axis)}
     cuts = tuple(tuple(a for a in names if a not in gathered) for names in tensor.cuts)
@@ -92,19 +100,21 @@ def drop_gathered_axes(tensor: TensorSpec, axes: Sequence[MeshAxis]) -> TensorSp
 
 
 def is_gathered_after_update(axis: MeshAxis) -> bool:
-    """Whether shards of parameters over an axis are gathered after each update."""
+    """Whether `axis` uses ZeRO stage 1 or 2, which store unsharded parameters."""
     return isinstance(axis.strategy, vocabulary.Zero) and axis.strategy.stage < 3
 
 
 def global_indices(tensor: TensorSpec, sizes: Mapping[str, int]) -> jax.Array:
-    """Returns where the values of this device's shard are in the whole tensor.
+    """Returns the flat index in the full tensor of each element of the local shard.
+
+    Must run inside `shard_map` if the tensor is sharded.
 
     Args:
-        tensor: The whole tensor, with its shardings.
-        sizes: Sizes of the mesh axes, which are manual here.
+        tensor: Spec with the global shape and the sharding.
+        sizes: Size of each mesh axis, by name.
 
     Returns:
-        Indices into the flat tensor, `uint32` of the shard's shape.
+        Row-major indices, as a `uint32` array with the shard's shape.
 
     Example:
         >>> global_indices(TensorSpec("w", (2, 3), "float32"), {}).tolist()
@@ -112,17 +122,19 @@ def global_indices(tensor: TensorSpec, sizes: Mapping[str, int]) -> jax.Array:
     """
     indices: jax.Array = jnp.uint32(0)
     for size, axes in zip(tensor.shape, tensor.cuts or repeat(()), strict=False):
-        rank, num_parts = jnp.int32(0), 1
+        # Several axes may shard one dim. The first axis varies slowest.
+        rank, num_shards = jnp.int32(0), 1
         for axis in axes:
             rank = rank * sizes[axis] + jax.lax.axis_index(axis)
-            num_parts *= sizes[axis]
-        along_dim = rank * (size // num_parts) + jnp.arange(size // num_parts)
-        indices = indices[..., None] * jnp.uint32(size) + along_dim.astype(jnp.uint32)
+            num_shards *= sizes[axis]
+        coords = rank * (size // num_shards) + jnp.arange(size // num_shards)
+        # Append this dim to the row-major index.
+        indices = indices[..., None] * jnp.uint32(size) + coords.astype(jnp.uint32)
     return indices
 
 
 def axes_within_layers(tensor: TensorSpec) -> tuple[str, ...]:
-    """Returns the axes that shard single layers, not those that distribute layers.
+    """Returns the mesh axes that shard a tensor, ignoring its stacked-layers dim.
 
     Example:
         >>> cuts = (("stage",), (), ("chip",))
@@ -130,5 +142,5 @@ def axes_within_layers(tensor: TensorSpec) -> tuple[str, ...]:
         >>> axes_within_layers(TensorSpec("w", (4, 8, 8), "float32", dims, cuts))
         ('chip',)
     """
-    within = tensor.cuts[1:] if tensor.is_stacked else tensor.cuts
-    return tuple(axis for axes in within for axis in axes)
+    layer_sharding = tensor.cuts[1:] if tensor.is_stacked else tensor.cuts
+    return tuple(axis for axes in layer_sharding for axis in axes)

@@ -1,27 +1,27 @@
 """Tensor parallelism: each device holds a part of each layer.
 
-Each device of the axis takes the same examples and holds some attention heads, hidden
-units and tokens of the vocabulary. In a pair of layers, the first is sharded by
-columns, the second by rows:
+All devices along the axis see the same examples, and each holds a shard of the
+attention heads, hidden units and vocabulary. Linear layers come in pairs, the first
+column-parallel and the second row-parallel:
 
-    h_k = f(x A_k)              A_k some columns: x enters as it is
-    y = sum over k of h_k B_k   B_k some rows: the parts are summed
+    h_k = f(x A_k)              A_k is a block of columns, and x is replicated
+    y = sum over k of h_k B_k   B_k is a block of rows, and y is all-reduced
 
-The backward pass sums the gradients of x. The cross entropy only exchanges the maximum,
-the sum of the exponentials and the target's logit: no device ever has all logits.
-Parameters without a sharded dim (norms, and a vocabulary that is not divisible) are
-replicated, and so are their gradients.
+The backward pass all-reduces the gradient of x. Cross entropy communicates only the
+maximum logit, the sum of exponentials and the target's logit, so the full logits are
+never materialized. Parameters without a shardable dim (norms, or a vocabulary that the
+axis size does not divide) are replicated, as are their gradients.
 
-A user's model is sharded where `shard` rules, or its module, name dims. XLA's
-partitioner chooses the messages: the certificate counts them, but does not compare them
-with the plan.
+A user-defined model is sharded along the dims named by `shard` rules or by its
+parameter metadata. XLA's partitioner then chooses the collectives, so `Program.certify`
+reports them but cannot check them against a prediction.
 
-Cost: `[examples, tokens, width]` is summed twice per block in the forward pass and
-twice in the backward pass, and once more in each if the vocabulary is sharded; the
-cross entropy reduces `[examples, tokens]` three times.
+Cost: each block all-reduces `[examples, tokens, width]` twice in the forward pass and
+twice in the backward pass. A sharded vocabulary adds one such all-reduce per pass, and
+three of `[examples, tokens]` for the cross entropy.
 
-The result equals that of training on one device, up to rounding. The layers are in
-`layers/`, and `sharding.py` chooses the dims.
+The result equals single-device training up to rounding. The collectives are in
+`layers/group.py`, and `sharding.py` assigns the dims.
 
 References: M. Shoeybi, M. Patwary, R. Puri, P. LeGresley, J. Casper and B. Catanzaro,
 "Megatron-LM: training multi-billion parameter language models using model parallelism",
@@ -32,20 +32,21 @@ from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS
 
 
 def count_shards(name: str, size: int, num_devices: int) -> int:
-    """Returns the number of shards of a dim over an axis: 1 or all devices.
+    """Returns how many shards tensor parallelism splits a parameter dim into.
 
     Args:
-        name: The dim's logical name.
-        size: Its size.
-        num_devices: Devices along the axis.
+        name: Logical name of the dim. Only names in `SHARDED_DIMS` are split.
+        size: Global size of the dim.
+        num_devices: Size of the tensor axis.
+
+    Returns:
+        `num_devices` if the dim is shardable and divisible, otherwise 1.
 
     Example:
-        >>> (
-        ...     count_shards("mlp", 8, 4),
-        ...     count_shards("mlp", 6, 4),
-        ...     count_shards("embed", 8, 4),
-        ... )
-        (4, 1, 1)
+        >>> count_shards("mlp", 8, num_devices=4)
+        4
+        >>> count_shards("mlp", 6, 4), count_shards("embed", 8, 4)
+        (1, 1)
     """
     is_sharded = name in SHARDED_DIMS and size % num_devices == 0
     return num_devices if is_sharded else 1

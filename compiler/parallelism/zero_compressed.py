@@ -1,17 +1,20 @@
-"""ZeRO with a codec: sends compressed gradients to the owners of their shards.
+"""Compressed reduce-scatter of gradients for ZeRO.
 
-    p_i  = g_i + e_i        g_i: device i's own gradient, whole, of all microbatches
-    e_i <- p_i - C(p_i)     e = 0 unless the codec keeps feedback
-    g[j] = (1/N) sum_i C(p_i)[j]  at the device that owns shard j
+Replaces ZeRO's reduce-scatter if the strategy has a `compression` codec C, which
+encodes fixed-size blocks of values. It runs once per step on g_i, the full gradient
+that device i has accumulated over all microbatches:
 
-This is the first of the two phases of `payloads/compressed_mean.py`: parameters are
-gathered uncompressed after the update. The gradients of a message are arranged in N
-rows, one per owner, and each shard fills whole blocks, so that no block has two owners.
-A tensor whose shards are smaller than a block is sent uncompressed.
+    p_i  = g_i + e_i
+    e_i <- p_i - C(p_i)             error feedback, if the codec enables it
+    g[j] = (1/N) sum_i C(p_i)[j]    at the device that owns shard j
+
+This is the first half of the all-reduce in `payloads/compressed_mean.py`. The second
+half is not needed because ZeRO all-gathers the updated parameters, uncompressed.
 """
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import jax
@@ -38,16 +41,17 @@ from diamond.compiler.plan import MeshAxis, TensorSpec, local_tensor
 from diamond.compiler.plan.scopes import strategy_scope
 from diamond.dsl import vocabulary
 
-UNUSED = "not used by the optimizer"
+_NO_GRADIENT = "not used by the optimizer"
 
 
 class ZeroCodecState(NamedTuple):
-    """The state of a codec on one device.
+    """Per-device compression state. The field names are checkpoint keys.
 
     Attributes:
-        worker: The residual of each message, its N rows concatenated; None without
-            feedback.
-        uses: `uint32[]`, steps so far, for random codecs.
+        worker: Error-feedback residual of each bucket, as a flat vector with N padded
+            shards. The entries are None without error feedback.
+        uses: Step counter that seeds stochastic rounding, `uint32[]`. None for
+            deterministic codecs.
     """
 
     worker: tuple[jax.Array | None, ...]
@@ -55,7 +59,13 @@ class ZeroCodecState(NamedTuple):
 
 
 class TensorBucket(NamedTuple):
-    """The tensors of one message, with the layout of one device's shards of them."""
+    """Tensors that are encoded and sent together.
+
+    Attributes:
+        indices: Leaf index of each tensor.
+        dims: Dim along which ZeRO shards each tensor.
+        layout: Packing of one device's shards into a block-aligned vector.
+    """
 
     indices: tuple[int, ...]
     dims: tuple[int, ...]
@@ -63,15 +73,16 @@ class TensorBucket(NamedTuple):
 
 
 class CompressedReduceScatter(NamedTuple):
-    """A reduce-scatter of compressed gradients.
+    """A reduce-scatter that compresses gradients on the wire.
 
     Attributes:
-        key: Key of the residuals in the state.
-        zero: The shards; its buckets are those of uncompressed tensors.
-        codec: The codec.
-        wire: The axis.
-        buckets: The compressed tensors, message by message.
-        uncompressed: Why tensors are not compressed, by the index of each such tensor.
+        key: Key of the `ZeroCodecState` within the training state.
+        zero: The ZeRO group, with its buckets restricted to uncompressed tensors.
+        codec: Encoder and decoder for blocks of values.
+        wire: Collectives over the ZeRO axis.
+        buckets: The tensors to compress.
+        uncompressed: Leaf index of each other tensor, mapped to the reason for not
+            compressing it.
     """
 
     key: str
@@ -82,39 +93,50 @@ class CompressedReduceScatter(NamedTuple):
     uncompressed: Mapping[int, str]
 
     def init(self, dtype: Any) -> ZeroCodecState:
-        """Returns the initial residuals."""
+        """Returns the initial state, with zero residuals of the given dtype."""
         sizes = [bucket.layout.elements * self.wire.size for bucket in self.buckets]
         has_feedback = self.codec.feedback
-        worker = [jnp.zeros(size, dtype) if has_feedback else None for size in sizes]
+        residuals = [jnp.zeros(size, dtype) if has_feedback else None for size in sizes]
         return ZeroCodecState(
-            tuple(worker), jnp.uint32(0) if self.codec.is_random else None
+            tuple(residuals), jnp.uint32(0) if self.codec.is_random else None
         )
 
     def mean(
-        self, gradients: Sequence[Any], residuals: ZeroCodecState
+        self, gradients: Sequence[Any], state: ZeroCodecState
     ) -> tuple[Leaves, ZeroCodecState]:
-        """Returns this device's shards of the mean of everyone's whole gradients."""
-        # Only the buckets of uncompressed tensors are reduced here, and tensors without
-        # shards, which are all uncompressed.
+        """Averages gradients across devices. Must run inside `shard_map`.
+
+        Args:
+            gradients: This device's full gradient leaves, not yet divided by N.
+            state: Compression state from the previous step.
+
+        Returns:
+            This device's shard of each mean gradient, and the new state.
+        """
+        # Reduce the uncompressed tensors, which include all replicated ones. The other
+        # leaves pass through and are replaced below.
         shards: Leaves = self.zero.reduce_scatter(
             [
                 g * (1 / self.wire.size) if index in self.uncompressed else g
                 for index, g in enumerate(gradients)
             ]
         )
-        worker = []
-        for number, (bucket, residual) in enumerate(
-            zip(self.buckets, residuals.worker, strict=True)
+        residuals = []
+        for bucket_index, (bucket, residual) in enumerate(
+            zip(self.buckets, state.worker, strict=True)
         ):
-            key = rounding_key(residuals.uses, self.wire, number * self.wire.size)
+            # Offset by N per bucket, so that each (bucket, rank) gets different noise.
+            key = rounding_key(state.uses, self.wire, bucket_index * self.wire.size)
             with jax.named_scope(self.zero.scope):
-                own, residual = self._average(gradients, bucket, residual, key)
-            worker.append(residual)
-            for index, shard in zip(bucket.indices, own, strict=True):
+                local_shards, residual = self._average_bucket(
+                    gradients, bucket, residual, key
+                )
+            residuals.append(residual)
+            for index, shard in zip(bucket.indices, local_shards, strict=True):
                 shards[index] = shard
-        return shards, ZeroCodecState(tuple(worker), increment_count(residuals.uses))
+        return shards, ZeroCodecState(tuple(residuals), increment_count(state.uses))
 
-    def _average(
+    def _average_bucket(
         self,
         gradients: Sequence[Any],
         bucket: TensorBucket,
@@ -126,40 +148,47 @@ class CompressedReduceScatter(NamedTuple):
             split_dim(gradients[index], dim, self.wire.size)
             for index, dim in zip(bucket.indices, bucket.dims, strict=True)
         ]
-        # A row for each owner, padded to whole blocks: no block has values of two.
+        # One row per owner, padded to a block boundary so no block spans two owners.
         rows = jax.vmap(lambda piece: pack(piece, bucket.layout))(pieces)
         counts = block_counts(self.codec, bucket.layout)
         if counts is not None:
             counts = jnp.tile(counts, self.wire.size)
         codec = with_block_counts(self.codec, counts)
         payload, residual = encode_with_residual(rows.reshape(-1), residual, codec, key)
-        own, _ = average_local_chunk(payload, counts, self.codec, self.wire, rows.dtype)
-        return unpack(own, bucket.layout, list(bucket.indices)), residual
+        local_shards, _ = average_local_chunk(
+            payload, counts, self.codec, self.wire, rows.dtype
+        )
+        return unpack(local_shards, bucket.layout, list(bucket.indices)), residual
 
     def equations(self) -> Iterator[str]:
-        """Writes the step in symbols."""
+        """Yields the update rule as lines of text for `Program.explain`."""
         feedback, axis = self.codec.feedback, self.wire.axis
         sent = "C(g + e)" if feedback else "C(g)"
         yield self.codec.equation
         yield f"g <- this device's shard of mean over {axis} of {sent}"
         if feedback:
             yield f"e <- g + e - {sent}, of this device's own g"
-        crossing = {i: why for i, why in self.uncompressed.items() if why != UNUSED}
-        if crossing:
-            num_crossing = len(self.zero.dims) - len(self.uncompressed) + len(crossing)
-            yield describe_uncompressed(crossing, num_crossing)
+        reasons = {
+            i: why for i, why in self.uncompressed.items() if why != _NO_GRADIENT
+        }
+        if reasons:
+            num_sent = len(self.zero.dims) - len(self.uncompressed) + len(reasons)
+            yield describe_uncompressed(reasons, num_sent)
 
 
 def make_compressed_reduce_scatter(
     axes: Sequence[MeshAxis], tensors: Sequence[TensorSpec], seed: int = 0
 ) -> CompressedReduceScatter | None:
-    """Returns the compressed reduce-scatter of a mesh, if it has one.
+    """Selects the tensors to compress and builds their reduce-scatter.
 
     Args:
-        axes: The mesh.
-        tensors: The parameters, with their cuts.
-        seed: The run's, for random codecs. Copies draw independent random numbers;
-            devices of one copy that encode the same values draw equal ones.
+        axes: Mesh axes, outermost first.
+        tensors: Sharded parameter specs in leaf order.
+        seed: Seed for stochastic codecs. Replicas get independent noise, while devices
+            of one replica that encode the same values get identical noise.
+
+    Returns:
+        The reduce-scatter, or None if no axis uses ZeRO with compression.
 
     Example:
         >>> term = vocabulary.Zero(compression=vocabulary.Int8(block=4))
@@ -182,26 +211,20 @@ def make_compressed_reduce_scatter(
     shards = [local_tensor(tensor, sizes) for tensor in tensors]
 
     def skip_reason(shape: tuple[int, ...]) -> str:
-        # A shard fills whole blocks, so that a smaller one would send mostly padding.
+        # Shards are padded to full blocks, which would inflate a small shard.
         is_small = math.prod(shape) < codec.block
-        small = f"with pieces smaller than a block of {codec.block}" if is_small else ""
-        return codec.skip_reason(shape) or small
+        note = f"with pieces smaller than a block of {codec.block}" if is_small else ""
+        return codec.skip_reason(shape) or note
 
-    uncompressed = find_uncompressed(
-        shards,
-        codec._replace(skip_reason=skip_reason),
-        getattr(term, "exclude", ()),
-    )
-    uncompressed |= {
-        index: "replicated" for index, dim in enumerate(zero.dims) if dim is None
-    }
-    # Reduced uncompressed, a gradient that nobody reads is dropped by XLA. A codec's
-    # residual would keep it.
-    uncompressed |= {
-        index: UNUSED
-        for index, tensor in enumerate(tensors)
-        if not tensor.needs_gradient
-    }
+    shard_codec = codec._replace(skip_reason=skip_reason)
+    uncompressed = find_uncompressed(shards, shard_codec, getattr(term, "exclude", ()))
+    uncompressed |= {i: "replicated" for i, dim in enumerate(zero.dims) if dim is None}
+    for index, tensor in enumerate(tensors):
+        # XLA eliminates an unused gradient, but a residual would keep it alive.
+        if not tensor.needs_gradient:
+            uncompressed[index] = _NO_GRADIENT
+
+    # Split each ZeRO bucket into a compressed and an uncompressed part.
     buckets, plain_buckets = [], []
     for bucket in zero.buckets:
         plain = tuple(index for index in bucket if index in uncompressed)
@@ -213,19 +236,19 @@ def make_compressed_reduce_scatter(
             shapes = tuple(shards[index].shape for index in indices)
             layout = make_bucket(shapes, block=codec.block)
             buckets.append(TensorBucket(indices, dims, layout))
-    outer = tuple((a.name, a.size) for a in axes if a.holds_replicas)
+    replica_axes = tuple((a.name, a.size) for a in axes if a.holds_replicas)
     return CompressedReduceScatter(
         key=strategy_scope(axis),
-        zero=zero._replace(buckets=tuple(plain_buckets)),
+        zero=replace(zero, buckets=tuple(plain_buckets)),
         codec=codec,
-        wire=mesh_wire(axis.name, axis.size, outer, seed=seed),
+        wire=mesh_wire(axis.name, axis.size, replica_axes, seed=seed),
         buckets=tuple(buckets),
         uncompressed=uncompressed,
     )
 
 
 def is_compressed_zero(axis: MeshAxis) -> bool:
-    """Whether an axis is one of `zero` with a codec."""
+    """Whether `axis` uses ZeRO with gradient compression on more than one device."""
     term = axis.strategy
     if not isinstance(term, vocabulary.Zero) or axis.size == 1:
         return False

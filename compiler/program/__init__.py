@@ -1,1 +1,6 @@
-"""Compiled programs: how to build, run, explain and certify them."""
+"""Compiled training programs: building, running, explaining and certifying them.
+
+`build` turns a scheme (the user's training configuration) into a `Program`, which
+dispatches each step to one of its `executables`. `explain` reports the predicted costs,
+and `certify` checks the predicted communication against the compiled HLO.
+"""

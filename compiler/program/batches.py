@@ -1,54 +1,124 @@
-"""Validates batches and places them on the mesh."""
+"""Validates batches and transfers host arrays to a device mesh.
 
+`Program` calls these functions before every training step and evaluation. In a
+multi-process run, each process may pass either the global array, identical in all
+processes, or only the rows that its local devices hold. The second form saves each
+process from loading the other processes' examples.
+"""
+
+from collections.abc import Mapping
 from typing import Any
 
 import jax
 import numpy as np
 from jax.sharding import Sharding
 
-Index = tuple[slice, ...]
+from diamond.compiler.step.task import BatchShapes
+
+
+def check_batch_keys(batch: Mapping[str, Any], shapes: BatchShapes) -> None:
+    """Raises `ValueError` unless `batch` and `shapes` have the same keys."""
+    if set(batch) != set(shapes):
+        raise ValueError(
+            f"the batch has {sorted(batch)}, but the program expects {sorted(shapes)}"
+        )
+
+
+def check_batch(batch: Mapping[str, Any], shapes: BatchShapes, rows: slice) -> None:
+    """Checks a batch against the shapes that a program was compiled for.
+
+    Args:
+        batch: Arrays by name, with either all rows or only the local rows.
+        shapes: Expected shapes of the global batch.
+        rows: The rows of the global batch that are local to this process.
+
+    Raises:
+        ValueError: If an array is missing, unexpected, or has the wrong shape.
+    """
+    check_batch_keys(batch, shapes)
+    for name, expected in shapes.items():
+        local_shape = (rows.stop - rows.start, *expected.shape[1:])
+        if np.shape(batch[name]) not in (expected.shape, local_shape):
+            raise ValueError(
+                f"`{name}` of the batch has shape {np.shape(batch[name])}, but the "
+                f"program was compiled for {expected.shape}"
+            )
+
+
+def put_batch(
+    batch: Mapping[str, Any], shapes: BatchShapes, shardings: Mapping[str, Sharding]
+) -> dict[str, jax.Array]:
+    """Casts a batch to the dtypes in `shapes` and transfers it to the devices.
+
+    Raises:
+        ValueError: If a cast violates NumPy's `same_kind` rule, e.g. float to int.
+    """
+    arrays = {}
+    for name, expected in shapes.items():
+        x = batch[name]
+        # Avoid `np.asarray` on device arrays, since it would copy them to the host.
+        dtype = x.dtype if isinstance(x, jax.Array) else np.asarray(x).dtype
+        if dtype != expected.dtype:
+            if not jax.numpy.can_cast(dtype, expected.dtype, casting="same_kind"):
+                raise ValueError(
+                    f"`{name}` of the batch has type {dtype}, but the program was "
+                    f"compiled for {expected.dtype}"
+                )
+            x = np.asarray(x).astype(expected.dtype)
+        arrays[name] = put_global_array(x, expected.shape, shardings[name])
+    return arrays
+
+
+def pad_examples(array: Any, size: int) -> np.ndarray:
+    """Pads the leading dim to `size` by repeating the last example.
+
+    Example:
+        >>> pad_examples([1, 2], 4).tolist()
+        [1, 2, 2, 2]
+    """
+    array = np.asarray(array)
+    return np.concatenate([array, np.repeat(array[-1:], size - len(array), axis=0)])
 
 
 def find_local_rows(shape: tuple[int, ...], sharding: Sharding) -> slice:
-    """Returns the rows of a global array that the devices of this process hold.
-
-    If these are not contiguous, the rows between them are included.
+    """Returns the smallest slice of dim 0 that covers this process's shards.
 
     Example:
-        >>> home = jax.sharding.SingleDeviceSharding(jax.devices()[0])
-        >>> find_local_rows((4, 2), home)
+        >>> sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+        >>> find_local_rows((4, 2), sharding)
         slice(0, 4, None)
     """
     indices = sharding.addressable_devices_indices_map(shape).values()
     spans = [index[0].indices(shape[0])[:2] for index in indices if index]
-    return slice(min(first for first, _ in spans), max(end for _, end in spans))
+    return slice(min(start for start, _ in spans), max(stop for _, stop in spans))
 
 
 def put_global_array(
     array: Any, shape: tuple[int, ...], sharding: Sharding
 ) -> jax.Array:
-    """Puts a global array on its devices; each process fills its own devices.
+    """Creates a sharded global array, with each process filling its local devices.
 
     Args:
-        array: The whole array, or this process's `find_local_rows` of it. A `jax.Array`
-            is whole.
-        shape: The shape of the whole array.
-        sharding: Its sharding.
+        array: The global array, or only the rows given by `find_local_rows`. A
+            `jax.Array` is always treated as global.
+        shape: Global shape of the result.
+        sharding: Sharding of the result, which may span several processes.
 
     Example:
-        >>> home = jax.sharding.SingleDeviceSharding(jax.devices()[0])
-        >>> put_global_array(np.ones((4, 2)), (4, 2), home).shape
+        >>> sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+        >>> put_global_array(np.ones((4, 2)), (4, 2), sharding).shape
         (4, 2)
     """
     if sharding.is_fully_addressable or isinstance(array, jax.Array):
         global_array: jax.Array = jax.device_put(array, sharding)
         return global_array
     rows = np.asarray(array)
+    # The callback receives global indices, which need shifting if `rows` is local.
     offset = 0 if rows.shape == shape else find_local_rows(shape, sharding).start
 
-    def select_part(index: Index | None) -> np.ndarray[Any, Any]:
+    def read_shard(index: tuple[slice, ...] | None) -> np.ndarray[Any, Any]:
         assert index is not None
-        first, end, _ = index[0].indices(shape[0])
-        return rows[(slice(first - offset, end - offset), *index[1:])]
+        start, stop, _ = index[0].indices(shape[0])
+        return rows[(slice(start - offset, stop - offset), *index[1:])]
 
-    return jax.make_array_from_callback(shape, sharding, select_part)
+    return jax.make_array_from_callback(shape, sharding, read_shard)

@@ -1,4 +1,10 @@
-"""Builds a program from a scheme and a task."""
+"""The compiler's entry point, which turns a scheme and a task into a `Program`.
+
+A scheme is the user's declaration of the mesh and of how replicas synchronize. A task
+supplies the model, loss and optimizer as pure functions. `diamond.compile` and the
+command line call `build_program`, which derives the plan (the intermediate
+representation) and assigns devices. XLA compilation is deferred until first use.
+"""
 
 import math
 from collections.abc import Sequence
@@ -26,21 +32,22 @@ def build_program(
     overlap: bool = False,
     plan: Plan | None = None,
 ) -> Program:
-    """Compiles a scheme for a mesh of devices.
+    """Plans a scheme and binds it to a mesh of devices.
 
     Args:
-        scheme: The scheme, checked.
-        task: Model, loss and optimizer.
-        batch_shapes: Shape and element type of each array of a global batch.
-        devices: By default, `jax.devices()`. The first ones are used.
-        overlap: Whether to run delayed exchanges on a second set of devices while the
-            next steps are computed. This takes twice as many devices.
-        plan: The scheme's plan, if it exists already.
+        scheme: A scheme that has passed the legality checks.
+        task: The model, loss and optimizer to train.
+        batch_shapes: Shape and dtype of each array in a global batch.
+        devices: Devices in mesh order, by default `jax.devices()`. Surplus devices at
+            the end are ignored.
+        overlap: Whether to run delayed averaging concurrently with later steps. Each
+            device then needs a second "twin" device that communicates on its behalf.
+        plan: A precomputed plan for the scheme, or None to compute it here.
 
     Raises:
-        SchemeError: If the scheme names tensors that the model does not have.
-        ValueError: If there are too few devices, the batch size is not a multiple of
-            the number that share it, or no exchange can overlap.
+        SchemeError: If the scheme refers to tensors that the model does not have.
+        ValueError: If there are too few devices, the batch cannot be sharded evenly, or
+            `overlap` is set but no communication can be overlapped.
     """
     plan = plan or plan_scheme(scheme, task, batch_shapes)
     if overlap and not can_overlap(plan):
@@ -50,27 +57,28 @@ def build_program(
             "that XLA partitions"
         )
     available = list(jax.devices() if devices is None else devices)
-    needed = plan.num_devices * (2 if overlap else 1)
-    if len(available) < needed:
+    num_required = plan.num_devices * (2 if overlap else 1)
+    if len(available) < num_required:
         mesh_text = " x ".join(f"{axis.name} {axis.size}" for axis in plan.axes)
-        twice = ", each with a twin," if overlap else ""
+        twin_note = ", each with a twin," if overlap else ""
         raise ValueError(
-            f"the mesh ({mesh_text}){twice} needs {needed} devices, "
+            f"the mesh ({mesh_text}){twin_note} needs {num_required} devices, "
             f"but there are {len(available)}; for virtual ones on a CPU, set XLA_FLAGS="
-            f"--xla_force_host_platform_device_count={needed} before jax starts"
+            f"--xla_force_host_platform_device_count={num_required} before jax starts"
         )
     if not overlap:
-        mesh = _mesh(plan, available)
+        mesh = _make_plan_mesh(plan, available)
         executables = Executables(plan, task, mesh, batch_shapes)
     else:
-        compute_devices, twin_devices = split_devices(available[:needed])
-        mesh = _mesh(plan, compute_devices)
-        twin = _mesh(plan, twin_devices)
-        executables = OverlappedExecutables(plan, task, mesh, twin, batch_shapes)
+        compute_devices, twin_devices = split_devices(available[:num_required])
+        mesh = _make_plan_mesh(plan, compute_devices)
+        twin_mesh = _make_plan_mesh(plan, twin_devices)
+        executables = OverlappedExecutables(plan, task, mesh, twin_mesh, batch_shapes)
     return Program(scheme, task, plan, mesh, executables)
 
 
-def _mesh(plan: Plan, devices: list[jax.Device]) -> Mesh:
+def _make_plan_mesh(plan: Plan, devices: list[jax.Device]) -> Mesh:
+    # A scheme without a mesh runs on one device, under a placeholder axis.
     sizes = tuple(axis.size for axis in plan.axes) or (1,)
     names = tuple(axis.name for axis in plan.axes) or ("device",)
     return make_mesh(sizes, names, devices[: math.prod(sizes)])

@@ -1,41 +1,46 @@
-"""Certifies that a compiled program sends exactly the bytes in its plan."""
+"""Checks that compiled steps communicate exactly as their plan predicts.
+
+The plan (the compiler's intermediate representation) lists the messages of every
+exchange, which averages over replicas, and of every sharding strategy.
+`Program.certify` calls this module to compare them with the collectives in the
+optimized HLO, matched by named scope. The comparison uses element totals rather than
+individual messages, because XLA may merge collectives. A successful check returns a
+`Certificate`.
+"""
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Any, NamedTuple
 
-from diamond.compiler.plan import (
-    ITEM_BYTES,
-    Exchange,
-    Message,
-    Pairs,
-    Plan,
-)
+from diamond.compiler.plan import ITEM_BYTES, Message, Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.program.hlo import PART, UNREAD, Collective, read_collectives
-
-Key = tuple[str, str, str, str]
-Hop = tuple[str, str, Pairs]
+from diamond.compiler.program.hlo import (
+    PARTIAL_AXIS,
+    UNPARSED_GROUPS,
+    Collective,
+    read_collectives,
+)
 
 
 class CertificateError(Exception):
-    """A compiled program and its plan differ; names the exchange."""
+    """Raised if the collectives of a compiled program differ from the plan."""
 
 
-class Certified(NamedTuple):
-    """What one exchange sends, according to both the plan and the compiled program.
+class CertificateRow(NamedTuple):
+    """The total traffic of one exchange for one type of collective, per step.
 
     Attributes:
-        exchange: Its name, and its pattern where it takes several.
-        axis: The mesh axis.
-        kind: The collective.
-        dtype: HLO element type.
-        elements: Elements of one device's operands, over all such collectives.
-        bytes: The same in bytes.
-        is_counted: Whether the number of runs is known; if not, elements and bytes are
-            those of one run.
+        exchange: Name of the exchange or strategy, followed by the pattern index if the
+            exchange cycles through several communication patterns.
+        axis: Mesh axis that the collectives run over.
+        kind: HLO opcode, e.g. `all-reduce`.
+        dtype: HLO element type, e.g. `f32`.
+        elements: Total number of operand elements on one device.
+        bytes: Size of these elements in bytes.
+        is_counted: False if the execution count is unknown, in which case `elements`
+            and `bytes` describe a single execution.
     """
 
     exchange: str
@@ -48,25 +53,23 @@ class Certified(NamedTuple):
 
 
 class Certificate(NamedTuple):
-    """The messages that the plan and the compiled programs have in common.
+    """A summary of the verified communication. `str` formats it as a report.
 
     Attributes:
-        programs: Number of compiled programs.
-        rows: What they send.
-        temporary_bytes: Most bytes that XLA reserves on a device for one step,
-            beyond arguments and results; None where the backend does not say.
-        left_out: Exchanges, or patterns of them, that are in no step of the run; each
-            with
-            the reason.
-        chosen: What XLA's partitioner sends over its axis, the most of any program. It
-            is counted but not certified, since the plan cannot know it.
+        programs: Number of distinct executables checked.
+        rows: Traffic on which the plan and the executables agree.
+        temporary_bytes: Largest per-device scratch memory of any executable, excluding
+            arguments and results. None if the backend does not report it.
+        left_out: A note for each exchange or pattern that the run never reaches.
+        chosen: Traffic inserted by XLA's partitioner, as the maximum over all steps.
+            The plan cannot predict it, so it is reported but not verified.
     """
 
     programs: int
-    rows: tuple[Certified, ...]
+    rows: tuple[CertificateRow, ...]
     temporary_bytes: int | None
     left_out: tuple[str, ...] = ()
-    chosen: tuple[Certified, ...] = ()
+    chosen: tuple[CertificateRow, ...] = ()
 
     def __str__(self) -> str:
         lines = [f"  {_format_row(row)}" for row in self.rows]
@@ -87,227 +90,204 @@ class Certificate(NamedTuple):
         return "\n".join([head, *lines])
 
 
+class _Channel(NamedTuple):
+    """The key by which element counts are totaled. See `CertificateRow`."""
+
+    exchange: str
+    axis: str
+    kind: str
+    dtype: str
+
+    def make_row(self, elements: int, is_counted: bool = True) -> CertificateRow:
+        num_bytes = elements * ITEM_BYTES[self.dtype]
+        return CertificateRow(*self, elements, num_bytes, is_counted)
+
+
+class _Transfer(NamedTuple):
+    """A planned or compiled message, sent `times` times per step."""
+
+    exchange: str
+    axis: str
+    message: Message
+    times: Fraction = Fraction(1)
+
+
 def certify(plan: Plan, programs: Mapping[DueExchanges, Sequence[Any]]) -> Certificate:
-    """Checks that compiled programs send what a plan says.
+    """Compares the collectives of compiled steps with the plan's messages.
 
     Args:
-        plan: The plan.
-        programs: The compiled pieces of the step for each set of due exchanges.
+        plan: The plan that the steps were compiled from.
+        programs: The `jax.stages.Compiled` executables of each distinct step, keyed by
+            the `(exchange name, pattern index)` pairs that are due at that step.
 
     Raises:
-        CertificateError: If the kind, axis, element type, bytes or pairs of a message
-            differ, or if the groups of a collective cannot be read.
+        CertificateError: If a collective's opcode, axis, dtype, size or source-target
+            pairs differ from the plan, or its replica groups cannot be parsed.
     """
     axes = {axis.name: axis.size for axis in plan.axes}
-    rows: dict[tuple[Key, str], int] = {}
-    by_partitioner: Counter[tuple[Key, bool]] = Counter()
+    cyclic_exchanges = {e.name for e in plan.exchanges if len(set(e.cycle)) > 1}
+    # The partitioner is exempt only within its scope and over its axis.
+    exempt = {(t.name, (t.axis,)) for t in plan.traffic if t.by_partitioner}
+    totals: dict[_Channel, int] = {}
+    partitioner_totals: Counter[tuple[_Channel, bool]] = Counter()
     for due, pieces in programs.items():
         patterns = dict(due)
-        planned = _list_planned(plan, patterns)
-        collectives = [
-            c for piece in pieces for c in read_collectives(piece.as_text(), axes)
-        ]
-        _refuse_unread(collectives)
-        chosen = [c for c in collectives if _is_by_partitioner(plan, c)]
-        by_partitioner |= _count_chosen(chosen)
-        certifiable = [c for c in collectives if not _is_by_partitioner(plan, c)]
-        compiled = _list_compiled(certifiable)
-        elements = _count(planned)
-        _compare(elements, _count(compiled), certifiable)
-        _compare_hops(_count_hops(planned), _count_hops(compiled))
-        # The pattern is part of the name where an exchange has several.
-        notes = {
-            e.name: f", turn {patterns.get(e.name)}"
-            for e in plan.exchanges
-            if len(set(e.cycle)) > 1
-        }
-        rows.update({(key, notes.get(key[0], "")): n for key, n in elements.items()})
-    certified = tuple(
-        _make_row(key[0] + note, key, num) for (key, note), num in rows.items()
+        collectives = [c for p in pieces for c in read_collectives(p.as_text(), axes)]
+        _reject_unparsed(collectives)
+        unchecked = [c for c in collectives if (c.exchange, c.crossed) in exempt]
+        checked = [c for c in collectives if (c.exchange, c.crossed) not in exempt]
+        # The union of two counters takes the maximum of each entry.
+        partitioner_totals |= _count_partitioner_elements(unchecked)
+        planned = list(_iter_planned(plan, patterns))
+        _compare(planned, checked)
+        for channel, elements in _count_by_channel(planned).items():
+            name = channel.exchange
+            if name in cyclic_exchanges:
+                name += f", turn {patterns[name]}"  # Reports call a pattern a "turn".
+            totals[channel._replace(exchange=name)] = elements
+
+    # Steps may share executables, which are counted once.
+    executables = {id(p): p for pieces in programs.values() for p in pieces}
+    analyses = [executable.memory_analysis() for executable in executables.values()]
+    temporary_bytes = None
+    if analyses and all(analysis is not None for analysis in analyses):
+        temporary_bytes = max(int(a.temp_size_in_bytes) for a in analyses)
+    return Certificate(
+        programs=len(executables),
+        rows=tuple(channel.make_row(elements) for channel, elements in totals.items()),
+        temporary_bytes=temporary_bytes,
+        left_out=tuple(_describe_unreached(plan, frozenset().union(*programs))),
+        chosen=tuple(
+            channel.make_row(elements, is_counted)
+            for (channel, is_counted), elements in partitioner_totals.items()
+        ),
     )
-    counted = tuple(
-        _make_row(key[0], key, num)._replace(is_counted=is_counted)
-        for (key, is_counted), num in by_partitioner.items()
-    )
-    left_out = tuple(
-        text
-        for exchange in plan.exchanges
-        for text in _describe_left_out(plan, exchange, programs)
-    )
-    # Programs may share pieces.
-    distinct = {id(piece): piece for pieces in programs.values() for piece in pieces}
-    temporary = _temporary_bytes([*distinct.values()])
-    return Certificate(len(distinct), certified, temporary, left_out, counted)
 
 
-def _make_row(name: str, key: Key, elements: int) -> Certified:
-    return Certified(name, *key[1:], elements, elements * ITEM_BYTES[key[3]])
+def _compare(planned: Sequence[_Transfer], collectives: Sequence[Collective]) -> None:
+    """Raises `CertificateError` at the first difference within one step."""
+    compiled = list(_iter_compiled(collectives))
+    expected, actual = _count_by_channel(planned), _count_by_channel(compiled)
+    for key in sorted(expected | actual):
+        if expected[key] != actual[key]:
+            name, axis, kind, dtype = key
+            lines = [c.line for c in collectives if name in _count_executions(c)]
+            raise CertificateError(
+                f"exchange `{name}`: the plan sends {expected[key]} elements of "
+                f"{dtype} by {kind} over {axis}, the compiled program {actual[key]}\n"
+                + "\n".join(lines)
+            )
+    # Equal totals would not reveal a permute that sends to the wrong neighbor.
+    expected, actual = _count_by_route(planned), _count_by_route(compiled)
+    for key in sorted(expected | actual):
+        if expected[key] != actual[key]:
+            name, dtype, pairs = key
+            route = ", ".join(f"{source} to {target}" for source, target in pairs)
+            raise CertificateError(
+                f"exchange `{name}`: the plan sends {expected[key]} elements of "
+                f"{dtype} from members {route}, the compiled program {actual[key]}"
+            )
 
 
-def _format_row(row: Certified) -> str:
-    message = f"{row.kind} over {row.axis} of {row.dtype}[{row.elements}]"
-    count_note = "" if row.is_counted else " each time, number of times unknown"
-    return f"{row.exchange}: {message}, {row.bytes:,} bytes{count_note}"
-
-
-def _refuse_unread(collectives: Iterable[Collective]) -> None:
-    """Refuses a collective of unknown groups, whose messages cannot be counted."""
+def _reject_unparsed(collectives: Iterable[Collective]) -> None:
     for collective in collectives:
-        if UNREAD in collective.marks:
+        if UNPARSED_GROUPS in collective.anomalies:
             raise CertificateError(
                 f"exchange `{collective.exchange or 'no exchange'}`: cannot read "
                 f"which devices communicate in\n{collective.line}"
             )
 
 
-def _is_by_partitioner(plan: Plan, collective: Collective) -> bool:
-    """Whether a collective comes from XLA's partitioner and only uses its axis."""
-    return any(
-        traffic.by_partitioner
-        and collective.crossed == (traffic.axis,)
-        and collective.exchange == traffic.name
-        for traffic in plan.traffic
-    )
+def _iter_planned(plan: Plan, patterns: Mapping[str, int]) -> Iterator[_Transfer]:
+    """Yields the messages of all sharding strategies and of the due exchanges."""
+    for traffic in plan.traffic:
+        # Pipeline stages do different work, so their traffic is compared separately.
+        names = [f"{traffic.name} at stage {stage}" for stage in traffic.stages]
+        for name in names or [traffic.name]:
+            yield from (_Transfer(name, traffic.axis, m) for m in traffic.messages)
+    for exchange, messages in plan.messages_at(patterns):
+        for message in messages:
+            axis = message.axis or exchange.agreement.axis
+            yield _Transfer(exchange.name, axis, message)
 
 
-def _count_chosen(collectives: Sequence[Collective]) -> Counter[tuple[Key, bool]]:
-    """Counts what the partitioner sends; with False, one run of an unknown number."""
-    known = _count(_list_compiled(c for c in collectives if c.is_counted))
-    single_runs = [
-        c._replace(times=1, marks=tuple(mark for mark in c.marks if mark == PART))
-        for c in collectives
-        if not c.is_counted
-    ]
-    unknown = _count(_list_compiled(single_runs))
-    return Counter(
-        {(key, True): num for key, num in known.items()}
-        | {(key, False): num for key, num in unknown.items()}
-    )
+def _iter_compiled(collectives: Iterable[Collective]) -> Iterator[_Transfer]:
+    for collective in collectives:
+        for name, times in _count_executions(collective).items():
+            for message in collective.messages:
+                yield _Transfer(name, " x ".join(collective.axes), message, times)
 
 
-def _describe_left_out(
-    plan: Plan, exchange: Exchange, programs: Iterable[DueExchanges]
-) -> Iterator[str]:
-    """Describes the patterns of an exchange that no program has, with the reason."""
-    compiled = {
-        pattern for due in programs for name, pattern in due if name == exchange.name
-    }
-    if not compiled:
-        first = exchange.first_due
-        yield f"{exchange.name}, " + (
-            "which is not due at any step of its phase"
-            if first is None
-            else f"first due at step {first}, and the run has {plan.steps:,} steps"
-        )
-        return
-    for pattern in dict.fromkeys(exchange.cycle):
-        if pattern not in compiled:
-            label = f"{exchange.name}, turn {pattern}"
-            yield f"{label}, which the run is too short to reach"
-
-
-class _CountedMessage(NamedTuple):
-    """A message with the name of its exchange, its axis, and how often it is sent."""
-
-    name: str
-    axis: str
-    message: Message
-    times: Fraction = Fraction(1)
-
-
-def _list_planned(plan: Plan, due: Mapping[str, int]) -> list[_CountedMessage]:
-    of_strategies = [
-        _CountedMessage(name, traffic.axis, message)
-        for traffic in plan.traffic
-        for name in (
-            [_name_at_stage(traffic.name, stage) for stage in traffic.stages]
-            or [traffic.name]
-        )
-        for message in traffic.messages
-    ]
-    return of_strategies + [
-        _CountedMessage(exchange.name, message.axis or exchange.agreement.axis, message)
-        for exchange, messages in plan.messages_at(due)
-        for message in messages
-    ]
-
-
-def _list_compiled(collectives: Iterable[Collective]) -> list[_CountedMessage]:
-    return [
-        _CountedMessage(name, " x ".join(collective.axes), message, times)
-        for collective in collectives
-        for name, times in _count_runs(collective)
-        for message in collective.messages
-    ]
-
-
-def _count_runs(collective: Collective) -> Iterator[tuple[str, Fraction]]:
-    """Yields a collective's name and how often it runs, at each stage in a pipeline."""
+def _count_executions(collective: Collective) -> dict[str, Fraction]:
+    """Returns the executions per step, keyed by the names `_iter_planned` uses."""
     name = collective.exchange or "no exchange"
-    if not collective.turns:
-        yield name, Fraction(collective.times)
-    for stage, share in enumerate(collective.turns):
-        yield _name_at_stage(name, stage), collective.times * share
+    per_stage = {
+        f"{name} at stage {stage}": collective.times * fraction
+        for stage, fraction in enumerate(collective.stage_fractions)
+    }
+    return per_stage or {name: Fraction(collective.times)}
 
 
-def _name_at_stage(name: str, stage: int) -> str:
-    return f"{name} at stage {stage}"
-
-
-def _count(messages: Iterable[_CountedMessage]) -> Counter[Key]:
-    """Counts elements, and not messages, since XLA joins some of them."""
+def _count_by_channel(transfers: Iterable[_Transfer]) -> Counter[Any]:
+    """Totals the elements by `_Channel`."""
     return _sum_elements(
-        ((item.name, item.axis, item.message.kind, item.message.dtype), item)
-        for item in messages
+        (_Channel(t.exchange, t.axis, t.message.kind, t.message.dtype), t)
+        for t in transfers
     )
 
 
-def _count_hops(messages: Iterable[_CountedMessage]) -> Counter[Hop]:
-    """Counts the elements of permutes, by who sends to whom."""
+def _count_by_route(transfers: Iterable[_Transfer]) -> Counter[Any]:
+    """Totals the elements of permutes by (exchange, dtype, source-target pairs)."""
     return _sum_elements(
-        ((item.name, item.message.dtype, item.message.pairs), item)
-        for item in messages
-        if item.message.kind == "collective-permute"
+        ((t.exchange, t.message.dtype, t.message.pairs), t)
+        for t in transfers
+        if t.message.kind == "collective-permute"
     )
 
 
-def _sum_elements(items: Iterable[tuple[Any, _CountedMessage]]) -> Counter[Any]:
-    totals: dict[Any, Fraction] = {}
-    for key, item in items:
-        elements = item.message.elements * item.times
-        totals[key] = totals.get(key, Fraction()) + elements
-    # Rounded up, so that a fraction of an element is no match for any plan.
+def _sum_elements(items: Iterable[tuple[Any, _Transfer]]) -> Counter[Any]:
+    totals: defaultdict[Any, Fraction] = defaultdict(Fraction)
+    for key, transfer in items:
+        totals[key] += transfer.message.elements * transfer.times
+    # Round up, so that a fractional excess still shows as a difference.
     return Counter({key: math.ceil(total) for key, total in totals.items()})
 
 
-def _compare(
-    planned: Counter[Key], compiled: Counter[Key], collectives: Sequence[Collective]
-) -> None:
-    for key in sorted(planned | compiled):
-        if planned[key] == compiled[key]:
-            continue
-        name, axis, kind, dtype = key
-        lines = [c.line for c in collectives if name in dict(_count_runs(c))]
-        raise CertificateError(
-            f"exchange `{name}`: the plan sends {planned[key]} elements of {dtype} by "
-            f"{kind} over {axis}, the compiled program {compiled[key]}\n"
-            + "\n".join(lines)
-        )
+def _count_partitioner_elements(
+    collectives: Iterable[Collective],
+) -> Counter[tuple[_Channel, bool]]:
+    """Totals the elements by (channel, whether the execution count is known)."""
+    counted, uncounted = [], []
+    for collective in collectives:
+        if collective.is_counted:
+            counted.append(collective)
+        else:
+            # Report one execution, without the loop or branch prefix on the axis name.
+            anomalies = tuple(a for a in collective.anomalies if a == PARTIAL_AXIS)
+            uncounted.append(collective._replace(times=1, anomalies=anomalies))
+    totals: Counter[tuple[_Channel, bool]] = Counter()
+    for is_counted, group in (True, counted), (False, uncounted):
+        for channel, elements in _count_by_channel(_iter_compiled(group)).items():
+            totals[channel, is_counted] = elements
+    return totals
 
 
-def _compare_hops(planned: Counter[Hop], compiled: Counter[Hop]) -> None:
-    for hop in sorted(planned | compiled):
-        if planned[hop] != compiled[hop]:
-            name, dtype, pairs = hop
-            hops = ", ".join(f"{source} to {target}" for source, target in pairs)
-            raise CertificateError(
-                f"exchange `{name}`: the plan sends {planned[hop]} elements of {dtype} "
-                f"from members {hops}, the compiled program {compiled[hop]}"
-            )
+def _describe_unreached(plan: Plan, reached: DueExchanges) -> Iterator[str]:
+    """Yields a note for each exchange or pattern that occurs in no compiled step."""
+    for exchange in plan.exchanges:
+        name, step = exchange.name, exchange.first_due
+        if name in dict(reached):
+            for pattern in dict.fromkeys(exchange.cycle):
+                if (name, pattern) not in reached:
+                    yield f"{name}, turn {pattern}, which the run is too short to reach"
+        elif step is None:
+            yield f"{name}, which is not due at any step of its phase"
+        else:
+            length = f"{plan.steps:,} steps"
+            yield f"{name}, first due at step {step}, and the run has {length}"
 
 
-def _temporary_bytes(compiled: Sequence[Any]) -> int | None:
-    sizes = [piece.memory_analysis() for piece in compiled]
-    if not sizes or any(size is None for size in sizes):
-        return None
-    return max(int(size.temp_size_in_bytes) for size in sizes)
+def _format_row(row: CertificateRow) -> str:
+    message = f"{row.kind} over {row.axis} of {row.dtype}[{row.elements}]"
+    count_note = "" if row.is_counted else " each time, number of times unknown"
+    return f"{row.exchange}: {message}, {row.bytes:,} bytes{count_note}"

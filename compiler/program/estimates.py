@@ -1,7 +1,12 @@
-"""Estimates the memory of activations and temporaries during a step."""
+"""Adds FLOP and activation-memory estimates to a plan.
+
+The plan (the compiler's intermediate representation) already lists communication and
+state sizes. These two estimates are added only on request, for example by
+`Program.explain`, because they are slow: lowering the gradient for the FLOP count alone
+roughly doubles planning time. Both work on shapes and need no device mesh.
+"""
 
 import math
-from collections.abc import Mapping
 from dataclasses import replace
 
 import jax
@@ -17,70 +22,63 @@ from diamond.compiler.program.liveness import (
 )
 from diamond.compiler.step.context import make_context
 from diamond.compiler.step.lower import lower
-from diamond.compiler.step.task import Task
+from diamond.compiler.step.task import BatchShapes, Task
 
 
-def add_flops(
-    plan: Plan, task: Task, batch_shapes: Mapping[str, jax.ShapeDtypeStruct]
-) -> Plan:
-    """Adds the operations of one device's loss and gradient, before optimization.
+def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
+    """Sets `plan.flops` to the cost of the loss and gradient of one batch shard.
+
+    The count is XLA's cost analysis of the unsharded model before optimization, or None
+    if the backend provides no analysis.
 
     Args:
-        plan: The plan.
-        task: What is trained.
-        batch_shapes: Shapes of a global batch.
+        plan: Plan that determines how the batch is sharded.
+        task: The model and loss to analyze.
+        batch_shapes: Shapes and dtypes of a global batch.
     """
-    members = math.prod(axis.size for axis in plan.axes if axis.splits_batch)
-    parts = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
-    share = {
+    batch_shards = math.prod(axis.size for axis in plan.axes if axis.splits_batch)
+    token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
+    # Gradient coding processes every example `plan.repeats` times.
+    local_batch = {
         name: jax.ShapeDtypeStruct(
-            (plan.repeats * shape.shape[0] // members, *shape.shape[1:]), shape.dtype
+            (plan.repeats * x.shape[0] // batch_shards, *x.shape[1:]), x.dtype
         )
-        for name, shape in batch_shapes.items()
+        for name, x in batch_shapes.items()
     }
     params = jax.eval_shape(task.init, jax.eval_shape(lambda: jax.random.key(0)))
-    lowered = jax.jit(jax.value_and_grad(task.loss)).lower(params, share)
+    lowered = jax.jit(jax.value_and_grad(task.loss)).lower(params, local_batch)
     cost = lowered.cost_analysis()
-    return replace(plan, flops=None if cost is None else float(cost["flops"]) / parts)
+    # Attention spans the full sequence, so divide the result and not the input shape.
+    flops = None if cost is None else float(cost["flops"]) / token_shards
+    return replace(plan, flops=flops)
 
 
-def add_activation_memory(
-    plan: Plan, task: Task, batch_shapes: Mapping[str, jax.ShapeDtypeStruct]
-) -> Plan:
-    """Adds an estimate of activations and temporaries to a plan's memory.
+def add_activation_memory(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
+    """Appends the peak per-device bytes of temporaries to `plan.memory`.
 
-    Traces the step with the most exchanges; no device is needed. Activations that
-    `remat = offload` keeps in host memory are listed separately.
+    Activations that `remat = offload` stores on the host get a separate entry. If XLA's
+    partitioner shards the model, the jaxpr does not show the local shapes and the plan
+    is returned unchanged. The arguments are the same as for `add_flops`.
     """
     if any(traffic.by_partitioner for traffic in plan.traffic):
-        return plan  # the traced step does not show how XLA partitions layers
-    peak, offloaded = _estimate_peaks(plan, task, batch_shapes)
-    # The peak includes the gradients, which the plan lists already.
-    gradients = sum(item.bytes for item in plan.memory if item.name == "gradients")
-    items = [MemoryItem(TEMPORARIES, max(0, peak - gradients))]
-    if offloaded:
-        items.append(MemoryItem(ON_HOST, offloaded))
-    return replace(plan, memory=(*plan.memory, *items))
-
-
-def _estimate_peaks(
-    plan: Plan, task: Task, batch_shapes: Mapping[str, jax.ShapeDtypeStruct]
-) -> tuple[int, int]:
-    """Returns the peak bytes in a device's memory, and in its host's."""
-    mesh = make_abstract_mesh(
-        {axis.name: axis.size for axis in plan.axes} or {"device": 1}
-    )
-    lowering = lower(make_context(plan, task, mesh))
-    arrays = lowering.shapes()
+        return plan
+    sizes = {axis.name: axis.size for axis in plan.axes} or {"device": 1}
+    lowering = lower(make_context(plan, task, make_abstract_mesh(sizes)))
+    state, batch = lowering.shapes(), repeat_shapes(plan.axes, batch_shapes)
+    # Take the step that synchronizes the most as the worst case.
     due = max(distinct_due_exchanges(plan), key=len)
-    batch = repeat_shapes(plan.axes, batch_shapes)
-    traced = jax.make_jaxpr(lowering.step(due))(arrays, batch)
-    outs = len(traced.jaxpr.outvars)
-    used, _ = dce_jaxpr(traced.jaxpr, [True] * outs, instantiate=True)
-    states = len(jax.tree.leaves(arrays))
-    pairs = list(zip(used.outvars[:states], used.invars, strict=False))
-    offloads = plan.remat == "offload"
-    return (
-        estimate_peak_bytes(used, pairs, device_bytes),
-        estimate_peak_bytes(used, pairs, host_bytes) if offloads else 0,
-    )
+    jaxpr = jax.make_jaxpr(lowering.step(due))(state, batch).jaxpr
+    jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars), instantiate=True)
+    # The state is donated. Its leaves come first in both the inputs and the outputs.
+    num_leaves = len(jax.tree.leaves(state))
+    aliases = list(zip(jaxpr.outvars[:num_leaves], jaxpr.invars, strict=False))
+
+    # The peak includes the gradients, which the plan already lists.
+    peak_bytes = estimate_peak_bytes(jaxpr, aliases, device_bytes)
+    grad_bytes = sum(item.bytes for item in plan.memory if item.name == "gradients")
+    items = [MemoryItem(TEMPORARIES, max(0, peak_bytes - grad_bytes))]
+    if plan.remat == "offload":
+        offloaded_bytes = estimate_peak_bytes(jaxpr, aliases, host_bytes)
+        if offloaded_bytes:
+            items.append(MemoryItem(ON_HOST, offloaded_bytes))
+    return replace(plan, memory=(*plan.memory, *items))

@@ -1,14 +1,15 @@
-"""Compiles a plan's functions on first use, and puts arrays on the mesh.
+"""Compiles and caches the JAX functions behind a `Program`.
 
-With several processes, each passes either the whole array, equal in all processes, or
-only the rows that its own devices hold.
+An exchange averages gradients or parameters over one mesh axis, possibly only every few
+steps. The exchanges due at a step follow from the step number, which is available on
+the host. Each distinct set of due exchanges therefore gets a separate executable,
+compiled on first use, and no collective has to be wrapped in a `lax.cond`.
 """
 
 from functools import cached_property
 from typing import Any
 
 import jax
-import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.compat import compiler_options
@@ -26,15 +27,19 @@ from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Params, Task
 
 
 class Executables:
-    """The compiled functions of one program.
+    """The jitted initialization, training and evaluation functions of a program.
+
+    Methods that take `due` expect a frozenset of `(exchange name, pattern index)`. The
+    pattern distinguishes an exchange's variants, such as the partner in gossip.
 
     Attributes:
-        batch_shapes: Shapes and element types of a global batch.
-        batch_shardings: The sharding of each array of a batch.
-        examples_shardings: The sharding of each array of an evaluation.
-        measure: (what `consolidate` returns, batch) -> metrics per example.
-        average: The functions of the average of parameters, if there is one.
-        overlapped: The axes whose exchanges overlap with the next steps.
+        batch_shapes: Shapes and dtypes of a global batch.
+        batch_shardings: Sharding of each array in a training batch.
+        examples_shardings: Sharding of each array in an evaluation batch.
+        measure: Maps `(consolidate(state), batch)` to replicated per-example metrics.
+        average: Maintains a running average of the parameters. None if not configured.
+        overlapped: Mesh axes whose exchanges overlap with later steps. Only
+            `OverlappedExecutables` has any.
     """
 
     overlapped: tuple[str, ...] = ()
@@ -45,44 +50,52 @@ class Executables:
         self._context = make_context(plan, task, mesh)
         self._lowering = lower(self._context)
         self.batch_shapes = batch_shapes
-        self._steps: dict[DueExchanges, Any] = {}
-        everywhere = NamedSharding(mesh, PartitionSpec())
+        self._compiled_steps: dict[DueExchanges, jax.stages.Compiled] = {}
+        replicated = NamedSharding(mesh, PartitionSpec())
         self._mesh = mesh
         specs = self._context.specs
-        self._shardings = make_shardings(mesh, specs.state)
+        self._state_shardings = make_shardings(mesh, specs.state)
         self.batch_shardings = make_shardings(mesh, specs.for_batch(batch_shapes))
         self.examples_shardings = make_shardings(
             mesh, specs.for_evaluation(batch_shapes)
         )
-        copy = make_shardings(mesh, specs.one_replica)
+        # With explicit output shardings, a sharded model is initialized directly into
+        # its shards.
+        params = make_shardings(mesh, specs.one_replica)
         variables = make_shardings(mesh, specs.one_replica_variables)
-        self._draw = jax.jit(self._lowering.init_params, out_shardings=copy)
-        self._draw_variables = jax.jit(
+        self._init_params = jax.jit(self._lowering.init_params, out_shardings=params)
+        self._init_variables = jax.jit(
             self._lowering.init_variables, out_shardings=variables
         )
-        self._init = jax.jit(self._lowering.init_state, out_shardings=self._shardings)
+        self._init_state = jax.jit(
+            self._lowering.init_state, out_shardings=self._state_shardings
+        )
         self._consolidate = jax.jit(
-            self._lowering.consolidate, out_shardings=(copy, variables)
+            self._lowering.consolidate, out_shardings=(params, variables)
         )
         self.average: ParameterAverage | None = None
         if plan.average_decay is not None:
-            owned = make_shardings(mesh, specs.owned)
-            self.average = ParameterAverage(plan.average_decay, owned)
-        self.measure = jax.jit(make_measure(plan.axes, task), out_shardings=everywhere)
+            shardings = make_shardings(mesh, specs.owned)
+            self.average = ParameterAverage(plan.average_decay, shardings)
+        self.measure = jax.jit(make_measure(plan.axes, task), out_shardings=replicated)
 
     def init(self, key: jax.Array) -> StateArrays:
-        """Returns the state before the first step."""
-        params, variables = self._draw(key), self._draw_variables(key)
-        start = self._context.task.start
-        if start is not None:
-            params, variables = start(params), start(variables or {}) or None
-        return self._init(params, variables)  # type: ignore[no-any-return]
+        """Initializes the training state from a PRNG key."""
+        params, variables = self._init_params(key), self._init_variables(key)
+        # Pretrained weights must be in place before other state is derived from them.
+        load_weights = self._context.task.start
+        if load_weights is not None:
+            params, variables = (
+                load_weights(params),
+                load_weights(variables or {}) or None,
+            )
+        return self._init_state(params, variables)  # type: ignore[no-any-return]
 
     def consolidate(self, state: StateArrays | State) -> Params:
-        """Returns the mean of the copies of a model, sharded like each copy.
+        """Averages the replicas into one model, sharded like a single replica.
 
-        Of parameters that are averaged over the steps, it takes the average.
-        The model's other variables, such as batch statistics, are in the same tree.
+        Uses the running parameter average if `state` has one. Non-parameter variables
+        such as batch statistics are merged into the returned tree.
         """
         params = state.params
         if isinstance(state, State) and state.average is not None:
@@ -92,64 +105,72 @@ class Executables:
     def run(
         self, due: DueExchanges, arrays: StateArrays, batch: Batch
     ) -> tuple[StateArrays, Metrics]:
-        """Takes the step for the exchanges that are due; donates the arrays."""
+        """Runs one training step on a sharded batch. Donates `arrays`."""
         return self.compile_step(due)(arrays, batch)  # type: ignore[no-any-return]
 
     def compiled_pieces(self, due: DueExchanges) -> tuple[Any, ...]:
-        """Returns the compiled pieces of a step."""
+        """Returns every executable that a step runs, compiling as needed."""
         return (self.compile_step(due),)
 
     def start_agreements(
         self, arrays: StateArrays, exchanges: frozenset[str]
     ) -> StateArrays:
-        """Initializes the state of agreements that begin, for some exchanges."""
+        """Resets the state of the named exchanges as their schedule phase begins.
+
+        Donates `arrays`.
+        """
         body = self._lowering.start_agreements(exchanges)
-        run = jax.jit(body, donate_argnums=0, out_shardings=self._shardings)
+        run = jax.jit(body, donate_argnums=0, out_shardings=self._state_shardings)
         return run(arrays)  # type: ignore[no-any-return]
 
     def is_compiled(self, due: DueExchanges) -> bool:
-        """Whether the step for the exchanges that are due is compiled."""
-        return due in self._steps
+        """Whether `run` can execute this step without compiling."""
+        return due in self._compiled_steps
 
-    def compile_step(self, due: DueExchanges) -> Any:
-        """Returns the compiled step for the exchanges that are due."""
-        if due not in self._steps:
+    def compile_step(self, due: DueExchanges) -> jax.stages.Compiled:
+        """Returns the cached executable of a step, compiling it on first use."""
+        if due not in self._compiled_steps:
             lowered = self.trace_step(due).lower()
-            self._steps[due] = lowered.compile(compiler_options=compiler_options())
-        return self._steps[due]
+            self._compiled_steps[due] = lowered.compile(
+                compiler_options=compiler_options()
+            )
+        return self._compiled_steps[due]
 
-    def trace_step(self, due: DueExchanges) -> Any:
-        """Returns the traced step for the exchanges that are due."""
+    def trace_step(self, due: DueExchanges) -> jax.stages.Traced:
+        """Traces a step on abstract arguments, without lowering it."""
         body = jax.jit(
+            # JAX's persistent cache ignores named scopes but not the function name.
+            # Renaming prevents a hit whose collectives have other labels.
             name_program(self._lowering.step(due), self._context.plan, due),
             donate_argnums=0,
-            out_shardings=(self._shardings, None),
+            out_shardings=(self._state_shardings, None),
         )
-        return body.trace(self.whole, self.batch)
+        return body.trace(self._single_mesh_arrays, self.batch)
 
     @property
     def arrays(self) -> StateArrays:
-        """Shapes, element types and shardings of a state's arrays."""
-        return self.whole
+        """The training state as sharded `ShapeDtypeStruct`s."""
+        return self._single_mesh_arrays
 
     @cached_property
-    def whole(self) -> StateArrays:
-        """The same, for a step that is a single program."""
+    def _single_mesh_arrays(self) -> StateArrays:
+        """Like `arrays`, but on the compute mesh even if a subclass uses two meshes."""
         shapes = self._lowering.shapes()
         return add_shardings(shapes, self._context.specs.state, self._mesh)  # type: ignore[no-any-return]
 
     @property
     def batch(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Shapes, element types and shardings of a batch, as a step takes it."""
+        """A step's batch argument, including rows that gradient coding repeats."""
+        shardings = self.batch_shardings
         shapes = repeat_shapes(self._context.plan.axes, self.batch_shapes)
         return {
-            name: _with_sharding(shape, self.batch_shardings[name])
-            for name, shape in shapes.items()
+            name: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=shardings[name])
+            for name, x in shapes.items()
         }
 
 
 def make_shardings(mesh: Mesh, specs: Any) -> Any:
-    """Returns the shardings on a mesh of a tree of partition specs."""
+    """Converts a pytree of `PartitionSpec`s to `NamedSharding`s on `mesh`."""
     return jax.tree.map(
         lambda spec: NamedSharding(mesh, spec),
         specs,
@@ -157,23 +178,12 @@ def make_shardings(mesh: Mesh, specs: Any) -> Any:
     )
 
 
-def pad_examples(array: Any, size: int) -> np.ndarray:
-    """Repeats the last example of an array until there are `size` of them."""
-    array = np.asarray(array)
-    missing = size - len(array)
-    return np.concatenate([array, np.repeat(array[-1:], missing, axis=0)])
-
-
-def _with_sharding(shape: Any, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct(shape.shape, shape.dtype, sharding=sharding)
-
-
 def add_shardings(shapes: Any, specs: Any, mesh: Mesh) -> Any:
-    """Adds shardings to shapes; a spec may stand for a whole subtree of them."""
-    full = jax.tree.map(
-        lambda sharding, part: jax.tree.map(lambda leaf: sharding, part),
-        make_shardings(mesh, specs),
-        shapes,
-        is_leaf=lambda node: isinstance(node, NamedSharding),
-    )
-    return jax.tree.map(_with_sharding, shapes, full)
+    """Returns sharded `ShapeDtypeStruct`s. `specs` may be a tree prefix of `shapes`."""
+
+    def annotate(sharding: NamedSharding, subtree: Any) -> Any:
+        return jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), subtree
+        )
+
+    return jax.tree.map(annotate, make_shardings(mesh, specs), shapes)

@@ -1,4 +1,11 @@
-"""Describes a plan in words and numbers."""
+"""Formats a plan as the text report of `diamondc explain` and `Program.explain`.
+
+The plan is the compiler's intermediate representation. It lists the mesh, the exchanges
+(averaging of gradients or parameters over an axis of replicas), the traffic within one
+sharded replica, and the memory per device. Each `_describe_*` function returns the
+lines of one section and each `_tabulate_*` function its table rows. Empty sections are
+omitted. The report calls a replica a "copy".
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -8,13 +15,7 @@ from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.table import draw_table
-from diamond.compiler.plan import (
-    ITEM_BYTES,
-    TEMPORARIES,
-    MeshAxis,
-    Message,
-    Plan,
-)
+from diamond.compiler.plan import ITEM_BYTES, TEMPORARIES, MeshAxis, Message, Plan
 from diamond.compiler.program.overlap_plan import (
     describe_hidden_time,
     find_overlapping,
@@ -29,8 +30,8 @@ from diamond.dsl.diagnostics.wording import format_count, format_table
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import OneBit
 
-# Traffic of each step that belongs to no strategy, by the last word of its name.
-_SUMS = {
+# Descriptions of per-step traffic, keyed by the last component of its scope name.
+_TRAFFIC_PURPOSES = {
     CLIP_SCOPE: "sums the squared norms of all gradients",
     WEIGHT: "sums the weights that the loss is divided by",
     EXAMPLES_SCOPE: "gathers what the loss compares, and sums its gradients",
@@ -38,8 +39,8 @@ _SUMS = {
     VARIABLES_SCOPE: "averages the model's variables that are not parameters",
     FEATURES_DIM: "sums the products of each party's columns and the first layer",
 }
-# `needs_gradient` and `is_updated` of parameters that are not trained like the others.
-_FROZEN = {
+# Keyed by (needs_gradient, is_updated). Ordinary parameters, with both, are not listed.
+_FROZEN_DESCRIPTIONS = {
     (False, False): "are frozen: neither gradients nor updates are sent",
     (True, False): "are frozen, but their gradients are used",
     (False, True): "are updated without their gradients",
@@ -47,42 +48,42 @@ _FROZEN = {
 
 
 def explain(plan: Plan) -> str:
-    """Returns a page about a plan: mesh, exchanges, equations, bytes, memory."""
+    """Returns a multi-section report of a plan's algorithms and predicted costs.
+
+    FLOPs and activation memory appear only if `add_flops` and `add_activation_memory`
+    have been applied to `plan`.
+    """
     devices = format_count(plan.num_devices, "device")
-    head = (
+    heading = (
         f"{plan.name}: {devices}, {plan.steps:,} steps "
         f"of {plan.batch:,} examples, {plan.precision}"
     )
-    twin = [[i.name, format_quantity(i.bytes, "B")] for i in list_twin_memory(plan)]
-    sections: list[tuple[str, Sequence[str]]] = [
-        ("mesh, outermost axis first", format_table(_mesh(plan))),
-        ("frozen parameters", _frozen(plan)),
-        ("sharding of one copy", _traffic(plan)),
-        ("exchanges", _exchanges(plan)),
-        *((f"pipeline over {axis.name}", _pipeline(axis)) for axis in plan.axes),
-        ("one step", plan.equations),
-        ("bytes that a device sends", format_table(_wire(plan))),
-        *(
-            (
-                f"all that leaves a member of `{axis.name}` in its steps",
-                _list_leaving(plan, axis),
-            )
-            for axis in plan.axes
-            if axis.examples or isinstance(axis.strategy, vocabulary.Features)
-        ),
-        ("memory that a device holds", format_table(_memory(plan))),
-        ("with overlap, its twin holds", format_table(twin)),
-        ("work", format_table(_work(plan))),
+    twin_rows = [
+        [i.name, format_quantity(i.bytes, "B")] for i in list_twin_memory(plan)
     ]
-    texts = [
-        "\n".join([title, *(f"  {line}" for line in lines)])
-        for title, lines in sections
-        if lines
-    ]
-    return "\n\n".join([head, *texts])
+    sections: dict[str, Sequence[str]] = {
+        "mesh, outermost axis first": format_table(_tabulate_mesh(plan)),
+        "frozen parameters": _describe_frozen(plan),
+        "sharding of one copy": _describe_sharding(plan),
+        "exchanges": _describe_exchanges(plan),
+        **{f"pipeline over {a.name}": _describe_pipeline(a) for a in plan.axes},
+        "one step": plan.equations,
+        "bytes that a device sends": format_table(_tabulate_bytes_sent(plan)),
+    }
+    # If the members of an axis hold private data, itemize everything they send.
+    for axis in plan.axes:
+        if axis.examples or isinstance(axis.strategy, vocabulary.Features):
+            title = f"all that leaves a member of `{axis.name}` in its steps"
+            sections[title] = _describe_egress(plan, axis)
+    sections["memory that a device holds"] = format_table(_tabulate_memory(plan))
+    sections["with overlap, its twin holds"] = format_table(twin_rows)
+    sections["work"] = format_table(_tabulate_compute(plan))
+    paragraphs = ["\n  ".join([name, *body]) for name, body in sections.items() if body]
+    return "\n\n".join([heading, *paragraphs])
 
 
-def _mesh(plan: Plan) -> list[list[str]]:
+def _tabulate_mesh(plan: Plan) -> list[list[str]]:
+    """Returns a row per mesh axis: name, size, role, and link speed if declared."""
     rows = []
     for axis in plan.axes:
         link = ""
@@ -91,62 +92,60 @@ def _mesh(plan: Plan) -> list[list[str]]:
             link = f"{format_quantity(axis.bandwidth, 'bit/s', 1000)}, {latency}"
         if axis.strategy is not None:
             members = "members train alone" if axis.holds_replicas else "one copy"
-            use = f"{format_term(axis.strategy)}, {members}"
+            role = f"{format_term(axis.strategy)}, {members}"
         elif any(agreement.axis == axis.name for agreement in plan.agreements):
-            tie = (
-                "loose: copies may differ"
-                if axis.is_loose
-                else "tight: copies are equal"
-            )
-            use = f"replicas, {tie} between steps"
+            role = "replicas, tight: copies are equal between steps"
+            if axis.is_loose:
+                role = "replicas, loose: copies may differ between steps"
         else:
-            use = link = ""
-        rows.append([axis.name, str(axis.size), use, link])
+            role = link = ""
+        rows.append([axis.name, str(axis.size), role, link])
     return rows
 
 
-def _frozen(plan: Plan) -> list[str]:
-    """Lists the parameters that the optimizer treats unlike the others."""
+def _describe_frozen(plan: Plan) -> list[str]:
+    """Lists the parameters that get no update or whose gradient is unused."""
     lines = []
-    for kind, fate in _FROZEN.items():
-        chosen = [t for t in plan.tensors if (t.needs_gradient, t.is_updated) == kind]
-        if chosen:
-            others = [t for t in plan.tensors if t not in chosen]
-            paths = find_subtrees([t.path for t in chosen], [t.path for t in others])
-            elements = sum(tensor.elements for tensor in chosen)
-            lines.append(f"{elements:,} of {plan.num_parameters:,} {fate}")
+    for flags, description in _FROZEN_DESCRIPTIONS.items():
+        group = [t for t in plan.tensors if (t.needs_gradient, t.is_updated) == flags]
+        if group:
+            others = [t for t in plan.tensors if t not in group]
+            paths = _abbreviate_paths([t.path for t in group], [t.path for t in others])
+            elements = sum(tensor.elements for tensor in group)
+            lines.append(f"{elements:,} of {plan.num_parameters:,} {description}")
             lines.append(f"  {', '.join(paths)}")
     return lines
 
 
-def find_subtrees(paths: Sequence[str], others: Sequence[str]) -> list[str]:
-    """Returns the shortest paths that lead to some tensors and to none of the others.
+def _abbreviate_paths(paths: Sequence[str], others: Sequence[str]) -> list[str]:
+    """Returns the shortest prefixes that cover `paths` and match none of `others`.
 
     Example:
-        >>> find_subtrees(["a/0/b", "a/0/w", "a/1/b"], ["a/1/w"])
+        >>> _abbreviate_paths(["a/0/b", "a/0/w", "a/1/b"], ["a/1/w"])
         ['a/0', 'a/1/b']
     """
     subtrees: dict[str, None] = {}
     for path in paths:
         names = path.split("/")
-        starts = ("/".join(names[:depth]) for depth in range(1, len(names) + 1))
+        prefixes = ("/".join(names[:depth]) for depth in range(1, len(names) + 1))
         shortest = next(
-            start
-            for start in starts
-            if not any(f"{other}/".startswith(f"{start}/") for other in others)
+            prefix
+            for prefix in prefixes
+            # The trailing slashes keep `a/1` from matching `a/10`.
+            if not any(f"{other}/".startswith(f"{prefix}/") for other in others)
         )
         subtrees[shortest] = None
     return list(subtrees)
 
 
-def _traffic(plan: Plan) -> list[str]:
-    """Describes what each strategy shards and sends, by kind of message."""
+def _describe_sharding(plan: Plan) -> list[str]:
+    """Summarizes the collectives within one replica, grouped by opcode and dtype."""
     lines: list[str] = []
     for traffic in plan.traffic:
-        num_cut = sum(traffic.axis in tensor.axes for tensor in plan.tensors)
-        purpose = _SUMS.get(
+        num_sharded = sum(traffic.axis in tensor.axes for tensor in plan.tensors)
+        purpose = _TRAFFIC_PURPOSES.get(
             traffic.name.rpartition(".")[2],
-            f"cuts {num_cut} of {len(plan.tensors)} tensors",
+            f"cuts {num_sharded} of {len(plan.tensors)} tensors",
         )
         lines.append(f"{traffic.name}{traffic.stage_suffix}: {purpose}")
         if traffic.by_partitioner:
@@ -163,7 +162,8 @@ def _traffic(plan: Plan) -> list[str]:
     return lines
 
 
-def _exchanges(plan: Plan) -> list[str]:
+def _describe_exchanges(plan: Plan) -> list[str]:
+    """Lists each exchange's algorithm, timing, route and messages."""
     lines: list[str] = []
     overlapping = find_overlapping(plan)
     for exchange in plan.exchanges:
@@ -171,63 +171,61 @@ def _exchanges(plan: Plan) -> list[str]:
         codec = agreement.compression
         compression = format_term(codec)
         if isinstance(codec, OneBit):
-            # Its two stages are one term, which differs in `start` alone.
+            # The two phases of 1-bit Adam differ only in `start`. Reset it to the
+            # default, which is not printed, and name the phase instead.
             stage = "plain Adam" if codec.start else "momentum as signs"
             term = format_term(replace(codec, start=OneBit().start))
             compression = f"{term}: {stage}"
-        terms = (
-            format_term(agreement.centralization),
-            format_term(agreement.consistency),
+        topology, rule = format_term(agreement.centralization), agreement.consistency
+        lines.append(f"{exchange.name}: {topology}, {format_term(rule)}, {compression}")
+        timing = (
+            "every step" if exchange.every == 1 else f"every {exchange.every} steps"
         )
-        lines.append(f"{exchange.name}: {', '.join((*terms, compression))}")
-        when = "every step" if exchange.every == 1 else f"every {exchange.every} steps"
         if exchange.delay:
-            when += f", applied {exchange.delay} steps later"
+            timing += f", applied {exchange.delay} steps later"
         if agreement.start or agreement.stop is not None:
             last = "the end" if agreement.stop is None else agreement.stop - 1
-            when += f", steps {agreement.start} to {last}"
-        lines.append(f"  {when}; {exchange.route}: {exchange.reason}")
+            timing += f", steps {agreement.start} to {last}"
+        lines.append(f"  {timing}; {exchange.route}: {exchange.reason}")
         if exchange.name in overlapping:
             lines.append(f"  {describe_hidden_time(plan, exchange)}")
-        rule = agreement.consistency
+        # A model that is synchronized in fragments has one exchange per fragment.
         if isinstance(rule, vocabulary.Local) and rule.fragments > 1:
             first = agreement.rule_start + exchange.offset
             paths = ", ".join(plan.tensors[index].path for index in exchange.leaves)
             lines.append(f"  first at step {first}; of the model: {paths}")
+        # Some exchanges cycle through message patterns, such as gossip partners.
         patterns = list(dict.fromkeys(exchange.cycle))
         if len(patterns) == 1:
             lines += [f"  {line}" for line in _format_messages(exchange.messages)]
             continue
         for pattern in patterns:
-            count = (
-                f"{exchange.cycle.count(pattern)} of {len(exchange.cycle)} exchanges"
-            )
-            lines.append(f"  turn {pattern}, {count}:")
+            count = f"{exchange.cycle.count(pattern)} of {len(exchange.cycle)}"
+            lines.append(f"  turn {pattern}, {count} exchanges:")
             messages = exchange.messages_of(pattern)
             lines += [f"    {line}" for line in _format_messages(messages)]
-    alone = "each member" if find_ensemble_axis(plan.axes) else "one device"
-    return lines or [f"none: {alone} trains alone"]
+    subject = "each member" if find_ensemble_axis(plan.axes) else "one device"
+    return lines or [f"none: {subject} trains alone"]
 
 
 def _format_messages(messages: Sequence[Message]) -> list[str]:
-    """Formats messages, with successive equal ones on one line."""
+    """Formats one line per run of consecutive identical messages."""
     lines = []
     for _, group in groupby(messages, lambda m: (m.kind, m.dtype, m.elements, m.axis)):
-        message, *others = group
+        message, *repeats = group
         size = format_quantity(message.operand_bytes, "B")
         text = f"{message.kind} of {message.dtype}[{message.elements}]"
         if message.axis:
             text += f" over {message.axis}"
-        lines.append(
-            f"{1 + len(others)} x {text} ({size} each)"
-            if others
-            else f"{text} ({size})"
-        )
+        if repeats:
+            lines.append(f"{1 + len(repeats)} x {text} ({size} each)")
+        else:
+            lines.append(f"{text} ({size})")
     return lines
 
 
-def _pipeline(axis: MeshAxis) -> list[str]:
-    """Draws the ticks of a pipeline, with their costs."""
+def _describe_pipeline(axis: MeshAxis) -> list[str]:
+    """Draws a pipeline's schedule, and reports its bubble and stored activations."""
     if not isinstance(axis.strategy, vocabulary.Pipeline) or axis.size == 1:
         return []
     table = make_table(axis.strategy, axis.size)
@@ -243,44 +241,40 @@ def _pipeline(axis: MeshAxis) -> list[str]:
     ]
 
 
-def _wire(plan: Plan) -> list[list[str]]:
+def _tabulate_bytes_sent(plan: Plan) -> list[list[str]]:
+    """Returns the mean bytes per step over each axis, compared with an all-reduce."""
     precision = "fp64" if plan.precision == "fp64" else "fp32"
     seconds = plan.wire_seconds()
     dense_name = f"of a dense {precision} all-reduce"
-    rows = [
-        [
-            "axis",
-            "per step, on average",
-            dense_name,
-            "time on its link" if seconds else "",
-        ]
-    ]
-    unknown = {t.axis for t in plan.traffic if t.by_partitioner}
+    time_name = "time on its link" if seconds else ""
+    rows = [["axis", "per step, on average", dense_name, time_name]]
+    partitioned_axes = {t.axis for t in plan.traffic if t.by_partitioner}
     for name, sent_bytes in plan.wire_bytes().items():
         axis = plan.axis(name)
-        if name in unknown:
+        if name in partitioned_axes:
             rows.append([name, "chosen by XLA's partitioner", "", ""])
             continue
-        share = format_ratio(sent_bytes, count_dense_bytes(plan, axis))
+        ratio = format_ratio(sent_bytes, count_dense_bytes(plan, axis))
         time = f"{seconds[name] * 1e3:.3g} ms" if name in seconds else ""
-        rows.append([name, format_quantity(sent_bytes, "B"), share, time])
+        rows.append([name, format_quantity(sent_bytes, "B"), ratio, time])
     return rows if len(rows) > 1 else []
 
 
 def count_dense_bytes(plan: Plan, axis: MeshAxis) -> float:
-    """Returns what a device sends over an axis in an uncompressed all-reduce.
+    """Returns the bytes a device would send to all-reduce its parameters over `axis`.
 
-    It is 0 where the axis has no replicas.
+    This is the uncompressed baseline. It is 0 if `axis` is not a replica axis.
     """
     if axis.strategy is not None:
         return 0.0
     values = sum(tensor.elements for tensor in plan.local_tensors)
     item_bytes = ITEM_BYTES["f64" if plan.precision == "fp64" else "f32"]
+    # A ring all-reduce is a reduce-scatter and an all-gather of (N-1)/N each.
     return 2 * (axis.size - 1) / axis.size * values * item_bytes
 
 
 def format_ratio(sent_bytes: float, dense_bytes: float) -> str:
-    """Formats what is sent as a share of what a dense all-reduce sends.
+    """Formats `sent_bytes / dense_bytes`, or returns "" if there is no baseline.
 
     Example:
         >>> format_ratio(10, 40), format_ratio(60, 40), format_ratio(10, 0)
@@ -293,34 +287,38 @@ def format_ratio(sent_bytes: float, dense_bytes: float) -> str:
     return f"{sent_bytes / dense_bytes:.3g}"
 
 
-def _list_leaving(plan: Plan, axis: MeshAxis) -> list[str]:
-    """Lists what a site sends to others: tensors, their form, and bytes."""
-    devices = plan.num_devices // axis.size
+def _describe_egress(plan: Plan, axis: MeshAxis) -> list[str]:
+    """Itemizes the data that one member of `axis` sends over the entire run."""
+    # The plan counts bytes per device, and a member may consist of many devices.
+    num_devices = plan.num_devices // axis.size
     rows = []
     for exchange in plan.exchanges:
-        num = exchange.num_due(plan.steps)
-        if exchange.agreement.axis != axis.name or not num:
+        num_rounds = exchange.num_due(plan.steps)
+        if exchange.agreement.axis != axis.name or not num_rounds:
             continue
-        sent = sum(
+        sent_bytes = sum(
             message.wire_bytes(axis.size) * rate * plan.steps
             for message, rate in exchange.message_rates(plan.steps)
         )
-        what = format_count(len(exchange.leaves), "tensor")
+        tensors = format_count(len(exchange.leaves), "tensor")
         codec = format_term(exchange.agreement.compression)
-        form = "uncompressed" if codec == "none" else f"as {codec}"
-        each = format_quantity(sent * devices / num, "B")
-        rows.append([exchange.subject, what, form, f"{num:,} times", each])
+        encoding = "uncompressed" if codec == "none" else f"as {codec}"
+        size = format_quantity(sent_bytes * num_devices / num_rounds, "B")
+        rows.append(
+            [exchange.subject, tensors, encoding, f"{num_rounds:,} times", size]
+        )
     for traffic in plan.traffic:
         if traffic.axis == axis.name:
-            purpose = _SUMS.get(traffic.name.rpartition(".")[2], traffic.name)
+            purpose = _TRAFFIC_PURPOSES.get(
+                traffic.name.rpartition(".")[2], traffic.name
+            )
             rows.append([purpose, "", "", "every step", ""])
-    total = plan.wire_bytes()[axis.name] * devices * plan.steps
-    return format_table(
-        [*rows, ["in the whole run", "", "", "", format_quantity(total, "B")]]
-    )
+    total = plan.wire_bytes()[axis.name] * num_devices * plan.steps
+    rows.append(["in the whole run", "", "", "", format_quantity(total, "B")])
+    return format_table(rows)
 
 
-def _memory(plan: Plan) -> list[list[str]]:
+def _tabulate_memory(plan: Plan) -> list[list[str]]:
     rows = [[item.name, format_quantity(item.bytes, "B")] for item in plan.memory]
     total = sum(item.bytes for item in plan.memory)
     has_activations = any(item.name == TEMPORARIES for item in plan.memory)
@@ -328,13 +326,14 @@ def _memory(plan: Plan) -> list[list[str]]:
     return [*rows, [name, format_quantity(total, "B")]]
 
 
-def _work(plan: Plan) -> list[list[str]]:
+def _tabulate_compute(plan: Plan) -> list[list[str]]:
     rows = [["parameters", f"{plan.num_parameters:,}"]]
     if plan.repeats > 1:
         cost = f"{plan.repeats} times the compute; a mesh only simulates lateness"
         rows.append(["gradient coding", cost])
     if plan.flops is not None:
         total = plan.flops * plan.num_batch_shards
+        # `features` replicates most layers, so the work does not divide among devices.
         if any(isinstance(axis.strategy, vocabulary.Features) for axis in plan.axes):
             return [*rows, ["all copies' step", format_quantity(total, "FLOP", 1000)]]
         per_device = total / plan.num_devices
@@ -344,7 +343,7 @@ def _work(plan: Plan) -> list[list[str]]:
 
 
 def format_quantity(value: float, unit: str, base: int = 1024) -> str:
-    """Formats a number with a unit prefix.
+    """Formats a value with a binary (`base=1024`) or SI (`base=1000`) unit prefix.
 
     Example:
         >>> format_quantity(1536, "B"), format_quantity(2.5e9, "bit/s", 1000)
@@ -353,6 +352,7 @@ def format_quantity(value: float, unit: str, base: int = 1024) -> str:
     prefixes = ["", "Ki", "Mi", "Gi", "Ti"] if base == 1024 else ["", *"kMGTP"]
     for prefix in prefixes[:-1]:
         if abs(value) < base:
+            # Three digits would print 1000 to 1023 in scientific notation.
             digits = 4 if abs(value) >= 1000 else 3
             return f"{value:.{digits}g} {prefix}{unit}"
         value /= base

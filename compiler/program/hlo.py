@@ -1,20 +1,24 @@
-"""Reads the collectives of a compiled module from its HLO text.
+"""Extracts the collectives from the text of an optimized HLO module.
 
-Nothing is skipped silently. A collective gets a mark if its groups are not whole mesh
-axes, or if it is unknown how often it runs, as in a loop of unknown length or an
-unnamed branch. No plan has marks, so the certificate then fails.
+`certify.py` compares the result with the communication that the compiler predicted. For
+each collective, this module recovers the named scope, the mesh axes, the operand sizes
+and the execution count, which follows from the trip counts of the enclosing loops.
+
+A collective that cannot be fully interpreted is never skipped. It is returned with an
+anomaly, which matches no prediction and therefore fails certification.
 """
 
+import math
 import re
+from collections import defaultdict
 from fractions import Fraction
 from typing import NamedTuple
 
-import numpy as np
-
 from diamond.compiler.plan import Message, Pairs
 from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
+from diamond.compiler.program import hlo_groups
 
-_KINDS = (
+_OPCODES = (
     "all-reduce",
     "all-gather",
     "ragged-all-to-all",
@@ -27,57 +31,47 @@ _KINDS = (
     "infeed",
     "outfeed",
 )
-_LINE = re.compile(
-    rf"= (?P<result>.*?) (?P<kind>{'|'.join(_KINDS)})(?P<start>-start)?\("
+_COLLECTIVE = re.compile(
+    rf"= (?P<result>.*?) (?P<kind>{'|'.join(_OPCODES)})(?P<start>-start)?\("
 )
-_ARRAY = re.compile(r"\b([a-z]+[0-9]+[a-z0-9]*|pred)\[([0-9,]*)\]")
-_LISTED = re.compile(r"replica_groups=\{(\{[0-9,]*\}(?:,\{[0-9,]*\})*)?\}")
-_IOTA = re.compile(r"replica_groups=\[([0-9,]+)\]<=\[([0-9,]+)\](?:T\(([0-9,]+)\))?")
-_PAIRS = re.compile(r"source_target_pairs=\{((?:\{[0-9,]*\},?)*)\}")
-_NAMED = re.compile(r"replica_groups=mesh\[([^\]]*)\]\s*\{([^}]*)\}")
-_CROSSED = r"'([^']+)'(?::\(([0-9]+)\)([0-9]+))?"
-_AXIS = re.compile(_CROSSED)
-_AXES = re.compile(rf"\s*({_CROSSED}(\s*,\s*{_CROSSED})*)?\s*")
-_SIZES = re.compile(r"\s*'[^']+'=[0-9]+(\s*,\s*'[^']+'=[0-9]+)*\s*")
-_SIZE = re.compile(r"'([^']+)'=([0-9]+)")
+_ARRAY = re.compile(r"\b([a-z]+[0-9]+[a-z0-9]*|pred)\[([0-9,]*)\]")  # f32[8,4]
 _COMPUTATION = re.compile(r"^(?:ENTRY )?%?(?P<name>[\w.\-]+) \(.*\{$")
-_CALLED = re.compile(r"(\w+)=\{?(%[\w.\-]+(?:, ?%[\w.\-]+)*)\}?")
-_TRIPS = re.compile(r'"known_trip_count":\{"n":"([0-9]+)"')
-_BRANCHES = {"branch_computations", "true_computation", "false_computation"}
-_REPEATS = {"body", "condition"}
+_CALLEES = re.compile(r"(\w+)=\{?(%[\w.\-]+(?:, ?%[\w.\-]+)*)\}?")  # body=%region_1
+_TRIP_COUNT = re.compile(r'"known_trip_count":\{"n":"([0-9]+)"')
+_BRANCH_ATTRIBUTES = {"branch_computations", "true_computation", "false_computation"}
 
-PART, LOOP, BRANCH = "part of", "a loop over", "a branch over"
-UNREAD = "unreadable groups of"
+# Anomalies, worded as prefixes of an axis name for error messages.
+PARTIAL_AXIS = "part of"
+UNPARSED_GROUPS = "unreadable groups of"
+UNCOUNTED_LOOP = "a loop over"
+UNCOUNTED_BRANCH = "a branch over"
 
-Groups = frozenset[frozenset[int]]
 
-
-class _Call(NamedTuple):
-    """A call of a computation: caller, number of calls, and whether it is a branch."""
+class _CallSite(NamedTuple):
+    """An edge of the call graph, taken `times` times per caller run (None: unknown)."""
 
     caller: str
-    turns: int | None
+    times: int | None
     is_branch: bool
 
 
-Callers = dict[str, list[_Call]]
+CallGraph = dict[str, list[_CallSite]]  # Keyed by the callee's name.
 
 
 class Collective(NamedTuple):
-    """A collective of a compiled program.
+    """A collective instruction in a compiled module.
 
     Attributes:
-        exchange: Name of the exchange whose scope it was traced in, or None.
-        crossed: Mesh axes over which it communicates, outermost first.
-        messages: The operands of one device, one message per element type; for a
-            permute with its pairs, as ranks along the crossed axes.
-        line: The line of HLO.
-        times: How often it runs in one run of the module; in a branch, how often the
-            condition is evaluated.
-        turns: In a branch, the fraction of these times in which each stage of a
-            pipeline runs it.
-        marks: Why it cannot match a plan: its groups are parts of axes or unreadable,
-            or it is in a loop or branch that runs an unknown number of times.
+        exchange: Innermost Diamond scope that it was traced in, e.g. `host.zero`, or
+            None.
+        crossed: Names of the mesh axes that it spans, outermost first.
+        messages: Dtype and size of each operand on one device. For a permute, also the
+            source-target pairs as ranks along `crossed`.
+        line: Text of the instruction, for error messages.
+        times: Executions per run of the module, assuming that every branch is taken.
+        stage_fractions: For each pipeline stage, the fraction of `times` in which the
+            stage takes the enclosing branch. Empty outside branches.
+        anomalies: Reasons why the collective cannot be certified, e.g. `PARTIAL_AXIS`.
     """
 
     exchange: str | None
@@ -85,262 +79,142 @@ class Collective(NamedTuple):
     messages: tuple[Message, ...]
     line: str
     times: int = 1
-    turns: tuple[Fraction, ...] = ()
-    marks: tuple[str, ...] = ()
+    stage_fractions: tuple[Fraction, ...] = ()
+    anomalies: tuple[str, ...] = ()
 
     @property
     def axes(self) -> tuple[str, ...]:
-        """The crossed axes; if there are marks, one text of both."""
-        if not self.marks:
+        """`crossed`, or a single label such as `part of chip` given anomalies."""
+        if not self.anomalies:
             return self.crossed
-        return (" ".join([*self.marks, " x ".join(self.crossed)]),)
+        return (" ".join([*self.anomalies, " x ".join(self.crossed)]),)
 
     @property
     def is_counted(self) -> bool:
-        """Whether the number of runs is known."""
-        return not {LOOP, BRANCH} & {*self.marks}
+        """Whether the execution count is known."""
+        return {UNCOUNTED_LOOP, UNCOUNTED_BRANCH}.isdisjoint(self.anomalies)
 
 
 def read_collectives(text: str, axes: dict[str, int]) -> tuple[Collective, ...]:
-    """Reads the collectives of a compiled module that communicate between devices.
+    """Parses all collectives that communicate between distinct devices.
 
     Args:
-        text: The module's text.
-        axes: Sizes of the mesh axes, outermost first.
+        text: HLO text, as returned by `jax.stages.Compiled.as_text`.
+        axes: Size of each mesh axis by name, outermost first.
+
+    Example:
+        >>> text = "%y = f32[8] all-reduce(%x), replica_groups={{0,1},{2,3}}"
+        >>> [collective] = read_collectives(text, {"host": 2, "chip": 2})
+        >>> collective.axes, collective.messages[0].elements
+        (('chip',), 8)
     """
-    collectives: list[Collective] = []
-    computations = _split_computations(text)
-    callers = _find_callers(computations)
-    for name, lines in computations.items():
-        times, is_branch = _count_runs(name, callers), _is_branch(name, callers)
-        for line in lines:
-            collective = _read(line, axes)
-            if collective is None or not collective.crossed:
-                continue
-            if times is None:
-                collective = _mark(collective, LOOP)
-            elif is_branch:
-                turns = parse_branch_fractions(line)
-                collective = collective._replace(times=times, turns=turns)
-                collective = collective if turns else _mark(collective, BRANCH)
-            else:
-                collective = collective._replace(times=times)
-            collectives.append(collective)
-    return tuple(collectives)
-
-
-def _mark(collective: Collective, mark: str) -> Collective:
-    return collective._replace(marks=(mark, *collective.marks))
-
-
-def _split_computations(text: str) -> dict[str, list[str]]:
-    """Returns the lines of each computation of a module, by its name."""
-    computations: dict[str, list[str]] = {"": []}
-    name = ""
+    # Collect the instructions and the call graph in one pass.
+    instructions: list[tuple[str, Collective]] = []
+    graph: CallGraph = defaultdict(list)
+    computation = ""
     for line in text.splitlines():
-        head = _COMPUTATION.match(line)
-        name = head["name"] if head else name
-        computations.setdefault(name, []).append(line)
-    return computations
+        if header := _COMPUTATION.match(line):
+            computation = header["name"]
+        # Most of the thousands of lines are irrelevant, and substring tests rule them
+        # out much faster than the regular expressions would.
+        if "=%" in line or "={%" in line:
+            _record_calls(graph, computation, line)
+        has_opcode = any(opcode in line for opcode in _OPCODES)
+        if has_opcode and (collective := _parse_collective(line, axes)):
+            instructions.append((computation, collective))
+    return tuple(_add_execution_count(c, name, graph) for name, c in instructions)
 
 
-def _find_callers(computations: dict[str, list[str]]) -> Callers:
-    """Returns the calls of each computation."""
-    callers: Callers = {}
-    for name, lines in computations.items():
-        for line in lines:
-            # A module has thousands of lines, and most of them call nothing: finding a
-            # substring is much faster than matching a pattern.
-            if "=%" not in line and "={%" not in line:
-                continue
-            for attribute, callees in _CALLED.findall(line):
-                call = _Call(
-                    name, _count_turns(attribute, line), attribute in _BRANCHES
-                )
-                for callee in re.findall(r"%([\w.\-]+)", callees):
-                    callers.setdefault(callee, []).append(call)
-    return callers
+def _record_calls(graph: CallGraph, caller: str, line: str) -> None:
+    """Adds an edge to `graph` for each computation that an instruction calls."""
+    for attribute, callees in _CALLEES.findall(line):
+        times: int | None = 1
+        if attribute in ("body", "condition"):
+            # Only a loop body with a static trip count is counted.
+            trips = _TRIP_COUNT.search(line)
+            times = int(trips[1]) if trips and attribute == "body" else None
+        call = _CallSite(caller, times, is_branch=attribute in _BRANCH_ATTRIBUTES)
+        for callee in re.findall(r"%([\w.\-]+)", callees):
+            graph[callee].append(call)
 
 
-def _count_runs(name: str, callers: Callers) -> int | None:
-    """Returns how often a computation runs, as if each branch were always taken.
+def _add_execution_count(
+    collective: Collective, computation: str, graph: CallGraph
+) -> Collective:
+    """Fills in how often a collective runs, or an anomaly if that is unknown."""
+    times, anomalies = _count_runs(computation, graph), collective.anomalies
+    if times is None:
+        return collective._replace(anomalies=(UNCOUNTED_LOOP, *anomalies))
+    collective = collective._replace(times=times)
+    if not _is_in_branch(computation, graph):
+        return collective
+    # HLO has no branch frequencies, but pipelines encode theirs in a named scope.
+    if fractions := parse_branch_fractions(collective.line):
+        return collective._replace(stage_fractions=fractions)
+    return collective._replace(anomalies=(UNCOUNTED_BRANCH, *anomalies))
 
-    It is 1 if nothing calls it, and None in a loop of unknown length.
-    """
-    if name not in callers:
-        return 1
+
+def _count_runs(computation: str, graph: CallGraph) -> int | None:
+    """Returns how often a computation runs if all branches are taken, or None."""
+    if computation not in graph:
+        return 1  # The entry computation has no caller.
     total = 0
-    for call in callers[name]:
-        outside = _count_runs(call.caller, callers)
-        if call.turns is None or outside is None:
+    for call in graph[computation]:
+        caller_runs = _count_runs(call.caller, graph)
+        if call.times is None or caller_runs is None:
             return None
-        total += call.turns * outside
+        total += call.times * caller_runs
     return total
 
 
-def _is_branch(name: str, callers: Callers) -> bool:
-    """Whether a computation is a branch, or called in one."""
-    return any(
-        call.is_branch or _is_branch(call.caller, callers)
-        for call in callers.get(name, ())
-    )
+def _is_in_branch(computation: str, graph: CallGraph) -> bool:
+    calls = graph.get(computation, ())
+    return any(call.is_branch or _is_in_branch(call.caller, graph) for call in calls)
 
 
-def _count_turns(attribute: str, line: str) -> int | None:
-    if attribute not in _REPEATS:
-        return 1
-    count = _TRIPS.search(line)
-    return int(count[1]) if attribute == "body" and count else None
-
-
-def _read(line: str, axes: dict[str, int]) -> Collective | None:
-    match = _LINE.search(line) if any(kind in line for kind in _KINDS) else None
+def _parse_collective(line: str, axes: dict[str, int]) -> Collective | None:
+    """Parses an instruction, or returns None if it involves no second device."""
+    match = _COLLECTIVE.search(line)
     if match is None:
         return None
-    groups = _groups(line, int(np.prod(list(axes.values()), dtype=int)))
-    crossed, marks = _find_crossed_axes(line, groups, axes)
-    kind, size = match["kind"], max(map(len, groups)) if groups else 1
-    pairs = _pairs_along(line, axes, crossed)
-    messages = tuple(
-        Message(kind, dtype, elements, pairs=pairs)  # type: ignore[arg-type]
-        for dtype, elements in _operands(kind, match, size)
-    )
-    return Collective(
-        parse_innermost_scope(line), crossed, messages, line.strip(), marks=marks
-    )
-
-
-def _operands(kind: str, match: re.Match[str], size: int) -> list[tuple[str, int]]:
-    """Returns element type and elements of the operands, read off the result.
-
-    `size` is the number of devices in a group, or 1 if that is unreadable.
-    """
-    arrays = []
-    for dtype, dims in _ARRAY.findall(match["result"]):
-        sizes = [int(dim) for dim in dims.split(",") if dim]
-        arrays.append((dtype, int(np.prod(sizes, dtype=int))))
-    if match["start"] and kind != "all-reduce":
-        # An asynchronous start returns operands, then results, and a permute's two more
-        # numbers.
-        contexts = 2 if arrays[2:] == [("u32", 1), ("u32", 1)] else 0
-        arrays = arrays[: len(arrays) - contexts]
-        arrays = arrays[len(arrays) // 2 :]
-    if kind == "all-gather":
-        return [(dtype, elements // size) for dtype, elements in arrays]
-    if kind == "reduce-scatter":
-        return [(dtype, elements * size) for dtype, elements in arrays]
-    return arrays
-
-
-def _find_crossed_axes(
-    line: str, groups: Groups | None, axes: dict[str, int]
-) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Returns the mesh axes whose members communicate in a collective, and marks."""
-    if groups is None:
-        return tuple(axes), (UNREAD,)
-    sizes = tuple(axes.values())
-    crossed: set[int] = set()
-    for group in groups:
-        coordinates = np.array([np.unravel_index(member, sizes) for member in group])
-        crossed |= {
-            dim for dim in range(len(sizes)) if len(set(coordinates[:, dim])) > 1
-        }
-    names = tuple(name for dim, name in enumerate(axes) if dim in crossed)
-    if _PAIRS.search(line):
-        is_whole = _has_equal_pairs(line, sizes, crossed)
-    else:
-        is_whole = groups == _groups_along(sizes, crossed)
-    return names, () if is_whole or not names else (PART,)
-
-
-def _has_equal_pairs(line: str, sizes: tuple[int, ...], crossed: set[int]) -> bool:
-    """Whether the pairs of a permute are the same at all positions of other axes."""
-    pairs_by_position: dict[tuple[int, ...], set[tuple[int, ...]]] = {}
-    for pair in _pairs(line):
-        ends = [np.unravel_index(member, sizes) for member in pair]
-        inside = tuple(int(end[dim]) for end in ends for dim in sorted(crossed))
-        outside = [int(e) for dim, e in enumerate(ends[0]) if dim not in crossed]
-        pairs_by_position.setdefault(tuple(outside), set()).add(inside)
-    other_sizes = [size for dim, size in enumerate(sizes) if dim not in crossed]
-    is_equal = len({frozenset(pairs) for pairs in pairs_by_position.values()}) == 1
-    return is_equal and len(pairs_by_position) == int(np.prod(other_sizes, dtype=int))
-
-
-def _pairs_along(line: str, axes: dict[str, int], crossed: tuple[str, ...]) -> Pairs:
-    """Returns pairs of sender and receiver, as ranks along the crossed axes."""
-    sizes = tuple(axes.values())
-    dims = [dim for dim, name in enumerate(axes) if name in crossed]
-
-    def find_rank(member: int) -> int:
-        coordinates = np.unravel_index(member, sizes)
-        return int(
-            np.ravel_multi_index(
-                [int(coordinates[dim]) for dim in dims], [sizes[dim] for dim in dims]
-            )
-        )
-
-    ranks = {(find_rank(source), find_rank(target)) for source, target in _pairs(line)}
-    return tuple(sorted(ranks)) if dims else ()
-
-
-def _pairs(line: str) -> list[tuple[int, ...]]:
-    match = _PAIRS.search(line)
-    return _rows(match[1]) if match else []
-
-
-def _groups_along(sizes: tuple[int, ...], crossed: set[int]) -> Groups:
-    """Returns the groups of devices that differ along some dims only."""
-    ids = np.arange(int(np.prod(sizes, dtype=int))).reshape(sizes)
-    order = [d for d in range(len(sizes)) if d not in crossed] + sorted(crossed)
-    size = int(np.prod([sizes[d] for d in crossed], dtype=int))
-    rows = ids.transpose(order).reshape(-1, size)
-    return frozenset(frozenset(map(int, row)) for row in rows)
-
-
-def _groups(line: str, devices: int) -> Groups | None:
-    """Returns the groups of devices that communicate; None if they are unreadable."""
-    named, iota = _NAMED.search(line), _IOTA.search(line)
-    if named:
-        return _read_named_groups(named[1], named[2], devices)
-    if iota:
-        shape, source = _ints(iota[1]), _ints(iota[2])
-        ids = np.arange(int(np.prod(source))).reshape(source)
-        ids = ids.transpose(_ints(iota[3])) if iota[3] else ids
-        return frozenset(frozenset(map(int, row)) for row in ids.reshape(shape))
-    listed = _LISTED.search(line)
-    rows = _rows(listed[0]) if listed else _pairs(line)
-    if not rows:
-        return frozenset([frozenset(range(devices))])
-    return frozenset(frozenset(row) for row in rows)
-
-
-def _read_named_groups(mesh: str, crossed: str, devices: int) -> Groups | None:
-    """Reads groups that the compiler names by mesh axes.
-
-    Groups may run over a part of an axis: `'chip':(2)4` cuts it into 2 parts and each
-    of these into 4, whose members communicate.
-    """
-    sizes = {name: int(size) for name, size in _SIZE.findall(mesh)}
-    parts = _AXIS.findall(crossed)
-    crossed_parts = {name: (before, inside) for name, before, inside in parts}
-    is_plain = _AXES.fullmatch(crossed) and _SIZES.fullmatch(mesh)
-    is_whole = np.prod(list(sizes.values()), dtype=int) == devices
-    is_known = len(crossed_parts) == len(parts) and set(crossed_parts) <= set(sizes)
-    if not is_plain or not is_whole or not is_known:
+    names, mesh_shape = tuple(axes), tuple(axes.values())
+    groups = hlo_groups.parse_groups(line, math.prod(mesh_shape))
+    # Unless the groups can be parsed, assume that the collective spans every axis.
+    pairs: Pairs = ()
+    anomalies: tuple[str, ...] = (UNPARSED_GROUPS,)
+    if groups is not None:
+        spanned = hlo_groups.find_spanned_axes(groups, mesh_shape)
+        names = tuple(names[axis] for axis in spanned)
+        if permute := hlo_groups.parse_permute(line, mesh_shape, spanned):
+            pairs, is_regular = permute
+        else:
+            is_regular = groups == hlo_groups.make_axis_groups(mesh_shape, spanned)
+        anomalies = () if is_regular else (PARTIAL_AXIS,)
+    if not names:
         return None
-    dims: list[int] = []
-    for name, size in sizes.items():
-        before, inside = (int(n or 0) for n in crossed_parts.get(name, (size, 1)))
-        before, inside = before or 1, inside or size
-        if size % (before * inside):
-            return None
-        dims += [before, inside, size // (before * inside)]
-    return _groups_along(tuple(dims), set(range(1, len(dims), 3)))
+    group_size = max(map(len, groups)) if groups else 1
+    messages = tuple(
+        Message(match["kind"], dtype, elements, pairs=pairs)  # type: ignore[arg-type]
+        for dtype, elements in _infer_operands(match, group_size)
+    )
+    scope = parse_innermost_scope(line)
+    return Collective(scope, names, messages, line.strip(), anomalies=anomalies)
 
 
-def _rows(text: str) -> list[tuple[int, ...]]:
-    return [_ints(row) for row in re.findall(r"\{([0-9,]+)\}", text)]
-
-
-def _ints(text: str) -> tuple[int, ...]:
-    return tuple(int(number) for number in text.split(",") if number)
+def _infer_operands(match: re.Match[str], group_size: int) -> list[tuple[str, int]]:
+    """Infers each operand's (dtype, element count) from a collective's result type."""
+    arrays = [
+        (dtype, math.prod(int(dim) for dim in dims.split(",") if dim))
+        for dtype, dims in _ARRAY.findall(match["result"])
+    ]
+    if match["start"] and match["kind"] != "all-reduce":
+        # An asynchronous start returns (*operands, *results), and a permute may append
+        # two u32 context values.
+        if arrays[2:] == [("u32", 1), ("u32", 1)]:
+            arrays = arrays[:2]
+        arrays = arrays[len(arrays) // 2 :]
+    if match["kind"] == "all-gather":
+        return [(dtype, elements // group_size) for dtype, elements in arrays]
+    if match["kind"] == "reduce-scatter":
+        return [(dtype, elements * group_size) for dtype, elements in arrays]
+    return arrays

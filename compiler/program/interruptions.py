@@ -1,23 +1,22 @@
-"""What lost hosts cost: on one mesh, and in islands that outlive each other.
+"""Estimates the training time lost to host failures, for `diamondc explain`.
 
-Each of H hosts is lost at random while it trains, after a time T on average, and is
-absent for A. A step takes t. If a loss at the rate r undoes a stretch of n steps, and
-is followed by a pause P, then a stretch takes (e^x - 1)(1/r + P) on average, with
-x = r n t. So the share of the time that goes into steps that are kept is
+Two ways to run are compared. On a single mesh, any failure rolls all hosts back to the
+last checkpoint. With islands, each host trains a replica in separate processes, and a
+failed host loses only its work since the last synchronization.
 
-    useful = x / (e^x - 1) / (1 + r P),    near 1 / (1 + r (P + n t/2)) for small x
+Each of H hosts fails at random after a mean time T and is down for a time A. A step
+takes t. If failures occur at rate r, discard the current interval of n steps, and cause
+a pause P, an interval takes (e^x - 1)(1/r + P) on average, with x = r n t. The fraction
+of time spent on steps that survive is
 
-                r      n                            P           the others wait
+    goodput = x / (e^x - 1) / (1 + r P),    about 1 / (1 + r (P + n t/2)) for small x
+
+                r      n                            P           other hosts wait
     one mesh    H/T    steps between checkpoints    A           A
-    an island   1/T    steps between meetings       A + n t/2   0
+    an island   1/T    steps between syncs          A + n t/2   0
 
-An island that is back waits for the next meeting, half a period on average. A loss
-undoes n/2 steps on average; fewer where x is large, since few stretches get far. Under
-`coded` a group of s + 1 islands loses nothing while one of them is there, and has the
-useful time 1 - (1 - useful)^(s + 1).
-
-Left out: the time to write checkpoints and to notice a host that hangs, losses during a
-pause, and moments at which too few islands are left to go on.
+The model ignores the time to write checkpoints and to detect a hung host, failures
+during a pause, and periods with too few islands to continue.
 
 References: J. T. Daly, A higher order estimate of the optimum checkpoint interval for
 restart dumps, Future Generation Computer Systems, 2006.
@@ -29,19 +28,20 @@ from typing import Any, NamedTuple
 from diamond.dsl.diagnostics.wording import format_count, format_table
 from diamond.dsl.vocabulary import Coded, Scheme, phases_of
 
-# A plan does not know how long a step takes. 0 gives the bound that holds for any time.
+# The step time is unknown before a run, so several are tabulated. A time of 0 gives the
+# upper bound on goodput.
 STEP_SECONDS = (0.0, 0.1, 1.0, 10.0)
 
 
 class InterruptionCost(NamedTuple):
-    """What lost hosts cost under one engine.
+    """The expected cost of host failures. The field names are keys of JSON output.
 
     Attributes:
-        wait_seconds: Time that the other hosts wait at each loss.
-        steps_lost: Steps that a loss undoes, on average, where losses are rare.
-        hosts_set_back: Hosts that lose these steps.
-        useful_time: Seconds of a step -> steps that are kept, over those of an
-            undisturbed run that takes as long.
+        wait_seconds: Time that the surviving hosts wait after each failure.
+        steps_lost: Mean steps discarded per failure, n/2. This is an overestimate if
+            failures are so frequent that few intervals complete.
+        hosts_set_back: Number of hosts that lose these steps.
+        useful_time: Goodput in [0, 1] for each step time in `STEP_SECONDS`.
     """
 
     wait_seconds: float
@@ -51,10 +51,15 @@ class InterruptionCost(NamedTuple):
 
 
 def estimate_interruptions(scheme: Scheme) -> dict[str, InterruptionCost]:
-    """Returns the cost on one `mesh`, and in `islands` if hosts have a copy each.
+    """Estimates the cost of host failures for each applicable way to run.
 
     Args:
-        scheme: A scheme with `interruptions`, whose lengths are steps and not epochs.
+        scheme: Training configuration with `interruptions` set and all durations in
+            steps rather than epochs. Its outermost mesh axis enumerates the hosts.
+
+    Returns:
+        The cost under the key `mesh`, and under `islands` if the outermost axis has
+        more than one replica.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis, Hosts, Replicas
@@ -69,47 +74,52 @@ def estimate_interruptions(scheme: Scheme) -> dict[str, InterruptionCost]:
         {'mesh': 0.53, 'islands': 0.99}
     """
     assert scheme.interruptions is not None
-    every, absence = scheme.interruptions.every, scheme.interruptions.absence
+    mtbf, downtime = scheme.interruptions.every, scheme.interruptions.absence
     hosts, steps = scheme.mesh[0].size if scheme.mesh else 1, scheme.train.steps
-    unsaved = min(scheme.train.checkpoint or steps, steps)
-    useful = {t: _share_kept(hosts / every, unsaved * t, absence) for t in STEP_SECONDS}
-    costs = {"mesh": InterruptionCost(absence, unsaved / 2, hosts, useful)}
+    interval = min(scheme.train.checkpoint or steps, steps)
+    goodput = {
+        t: _compute_goodput(hosts / mtbf, interval * t, downtime) for t in STEP_SECONDS
+    }
+    costs = {"mesh": InterruptionCost(downtime, interval / 2, hosts, goodput)}
     block = next((b for b in scheme.replicas if b.axis == scheme.mesh[0].name), None)
     if block is None or hosts == 1:
         return costs
 
-    # Of a schedule, the longest period counts: that errs on the side of the mesh.
+    # If the sync period changes over time, use the longest, which favors the mesh.
     rules = [p.value for p in phases_of(block.consistency) if p.start < steps]
     period = min(max(getattr(rule, "every", 1) for rule in rules), steps)
-    useful = {
-        t: _share_kept(1 / every, period * t, absence + period * t / 2)
+    # A restarted island waits for the next sync, half a period on average.
+    goodput = {
+        t: _compute_goodput(1 / mtbf, period * t, downtime + period * t / 2)
         for t in STEP_SECONDS
     }
     if isinstance(block.redundancy, Coded):
-        group = block.redundancy.stragglers + 1
-        useful = {t: 1 - (1 - share) ** group for t, share in useful.items()}
-        return costs | {"islands": InterruptionCost(0.0, 0.0, 0, useful)}
-    return costs | {"islands": InterruptionCost(0.0, period / 2, 1, useful)}
+        # Gradient coding loses no work while any island of a group is running.
+        group_size = block.redundancy.stragglers + 1
+        goodput = {t: 1 - (1 - g) ** group_size for t, g in goodput.items()}
+        return costs | {"islands": InterruptionCost(0.0, 0.0, 0, goodput)}
+    return costs | {"islands": InterruptionCost(0.0, period / 2, 1, goodput)}
 
 
-def _share_kept(rate: float, stretch: float, pause: float) -> float:
-    x = rate * stretch
-    # x / (e^x - 1), in a form that does not overflow
-    kept = x * math.exp(-x) / -math.expm1(-x) if x else 1.0
-    return kept / (1 + rate * pause)
+def _compute_goodput(rate: float, interval: float, pause: float) -> float:
+    """Evaluates the module's formula for r = `rate`, n t = `interval`, P = `pause`."""
+    x = rate * interval
+    # This form of x / (e^x - 1) cannot overflow. The limit at x = 0 is 1.
+    efficiency = x * math.exp(-x) / -math.expm1(-x) if x else 1.0
+    return efficiency / (1 + rate * pause)
 
 
 def interruptions_to_data(scheme: Scheme) -> dict[str, Any]:
-    """Returns the costs of a scheme's `interruptions`, ready for `json.dumps`."""
+    """Returns `estimate_interruptions(scheme)` as JSON-serializable data."""
     data = {}
     for name, cost in estimate_interruptions(scheme).items():
-        shares = [{"step_seconds": t, "share": s} for t, s in cost.useful_time.items()]
-        data[name] = cost._asdict() | {"useful_time": shares}
+        rows = [{"step_seconds": t, "share": s} for t, s in cost.useful_time.items()]
+        data[name] = cost._asdict() | {"useful_time": rows}
     return data
 
 
 def describe_interruptions(scheme: Scheme) -> str:
-    """Returns the section of `explain` about a scheme's `interruptions`."""
+    """Formats `estimate_interruptions(scheme)` as a section of the `explain` report."""
     assert scheme.interruptions is not None
     by_engine = estimate_interruptions(scheme)
     costs = list(by_engine.values())

@@ -1,7 +1,9 @@
-"""Finds exchanges that can overlap with compute, and estimates the time saved.
+"""Decides whether communication can overlap with compute, and estimates the effect.
 
-An exchange whose mean is applied later can run during the next steps, on a second set
-of devices, the twins (`wire_lane.py`).
+An exchange averages gradients or parameters over a mesh axis. If its result is applied
+only some steps later, it can run in the background on a second set of devices, one
+"twin" per compute device (see `wire_lane.py`). The functions here are used before
+compilation, to reserve the twins and to report the time saved and the memory added.
 """
 
 from collections.abc import Sequence
@@ -20,7 +22,9 @@ from diamond.dsl.vocabulary import Local, Pipelined, Scheme, phases_of
 
 
 def has_delayed_means(scheme: Scheme) -> bool:
-    """Whether a rule of a scheme applies means with a delay.
+    """Whether any phase of a scheme applies its averages with a delay.
+
+    This necessary condition for `can_overlap` is available before the model is traced.
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis
@@ -41,23 +45,21 @@ def has_delayed_means(scheme: Scheme) -> bool:
 
 
 def can_overlap(plan: Plan) -> bool:
-    """Whether an exchange of a plan can run while the next steps are computed."""
-    if any(traffic.by_partitioner for traffic in plan.traffic):
-        return False
-    return bool(find_lane_exchanges(bind_exchanges(plan)))
+    """Whether at least one exchange can run concurrently with later steps."""
+    return bool(find_overlapping(plan))
 
 
 def split_devices(
     devices: Sequence[jax.Device],
 ) -> tuple[list[jax.Device], list[jax.Device]]:
-    """Returns the devices that compute, and their twins in the same processes."""
-    processes = {device.process_index: None for device in devices}
+    """Splits each process's devices in half, returning `(compute devices, twins)`.
+
+    A device and its twin share a process, so copies between them avoid the network.
+    """
     compute_devices: list[jax.Device] = []
     twin_devices: list[jax.Device] = []
-    for process in processes:
-        local_devices = [
-            device for device in devices if device.process_index == process
-        ]
+    for process in dict.fromkeys(device.process_index for device in devices):
+        local_devices = [d for d in devices if d.process_index == process]
         compute_devices += local_devices[: len(local_devices) // 2]
         twin_devices += local_devices[len(local_devices) // 2 :]
     return compute_devices, twin_devices
@@ -65,11 +67,14 @@ def split_devices(
 
 def find_overlapping(plan: Plan) -> dict[str, BoundExchange]:
     """Returns the exchanges that can overlap with the next steps, by name."""
-    return find_lane_exchanges(bind_exchanges(plan)) if can_overlap(plan) else {}
+    # Overlapped steps are fully manual `shard_map`s, which rules out XLA's partitioner.
+    if any(traffic.by_partitioner for traffic in plan.traffic):
+        return {}
+    return find_lane_exchanges(bind_exchanges(plan))
 
 
 def describe_hidden_time(plan: Plan, exchange: Exchange) -> str:
-    """Describes how much time an exchange saves by overlap."""
+    """Returns a report line with the link time that overlap can hide, if known."""
     seconds = plan.exchange_seconds(exchange)
     text = "with overlap, can run during the next steps"
     if seconds is None:
@@ -79,11 +84,10 @@ def describe_hidden_time(plan: Plan, exchange: Exchange) -> str:
 
 
 def list_twin_memory(plan: Plan) -> list[MemoryItem]:
-    """Returns what a device's twin holds with overlap.
+    """Itemizes the memory of one twin device, or returns [] if nothing can overlap.
 
-    These are the states of the mixers, which are stored there and not on the device,
-    and during an exchange its values and their mean. Exchanges of one clause alternate,
-    so the largest counts; under `pipelined` several of its means may be in transit.
+    A twin stores the state of the mixers (the averaging algorithms), such as
+    compression residuals, and the inputs and outputs of the exchanges in flight.
     """
     overlapping = find_overlapping(plan)
     if not overlapping:
@@ -95,13 +99,15 @@ def list_twin_memory(plan: Plan) -> list[MemoryItem]:
         if bound.mixer_key in mixer_keys
     }
     states = [item for item in plan.memory if item.name in names]
-    largest: dict[str, int] = {}
+    # Exchanges declared by the same clause alternate, so only the largest counts.
+    max_elements: dict[str, int] = {}
     for bound in overlapping.values():
         agreement = bound.exchange.agreement
         rule, clause = agreement.consistency, clause_key(agreement)
-        values = sum(plan.local_tensors[i].elements for i in bound.exchange.leaves)
-        values *= rule.delay if isinstance(rule, Pipelined) else 1
-        largest[clause] = max(values, largest.get(clause, 0))
+        elements = sum(plan.local_tensors[i].elements for i in bound.exchange.leaves)
+        # `pipelined` starts a mean at every step, so `delay` of them are in flight.
+        elements *= rule.delay if isinstance(rule, Pipelined) else 1
+        max_elements[clause] = max(elements, max_elements.get(clause, 0))
     value_bytes = ITEM_BYTES["f64" if plan.precision == "fp64" else "f32"]
-    in_transit = 2 * sum(largest.values()) * value_bytes
-    return [*states, MemoryItem("values being exchanged, and their mean", in_transit)]
+    num_bytes = 2 * sum(max_elements.values()) * value_bytes  # Inputs and means.
+    return [*states, MemoryItem("values being exchanged, and their mean", num_bytes)]

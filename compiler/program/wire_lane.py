@@ -1,20 +1,21 @@
-"""The wire lane: a second mesh that computes means during the next steps.
+"""Splits a training step so that delayed averaging can run on a second mesh.
 
-If a mean is applied with a delay, the steps between need not wait for it. But XLA's CPU
-backend does not overlap communication within a program, and runs the programs of a
-device one after the other. So the lane uses other devices of the same processes, and a
-step is three programs:
+A mean that is applied some steps later need not block the steps in between. However,
+XLA's CPU backend neither overlaps communication within a program nor runs two programs
+on one device at once. Such means are therefore computed on the "wire lane", a mesh of
+additional devices in the same processes, and a step becomes three programs:
 
-    before_lane   the gradient, and exchanges of gradients up to the one on the lane
-    on_lane       the mean of the contributions to an exchange
-    after_lane    everything else, with means from earlier steps
+    before_lane   the gradient, and the gradient exchanges that precede the lane's
+    on_lane       the mean of one exchange
+    after_lane    the rest of the step, using means started in earlier steps
 
-`before_lane` (for gradients) or `after_lane` (for parameters) returns the contribution,
-and the `after_lane` of a later step uses the mean. All values are equal to those of a
-step in one program.
+The results equal the unsplit step's. `overlapped.py` compiles and dispatches the parts.
+
+An exchange averages gradients or parameters over one mesh axis. Its mixer computes the
+mean, and its rule selects each replica's contribution and applies the result. `due` is
+the set of `(exchange name, pattern index)` pairs that are scheduled at a step.
 """
 
-import itertools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -38,17 +39,18 @@ from diamond.compiler.step.member_step import (
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch
 
-Means = dict[str, Leaves]
+Means = dict[str, Leaves]  # Keyed by exchange name.
 
 
-class BeforeLane(NamedTuple):
-    """What a step computes before it needs a mean from the lane.
+class PartialStep(NamedTuple):
+    """The intermediate results that `before_lane` passes to `after_lane`.
 
     Attributes:
-        gradients: This device's, after the exchanges that come before the lane's.
-        rules: The new states of the rules of these exchanges.
-        mixers: The new states of their mixers.
-        variables: The model's other variables after the loss.
+        gradients: Gradient leaves after the exchanges that precede the lane's, with a
+            leading dim for every mesh axis.
+        rules: Updated rule states of the preceding exchanges.
+        mixers: Updated mixer states of the preceding exchanges and of ZeRO compression.
+        variables: Non-parameter model state after the forward pass.
     """
 
     gradients: Leaves
@@ -58,21 +60,20 @@ class BeforeLane(NamedTuple):
 
 
 class StepPart(NamedTuple):
-    """A part of a step: a function of global arrays, with its results' specs."""
+    """A function of global arrays, and the partition specs of its outputs."""
 
     run: Callable[..., Any]
     out_specs: Any
 
 
 class WireLane(NamedTuple):
-    """The three functions of a step, over global arrays.
+    """Builds the three parts of an overlapped step.
 
-    Their `StateArrays` lack the means in transit and the states of the lane's mixers,
-    so
-    that no program waits for a mean that it does not use.
+    The parts take and return `StateArrays` without pending means or lane mixer state,
+    so that no part waits for a lane result that it does not use.
 
     Attributes:
-        context: The mesh that computes the steps, with plan and task.
+        context: The mesh, plan and task to build the parts for.
         exchanges: The exchanges that run on the lane, by name.
     """
 
@@ -80,7 +81,7 @@ class WireLane(NamedTuple):
     exchanges: dict[str, BoundExchange]
 
     def select_sent(self, due: DueExchanges, subject: Subject) -> dict[str, int]:
-        """Returns the exchanges that compute a mean at a step, with their patterns."""
+        """Returns `{name: pattern}` for lane exchanges that start a `subject` mean."""
         return {
             name: pattern
             for name, pattern in sorted(due)
@@ -89,8 +90,10 @@ class WireLane(NamedTuple):
             and self.exchanges[name].exchange.subject == subject
         }
 
-    def select_used(self, due: DueExchanges) -> list[str]:
-        """Returns the exchanges whose oldest mean is used at a step."""
+    def select_applied(self, due: DueExchanges) -> list[str]:
+        """Returns the names of the lane exchanges that apply their oldest mean."""
+        # A rule with a `delay` applies means in separate `APPLY_PENDING` steps. Other
+        # rules apply the oldest mean whenever they start a new one.
         return sorted(
             name
             for name, pattern in due
@@ -99,99 +102,101 @@ class WireLane(NamedTuple):
         )
 
     def before_lane(self, due: DueExchanges) -> StepPart:
-        """Returns (arrays, batch) -> (`BeforeLane`, a loss per shard of the batch)."""
+        """Builds `(arrays, batch) -> (PartialStep, metrics per batch shard)`."""
         context, active = self.context, self.context.select_due(due)
-        before = self._select_gradients_before_lane(active)
-        out_specs = (self._before_lane_specs(before), context.specs.losses)
+        preceding = self._select_preceding(active)
+        out_specs = (self._before_lane_specs(preceding), context.specs.losses)
 
-        def body(arrays: StateArrays, batch: Batch) -> tuple[BeforeLane, Any]:
+        def body(arrays: StateArrays, batch: Batch) -> tuple[PartialStep, Any]:
             local, model = context.drop_replica_dims(arrays), context.model
             loss, gradients, variables = compute_gradients(local, batch, model, active)
             values = reduce_compressed(local, gradients, model)
-            values = exchange_gradients(values, local, model, before)
-            changed = local._replace(**self._select_changed(values, before))
+            values = exchange_gradients(values, local, model, preceding)
+            changed = local._replace(**self._select_changed(values, preceding))
             changed = context.add_replica_dims(changed)
             losses = add_dims(loss, len(context.specs.losses))
+            # The gradients may differ on every device, so leaving the `shard_map`
+            # requires a leading dim per mesh axis.
             leaves = add_dims(values.leaves, self._num_axes)
             variables = add_dims(variables, len(context.replica_dims.params))
-            return BeforeLane(leaves, changed.rules, changed.mixers, variables), losses
+            return PartialStep(leaves, changed.rules, changed.mixers, variables), losses
 
-        def run(arrays: StateArrays, batch: Batch) -> tuple[BeforeLane, Any]:
+        def run(arrays: StateArrays, batch: Batch) -> tuple[PartialStep, Any]:
             in_specs = (self._state_specs, context.specs.for_batch(batch))
             return context.shard_map(body, in_specs, out_specs)(arrays, batch)  # type: ignore[no-any-return]
 
         return StepPart(run, out_specs)
 
     def after_lane(self, due: DueExchanges) -> StepPart:
-        """Returns (arrays, `BeforeLane`, means) -> (arrays, contributions)."""
+        """Builds `(arrays, PartialStep, means) -> (arrays, contributions)`.
+
+        `means` has an entry for each exchange in `select_applied`. `contributions`
+        holds the inputs of the parameter exchanges that start at this step.
+        """
         context, active = self.context, self.context.select_due(due)
-        before = self._select_gradients_before_lane(active)
+        preceding = self._select_preceding(active)
         sent = self.select_sent(due, "parameters")
 
         def body(
-            arrays: StateArrays, earlier: BeforeLane, means: Means
+            arrays: StateArrays, partial: PartialStep, means: Means
         ) -> tuple[StateArrays, Means]:
-            rules = arrays.rules | earlier.rules
-            mixers = arrays.mixers | earlier.mixers
+            rules = arrays.rules | partial.rules
+            mixers = arrays.mixers | partial.mixers
             local = arrays._replace(
-                rules=rules, mixers=mixers, variables=earlier.variables
+                rules=rules, mixers=mixers, variables=partial.variables
             )
             local = context.drop_replica_dims(local)
-            # This is the code of a step in one program, but the mixers of the lane's
-            # exchanges send nothing. They return their input as their state, which is
-            # unused here, since the real one is on the lane.
-            offline = [
-                (self._take_offline(bound, means), pattern) for bound, pattern in active
-            ]
-            empty = {bound.mixer_key: () for bound in self.exchanges.values()}
-            leaves = drop_dims(earlier.gradients, self._num_axes)
-            values = StepValues(leaves, local.rules, {**local.mixers, **empty})
-            after = select_exchanges(offline, "gradients")[len(before) :]
-            values = exchange_gradients(values, local, context.model, after)
+            # Reuse the ordinary step with the lane's mixers stubbed out. A stub returns
+            # its input as its state, which is how the contributions are captured.
+            stubbed = [(self._stub_communication(b, means), p) for b, p in active]
+            stub_states = {bound.mixer_key: () for bound in self.exchanges.values()}
+            leaves = drop_dims(partial.gradients, self._num_axes)
+            values = StepValues(leaves, local.rules, {**local.mixers, **stub_states})
+            remaining = select_exchanges(stubbed, "gradients")[len(preceding) :]
+            values = exchange_gradients(values, local, context.model, remaining)
             local = update_and_exchange(
-                values, local, context.task, context.model, offline
+                values, local, context.task, context.model, stubbed
             )
             contributions = {n: local.mixers[self.exchanges[n].mixer_key] for n in sent}
             local = local._replace(mixers=self.drop_lane_mixers(local.mixers))
-            return context.add_replica_dims(local), add_dims(
-                contributions, self._num_axes
-            )
+            arrays = context.add_replica_dims(local)
+            return arrays, add_dims(contributions, self._num_axes)
 
-        used = self._mean_specs(self.select_used(due))
-        in_specs = (self._state_specs, self._before_lane_specs(before), used)
+        mean_specs = self._mean_specs(self.select_applied(due))
+        in_specs = (self._state_specs, self._before_lane_specs(preceding), mean_specs)
         out_specs = (self._state_specs, dict.fromkeys(sent, self.device_spec))
         return StepPart(context.shard_map(body, in_specs, out_specs), out_specs)
 
     def on_lane(self, name: str, pattern: int) -> StepPart:
-        """Returns (contribution, the mixer's state, queue) -> (mean, state, queue).
+        """Builds `(contribution, mixer state, token) -> (mean, mixer state, token)`.
 
-        The queue is one number per device, which each program on the lane gets from the
-        previous one. It keeps them in order: XLA might run two at once in a process
-        with one device, and gloo would confuse their messages.
+        The token is a per-device counter that makes each lane program depend on the
+        previous one. Without it, XLA could run two at once in a single-device process,
+        and gloo would mix up their messages.
         """
         bound = self.exchanges[name]
         spec = self.mixer_specs[bound.mixer_key]
-        num = len(self.context.replica_dims.mixers[bound.mixer_key])
+        num_dims = len(self.context.replica_dims.mixers[bound.mixer_key])
 
         def body(
-            contribution: Leaves, state: Tree, queue: jax.Array
+            contribution: Leaves, state: Tree, token: jax.Array
         ) -> tuple[Leaves, Tree, jax.Array]:
             leaves = drop_dims(contribution, self._num_axes)
-            state = drop_dims(state, num)
+            state = drop_dims(state, num_dims)
             with jax.named_scope(f"{SCOPE}{name}"):
                 mean, state = bound.mixer.mean(leaves, state, pattern)
             mean = add_dims(mean, self._num_rule_dims(bound))
-            return mean, add_dims(state, num), queue + 1
+            return mean, add_dims(state, num_dims), token + 1
 
         in_specs = (self.device_spec, spec, self.device_spec)
         out_specs = (self._mean_specs([name])[name], spec, self.device_spec)
         return StepPart(self.context.shard_map(body, in_specs, out_specs), out_specs)
 
     def needs_one_program(self, due: DueExchanges) -> bool:
-        """Whether a step that needs states on the lane is still a single program.
+        """Whether this step must run unsplit, with all state on the compute mesh.
 
-        This happens where a phase of a schedule has an exchange that does not overlap,
-        but shares the codec's state with one that does.
+        This is the case if a due exchange is not on the lane but shares compression
+        state with a lane exchange from another phase of the schedule.
         """
         return any(
             bound.mixer_key in self.mixer_specs
@@ -201,7 +206,7 @@ class WireLane(NamedTuple):
 
     @property
     def mixer_specs(self) -> dict[str, PartitionSpec]:
-        """The specs of the states of the lane's mixers, by their key."""
+        """The partition spec of each lane mixer's state, by state key."""
         keys = {bound.mixer_key for bound in self.exchanges.values()}
         specs = self.context.specs.state.mixers
         return {key: spec for key, spec in specs.items() if key in keys}
@@ -232,40 +237,38 @@ class WireLane(NamedTuple):
         specs = self.context.specs.state.rules
         return {name: specs[self.exchanges[name].rule_key] for name in names}
 
-    def _before_lane_specs(self, before: ActiveExchanges) -> BeforeLane:
+    def _before_lane_specs(self, preceding: ActiveExchanges) -> PartialStep:
         leaves: Any = self.device_spec
         state = self.context.specs.state
-        changed = self._select_changed(state, before)
-        return BeforeLane(leaves, **changed, variables=state.variables)
+        changed = self._select_changed(state, preceding)
+        return PartialStep(leaves, **changed, variables=state.variables)
 
     def _select_changed(
-        self, values: StepValues | StateArrays, before: ActiveExchanges
+        self, values: StepValues | StateArrays, preceding: ActiveExchanges
     ) -> dict[str, dict[str, Tree]]:
-        """Returns the states that `before_lane` changes, and those of `zero`."""
-        of_exchanges = {bound.mixer_key for bound in self.context.exchanges}
-        keys = {bound.mixer_key for bound, _ in before}
-        keys |= set(values.mixers) - of_exchanges
+        """Returns the `rules` and `mixers` entries that `before_lane` updates."""
+        exchange_keys = {bound.mixer_key for bound in self.context.exchanges}
+        keys = {bound.mixer_key for bound, _ in preceding}
+        # A mixer entry that belongs to no exchange is ZeRO's compression state.
+        keys |= set(values.mixers) - exchange_keys
         return {
-            "rules": {b.rule_key: values.rules[b.rule_key] for b, _ in before},
-            "mixers": {
-                key: state for key, state in values.mixers.items() if key in keys
-            },
+            "rules": {b.rule_key: values.rules[b.rule_key] for b, _ in preceding},
+            "mixers": {key: x for key, x in values.mixers.items() if key in keys},
         }
 
-    def _select_gradients_before_lane(self, active: ActiveExchanges) -> ActiveExchanges:
-        """Returns the exchanges of gradients before the lane's."""
-        inner = select_exchanges(active, "gradients")
-        return list(
-            itertools.takewhile(
-                lambda pair: pair[0].exchange.name not in self.exchanges, inner
-            )
-        )
+    def _select_preceding(self, active: ActiveExchanges) -> ActiveExchanges:
+        """Returns the gradient exchanges that run before the first one on the lane."""
+        exchanges = select_exchanges(active, "gradients")
+        for index, (bound, _) in enumerate(exchanges):
+            if bound.exchange.name in self.exchanges:
+                return exchanges[:index]
+        return exchanges
 
-    def _take_offline(self, bound: BoundExchange, means: Means) -> BoundExchange:
-        """Removes the communication from an exchange if it is on the lane.
+    def _stub_communication(self, bound: BoundExchange, means: Means) -> BoundExchange:
+        """Replaces a lane exchange with a variant that does not communicate.
 
-        Its mixer returns its input, also as its state. Its rule applies a mean from the
-        lane, if one is due.
+        The stub mixer returns its input as both mean and state, and the stub rule
+        applies the entry of `means`, if any. Other exchanges are returned unchanged.
         """
         if bound.exchange.name not in self.exchanges:
             return bound
@@ -284,12 +287,13 @@ class WireLane(NamedTuple):
             assert mean is not None
             return pending.apply_oldest(values, mean, state)
 
-        received = pending._replace(
+        # The host manages the real queue. The rule sees only the mean that is due.
+        stub_pending = pending._replace(
             detach=lambda state: (() if mean is None else (mean,), state),
             attach=lambda means, state: state,
         )
         return bound._replace(
-            rule=rule._replace(apply_mean=apply_mean, pending_means=received),
+            rule=rule._replace(apply_mean=apply_mean, pending_means=stub_pending),
             mixer=bound.mixer._replace(mean=lambda leaves, *_: (leaves, leaves)),
         )
 
@@ -297,28 +301,32 @@ class WireLane(NamedTuple):
 def find_lane_exchanges(
     exchanges: Sequence[BoundExchange],
 ) -> dict[str, BoundExchange]:
-    """Returns the exchanges that can run on a lane, by name.
+    """Selects the exchanges that can run on the lane.
 
-    Their means are applied with a delay. The exchanges of one clause share a state, so
-    either all of them are on the lane or none.
+    Args:
+        exchanges: All exchanges of a plan, from the innermost mesh axis outward.
+
+    Returns:
+        The eligible exchanges by name. All of them apply their mean with a delay.
     """
-    late = [
+    delayed = [
         bound
         for bound in exchanges
         if bound.rule.pending_means is not None
         and bound.wire.size > 1
         and bound.mixer.server is None
-        # Mixers on the lane are not notified when an outer axis moves the copies.
+        # Lane mixers are not notified when an outer axis changes the parameters.
         and bound.mixer.on_outer_move is keep_state
     ]
-    gradient_axes = [b.wire.axis for b in late if b.exchange.subject == "gradients"]
+    gradient_axes = [b.wire.axis for b in delayed if b.exchange.subject == "gradients"]
     # A step sends gradients to the lane once, so of several delayed exchanges of
     # gradients only the outermost runs there.
-    able = [
+    eligible = [
         bound
-        for bound in late
+        for bound in delayed
         if bound.exchange.subject == "parameters"
         or bound.wire.axis == gradient_axes[-1]
     ]
-    unable_rules = {bound.rule_key for bound in exchanges if bound not in able}
-    return {b.exchange.name: b for b in able if b.rule_key not in unable_rules}
+    # Exchanges that share a rule state must be on the lane together or not at all.
+    blocked_rules = {bound.rule_key for bound in exchanges if bound not in eligible}
+    return {b.exchange.name: b for b in eligible if b.rule_key not in blocked_rules}

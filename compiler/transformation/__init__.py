@@ -1,4 +1,9 @@
-"""Exchanges as optax transformations, for training loops that Diamond did not write."""
+"""Replica averaging as optax transformations, for hand-written training loops.
+
+These factories are published as `diamond.exchange`. The ones in `gradients` run before
+the optimizer and can be chained with it. The ones in `parameters` run after
+`optax.apply_updates`. All must be applied inside `jax.shard_map`.
+"""
 
 from diamond.compiler.transformation.gradients import asynchronous as asynchronous
 from diamond.compiler.transformation.gradients import hogwild as hogwild

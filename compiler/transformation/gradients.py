@@ -1,112 +1,116 @@
-"""Exchanges of gradients: they go before the optimizer, and may stand in a chain.
+"""Optax transformations that average gradients across data-parallel replicas.
 
-    gradients, a = exchange.update(gradients, a)
-    updates, b = optimizer.update(gradients, b, params)
+These factories are published in `diamond.exchange`. Apply the result before the
+optimizer, directly or in `optax.chain`, inside `jax.shard_map(..., check_vma=False)`:
+
+    grads, exchange_state = exchange.update(grads, exchange_state)
+    updates, opt_state = optimizer.update(grads, opt_state, params)
     params = optax.apply_updates(params, updates)
 
-Where a rule looks back, the gradient is taken at `exchange.view(params, a)`, and
-`update` takes the parameters too. What the language refuses over one axis is refused
-here with the same code, as a `ValueError`.
+The state differs between devices, so keep it sharded over the axis. Staleness is
+simulated: devices still step in lockstep. Invalid option combinations raise a
+`ValueError` with the same diagnostic code as in a `.diamond` file.
 """
 
 import optax
 
+from diamond.compiler.transformation.legal import check_all_reduce
 from diamond.compiler.transformation.transform import (
-    ExchangeTerms,
+    StandaloneExchange,
     TransformationWithView,
-    check_forms_mean,
-    make_transformation,
-    make_transformation_with_view,
 )
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import scheme as families
 
-_NONE, _ALLREDUCE, _DELAYS = (
-    vocabulary.NoCompression(),
-    vocabulary.AllReduce(),
-    vocabulary.Delays(),
-)
+_UNCOMPRESSED = vocabulary.NoCompression()
+_ALLREDUCE = vocabulary.AllReduce()
+_DEFAULT_DELAYS = vocabulary.Delays()
 
 
 def synchronous(
     axis: str,
     *,
-    compression: families.Compression = _NONE,
+    compression: families.Compression = _UNCOMPRESSED,
     centralization: families.Centralization = _ALLREDUCE,
     size: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Averages gradients over a mesh axis at every update.
 
+    With the default arguments this is equivalent to `jax.lax.pmean`.
+
     Args:
         axis: Name of a manual mesh axis.
-        compression: Form of the values on the wire, such as `diamond.Int8()`.
-        centralization: How all members get the mean, an `AllReduce`.
-        size: Members along the axis; looked up where not given.
+        compression: Codec for the communicated values, such as `diamond.Int8()`.
+        centralization: An `AllReduce` that selects the reduction algorithm.
+        size: Size of the axis. Required only to call `init` outside `shard_map`.
+
+    Returns:
+        A transformation that maps local gradients to their mean over the axis.
 
     Raises:
-        ValueError: Under a parameter server or a gossip, and if the language refuses
-            the terms together.
+        ValueError: If `centralization` is not an unweighted all-reduce, or is
+            incompatible with `compression`.
 
     Example:
         >>> exchange = synchronous("data", compression=vocabulary.Int8(block=64))
     """
-    check_forms_mean(centralization)
+    check_all_reduce(centralization)
     rule = vocabulary.Synchronous()
-    return make_transformation(
-        ExchangeTerms(axis, rule, compression, centralization, size)
-    )
+    return StandaloneExchange(axis, rule, compression, centralization, size).to_optax()
 
 
 def pipelined(
     axis: str,
     *,
     delay: int = 1,
-    compression: families.Compression = _NONE,
+    compression: families.Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Averages gradients, and gives out each mean `delay` updates later.
-
-    The first `delay` updates give zeros.
+    """Averages gradients and emits each mean `delay` updates later.
 
     Args:
         axis: Name of a manual mesh axis.
-        delay: Updates from forming a mean to giving it out, at least 1.
-        compression: Form of the values on the wire.
-        size: Members along the axis; looked up where not given.
+        delay: Number of updates between computing and emitting a mean, at least 1.
+        compression: Codec for the communicated values.
+        size: Size of the axis. Required only to call `init` outside `shard_map`.
+
+    Returns:
+        A transformation that emits zeros for the first `delay` updates.
 
     Example:
         >>> chain = optax.chain(pipelined("data", delay=1), optax.sgd(0.1))
     """
     rule = vocabulary.Pipelined(delay)
-    return make_transformation(ExchangeTerms(axis, rule, compression, _ALLREDUCE, size))
+    return StandaloneExchange(axis, rule, compression, _ALLREDUCE, size).to_optax()
 
 
 def stale_synchronous(
     axis: str,
     *,
     bound: int = 3,
-    delays: vocabulary.Delays = _DELAYS,
-    compression: families.Compression = _NONE,
+    delays: vocabulary.Delays = _DEFAULT_DELAYS,
+    compression: families.Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Averages what members sent, each of them late within a bound (SSP).
-
-    What it gives differs from member to member, and so do the parameters from then on:
-    keep them sharded over the axis.
+    """Averages gradients that arrive with a bounded random delay (SSP).
 
     Args:
         axis: Name of a manual mesh axis.
-        bound: Most updates for which a member is silent.
-        delays: Distribution of the silences.
-        compression: Form of the values on the wire.
-        size: Members along the axis; looked up where not given.
+        bound: Maximum number of updates for which a replica withholds its gradients.
+        delays: Distribution and seed of the simulated delays.
+        compression: Codec for the communicated values.
+        size: Size of the axis. Required only to call `init` outside `shard_map`.
+
+    Returns:
+        A transformation whose output differs between replicas. The parameters then
+        differ too, and must be kept sharded over the axis.
 
     Example:
-        >>> late = vocabulary.Delays(distribution="geometric", mean=2.0, seed=1)
-        >>> exchange = stale_synchronous("data", bound=4, delays=late)
+        >>> delays = vocabulary.Delays(distribution="geometric", mean=2.0, seed=1)
+        >>> exchange = stale_synchronous("data", bound=4, delays=delays)
     """
     rule = vocabulary.StaleSynchronous(bound, delays)
-    return make_transformation(ExchangeTerms(axis, rule, compression, _ALLREDUCE, size))
+    return StandaloneExchange(axis, rule, compression, _ALLREDUCE, size).to_optax()
 
 
 def asynchronous(
@@ -115,57 +119,62 @@ def asynchronous(
     max_staleness: int = 4,
     compensation: str = "none",
     strength: float = 0.04,
-    delays: vocabulary.Delays = _DELAYS,
-    compression: families.Compression = _NONE,
+    delays: vocabulary.Delays = _DEFAULT_DELAYS,
+    compression: families.Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> TransformationWithView:
-    """Averages gradients that members take at parameters of some updates ago.
+    """Simulates asynchronous SGD by averaging gradients of stale parameters.
 
-        gradients = jax.grad(loss)(exchange.view(params, state), batch)
-        gradients, state = exchange.update(gradients, state, params)
+    Evaluate the gradient at `view`, and pass the current parameters to `update`:
 
-    In a chain the state to view with is this link's own, such as `state[0]`.
+        grads = jax.grad(loss)(exchange.view(params, state), batch)
+        grads, state = exchange.update(grads, state, params)
+
+    Within `optax.chain`, pass `view` this transformation's entry, e.g. `state[0]`.
 
     Args:
         axis: Name of a manual mesh axis.
-        max_staleness: Most updates ago.
-        compensation: `none`, `damped` (by age) or `dc` (to first order).
-        strength: Strength of `dc`.
-        delays: Distribution of the ages.
-        compression: Form of the values on the wire.
-        size: Members along the axis; looked up where not given.
+        max_staleness: Maximum age of the parameters, in updates.
+        compensation: Staleness correction: `none`, `damped` (scales gradients down by
+            age) or `dc` (first-order delay compensation).
+        strength: Coefficient of the `dc` correction.
+        delays: Distribution and seed of the simulated ages.
+        compression: Codec for the communicated values.
+        size: Size of the axis. Required only to call `init` outside `shard_map`.
+
+    Returns:
+        A transformation with an additional `view` function.
 
     Example:
         >>> exchange = asynchronous("data", max_staleness=2, compensation="damped")
         >>> chain = optax.chain(exchange, optax.sgd(0.1))
     """
     rule = vocabulary.Asynchronous(max_staleness, compensation, strength, delays)
-    return make_transformation_with_view(
-        ExchangeTerms(axis, rule, compression, _ALLREDUCE, size)
-    )
+    exchange = StandaloneExchange(axis, rule, compression, _ALLREDUCE, size)
+    return TransformationWithView(exchange.init, exchange.update, exchange.view)
 
 
 def hogwild(
     axis: str,
     *,
     max_staleness: int = 2,
-    compression: families.Compression = _NONE,
+    compression: families.Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> TransformationWithView:
-    """Averages gradients taken at parameters whose coordinates differ in age.
-
-    Used as `asynchronous` is, with `view`.
+    """Simulates Hogwild, in which every parameter coordinate has a separate age.
 
     Args:
         axis: Name of a manual mesh axis.
-        max_staleness: Most updates that a coordinate is old.
-        compression: Form of the values on the wire.
-        size: Members along the axis; looked up where not given.
+        max_staleness: Maximum age of a coordinate, in updates.
+        compression: Codec for the communicated values.
+        size: Size of the axis. Required only to call `init` outside `shard_map`.
+
+    Returns:
+        A transformation with a `view` function, used as shown for `asynchronous`.
 
     Example:
         >>> chain = optax.chain(hogwild("data", max_staleness=2), optax.sgd(0.1))
     """
     rule = vocabulary.Hogwild(max_staleness)
-    return make_transformation_with_view(
-        ExchangeTerms(axis, rule, compression, _ALLREDUCE, size)
-    )
+    exchange = StandaloneExchange(axis, rule, compression, _ALLREDUCE, size)
+    return TransformationWithView(exchange.init, exchange.update, exchange.view)

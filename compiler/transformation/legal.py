@@ -1,7 +1,9 @@
-"""What the language refuses over one axis, and what an exchange alone cannot do.
+"""Validation for the standalone optax transformations in `diamond.exchange`.
 
-The terms make a scheme of one axis, which the language's own rules judge: what no
-`.diamond` file may say, no exchange alone may do.
+A standalone exchange averages over one mesh axis inside the user's training loop.
+Unlike a compiled scheme (a full training configuration), it has no access to the
+optimizer or the dataset, and cannot switch algorithms during training. The checks here
+reject options that need any of these, and diagnose misuse of `jax.shard_map`.
 """
 
 import jax
@@ -10,106 +12,97 @@ from diamond.compiler.plan.agreements import expand_codec_phases
 from diamond.dsl import vocabulary
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.vocabulary import scheme as families
-from diamond.dsl.vocabulary.arguments import find_name_violation
 from diamond.dsl.vocabulary.tables import term_name
 
-ANY_SIZE = 2  # every rule about sizes allows it
-_COMPILE = "compile a scheme instead"
+_USE_SCHEME = "compile a scheme instead"
 
 
-def one_axis_scheme(
-    axis: str,
-    size: int | None,
-    consistency: families.Consistency,
-    compression: families.Compression,
-    centralization: families.Centralization,
-) -> vocabulary.Scheme:
-    """Returns the scheme of one axis and its terms.
-
-    Args:
-        axis: Its name; jax takes names that the language does not.
-        size: Its members, or None where they are not known yet.
-        consistency: What is exchanged, and when.
-        compression: Form of the values on the wire.
-        centralization: Who talks to whom.
+def check_all_reduce(centralization: families.Centralization) -> None:
+    """Checks that a topology gives every replica the unweighted mean.
 
     Raises:
-        TypeError: If a term is none of its family.
-
-    Example:
-        >>> terms = vocabulary.Synchronous(), vocabulary.Int8(), vocabulary.AllReduce()
-        >>> one_axis_scheme("data", 4, *terms).mesh
-        (Axis(name='data', size=4),)
+        ValueError: For a parameter server, gossip, or weighting by example count.
     """
-    if not isinstance(axis, str):
-        raise TypeError(
-            f"an exchange runs over one axis, given by its name, not {axis!r}: make an "
-            "exchange for each axis"
+    if isinstance(centralization, vocabulary.ParameterServer):
+        raise ValueError(
+            "a parameter server runs the optimizer itself, so it cannot be a "
+            f"transformation of gradients: {_USE_SCHEME}"
         )
-    name = axis if find_name_violation(axis) is None else "axis"
-    replicas = vocabulary.Replicas(name, centralization, consistency, compression)
-    members = ANY_SIZE if size is None else size
-    mesh = (vocabulary.Axis(name, members),)
-    return vocabulary.Scheme("exchange", mesh=mesh, replicas=(replicas,))
+    if isinstance(centralization, vocabulary.Gossip):
+        raise ValueError(
+            "gossip mixes parameters and computes no global mean: use "
+            "`exchange.gossip` after the optimizer"
+        )
+    if getattr(centralization, "weights", "equal") != "equal":
+        raise ValueError(
+            "`weights = examples` needs data with a `partition`, which a standalone "
+            f"exchange cannot access: {_USE_SCHEME}"
+        )
 
 
 def check_unscheduled(replicas: vocabulary.Replicas) -> None:
-    """Refuses what is legal in a scheme and more than an exchange alone can do.
+    """Rejects options that vary over training or that modify the optimizer.
+
+    Args:
+        replicas: The topology, consistency rule and compression of one axis.
 
     Raises:
-        ValueError: If a term changes over the steps, or works inside the optimizer.
+        ValueError: For a schedule, a codec with a warmup phase, or 1-bit Adam.
 
     Example:
-        >>> late = vocabulary.PowerSgd(start=10)
-        >>> check_unscheduled(vocabulary.Replicas("site", compression=late))
+        >>> codec = vocabulary.PowerSgd(start=10)
+        >>> check_unscheduled(vocabulary.Replicas("site", compression=codec))
         Traceback (most recent call last):
-        ValueError: `powersgd(start = 10)` changes over the steps, and an ...
+        ValueError: `powersgd(start = 10)` changes over the steps, and a ...
     """
     for term in (replicas.centralization, replicas.compression):
         if isinstance(term, vocabulary.Scheduled):
-            raise ValueError(_describe_change("a schedule"))
+            raise ValueError(_format_schedule_error("a schedule"))
     codec = replicas.compression
     if isinstance(codec, vocabulary.OneBit):
         raise ValueError(
             "`onebit` works inside Adam: it takes Adam's constants, and after each "
             "update it puts Adam's second moment back, which no transformation of "
-            f"gradients can: {_COMPILE}, or give `compression=Sign()`"
+            f"gradients can: {_USE_SCHEME}, or give `compression=Sign()`"
         )
+    # A codec with a warmup or a delayed start is an implicit schedule.
     if len(expand_codec_phases(codec)) > 1:
         name = "warmup" if isinstance(codec, vocabulary.Dgc) else "start"
         raise ValueError(
-            _describe_change(f"`{term_name(codec)}({name} = {getattr(codec, name)})`")
+            _format_schedule_error(
+                f"`{term_name(codec)}({name} = {getattr(codec, name)})`"
+            )
             + f", or give `{name}=0`"
         )
 
 
-def _describe_change(term: str) -> str:
+def _format_schedule_error(term: str) -> str:
     return (
-        f"{term} changes over the steps, and an exchange alone is the same at every "
-        f"update: {_COMPILE}"
+        f"{term} changes over the steps, and a standalone exchange is the same at "
+        f"every update: {_USE_SCHEME}"
     )
 
 
-def axis_size(axis: str) -> int:
-    """Returns the members along a manual axis.
+def get_axis_size(axis: str) -> int:
+    """Returns the size of a manual mesh axis, like `jax.lax.axis_size`.
 
     Raises:
-        ValueError: If there is none of this name here; says which there are.
+        ValueError: If the axis is not bound. The message names the likely cause.
 
     Example:
-        >>> axis_size("data")
+        >>> get_axis_size("data")
         Traceback (most recent call last):
         ValueError: there is no axis `data` here: an exchange is used inside ...
     """
     try:
         return jax.lax.axis_size(axis)
     except NameError:
-        raise ValueError(
-            f"there is no axis `{axis}` here: {_describe_axes(axis)}"
-        ) from None
+        hint = _explain_missing_axis(axis)
+        raise ValueError(f"there is no axis `{axis}` here: {hint}") from None
 
 
-def _describe_axes(axis: str) -> str:
+def _explain_missing_axis(axis: str) -> str:
+    """Distinguishes a non-manual axis, a wrong name, and a missing `shard_map`."""
     mesh = jax.sharding.get_abstract_mesh()
     manual = list(mesh.manual_axes)
     if axis in mesh.axis_names:
@@ -119,9 +112,8 @@ def _describe_axes(axis: str) -> str:
         )
     if manual:
         hint = did_you_mean(axis, manual)
-        return f"the manual axes are {join_words(manual, 'and')}" + (
-            f"; {hint}" if hint else ""
-        )
+        message = f"the manual axes are {join_words(manual, 'and')}"
+        return f"{message}; {hint}" if hint else message
     return (
         "an exchange is used inside `jax.shard_map`, where its axis is manual; `init` "
         "alone may be called outside, with `size` given"

@@ -1,13 +1,17 @@
-"""Exchanges of parameters: they go after the optimizer, and stand in no chain.
+"""Transformations that synchronize the parameters of data-parallel replicas.
 
-    updates, b = optimizer.update(gradients, b, params)
+These factories are published in `diamond.exchange`. They map parameters to parameters,
+so they cannot be part of an `optax.chain`. Apply them after the optimizer, inside
+`jax.shard_map(..., check_vma=False)`:
+
+    updates, opt_state = optimizer.update(grads, opt_state, params)
     params = optax.apply_updates(params, updates)
-    params, c = exchange.update(params, c)
+    params, exchange_state = exchange.update(params, exchange_state)
 
-`init` and `update` take parameters; `update` returns parameters. The members' differ,
-so they are kept sharded over the axis. Of two nested exchanges the inner one does not
-learn where the outer one put the copies; where anchors matter (a rounding codec, an
-outer step with momentum), compile a scheme instead.
+Replicas drift apart, so keep parameters and state sharded over the axis. If exchanges
+are nested, the outer one does not update the inner one's anchor (the parameters at its
+last sync). Use `diamond.compile` if that matters, as it does with lossy compression or
+outer momentum.
 """
 
 from collections.abc import Iterable
@@ -15,28 +19,21 @@ from typing import Never
 
 import optax
 
-from diamond.compiler.transformation.transform import (
-    ExchangeTerms,
-    check_forms_mean,
-    make_transformation,
-)
+from diamond.compiler.transformation.legal import check_all_reduce
+from diamond.compiler.transformation.transform import StandaloneExchange
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import scheme as families
 
-_STREAMS = "all parameters meet at one update"
+# Options of `diamond.Local` that need a compiled program, with the reason for each.
+_NO_STREAMING = "all parameters are synchronized in a single update"
 _SCHEME_ONLY = {
-    "fragments": _STREAMS,
-    "delay": _STREAMS,
-    "merge": _STREAMS,
-    "progress": _STREAMS,
-    "state": "the optimizer's state is not seen",
-    "correction": "the steps between two meetings are not seen",
+    **dict.fromkeys(("fragments", "delay", "merge", "progress"), _NO_STREAMING),
+    "state": "the optimizer's state is not accessible",
+    "correction": "the steps between synchronizations are not accessible",
 }
-_NONE, _ALLREDUCE, _AVERAGE = (
-    vocabulary.NoCompression(),
-    vocabulary.AllReduce(),
-    vocabulary.Average(),
-)
+_UNCOMPRESSED = vocabulary.NoCompression()
+_ALLREDUCE = vocabulary.AllReduce()
+_AVERAGE = vocabulary.Average()
 
 
 def local(
@@ -44,39 +41,40 @@ def local(
     *,
     every: int,
     outer: vocabulary.Outer = _AVERAGE,
-    compression: families.Compression = _NONE,
+    compression: families.Compression = _UNCOMPRESSED,
     centralization: families.Centralization = _ALLREDUCE,
     size: int | None = None,
-    **others: Never,
+    **unsupported: Never,
 ) -> optax.GradientTransformationExtraArgs:
-    """Lets copies take `every` steps alone, then makes them meet.
+    """Synchronizes independently trained replicas periodically (local SGD, DiLoCo).
 
     Args:
         axis: Name of a manual mesh axis.
-        every: Updates between two meetings.
-        outer: What the copies do when they meet.
-        compression: Form of the values on the wire.
-        centralization: How all members get the mean, an `AllReduce`.
-        size: Members along the axis; looked up where not given.
-        others: None. What a scheme's `local` takes besides needs a scheme: `fragments`,
-            `delay`, `merge` and `progress`, since here all parameters meet at one
-            update, `state`, since an exchange does not see the optimizer's, and
-            `correction`, which acts at every step.
+        every: Number of updates between synchronizations.
+        outer: Outer optimizer, applied to the replicas' mean displacement since the
+            last synchronization. The default is plain averaging.
+        compression: Codec for the communicated values, such as `diamond.Int8()`.
+        centralization: An `AllReduce` that selects the reduction algorithm.
+        size: Size of the axis. Required only to call `init` outside `shard_map`.
+        unsupported: Always rejected. The remaining options of `diamond.Local`
+            (`fragments`, `delay`, `merge`, `progress`, `state`, `correction`) require
+            `diamond.compile`.
+
+    Returns:
+        A transformation that leaves parameters unchanged between synchronizations.
 
     Raises:
-        ValueError: Under a parameter server or a gossip, and if the language refuses
-            the terms together.
-        TypeError: If there are `others`.
+        ValueError: If `centralization` is not an unweighted all-reduce, or the options
+            are incompatible.
+        TypeError: If an unsupported keyword is passed.
 
     Example:
         >>> exchange = local("site", every=50, outer=vocabulary.Nesterov(lr=0.7))
     """
-    _check_no_others(others)
-    check_forms_mean(centralization)
+    _reject_options(unsupported)
+    check_all_reduce(centralization)
     rule = vocabulary.Local(every=every, outer=outer)
-    return make_transformation(
-        ExchangeTerms(axis, rule, compression, centralization, size)
-    )
+    return StandaloneExchange(axis, rule, compression, centralization, size).to_optax()
 
 
 def elastic(
@@ -84,25 +82,27 @@ def elastic(
     *,
     every: int = 10,
     rho: float = 0.9,
-    compression: families.Compression = _NONE,
+    compression: families.Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Lets copies and a centre pull at each other every few updates (EASGD).
-
-    The centre is `state.rule.centre`, a list of leaves, equal on all members.
+    """Periodically pulls the replicas and a shared center toward each other (EASGD).
 
     Args:
         axis: Name of a manual mesh axis.
-        every: Updates between two pulls.
-        rho: Total pull on the centre.
-        compression: Form of the values on the wire.
-        size: Members along the axis; looked up where not given.
+        every: Number of updates between pulls.
+        rho: Combined pull of all replicas on the center.
+        compression: Codec for the communicated values.
+        size: Size of the axis. Required only to call `init` outside `shard_map`.
+
+    Returns:
+        A transformation whose `state.rule.centre` holds the center as a list of leaves,
+        identical on all replicas.
 
     Example:
         >>> exchange = elastic("site", every=4, rho=0.8)
     """
     rule = vocabulary.Elastic(every, rho)
-    return make_transformation(ExchangeTerms(axis, rule, compression, _ALLREDUCE, size))
+    return StandaloneExchange(axis, rule, compression, _ALLREDUCE, size).to_optax()
 
 
 def gossip(
@@ -111,40 +111,41 @@ def gossip(
     every: int = 1,
     topology: str = "exponential",
     push_sum: bool = False,
-    compression: families.Compression = _NONE,
+    compression: families.Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Mixes each copy's parameters with its neighbours' every few updates.
+    """Periodically averages each replica's parameters with its neighbors'.
 
     Args:
         axis: Name of a manual mesh axis.
-        every: Updates between two mixings.
-        topology: Who the neighbours are: `ring`, `exponential`, `hypercube`,
-            `complete`, `pairs` or `chain`.
-        push_sum: Carry weights along, for topologies that are not even (`chain`).
-        compression: Form of the parameters on the wire, one without feedback whose
-            messages are decoded each by itself.
-        size: Members along the axis; looked up where not given.
+        every: Number of updates between gossip rounds.
+        topology: Communication graph: `ring`, `exponential`, `hypercube`, `complete`,
+            `pairs` or `chain`.
+        push_sum: Whether to track push-sum weights, which remove the bias of an
+            unbalanced topology such as `chain`.
+        compression: Codec for the parameters. It must not use error feedback, and each
+            message must be decodable separately.
+        size: Size of the axis. Required only to call `init` outside `shard_map`.
 
     Raises:
-        ValueError: If the language refuses the terms together.
+        ValueError: If the options are incompatible with each other or with `size`.
 
     Example:
         >>> exchange = gossip("site", topology="ring")
     """
+    # The rule sets only the period here. Gossip mixes parameters under either rule.
     rule = vocabulary.Synchronous() if every == 1 else vocabulary.Local(every=every)
     centralization = vocabulary.Gossip(topology, push_sum)
-    return make_transformation(
-        ExchangeTerms(axis, rule, compression, centralization, size)
-    )
+    return StandaloneExchange(axis, rule, compression, centralization, size).to_optax()
 
 
-def _check_no_others(names: Iterable[str]) -> None:
+def _reject_options(names: Iterable[str]) -> None:
+    """Raises `TypeError` for the first name, with a hint if `diamond.Local` has it."""
     for name in names:
         if name not in _SCHEME_ONLY:
             raise TypeError(f"`local` got an unexpected keyword argument `{name}`")
         raise TypeError(
-            f"`{name}` needs a whole scheme: in an exchange alone "
+            f"`{name}` needs a full scheme: in a standalone exchange "
             f"{_SCHEME_ONLY[name]}; use `diamond.compile` with "
             f"`diamond.Local(every=..., {name}=...)`"
         )

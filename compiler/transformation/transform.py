@@ -1,12 +1,17 @@
-"""Makes an `optax.GradientTransformation` of an axis and the terms of a scheme.
+"""Wraps the compiler's averaging algorithms as optax transformations.
 
-A transformation is used inside `jax.shard_map`, where the axis is manual, with
-`check_vma=False` (jax cannot see that a gathered mean is equal on all devices). `init`
-belongs inside too, or outside with `size` given. What a device keeps differs from
-device to device, so the state is kept sharded over the axis.
+An exchange combines a rule, which defines the values that a replica contributes and how
+it applies the mean, with a mixer, which computes the (possibly compressed) mean over a
+mesh axis. The public factories in `gradients.py` and `parameters.py` configure a
+`StandaloneExchange`, which runs the same rules and mixers as compiled programs.
+
+`update` must run inside `jax.shard_map` with `check_vma=False`, because JAX cannot
+infer that a gathered mean is replicated. The state differs between devices and must be
+kept sharded over the axis.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -26,23 +31,20 @@ from diamond.compiler.exchange.contract import (
 from diamond.compiler.exchange.tables import is_exact, make_mixer, make_rule
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.plan import TensorSpec
-from diamond.compiler.transformation.legal import (
-    axis_size,
-    check_unscheduled,
-    one_axis_scheme,
-)
+from diamond.compiler.transformation.legal import check_unscheduled, get_axis_size
 from diamond.dsl import vocabulary
 from diamond.dsl.legality import check_legality, check_tensors, raise_errors
 from diamond.dsl.vocabulary import scheme as families
+from diamond.dsl.vocabulary.arguments import find_name_violation
 
 
 class ExchangeState(NamedTuple):
-    """State of one exchange on one device.
+    """Per-device state of a standalone exchange.
 
     Attributes:
-        updates: `int32[]`, updates so far.
-        rule: The rule's state, such as an anchor; leaves like the parameters'.
-        mixer: The mixer's state, such as residuals; this device's own.
+        updates: Number of `update` calls so far, `int32[]`.
+        rule: State of the rule, such as the parameters at the last synchronization.
+        mixer: State of the mixer, such as this device's error-feedback residuals.
     """
 
     updates: jax.Array
@@ -51,30 +53,41 @@ class ExchangeState(NamedTuple):
 
 
 class TransformationWithView(optax.GradientTransformationExtraArgs):  # type: ignore[misc]
-    """A transformation of gradients that are to be taken at other parameters.
+    """A transformation whose gradients must be evaluated at stale parameters.
 
     Attributes:
-        view: (parameters, state) -> where the gradient is taken.
+        view: Maps `(params, state)` to the parameters at which to take the gradient.
     """
 
     view: Callable[[Tree, ExchangeState], Tree]
 
     def __new__(cls, init: Any, update: Any, view: Any) -> "TransformationWithView":
-        """Makes a pair like optax's own, so that it may stand in a chain."""
+        """Creates the usual `(init, update)` pair and attaches `view` to it."""
         pair: TransformationWithView = super().__new__(cls, init, update)
+        # `view` is not a third tuple field, since optax unpacks transformations in two.
         pair.view = view
         return pair
 
 
-class ExchangeTerms(NamedTuple):
-    """How the members along an axis agree, as in a scheme, and what follows.
+@dataclass(frozen=True)
+class StandaloneExchange:
+    """The configuration of one exchange, with its `init`, `update` and `view`.
+
+    Construction raises `ValueError` for incompatible options, and `TypeError` for an
+    option of the wrong type.
 
     Attributes:
         axis: Name of a manual mesh axis.
-        consistency: What is exchanged, and when.
-        compression: Form of the values on the wire.
-        centralization: Who talks to whom.
-        size: Members along the axis; looked up where None.
+        consistency: Selects the rule, e.g. `Synchronous()` or `Local(every=8)`.
+        compression: Codec for the communicated values.
+        centralization: Communication topology, e.g. `AllReduce()` or `Gossip()`.
+        size: Size of the axis, or None to look it up inside `shard_map`.
+
+    Example:
+        >>> options = vocabulary.Local(1), vocabulary.Sign(), vocabulary.Gossip()
+        >>> StandaloneExchange("site", *options, size=None)
+        Traceback (most recent call last):
+        ValueError: D055: `sign` over `site` cannot be combined with `gossip`: ...
     """
 
     axis: str
@@ -83,163 +96,118 @@ class ExchangeTerms(NamedTuple):
     centralization: families.Centralization
     size: int | None
 
-    def scheme(self, size: int | None) -> vocabulary.Scheme:
-        """Returns the scheme of this axis alone."""
-        return one_axis_scheme(
-            self.axis, size, self.consistency, self.compression, self.centralization
-        )
+    def __post_init__(self) -> None:
+        if not isinstance(self.axis, str):
+            raise TypeError(
+                f"an exchange runs over one axis, given by its name, not {self.axis!r}"
+                ": make an exchange for each axis"
+            )
+        # Size 2 satisfies every size constraint. The actual size is checked on use.
+        scheme = self._make_checked_scheme(2 if self.size is None else self.size)
+        check_unscheduled(scheme.replicas[0])
+
+    def to_optax(self) -> optax.GradientTransformationExtraArgs:
+        """Returns `init` and `update` as an optax transformation."""
+        return optax.GradientTransformationExtraArgs(self.init, self.update)
 
     def init(self, params: Tree) -> ExchangeState:
-        """Returns a device's state before the first update."""
-        rule, mixer = self._pair_for(params)
+        """Returns one device's initial state. Outside `shard_map`, requires `size`."""
+        rule, mixer = self._make_rule_and_mixer(params)
         leaves = jax.tree.leaves(params)
-        return ExchangeState(
-            jnp.int32(0), rule.init(leaves, leaves), mixer.init(leaves)
-        )
+        rule_state = rule.init(leaves, leaves)
+        return ExchangeState(jnp.int32(0), rule_state, mixer.init(leaves))
 
     def update(
         self, values: Tree, state: ExchangeState, params: Tree = None, **extra: Any
     ) -> tuple[Tree, ExchangeState]:
-        """Exchanges gradients or parameters, where that is due."""
+        """Counts one update, and runs the exchange if it is due.
+
+        Args:
+            values: Local gradients or parameters, depending on the rule.
+            state: State from `init` or from the previous update.
+            params: Current parameters. Required if the rule has a `view`, and must be
+                None if `values` are parameters.
+            extra: Ignored. Accepted for compatibility with `optax.chain`.
+
+        Returns:
+            The exchanged values (unchanged if no exchange is due) and the new state.
+        """
         del extra
-        pair = self._pair_for(values)
-        _check_params(pair.rule, params)
-        self._check_size()
-        leaves, tree = jax.tree.flatten(values)
-        if pair.rule.subject == "gradients":
-            _check_not_summed(leaves, self.axis)
-        x = leaves if params is None else jax.tree.leaves(params)
-        updates = state.updates + 1
-        leaves, state = _exchange_if_due(leaves, state, pair, x, updates)
-        return jax.tree.unflatten(tree, leaves), state._replace(updates=updates)
-
-    def view(self, params: Tree, state: ExchangeState) -> Tree:
-        """Returns where the gradient is taken."""
-        rule, _ = self._pair_for(params)
-        leaves, tree = jax.tree.flatten(params)
-        point = leaves if rule.view is None else rule.view(leaves, state.rule)
-        return jax.tree.unflatten(tree, point)
-
-    def _check_size(self) -> None:
-        size = axis_size(self.axis)
+        rule, mixer = self._make_rule_and_mixer(values)
+        _check_params(rule, params)
+        size = get_axis_size(self.axis)
         if self.size not in (None, size):
             raise ValueError(
                 f"`size = {self.size}`, but axis `{self.axis}` has {size} members: "
                 f"leave `size` out, or give {size}"
             )
+        leaves, treedef = jax.tree.flatten(values)
+        if rule.subject == "gradients":
+            _check_not_summed(leaves, self.axis)
+        param_leaves = leaves if params is None else jax.tree.leaves(params)
+        state = state._replace(updates=state.updates + 1)
+        leaves, state = _exchange_if_due(rule, mixer, leaves, param_leaves, state)
+        return jax.tree.unflatten(treedef, leaves), state
 
-    def _check_place(self, size: int, tensors: tuple[TensorSpec, ...]) -> None:
-        scheme = self.scheme(size)
+    def view(self, params: Tree, state: ExchangeState) -> Tree:
+        """Returns the possibly stale parameters at which to take the gradient."""
+        rule, _ = self._make_rule_and_mixer(params)
+        if rule.view is None:
+            return params
+        leaves, treedef = jax.tree.flatten(params)
+        return jax.tree.unflatten(treedef, rule.view(leaves, state.rule))
+
+    def _make_checked_scheme(self, size: int) -> vocabulary.Scheme:
+        """Validates the options by the same rules as a one-axis `.diamond` file."""
+        # JAX accepts axis names that the language does not, such as `data-parallel`.
+        name = self.axis if find_name_violation(self.axis) is None else "axis"
+        options = self.centralization, self.consistency, self.compression
+        axis, replicas = (
+            vocabulary.Axis(name, size),
+            vocabulary.Replicas(name, *options),
+        )
+        scheme = vocabulary.Scheme("exchange", mesh=(axis,), replicas=(replicas,))
         raise_errors(check_legality(scheme))
+        return scheme
+
+    def _make_rule_and_mixer(self, tree: Tree) -> tuple[Rule, Mixer]:
+        """Builds the algorithm at trace time, once shapes and axis size are known."""
+        size = self.size or get_axis_size(self.axis)
+        format_path = partial(jax.tree_util.keystr, simple=True, separator="/")
+        tensors = tuple(
+            TensorSpec(format_path(path), tuple(leaf.shape), str(leaf.dtype))
+            for path, leaf in jax.tree.leaves_with_path(tree)
+        )
+        scheme = self._make_checked_scheme(size)
         raise_errors(check_tensors(scheme, [tensor.path for tensor in tensors]))
 
-    def _pair_for(self, tree: Tree) -> "_Pair":
-        size = self.size or axis_size(self.axis)
-        context = ExchangeContext(mesh_wire(self.axis, size), tensor_specs(tree))
-        self._check_place(size, context.tensors)
+        context = ExchangeContext(mesh_wire(self.axis, size), tensors)
         exact = is_exact(self.compression, self.centralization)
         mixer = make_mixer(self.centralization, self.compression, context)
-        if isinstance(self.compression, vocabulary.NoCompression):
-            is_mean = exact and isinstance(self.centralization, vocabulary.AllReduce)
-            mixer = mixer if is_mean else _with_common_dtype(mixer)
-        else:
+        if not isinstance(self.compression, vocabulary.NoCompression):
+            # A codec's scales and residuals may underflow in a 16-bit dtype.
             mixer = _with_common_dtype(mixer, jnp.float32)
+        elif not (exact and isinstance(self.centralization, vocabulary.AllReduce)):
+            mixer = _with_common_dtype(mixer)
         rule = make_rule(self.consistency, self.centralization, context, is_exact=exact)
-        return _Pair(rule, mixer)
+        return rule, mixer
 
 
-def check_terms(terms: ExchangeTerms) -> ExchangeTerms:
-    """Returns terms that the language allows and an exchange alone can follow.
+def _with_common_dtype(mixer: Mixer, *min_dtypes: jax.typing.DTypeLike) -> Mixer:
+    """Adapts a mixer that packs all leaves into one vector to mixed dtypes.
 
-    Raises:
-        ValueError: With the rule's code, its reason and the way out.
-        TypeError: If one of them is no such term.
-
-    Example:
-        >>> terms = vocabulary.Local(1), vocabulary.Sign(), vocabulary.Gossip()
-        >>> check_terms(ExchangeTerms("site", *terms, size=None))
-        Traceback (most recent call last):
-        ValueError: D055: `sign` over `site` cannot be combined with `gossip`: ...
-    """
-    scheme = terms.scheme(terms.size)
-    raise_errors(check_legality(scheme))
-    check_unscheduled(scheme.replicas[0])
-    return terms
-
-
-def make_transformation(terms: ExchangeTerms) -> optax.GradientTransformationExtraArgs:
-    """Returns the transformation of values at one point; see `check_terms`."""
-    terms = check_terms(terms)
-    return optax.GradientTransformationExtraArgs(terms.init, terms.update)
-
-
-def make_transformation_with_view(terms: ExchangeTerms) -> TransformationWithView:
-    """Returns the transformation of gradients that are taken elsewhere."""
-    terms = check_terms(terms)
-    return TransformationWithView(terms.init, terms.update, terms.view)
-
-
-def check_forms_mean(centralization: families.Centralization) -> None:
-    """Refuses what does not turn values into their mean on every member.
-
-    Raises:
-        ValueError: Under a parameter server or a gossip, and with weights.
-    """
-    if isinstance(centralization, vocabulary.ParameterServer):
-        raise ValueError(
-            "a parameter server runs the optimizer itself, so that it is no "
-            "transformation of gradients: compile a scheme instead"
-        )
-    if isinstance(centralization, vocabulary.Gossip):
-        raise ValueError(
-            "a gossip forms no mean, it mixes parameters: use `exchange.gossip` after "
-            "the optimizer"
-        )
-    if getattr(centralization, "weights", "equal") != "equal":
-        raise ValueError(
-            "`weights = examples` needs data with a `partition`, which an exchange "
-            "alone does not know: compile a scheme instead"
-        )
-
-
-def tensor_specs(tree: Tree) -> tuple[TensorSpec, ...]:
-    """Returns paths, shapes and element types of a tree's leaves."""
-    named = jax.tree_util.tree_flatten_with_path(tree)[0]
-    return tuple(
-        TensorSpec(
-            jax.tree_util.keystr(path, simple=True, separator="/"),
-            tuple(leaf.shape),
-            str(leaf.dtype),
-        )
-        for path, leaf in named
-    )
-
-
-class _Pair(NamedTuple):
-    rule: Rule
-    mixer: Mixer
-
-
-def _with_common_dtype(mixer: Mixer, *min_dtypes: Any) -> Mixer:
-    """Returns a mixer for leaves of several types; each mean has the type of its leaf.
-
-    Mixers pack all leaves into one vector, which has one type. For codecs it has at
-    least 32 bits, since scales and residuals of 16-bit values may underflow in their
-    type.
+    Leaves are promoted together with `min_dtypes`, and the means are cast back.
     """
 
-    def widen(values: Leaves) -> Leaves:
+    def promote(values: Leaves) -> Leaves:
         dtype = jnp.result_type(*min_dtypes, *values)
         return [leaf.astype(dtype) for leaf in values]
 
     def mean(values: Leaves, state: State, pattern: int) -> tuple[Leaves, State]:
-        means, state = mixer.mean(widen(values), state, pattern)
-        pairs = zip(means, values, strict=True)
-        return [
-            mean_leaf.astype(template.dtype) for mean_leaf, template in pairs
-        ], state
+        means, state = mixer.mean(promote(values), state, pattern)
+        return [m.astype(x.dtype) for m, x in zip(means, values, strict=True)], state
 
-    return mixer._replace(init=lambda values: mixer.init(widen(values)), mean=mean)
+    return mixer._replace(init=lambda values: mixer.init(promote(values)), mean=mean)
 
 
 def _check_params(rule: Rule, params: Tree) -> None:
@@ -257,7 +225,8 @@ def _check_params(rule: Rule, params: Tree) -> None:
 
 
 def _check_not_summed(gradients: Leaves, axis: str) -> None:
-    # A member's index varies over the axis exactly where `check_vma` is on.
+    """Rejects gradients that autodiff has already all-reduced under `check_vma`."""
+    # `axis_index` is typed as varying if and only if `check_vma` is enabled.
     is_tracked = axis in varying_axes(jax.lax.axis_index(axis))
     if is_tracked and not any(axis in varying_axes(leaf) for leaf in gradients):
         raise ValueError(
@@ -268,46 +237,29 @@ def _check_not_summed(gradients: Leaves, axis: str) -> None:
 
 
 def _exchange_if_due(
-    leaves: Leaves, state: ExchangeState, pair: _Pair, x: Leaves, updates: jax.Array
-) -> tuple[Leaves, ExchangeState]:
-    every = pair.rule.every
-    meet = _select_pattern(pair, x, updates // every - 1)
-    if every == 1:
-        return meet(leaves, state)
-    return jax.lax.cond(  # type: ignore[no-any-return]
-        updates % every == 0,
-        meet,
-        lambda leaves, state: (leaves, state),
-        leaves,
-        state,
-    )
+    rule: Rule, mixer: Mixer, values: Leaves, params: Leaves, state: ExchangeState
+) -> Any:
+    """Returns the new `(values, state)`. `state.updates` already counts this update."""
 
+    def run_pattern(pattern: int) -> tuple[Leaves, ExchangeState]:
+        contribution = rule.contribute(values, params, state.rule)
+        mean, mixer_state = mixer.mean(contribution, state.mixer, pattern)
+        new_values, rule_state = rule.apply_mean(values, mean, params, state.rule)
+        rule_state = rule.reset_anchor(new_values, rule_state)
+        return new_values, state._replace(rule=rule_state, mixer=mixer_state)
 
-def _select_pattern(
-    pair: _Pair, x: Leaves, count: jax.Array
-) -> Callable[[Leaves, ExchangeState], tuple[Leaves, ExchangeState]]:
-    """Returns the function of an exchange, given how many there were before."""
-    patterns = pair.mixer.cycle
-    kinds = tuple(dict.fromkeys(patterns))
-    branches = [
-        partial(_exchange, pair=pair, x=x, pattern=pattern) for pattern in kinds
-    ]
-    if len(branches) == 1:
-        return branches[0]
-    order = jnp.array([kinds.index(pattern) for pattern in patterns])
-    return lambda leaves, state: jax.lax.switch(
-        order[count % len(patterns)], branches, leaves, state
-    )
+    def exchange() -> Any:
+        # A mixer may cycle through patterns, such as gossip partners. A pattern must be
+        # static but the counter is traced, so each distinct pattern becomes a branch.
+        patterns = list(dict.fromkeys(mixer.cycle))
+        if len(patterns) == 1:
+            return run_pattern(patterns[0])
+        branches = [partial(run_pattern, pattern) for pattern in patterns]
+        branch_indices = jnp.array([patterns.index(p) for p in mixer.cycle])
+        round_index = state.updates // rule.every - 1
+        return jax.lax.switch(branch_indices[round_index % len(mixer.cycle)], branches)
 
-
-def _exchange(
-    leaves: Leaves, state: ExchangeState, *, pair: _Pair, x: Leaves, pattern: int
-) -> tuple[Leaves, ExchangeState]:
-    rule, mixer = pair
-    mean, mixer_state = mixer.mean(
-        rule.contribute(leaves, x, state.rule), state.mixer, pattern
-    )
-    leaves, rule_state = rule.apply_mean(leaves, mean, x, state.rule)
-    return leaves, ExchangeState(
-        state.updates, rule.reset_anchor(leaves, rule_state), mixer_state
-    )
+    if rule.every == 1:
+        return exchange()
+    is_due = state.updates % rule.every == 0
+    return jax.lax.cond(is_due, exchange, lambda: (values, state))

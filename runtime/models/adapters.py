@@ -1,12 +1,13 @@
-"""Low-rank adapters: a frozen linear map W, and a small one beside it that is trained.
+"""Low-rank adaptation (LoRA) for fine-tuning the built-in models.
+
+Each linear layer keeps its kernel W frozen and trains two small factors A and B:
 
     y = x W + (alpha / rank) (x A) B
 
-A is random at the start and B is zero, so that a model begins as it was. Its other
-parameters have no gradient and no state in the optimizer, and are never sent.
-
-Over a tensor axis A is cut like the rows of W, and B like its columns. Of the two the
-one that is whole gets a part of its gradient on each device.
+A starts random and B starts at zero, so adding adapters does not delta the model's
+output. Frozen parameters need no gradients, optimizer state or synchronization. Use
+`add_adapters` on the model, `train_adapters` on the optimizer, and `merge_adapters` to
+export plain weights.
 
 Reference: E. Hu, Y. Shen, P. Wallis, Z. Allen-Zhu, Y. Li, S. Wang, L. Wang and W. Chen,
 "LoRA: low-rank adaptation of large language models", arXiv 2106.09685, 2021.
@@ -27,22 +28,25 @@ from diamond.dsl.vocabulary.models import Lora
 from diamond.runtime.models.layers import Dense
 
 M = TypeVar("M", bound=nnx.Module)
-ADAPTER_KEY = "adapter"
-HEAD = "head"
+ADAPTER_KEY = "adapter"  # Attribute of `Dense`, and thus a part of parameter paths.
 
 
 class Adapter(nnx.Module):
-    """The two factors beside the kernel of a `Dense`."""
+    """The LoRA factors of a `Dense`: `a` is `[*inputs, rank]`, `b` `[rank, *outputs]`.
 
-    def __init__(self, dense: Dense, term: Lora, key: jax.Array) -> None:
-        dims, num = dense.kernel.get_metadata("dims"), len(dense.inputs)
-        self.scale = term.alpha / term.rank
+    The factors inherit the kernel's dim names, so tensor parallelism shards `a` like
+    the kernel's rows and `b` like its columns.
+    """
+
+    def __init__(self, dense: Dense, config: Lora, key: jax.Array) -> None:
+        dims, num_in = dense.kernel.get_metadata("dims"), len(dense.inputs)
+        self.scale = config.alpha / config.rank
         std = 1 / math.sqrt(math.prod(dense.inputs))
-        shape = (*dense.inputs, term.rank)
+        shape = (*dense.inputs, config.rank)
         a = std * jax.random.normal(key, shape, jnp.float32)
-        self.a = nnx.Param(a, dims=(*dims[:num], "rank"))
-        b = jnp.zeros((term.rank, *dense.outputs), jnp.float32)
-        self.b = nnx.Param(b, dims=("rank", *dims[num:]))
+        self.a = nnx.Param(a, dims=(*dims[:num_in], "rank"))
+        b = jnp.zeros((config.rank, *dense.outputs), jnp.float32)
+        self.b = nnx.Param(b, dims=("rank", *dims[num_in:]))
 
     def __call__(
         self,
@@ -50,14 +54,16 @@ class Adapter(nnx.Module):
         column_group: DeviceGroup | None,
         row_group: DeviceGroup | None,
     ) -> jax.Array:
-        """Maps `[rows, inputs]` to `[rows, outputs]`, both flat.
+        """Returns the low-rank correction to the layer's output, `[rows, outputs]`.
 
         Args:
-            x: The input of the linear map.
-            column_group: The devices that have some of its outputs each.
-            row_group: The devices that have some of its inputs each.
+            x: The layer's flattened input, `[rows, inputs]`.
+            column_group: Devices that split the layer's outputs, or None.
+            row_group: Devices that split the layer's inputs, or None.
         """
         a, b = self.a[...], self.b[...]
+        # The replicated factor gets only a partial gradient on each device, which
+        # `copy_to_group` all-reduces.
         if column_group is not None:
             a = column_group.copy_to_group(a)
         if row_group is not None:
@@ -66,8 +72,16 @@ class Adapter(nnx.Module):
         return self.scale * (x @ a.reshape(-1, rank)) @ b.reshape(rank, -1)
 
 
-def add_adapters(module: M, term: Lora | None, rngs: nnx.Rngs) -> M:
-    """Gives an adapter to each linear map of a module but its head, and returns it.
+def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
+    """Attaches an adapter to every `Dense` except the output head, in place.
+
+    Args:
+        module: A built-in model or one of its blocks.
+        config: LoRA rank and alpha, or None to leave the module unchanged.
+        rngs: Source of the `params` key that initializes the A factors.
+
+    Returns:
+        The same module, for chaining.
 
     Example:
         >>> from diamond.dsl.vocabulary import Mlp
@@ -76,42 +90,43 @@ def add_adapters(module: M, term: Lora | None, rngs: nnx.Rngs) -> M:
         >>> module.hidden[0].adapter.a.shape, module.head.adapter
         ((4, 2), None)
     """
-    if term is None:
+    if config is None:
         return module
     layers = [
         layer
         for path, layer in nnx.iter_graph(module)
-        if isinstance(layer, Dense) and path[-1:] != (HEAD,)
+        if isinstance(layer, Dense) and path[-1:] != ("head",)
     ]
-    for layer, key in zip(
-        layers, jax.random.split(rngs.params(), len(layers)), strict=True
-    ):
-        layer.adapter = Adapter(layer, term, key)
+    keys = jax.random.split(rngs.params(), len(layers))
+    for layer, key in zip(layers, keys, strict=True):
+        layer.adapter = Adapter(layer, config, key)
     return module
 
 
-def _are_adapters(params: Any) -> Any:
-    return jax.tree_util.tree_map_with_path(
-        lambda path, _: any(getattr(each, "key", None) == ADAPTER_KEY for each in path),
-        params,
-    )
+def _mask_adapters(params: Any) -> Any:
+    key = jax.tree_util.DictKey(ADAPTER_KEY)
+    return jax.tree.map_with_path(lambda path, _: key in path, params)
 
 
 def train_adapters(
     optimizer: optax.GradientTransformation,
 ) -> optax.GradientTransformation:
-    """Returns an optimizer that changes adapters, and no other parameters."""
-    return optax.partition({True: optimizer, False: optax.set_to_zero()}, _are_adapters)
+    """Restricts an optimizer to the adapters. Other parameters get zero updates."""
+    transforms = {True: optimizer, False: optax.set_to_zero()}
+    return optax.partition(transforms, _mask_adapters)
 
 
 def merge_adapters(
-    tensors: Mapping[str, NDArray[Any]], term: Lora
+    tensors: Mapping[str, NDArray[Any]], config: Lora
 ) -> dict[str, NDArray[Any]]:
-    """Adds each adapter to the kernel that it stands beside, and leaves it out.
+    """Folds the adapters into their kernels: `W + (alpha / rank) A B`.
 
     Args:
-        tensors: A model's parameters by their names, with dots.
-        term: Its adapters.
+        tensors: Model parameters, keyed by dotted path.
+        config: The LoRA settings that the adapters were trained with.
+
+    Returns:
+        The parameters of an equivalent model without adapters.
 
     Example:
         >>> import numpy as np
@@ -128,13 +143,13 @@ def merge_adapters(
         path, _, factor = name.rpartition(f".{ADAPTER_KEY}.")
         if factor == "a":
             a, b = tensors[name], tensors[f"{path}.{ADAPTER_KEY}.b"]
-            product = a.reshape(-1, term.rank) @ b.reshape(term.rank, -1)
+            product = a.reshape(-1, config.rank) @ b.reshape(config.rank, -1)
             kernel = merged[f"{path}.kernel"]
-            change = term.alpha / term.rank * product.reshape(kernel.shape)
-            merged[f"{path}.kernel"] = (kernel + change).astype(kernel.dtype)
+            delta = config.alpha / config.rank * product.reshape(kernel.shape)
+            merged[f"{path}.kernel"] = (kernel + delta).astype(kernel.dtype)
     return merged
 
 
 def is_adapter_param(name: str) -> bool:
-    """Whether a parameter belongs to an adapter, by its name with dots."""
+    """Whether a dotted path such as `up.adapter.a` refers to an adapter factor."""
     return ADAPTER_KEY in name.split(".")

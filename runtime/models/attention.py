@@ -1,4 +1,13 @@
-"""Causal self-attention."""
+"""Causal self-attention for the built-in transformer.
+
+Supports rotary position embeddings (RoPE; Su et al. 2021, arXiv 2104.09864),
+grouped-query attention (Ainslie et al. 2023, arXiv 2305.13245), QK normalization,
+sliding windows and document masks. Tensor parallelism shards the heads, and sequence
+parallelism shards the tokens.
+
+Einsum letters are b: examples, q/k: query/key tokens, h: key heads, g: query heads per
+key head, and d: head_dim.
+"""
 
 import functools
 import math
@@ -23,25 +32,34 @@ from diamond.runtime.models.layers import (
 
 
 class Attention(nnx.Module):
-    """Causal multi-head attention, with grouped queries if `kv_heads` is given."""
+    """Causal multi-head self-attention with input and output projections.
 
-    def __init__(self, term: Transformer, axes: ModelAxes = UNSHARDED) -> None:
-        width, heads = term.width, term.heads
-        size = term.head_dim or width // heads
-        # Static numbers, which nnx would take for an array otherwise.
-        self.rates = (
-            tuple(rope_frequencies(term, size)) if term.positions == "rope" else None
-        )
+    Args:
+        config: Transformer hyperparameters. With fewer `kv_heads` than `heads`, the
+            fused `qkv` projection is replaced by separate `q` and `kv` projections.
+        axes: Device groups that shard the heads and the tokens.
+
+    Raises:
+        ValueError: If the query heads cannot be divided evenly among the key heads on
+            every device.
+    """
+
+    def __init__(self, config: Transformer, axes: ModelAxes = UNSHARDED) -> None:
+        width, heads = config.width, config.heads
+        head_dim = config.head_dim or width // heads
+        # A tuple is a static attribute, whereas NNX would treat an array as state.
+        use_rope = config.positions == "rope"
+        self.freqs = tuple(rope_frequencies(config, head_dim)) if use_rope else None
         self.sequence = axes.sequence
-        self.window = term.window
+        self.window = config.window
         project = functools.partial(
             Dense,
             (width,),
             std=1 / math.sqrt(width),
-            bias=term.bias != "none",
+            bias=config.bias != "none",
             axes=axes,
         )
-        kv_heads = term.kv_heads or heads
+        kv_heads = config.kv_heads or heads
         self.is_grouped = kv_heads != heads
         if self.is_grouped:
             local_heads = axes.local_size("heads", heads)
@@ -53,33 +71,37 @@ class Attention(nnx.Module):
                     f"{heads} attention heads cannot share {kv_heads} heads of keys "
                     "and values equally, on each device that holds some of them"
                 )
-            self.q = project((heads, size), ("embed", "heads", "head_dim"))
+            self.q = project((heads, head_dim), ("embed", "heads", "head_dim"))
             self.kv = project(
-                (2, kv_heads, size), ("embed", "kv", "kv_heads", "head_dim")
+                (2, kv_heads, head_dim), ("embed", "kv", "kv_heads", "head_dim")
             )
         else:
-            self.qkv = project((3, heads, size), ("embed", "qkv", "heads", "head_dim"))
+            self.qkv = project(
+                (3, heads, head_dim), ("embed", "qkv", "heads", "head_dim")
+            )
         self.out = Dense(
-            (heads, size),
+            (heads, head_dim),
             (width,),
             ("heads", "head_dim", "embed"),
-            std=1 / math.sqrt(2 * term.layers * heads * size),
-            bias=term.bias == "all",
+            # Scale down by the number of residual branches, two per block, as in GPT-2.
+            std=1 / math.sqrt(2 * config.layers * heads * head_dim),
+            bias=config.bias == "all",
             axes=axes,
         )
-        is_cut = axes.local_size("heads", heads) != heads
-        group = axes.tensor if is_cut else None
-        norm = functools.partial(RmsNorm, size, eps=term.norm_eps, group=group)
-        self.q_norm = norm() if term.qk_norm else None
-        self.k_norm = norm() if term.qk_norm else None
+        # All heads share the QK norm scales, so sharded heads give partial gradients.
+        is_sharded = axes.local_size("heads", heads) != heads
+        group = axes.tensor if is_sharded else None
+        norm = functools.partial(RmsNorm, head_dim, eps=config.norm_eps, group=group)
+        self.q_norm = norm() if config.qk_norm else None
+        self.k_norm = norm() if config.qk_norm else None
 
     def __call__(self, x: jax.Array, documents: jax.Array | None = None) -> jax.Array:
-        """Maps `[examples, tokens, width]` to the same shape.
+        """Applies self-attention and returns an array shaped like `x`.
 
         Args:
-            x: The tokens.
-            documents: The document of each token, `[examples, tokens]`, if tokens only
-                attend to those of their own.
+            x: Activations, `[examples, tokens, width]`.
+            documents: Optional document ids, `[examples, tokens]`. Tokens attend only
+                within their document. Not supported with sequence parallelism.
         """
         if self.is_grouped:
             q, (k, v) = self.q(x), unstack(self.kv(x), 2)
@@ -87,20 +109,20 @@ class Attention(nnx.Module):
             q, k, v = unstack(self.qkv(x), 2)
         if self.q_norm is not None and self.k_norm is not None:
             q, k = self.q_norm(q), self.k_norm(k)
-        if self.rates is not None:
-            q, k = (apply_rope(x, self.sequence, self.rates) for x in (q, k))
+        if self.freqs is not None:
+            q, k = (apply_rope(x, self.sequence, self.freqs) for x in (q, k))
         attend = functools.partial(causal_attention, window=self.window)
         if self.sequence is not None:
-            assert documents is None, "refused by `check_separator`"
+            assert documents is None, "rejected by `check_separator`"
             return self.out(self.sequence.attend(q, k, v, attend))
         return self.out(attend(q, k, v, documents))
 
 
 def unstack(x: jax.Array, dim: int) -> list[jax.Array]:
-    """Returns the slices of an array along a dim, which they no longer have.
+    """Splits `x` into its slices along `dim`, removing that dim.
 
-    By a split, whose gradient is one concatenation: that of indexing is a sum of
-    arrays of full size, each zero outside of its slice.
+    The gradient of a split is a single concatenation. Indexing would instead sum one
+    zero-padded, full-size array per slice.
     """
     return [part.squeeze(dim) for part in jnp.split(x, x.shape[dim], dim)]
 
@@ -112,72 +134,85 @@ def causal_attention(
     documents: jax.Array | None = None,
     window: int | None = None,
 ) -> jax.Array:
-    """Returns softmax(q k / sqrt(head_dim)) v, where tokens see none after them.
+    """Computes causally masked `softmax(q k / sqrt(head_dim)) v` on one device.
 
-    Each array is `[examples, tokens, heads, head_dim]`; `k` and `v` may have fewer
-    heads, each for a group of those of `q`. With `documents`, `[examples, tokens]`,
-    tokens only see those of the same document, and with a `window` only as many, their
-    own included.
+    Args:
+        q: Queries, `[examples, tokens, heads, head_dim]`.
+        k: Keys, `[examples, tokens, kv_heads, head_dim]`. `kv_heads` divides `heads`.
+        v: Values, with the same shape as `k`.
+        documents: Optional document ids, `[examples, tokens]`, to mask attention
+            between documents.
+        window: If set, each token attends to at most this many tokens, itself included.
+
+    Returns:
+        An array shaped like `q`, in the dtype of `v`. The softmax uses at least fp32.
     """
-    tokens, size = q.shape[1], q.shape[3]
-    # Heads before tokens, so that all products and gradients read one copy of an array.
-    q, k, v = (jnp.swapaxes(x, 1, 2) for x in (q / math.sqrt(size), k, v))
+    tokens, head_dim = q.shape[1], q.shape[3]
+    # Move heads before tokens once, so all products and gradients share one layout.
+    q, k, v = (jnp.swapaxes(x, 1, 2) for x in (q / math.sqrt(head_dim), k, v))
     group = ""
-    if q.shape[1] != k.shape[1]:  # else a dim of groups of one head would cost time
+    if q.shape[1] != k.shape[1]:  # A group dim of size 1 would only slow XLA down.
         q, group = split_heads(q, k.shape[1], 1), "g"
     scores = fp32_einsum(f"bh{group}qd,bhkd->bh{group}qk", q, k)
     is_visible: Any = np.tril(np.ones((tokens, tokens), bool))
     if window is not None:
         is_visible &= ~np.tril(is_visible, -window)
     if documents is not None:
-        is_same = documents[:, :, None] == documents[:, None, :]
-        # The same for all heads.
-        is_visible &= jnp.expand_dims(is_same, tuple(range(1, scores.ndim - 2)))
+        same_document = documents[:, :, None] == documents[:, None, :]
+        # Broadcast over the head dim and, if present, the group dim.
+        is_visible &= jnp.expand_dims(same_document, tuple(range(1, scores.ndim - 2)))
     scores = jnp.where(is_visible, scores, -jnp.inf)
-    peak = jax.lax.stop_gradient(jnp.max(scores, axis=-1, keepdims=True))
-    weights = jnp.exp(scores - peak)
+    max_score = jax.lax.stop_gradient(jnp.max(scores, axis=-1, keepdims=True))
+    weights = jnp.exp(scores - max_score)
     output = fp32_einsum(f"bh{group}qk,bhkd->bh{group}qd", weights.astype(v.dtype), v)
-    # Normalized last: there usually are fewer outputs than weights.
+    # Normalize after the product: there are usually fewer outputs than weights.
     output = (output / jnp.sum(weights, axis=-1, keepdims=True)).astype(v.dtype)
-    return jnp.swapaxes(output.reshape(len(q), -1, tokens, size), 1, 2)
+    return jnp.swapaxes(output.reshape(len(q), -1, tokens, head_dim), 1, 2)
 
 
-def rope_frequencies(term: Transformer, size: int) -> NDArray[np.float64]:
-    """Returns the angle by which each pair of a head turns from a token to the next.
+def rope_frequencies(config: Transformer, head_dim: int) -> NDArray[np.float64]:
+    """Returns the RoPE frequencies in radians per token, `[head_dim / 2]`.
 
     Args:
-        term: The model.
-        size: Width of a head.
+        config: Supplies the base `rope_theta` and the optional `rope_scaling`.
+        head_dim: Number of channels per head. Must be even.
+
+    Example:
+        >>> rope_frequencies(Transformer(rope_theta=100.0), head_dim=4).tolist()
+        [1.0, 0.1]
     """
-    rates = term.rope_theta ** (-np.arange(0, size, 2) / size)
-    match term.rope_scaling:
+    freqs = config.rope_theta ** (-np.arange(0, head_dim, 2) / head_dim)
+    match config.rope_scaling:
         case LinearScaling(factor=factor):
-            return rates / factor
+            return freqs / factor
         case Llama3Scaling(factor=factor, low=low, high=high, context=context):
-            turns = rates * context / (2 * np.pi)
-            # Slow rates are divided, fast ones are not, and others are in between.
-            share = np.clip((turns - low) / (high - low), 0, 1)
-            return rates * (share + (1 - share) / factor)
-    return rates
+            rotations = freqs * context / (2 * np.pi)
+            # Frequencies with under `low` rotations per original context are divided by
+            # `factor`, frequencies above `high` are unchanged, and the rest are
+            # blended.
+            blend = np.clip((rotations - low) / (high - low), 0, 1)
+            return freqs * (blend + (1 - blend) / factor)
+    return freqs
 
 
 def apply_rope(
-    x: jax.Array, sequence: SequenceGroup | None, rates: Sequence[float]
+    x: jax.Array, sequence: SequenceGroup | None, freqs: Sequence[float]
 ) -> jax.Array:
-    """Applies rotary position embeddings, to the pairs (i, i + head_dim / 2).
+    """Rotates the channel pairs `(i, i + head_dim / 2)` by position-dependent angles.
 
     Args:
-        x: Queries or keys, `[examples, tokens, heads, head_dim]`.
-        sequence: Where given, each of its devices has some of the tokens.
-        rates: What `rope_frequencies` returns.
+        x: Queries or keys, `[examples, local_tokens, heads, head_dim]`.
+        sequence: Devices that split the tokens, or None if `x` is the full sequence.
+        freqs: Frequencies from `rope_frequencies`.
     """
     tokens = x.shape[1] * (sequence.size if sequence else 1)
-    angles = (np.arange(tokens)[:, None] * np.asarray(rates))[:, None, :]
-    wide = widen_to_fp32(x)
-    cos = jnp.asarray(np.cos(angles), wide.dtype)
-    sin = jnp.asarray(np.sin(angles), wide.dtype)
+    # NumPy computes the `[tokens, 1, head_dim / 2]` table in fp64 at trace time.
+    angles = (np.arange(tokens)[:, None] * np.asarray(freqs))[:, None, :]
+    x32 = widen_to_fp32(x)
+    cos = jnp.asarray(np.cos(angles), x32.dtype)
+    sin = jnp.asarray(np.sin(angles), x32.dtype)
     if sequence is not None:
         cos, sin = sequence.select_local(cos), sequence.select_local(sin)
-    a, b = jnp.split(wide, 2, axis=-1)
+    a, b = jnp.split(x32, 2, axis=-1)
     rotated = jnp.concatenate([a * cos - b * sin, a * sin + b * cos], axis=-1)
     return rotated.astype(x.dtype)

@@ -1,6 +1,14 @@
-"""Builds the module of a model term for the shapes of the data, and applies it."""
+"""Constructs the built-in models from their configuration and the data's shapes.
+
+A training scheme specifies only the architecture, e.g. `mlp(width = 64)`. Input and
+output sizes come from the dataset, and the local shard sizes from the mesh.
+`make_module_factory` combines the three and rejects mismatches. The `apply_*` functions
+let losses treat dense and mixture-of-experts models uniformly.
+"""
 
 import math
+from functools import partial
+from typing import Any
 
 import jax
 
@@ -22,7 +30,7 @@ Shape = tuple[int, ...]
 
 
 def make_module_factory(
-    term: Model,
+    config: Model,
     inputs: Shape,
     outputs: int,
     *,
@@ -33,22 +41,21 @@ def make_module_factory(
     separator: int | None = None,
     adapt: Lora | None = None,
 ) -> ModuleFactory:
-    """Returns a function `rngs -> module` for a model of the language.
+    """Returns a function that builds and initializes a model from `nnx.Rngs`.
 
     Args:
-        term: The model.
-        inputs: Shape of one example.
-        outputs: Classes, tokens of the vocabulary, or numbers to predict.
-        tokens: Whether an example is a row of tokens, each with a target.
-        axes: The mesh axes that shard the layers; the module is then one device's part
-            of the model.
-        remat: What is computed again for the gradient, as in `Train`.
-        experts: Where given, feed-forward layers are mixtures of experts.
-        separator: The token after each document, across which tokens do not attend.
-        adapt: Where given, linear maps have adapters; `transformer` and `mlp` only.
+        config: Architecture and hyperparameters.
+        inputs: Shape of one example, without the batch dim.
+        outputs: Number of classes, vocabulary entries or regression targets.
+        tokens: Whether an example is a token sequence with one target per token.
+        axes: Device groups that shard the layers. The module holds one device's shards.
+        remat: Rematerialization of transformer blocks, as in `Train.remat`.
+        experts: If set, replaces feed-forward layers with mixtures of experts.
+        separator: If set, an end-of-document token that attention does not cross.
+        adapt: If set, adds LoRA adapters. For dense transformers and MLPs only.
 
     Raises:
-        ValueError: If the model cannot take such examples, or cannot be sharded so.
+        ValueError: If the model does not support the data, sharding or options.
 
     Example:
         >>> from flax import nnx
@@ -57,82 +64,75 @@ def make_module_factory(
         >>> make(nnx.Rngs(0)).head.kernel.shape
         (16, 10)
     """
-    if isinstance(term, Transformer):
-        _check_transformer(term, inputs, tokens)
+    name = term_name(config)
+
+    def make_factory(cls: Any, *args: Any, adapt: Lora | None = None) -> ModuleFactory:
+        # Adapters take their key last, so they do not change the base weights.
+        return lambda rngs: add_adapters(init_weights(cls(*args), rngs), adapt, rngs)
+
+    if isinstance(config, Transformer):
+        _check_transformer(config, inputs, tokens)
         if axes.features is not None:
-            raise ValueError(
-                f"the tokens of `{term_name(term)}` have no columns to cut"
-            )
+            raise ValueError(f"the tokens of `{name}` have no columns to shard")
         if experts is not None:
-            return lambda rngs: init_weights(
-                MixtureModule(term, experts, outputs, axes, remat=remat), rngs
-            )
-        return lambda rngs: add_adapters(
-            init_weights(
-                TransformerModule(
-                    term, outputs, axes, remat=remat, separator=separator
-                ),
-                rngs,
-            ),
-            adapt,
-            rngs,
-        )
+            mixture = partial(MixtureModule, remat=remat)
+            return make_factory(mixture, config, experts, outputs, axes)
+        transformer = partial(TransformerModule, remat=remat, separator=separator)
+        return make_factory(transformer, config, outputs, axes, adapt=adapt)
+
     if experts is not None:
         raise ValueError("`expert` needs the feed-forward layers of a `transformer`")
     if remat != "none":
         raise ValueError(f"`remat = {remat}` needs the blocks of a `transformer`")
     if tokens:
         raise ValueError("the data is made of tokens, which only `transformer` takes")
-    if isinstance(term, ConvNet | ResNet):
-        if axes != UNSHARDED:
-            raise ValueError(
-                f"the layers of `{term_name(term)}` are not cut up over devices"
-            )
-        image = _image_shape(term, inputs)
-        if isinstance(term, ResNet):
-            return lambda rngs: init_weights(
-                ResNetModule(term, image[2], outputs), rngs
-            )
-        return lambda rngs: init_weights(ConvNetModule(term, image, outputs), rngs)
-    assert isinstance(term, Mlp)
-    size = math.prod(inputs)
-    return lambda rngs: add_adapters(
-        init_weights(MlpModule(term, size, outputs, axes), rngs), adapt, rngs
-    )
+    if isinstance(config, Mlp):
+        num_features = math.prod(inputs)
+        return make_factory(MlpModule, config, num_features, outputs, axes, adapt=adapt)
+
+    assert isinstance(config, ConvNet | ResNet)
+    if axes != UNSHARDED:
+        raise ValueError(f"the layers of `{name}` cannot be sharded over devices")
+    height, width, channels = _get_image_shape(config, inputs)
+    if isinstance(config, ResNet):
+        return make_factory(ResNetModule, config, channels, outputs)
+    return make_factory(ConvNetModule, config, (height, width, channels), outputs)
 
 
-def _check_transformer(term: Transformer, inputs: Shape, tokens: bool) -> None:
+def _check_transformer(config: Transformer, inputs: Shape, tokens: bool) -> None:
     if not tokens:
         raise ValueError(
             "`transformer` takes rows of tokens with a target each, such as `text`; "
             f"an example of this data has shape {inputs}"
         )
-    size = term.head_dim or term.width // term.heads
-    if term.head_dim is None and term.width % term.heads:
+    size = config.head_dim or config.width // config.heads
+    if config.head_dim is None and config.width % config.heads:
         raise ValueError(
             f"`width` of `transformer` must be a multiple of `heads`: "
-            f"{term.width} is no multiple of {term.heads}"
+            f"{config.width} is no multiple of {config.heads}"
         )
-    if term.positions == "rope" and size % 2:
-        raise ValueError(f"`positions = rope` needs an even width a head, not {size}")
-    if inputs[0] > term.context:
+    # RoPE rotates the channels of a head in pairs.
+    if config.positions == "rope" and size % 2:
+        raise ValueError(f"`positions = rope` needs an even width per head, not {size}")
+    if inputs[0] > config.context:
         raise ValueError(
-            f"`context` of `transformer` is {term.context}, and an example of the "
+            f"`context` of `transformer` is {config.context}, and an example of the "
             f"data has {inputs[0]} tokens"
         )
 
 
-def _image_shape(term: ConvNet | ResNet, inputs: Shape) -> tuple[int, int, int]:
-    """Returns height, width and channels of an example; 1 channel where it has none."""
+def _get_image_shape(config: ConvNet | ResNet, inputs: Shape) -> tuple[int, int, int]:
+    """Validates an image shape and returns `(height, width, channels)`."""
     if len(inputs) not in (2, 3):
         raise ValueError(
-            f"`{term_name(term)}` takes images, [height, width] or [height, width, "
+            f"`{term_name(config)}` takes images, [height, width] or [height, width, "
             f"channels]; an example of this data has shape {inputs}"
         )
     height, width, *rest = inputs
-    if isinstance(term, ConvNet) and min(height, width) >> term.stages == 0:
+    # Each stage halves the resolution, rounding down.
+    if isinstance(config, ConvNet) and min(height, width) >> config.stages == 0:
         raise ValueError(
-            f"`stages = {term.stages}` of `convnet` halves an image of "
+            f"`stages = {config.stages}` of `convnet` halves an image of "
             f"{height} x {width} to nothing"
         )
     return height, width, rest[0] if rest else 1
@@ -144,16 +144,18 @@ def apply_with_penalty(
     x: jax.Array,
     groups: TokenGroups | None = None,
 ) -> tuple[jax.Array, jax.Array | None]:
-    """Returns a model's outputs, and the penalty to add to their mean loss.
-
-    Only mixtures of experts have one, for uneven routing; else it is None.
+    """Applies a model and returns its outputs and auxiliary loss.
 
     Args:
-        model: The model.
-        params: Its parameters.
-        x: The inputs of a batch.
-        groups: Positions of tokens in a row that experts take together, group by group;
-            all at once where None.
+        model: A functionalized module.
+        params: Parameters of `model`.
+        x: A batch of inputs.
+        groups: Token positions to route separately (see `Mixture.route_groups`), or
+            None to route all tokens together.
+
+    Returns:
+        The outputs, and the weighted load-balancing loss to add to the mean loss. The
+        latter is None unless the model is a mixture of experts.
     """
     module, x = model.merge(params), model.cast_inputs(x)
     if not isinstance(module, MixtureModule):
@@ -165,12 +167,14 @@ def apply_with_penalty(
 def apply_with_metrics(
     model: FunctionalModule, params: Params, x: jax.Array
 ) -> tuple[jax.Array, dict[str, jax.Array]]:
-    """Returns a model's outputs, and its own metrics with one value an example.
+    """Applies a model for evaluation and returns its outputs and per-example metrics.
 
-    Each example is routed by itself, so that its metrics do not depend on the others.
+    A mixture of experts reports `dropped`, the fraction of routing choices that
+    exceeded expert capacity. Other models report no metrics.
     """
     module, x = model.merge(params), model.cast_inputs(x)
     if not isinstance(module, MixtureModule):
         return module(x), {}
+    # Route examples separately, so that results do not depend on the rest of the batch.
     outputs, routing = jax.vmap(lambda row: module.apply_with_routing(row[None]))(x)
     return outputs[:, 0], {"dropped": routing.dropped[:, 0]}

@@ -1,4 +1,8 @@
-"""A small convolutional network."""
+"""The built-in `convnet` model, and the convolution layer it shares with `resnet`.
+
+Images are channels-last. Constructors create placeholder weights, which
+`layers.init_weights` then samples. Attribute names are checkpoint keys.
+"""
 
 import itertools
 import math
@@ -19,11 +23,17 @@ from diamond.runtime.models.layers import (
 
 
 class Conv(nnx.Module):
-    """A convolution that keeps the image's size over its stride, as patches' product.
+    """A zero-padded 2D convolution, computed as a matrix product of patches (im2col).
 
-    Patches, and not a convolution operator: where each copy has its own weights
-    (`jax.vmap` over a loose axis) that would become a grouped convolution, whose
-    gradient takes 2 to 4 times as long on CPU.
+    `lax.conv` is avoided because vmapping it over per-replica weights yields a grouped
+    convolution, whose gradient is 2 to 4 times slower on CPU.
+
+    Args:
+        inputs: Number of input channels.
+        outputs: Number of output channels.
+        size: Height and width of the kernel. Must be odd.
+        stride: Downsampling factor. The output resolution is rounded up.
+        bias: Whether to add a per-channel bias.
     """
 
     def __init__(
@@ -36,21 +46,21 @@ class Conv(nnx.Module):
         bias: bool = True,
     ) -> None:
         dims = ("kernel_height", "kernel_width", "channels_in", "channels_out")
-        std = math.sqrt(2 / (size * size * inputs))
+        std = math.sqrt(2 / (size * size * inputs))  # He initialization.
         self.size, self.stride = size, stride
         self.kernel = normal_param((size, size, inputs, outputs), std, dims)
         self.bias = constant_param((outputs,), 0.0, dims[3:]) if bias else None
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """Maps `[examples, height, width, inputs]` to the same with `outputs`."""
+        """Maps `[batch, h, w, inputs]` to `[batch, h/stride, w/stride, outputs]`."""
         _, height, width, _ = x.shape
-        size, stride, edge = self.size, self.stride, self.size // 2
-        padded = jnp.pad(x, ((0, 0), (edge, edge), (edge, edge), (0, 0)))
-        shifts = [(i, j) for i in range(size) for j in range(size)]
+        size, stride, padding = self.size, self.stride, self.size // 2
+        padded = jnp.pad(x, ((0, 0), (padding, padding), (padding, padding), (0, 0)))
         patches = [
             padded[:, i : i + height : stride, j : j + width : stride]
-            for i, j in shifts
+            for i, j in itertools.product(range(size), repeat=2)
         ]
+        # The last dim is ordered (row, column, channel), like the flattened kernel.
         stacked = jnp.concatenate(patches, axis=-1)
         flat = stacked.reshape(-1, stacked.shape[-1])
         product = flat @ self.kernel[...].reshape(flat.shape[1], -1)
@@ -60,35 +70,37 @@ class Conv(nnx.Module):
 
 
 class ConvNetModule(nnx.Module):
-    """Stages of convolution, relu and 2 x 2 pooling; then a hidden dense layer."""
+    """Stages of 3 x 3 convolution, ReLU and max pooling, then a two-layer MLP.
+
+    Each stage halves the resolution, and each after the first doubles the channels.
+
+    Args:
+        config: Architecture hyperparameters.
+        image: Input `(height, width, channels)`.
+        outputs: Number of classes or regression targets.
+    """
 
     def __init__(
-        self,
-        term: ConvNet,
-        image: tuple[int, int, int],
-        outputs: int,
+        self, config: ConvNet, image: tuple[int, int, int], outputs: int
     ) -> None:
         height, width, channels = image
-        counts = [channels, *[term.channels * 2**i for i in range(term.stages)]]
-        pairs = itertools.pairwise(counts)
-        has_norm = term.norm != "none"
+        widths = [channels, *[config.channels * 2**i for i in range(config.stages)]]
+        pairs = itertools.pairwise(widths)
+        has_norm = config.norm != "none"
+        # A normalization layer supplies the bias, if there is one.
         self.stages = nnx.List(Conv(a, b, bias=not has_norm) for a, b in pairs)
         self.norms = (
-            nnx.List(CHANNEL_NORMS[term.norm](num) for num in counts[1:])
+            nnx.List(CHANNEL_NORMS[config.norm](n) for n in widths[1:])
             if has_norm
             else None
         )
-        size = (height >> term.stages) * (width >> term.stages) * counts[-1]
-        self.hidden = Dense(
-            (size,),
-            (term.width,),
-            ("features", "mlp"),
-            std=math.sqrt(2 / size),
-        )
-        self.drop = nnx.Dropout(term.dropout) if term.dropout else None
-        std = HEAD_STD / math.sqrt(term.width)
+        size = (height >> config.stages) * (width >> config.stages) * widths[-1]
+        std = math.sqrt(2 / size)
+        self.hidden = Dense((size,), (config.width,), ("features", "mlp"), std=std)
+        self.drop = nnx.Dropout(config.dropout) if config.dropout else None
+        std = HEAD_STD / math.sqrt(config.width)
         self.head = Dense(
-            (term.width,), (outputs,), ("mlp", "classes"), std=std, wide=True
+            (config.width,), (outputs,), ("mlp", "classes"), std=std, fp32_output=True
         )
 
     def __call__(self, x: jax.Array) -> jax.Array:
@@ -97,19 +109,19 @@ class ConvNetModule(nnx.Module):
         x = x.astype(self.head.kernel.dtype)
         for index, conv in enumerate(self.stages):
             if self.norms is None:
-                x = _pool(jax.nn.relu(conv(x)))
+                x = _max_pool(jax.nn.relu(conv(x)))
             else:
-                # Pooled first: the gradient of a maximum looks for the values that are
-                # equal to it, and XLA may compute a norm twice with another last bit.
-                x = jax.nn.relu(self.norms[index](_pool(conv(x))))
+                # Pool before normalizing. The gradient of `max` compares values for
+                # equality, and XLA may recompute a norm with different rounding.
+                x = jax.nn.relu(self.norms[index](_max_pool(conv(x))))
         x = jax.nn.relu(self.hidden(x.reshape(len(x), -1)))
         return self.head(x if self.drop is None else self.drop(x))
 
 
-def _pool(x: jax.Array) -> jax.Array:
-    """Takes the largest of each 2 x 2 square; an odd last row or column is left out."""
+def _max_pool(x: jax.Array) -> jax.Array:
+    """Applies 2 x 2 max pooling, dropping the last row or column of an odd size."""
     examples, height, width, channels = x.shape
     height, width = height // 2, width // 2
-    even = x[:, : 2 * height, : 2 * width]
-    squares = even.reshape(examples, height, 2, width, 2, channels)
-    return jnp.max(squares, axis=(2, 4))
+    cropped = x[:, : 2 * height, : 2 * width]
+    windows = cropped.reshape(examples, height, 2, width, 2, channels)
+    return jnp.max(windows, axis=(2, 4))

@@ -1,11 +1,13 @@
-"""Random numbers that belong to examples, and not to the device that draws them.
+"""PRNG keys whose samples do not depend on how a batch is sharded.
 
-    row i of a random array = f(key, place of example i in the global batch)
+Dropout samples one array for all examples it receives. With an ordinary key, an
+example's mask would change with the number of devices and microbatches. This module
+defines a custom PRNG implementation that samples each row separately:
 
-A layer such as dropout draws one array for all examples that it is given. With a plain
-key that array would depend on how many these are, and so on the number of devices and
-microbatches. With a key of these each example draws its own row, so that a batch gets
-the same numbers however it is cut up.
+    row i = bits(fold_in(key, index of example i in the global batch))
+
+`variables.py` substitutes these keys into a module's RNG streams, so unmodified layers
+use them through `jax.random`.
 """
 
 import functools
@@ -16,54 +18,57 @@ import jax
 import jax.numpy as jnp
 from jax.extend.random import define_prng_impl
 
-KEY_WORDS = 2  # numbers in a threefry key
+KEY_WORDS = 2  # A threefry key consists of two uint32 words.
 Shape = tuple[int, ...]
 
 
 def make_example_keys(
-    keys: jax.Array, first: jax.Array, num_examples: int
+    keys: jax.Array, first_index: jax.Array, num_examples: int
 ) -> jax.Array:
-    """Returns keys of `jax.random` that draw each example's numbers by its place.
-
-    They raise a `ValueError` where the first dim of a random array is not that of the
-    examples.
+    """Creates typed PRNG keys for a contiguous slice of the global batch.
 
     Args:
-        keys: Data of threefry keys, `uint32[..., 2]`.
-        first: Place of the first example in the global batch, `uint32[]`; the others
-            follow it.
-        num_examples: How many there are.
+        keys: Raw threefry key data, `uint32[..., 2]`.
+        first_index: Global index of the slice's first example, `uint32[]`.
+        num_examples: Static length of the slice.
+
+    Returns:
+        A key array of shape `keys.shape[:-1]`. Sampling from a key raises `ValueError`
+        unless the requested shape starts with `num_examples`.
 
     Example:
         >>> data = jax.random.key_data(jax.random.key(0))
-        >>> whole = jax.random.uniform(make_example_keys(data, 0, 4), (4, 3))
+        >>> full = jax.random.uniform(make_example_keys(data, 0, 4), (4, 3))
         >>> second_half = jax.random.uniform(make_example_keys(data, 2, 2), (2, 3))
-        >>> bool((whole[2:] == second_half).all())
+        >>> bool((full[2:] == second_half).all())
         True
     """
-    index = jnp.broadcast_to(jnp.asarray(first, jnp.uint32), (*keys.shape[:-1], 1))
+    index = jnp.broadcast_to(
+        jnp.asarray(first_index, jnp.uint32), (*keys.shape[:-1], 1)
+    )
     data = jnp.concatenate([keys, index], axis=-1)
-    wrapped: jax.Array = jax.random.wrap_key_data(data, impl=_define_keys(num_examples))
+    wrapped: jax.Array = jax.random.wrap_key_data(data, impl=_define_impl(num_examples))
     return wrapped
 
 
 @functools.cache
-def _define_keys(num_examples: int) -> Hashable:
-    """Defines keys `[threefry key, place of the first example]`, for so many examples.
+def _define_impl(num_examples: int) -> Hashable:
+    """Defines a PRNG whose key data is a threefry key followed by `first_index`.
 
-    Cached, since JAX compiles anew for each definition.
+    The result is cached because each new definition would trigger recompilation.
     """
 
     def wrap(data: jax.Array) -> jax.Array:
         key: jax.Array = jax.random.wrap_key_data(data[:KEY_WORDS], impl="threefry2x32")
         return key
 
-    def seed(number: jax.Array) -> jax.Array:
-        data = jax.random.key_data(jax.random.key(number, impl="threefry2x32"))
+    def seed(value: jax.Array) -> jax.Array:
+        data = jax.random.key_data(jax.random.key(value, impl="threefry2x32"))
         return jnp.concatenate([data, jnp.zeros(1, jnp.uint32)])
 
-    def fold_in(data: jax.Array, number: Any) -> jax.Array:
-        folded = jax.random.key_data(jax.random.fold_in(wrap(data), number))
+    # `fold_in` and `split` derive new threefry words and preserve the example index.
+    def fold_in(data: jax.Array, value: Any) -> jax.Array:
+        folded = jax.random.key_data(jax.random.fold_in(wrap(data), value))
         return jnp.concatenate([folded, data[KEY_WORDS:]])
 
     def split(data: jax.Array, shape: Shape) -> jax.Array:
@@ -76,17 +81,17 @@ def _define_keys(num_examples: int) -> Hashable:
             raise ValueError(
                 f"the model draws a random array of shape {shape}, which does not "
                 f"begin with its {num_examples} examples: each example draws its own "
-                "numbers, so that these do not depend on how a batch is cut up; draw "
+                "numbers, so that these do not depend on how a batch is split; draw "
                 "an array `[examples, ...]`"
             )
         dtype = jnp.dtype(f"uint{bit_width}")
 
-        def draw_row(index: jax.Array) -> jax.Array:
+        def sample_row(index: jax.Array) -> jax.Array:
             key = jax.random.fold_in(wrap(data), index)
             return jax.random.bits(key, shape[1:], dtype)
 
-        places = data[KEY_WORDS] + jnp.arange(num_examples, dtype=jnp.uint32)
-        return jax.vmap(draw_row)(places)
+        indices = data[KEY_WORDS] + jnp.arange(num_examples, dtype=jnp.uint32)
+        return jax.vmap(sample_row)(indices)
 
     return define_prng_impl(
         key_shape=(KEY_WORDS + 1,),

@@ -1,13 +1,15 @@
-"""Turns an nnx module into pure functions over a nested dict of arrays.
+"""Converts a Flax NNX module into pure functions over nested dicts of arrays.
 
-The module is split into its graph and its arrays once. Every step then passes plain
-dicts to `jax.jit`, which costs far less Python than a module does. Parameters are
-changed by the optimizer alone, and other variables by the module itself
-(`variables.py`).
+The compiler sees a model only as functions such as `init` and `apply`. The module is
+split into its graph and arrays once and is reassembled while tracing, so each step
+passes plain dicts to `jax.jit` and avoids NNX's Python overhead.
+
+Here "parameters" are the `nnx.Param`s, which the optimizer updates. "Variables" are all
+other `nnx.Variable`s, such as batch statistics and RNG streams, which the module
+updates itself (see `variables.py`).
 """
 
 import inspect
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -16,43 +18,38 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
-from jax.sharding import PartitionSpec
 
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
 from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, Params
-from diamond.dsl.diagnostics.wording import find_nearest
-from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS, UNSHARDED_DIMS
+from diamond.runtime.models.dim_names import read_dim_names
 from diamond.runtime.models.variables import (
     Path,
     VariableFunctions,
-    as_strings,
-    get_plain_value,
+    get_raw_array,
     make_variable_functions,
+    nest_by_strings,
+    stringify_path,
 )
 
 ModuleFactory = Callable[[nnx.Rngs], nnx.Module]
-# Names that a misspelt dim is compared with. `head_dim` is among them so that it is not
-# reported as a misspelling of `heads`.
-_DIM_NAMES = (*SHARDED_DIMS, *UNSHARDED_DIMS, "head_dim")
 
 
 class FunctionalModule(NamedTuple):
-    """An nnx module as pure functions.
+    """An NNX module as pure functions of a nested, string-keyed parameter dict.
 
     Attributes:
-        init: Key -> parameters, a nested dict of arrays with strings as keys.
-        apply: (parameters, inputs) -> the module's outputs.
-        merge: Parameters -> the nnx module with them, in evaluation mode. Its other
-            variables come from the same tree if it has them; otherwise they keep their
-            initial values.
-        export: Parameters -> the same by the module's own keys, as `nnx.update` takes
-            them: an index into a list is an int and not a string.
-        cast_inputs: Casts the data's inputs to what the module computes in.
-        dims: Parameters' tree with a tuple of logical dim names a leaf; an empty
-            tuple where the module names none.
-        dtypes: Dotted name of each parameter -> its element type.
-        variables: How the module's other variables change in training; None where it
-            has none.
+        init: Maps a PRNG key to initial parameters.
+        apply: Maps `(params, *inputs)` to the module's outputs.
+        merge: Rebuilds the module from `params`, in evaluation mode. Variables are read
+            from the same dict if present, and keep their initial values otherwise.
+        export: Converts `params` to the form `nnx.update` accepts, in which list
+            indices are ints instead of strings.
+        dims: Tree like `params` with a tuple of logical dim names per leaf. The tuple
+            is empty for an unannotated parameter.
+        dtypes: Dtype of each parameter, keyed by its dotted path.
+        cast_inputs: Casts model inputs to the compute dtype.
+        variables: Functions that thread the variables through training, or None if the
+            module has no variables.
     """
 
     init: Callable[[jax.Array], Params]
@@ -66,17 +63,19 @@ class FunctionalModule(NamedTuple):
 
 
 def functionalize(model: nnx.Module | ModuleFactory) -> FunctionalModule:
-    """Turns an nnx module, or a function that makes one, into pure functions.
+    """Converts an NNX module or a module factory to pure functions.
+
+    Arrays stored outside any `nnx.Variable` are treated as constants. For a factory,
+    they take the values produced with `nnx.Rngs(0)`.
 
     Args:
-        model: A module, whose present parameters are then the initial ones whatever
-            the key; or a function or a module's class, called with `nnx.Rngs(key)`,
-            by the name `rngs` where it takes that by name only.
-            Arrays that a module holds outside of any `nnx.Variable` are constants;
-            a function's are those that it makes with `nnx.Rngs(0)`.
+        model: A function or module class that takes `nnx.Rngs`, positionally or as
+            `rngs`. Alternatively a module instance, in which case `init` ignores its
+            key and returns the instance's current parameters.
 
     Raises:
-        ValueError: If the module has parameters that are no floating-point numbers.
+        ValueError: If a parameter is not floating-point, or the factory requires
+            arguments besides `rngs`.
 
     Example:
         >>> f = functionalize(lambda rngs: nnx.Linear(2, 3, rngs=rngs))
@@ -86,21 +85,18 @@ def functionalize(model: nnx.Module | ModuleFactory) -> FunctionalModule:
     """
     if isinstance(model, nnx.Module):
         parts = _split(model)
-        # Copies, since a training step may donate its parameters' memory.
+        # Return copies, because a training step donates the buffers of its parameters.
         return _make_functional(parts, lambda key: _copy_parts(parts))
     factory = _with_positional_rngs(model)
-    shapes = _split_shapes(factory)
-    if shapes is None:
-        parts = _split(factory(nnx.Rngs(0)))
-    else:
-        parts = shapes._replace(variables=_init_variables(factory, shapes))
+    # Avoid materializing the parameters here: they may not fit on one device.
+    parts = _split_abstract(factory) or _split(factory(nnx.Rngs(0)))
     return _make_functional(parts, lambda key: _split(factory(nnx.Rngs(key))))
 
 
 def select_submodule(
-    model: nnx.Module | ModuleFactory, take: Callable[[Any], Any]
+    model: nnx.Module | ModuleFactory, select: Callable[[Any], Any]
 ) -> Any | ModuleFactory:
-    """Returns a part of a module, or a function that makes that part.
+    """Applies `select` to a module, or composes it with a module factory.
 
     Example:
         >>> make = lambda rngs: nnx.Sequential(nnx.Linear(2, 3, rngs=rngs))
@@ -109,18 +105,18 @@ def select_submodule(
         (2, 3)
     """
     if isinstance(model, nnx.Module):
-        return take(model)
+        return select(model)
     factory = _with_positional_rngs(model)
-    return lambda rngs: take(factory(rngs))
+    return lambda rngs: select(factory(rngs))
 
 
 def with_precision(model: FunctionalModule, precision: str) -> FunctionalModule:
-    """Returns a model that computes in a precision, whatever its parameters' dtype.
+    """Wraps a model to compute in the given precision.
 
     Args:
-        model: The model.
-        precision: With `bf16` parameters and inputs are rounded first; with `fp32` and
-            `fp64` the model computes in the dtype of its parameters.
+        model: The model to wrap. Its stored parameters keep their dtype.
+        precision: `bf16` rounds parameters and inputs on entry. `fp32` and `fp64`
+            return `model` unchanged.
 
     Example:
         >>> f = functionalize(lambda rngs: nnx.Linear(2, 3, rngs=rngs))
@@ -139,6 +135,7 @@ def with_precision(model: FunctionalModule, precision: str) -> FunctionalModule:
 
     variables = model.variables
     if variables is not None:
+        # In training only the parameters are rounded, not the running statistics.
         merge_unrounded = variables.merge
         variables = variables._replace(
             merge=lambda params, *rest: merge_unrounded(round_to_bf16(params), *rest)
@@ -156,41 +153,42 @@ def call_in_training(
     axes: tuple[str, ...],
     call: Callable[[Any], Any],
 ) -> tuple[Any, Params | None]:
-    """Calls a part of a model; returns the result and the updated variables.
+    """Runs `call` on a rebuilt submodule and captures its variable updates.
 
     Args:
-        part: The part.
-        params: Its parameters.
-        variables: Other variables, of this part and maybe others; None where the model
-            has none, or is evaluated.
-        batch: A microbatch, with the places of its examples.
-        axes: The mesh axes over whose devices batch statistics are taken.
-        call: Computes something with the module.
+        part: The submodule, such as one block of a pipelined model.
+        params: Parameters of the submodule.
+        variables: Variables of the submodule. Other entries are passed through. None
+            selects evaluation mode, and is also used for stateless models.
+        batch: The current microbatch, whose `EXAMPLE_INDICES` entry seeds dropout.
+        axes: Mesh axes over which batch statistics are pooled.
+        call: Function of the NNX module.
+
+    Returns:
+        The result of `call` and the updated variables.
     """
     if variables is None or part.variables is None:
         return call(part.merge(params)), variables
-    places = batch[EXAMPLE_INDICES]
-    module = part.variables.merge(params, variables, places, axes)
+    example_indices = batch[EXAMPLE_INDICES]
+    module = part.variables.merge(params, variables, example_indices, axes)
     result = call(module)
     return result, {**variables, **part.variables.read(module, variables)}
 
 
 def _with_positional_rngs(factory: Callable[..., nnx.Module]) -> ModuleFactory:
-    """Returns a factory that is called with `rngs` alone, by position.
-
-    The classes of flax take it by name only.
+    """Wraps a factory to take `rngs` positionally, which Flax's layers do not.
 
     Raises:
-        ValueError: If the factory needs other arguments, too.
+        ValueError: If the factory requires arguments besides `rngs`.
     """
     is_class = isinstance(factory, type)
-    # The signature of a module's class is that of nnx's metaclass.
+    # Inspecting a module class directly would give the signature of NNX's metaclass.
     function = getattr(factory, "__init__") if is_class else factory  # noqa: B009
     try:
         parameters = list(inspect.signature(function).parameters.values())
-    except (TypeError, ValueError):  # some callables written in C have none
+    except (TypeError, ValueError):  # Some C callables have no signature.
         parameters = []
-    by_name = any(
+    has_rngs_keyword = any(
         p.name == "rngs" and p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)
         for p in parameters
     )
@@ -201,7 +199,7 @@ def _with_positional_rngs(factory: Callable[..., nnx.Module]) -> ModuleFactory:
         and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
         and p.name != "rngs"
     ]
-    if by_name and required:
+    if has_rngs_keyword and required:
         name = getattr(factory, "__name__", "the model")
         raise ValueError(
             f"`{name}` needs {', '.join(required)}: pass "
@@ -209,19 +207,23 @@ def _with_positional_rngs(factory: Callable[..., nnx.Module]) -> ModuleFactory:
         )
 
     def make(rngs: nnx.Rngs) -> nnx.Module:
-        # Otherwise flax would shard parameters that name their dims, and raise an error
-        # if it has no mesh.
+        # Flax would otherwise shard annotated parameters on creation, which fails
+        # without an active mesh.
         with nnx.use_eager_sharding(False):
-            return factory(rngs=rngs) if by_name else factory(rngs)
+            return factory(rngs=rngs) if has_rngs_keyword else factory(rngs)
 
     return make
 
 
-class _Parts(NamedTuple):
-    """A module in parts: what is static, and the nnx states of its arrays.
+class _SplitModule(NamedTuple):
+    """The result of `nnx.split`, with the arrays grouped by role.
 
-    `statistics` has the paths of the running averages of batch normalization, which are
-    among the variables; a variable is no parameter here.
+    Attributes:
+        graph: Static structure of the module.
+        params: NNX state of the parameters, possibly abstract.
+        variables: NNX state of all other variables.
+        constants: NNX state of the arrays outside any variable.
+        statistics: Paths of the variables that are `nnx.BatchNorm` running averages.
     """
 
     graph: Any
@@ -231,7 +233,7 @@ class _Parts(NamedTuple):
     statistics: frozenset[Path]
 
 
-def _split(module: nnx.Module) -> _Parts:
+def _split(module: nnx.Module) -> _SplitModule:
     parts: Any = nnx.split(module, nnx.Param, nnx.Variable, ...)
     graph, params, variables, constants = parts
     statistics = [
@@ -240,21 +242,22 @@ def _split(module: nnx.Module) -> _Parts:
         if isinstance(node, nnx.BatchNorm)
         for name in ("mean", "var")
     ]
-    return _Parts(graph, params, variables, constants, frozenset(statistics))
+    return _SplitModule(graph, params, variables, constants, frozenset(statistics))
 
 
-def _copy_parts(parts: _Parts) -> _Parts:
+def _copy_parts(parts: _SplitModule) -> _SplitModule:
     params, variables = jax.tree.map(jnp.copy, (parts.params, parts.variables))
     return parts._replace(params=params, variables=variables)
 
 
-def _split_shapes(factory: ModuleFactory) -> _Parts | None:
-    """Splits the module of a factory with shapes for arrays, computing nothing.
+def _split_abstract(factory: ModuleFactory) -> _SplitModule | None:
+    """Splits a factory's module, with `ShapeDtypeStruct`s in place of parameters.
 
-    Returns None where the module holds plain arrays: their values are needed, and
-    nnx takes them for static attributes while JAX traces.
+    Returns None if the module holds plain arrays. Their concrete values are needed, and
+    NNX would treat them as static attributes during tracing.
     """
-    traced: list[_Parts] = []  # a graph is no array, which `eval_shape` could return
+    # `eval_shape` returns only arrays, so the graph is passed out through this list.
+    traced: list[_SplitModule] = []
 
     def split() -> tuple[Any, Any, Any]:
         module = factory(nnx.Rngs(0))
@@ -267,34 +270,32 @@ def _split_shapes(factory: ModuleFactory) -> _Parts | None:
     params, variables, constants = jax.eval_shape(split)
     if not traced:
         return None
-    return _Parts(traced[0].graph, params, variables, constants, traced[0].statistics)
-
-
-def _init_variables(factory: ModuleFactory, shapes: _Parts) -> Any:
-    """Returns the variables that a module begins with, without its parameters."""
-    if not nnx.to_flat_state(shapes.variables):
-        return shapes.variables
-    return jax.jit(lambda: _split(factory(nnx.Rngs(0))).variables)()
+    if nnx.to_flat_state(variables):
+        # Variables need concrete values. Under jit, the parameters are dead code.
+        variables = jax.jit(lambda: _split(factory(nnx.Rngs(0))).variables)()
+    return traced[0]._replace(params=params, variables=variables, constants=constants)
 
 
 def _make_functional(
-    parts: _Parts, make_parts: Callable[[jax.Array], _Parts]
+    parts: _SplitModule, make_parts: Callable[[jax.Array], _SplitModule]
 ) -> FunctionalModule:
-    """Returns the functions of a module.
+    """Builds the pure functions of a split module.
 
     Args:
-        parts: The module; its parameters may be shapes.
-        make_parts: Key -> the module at the start of a training.
+        parts: Template for rebuilding the module. Its parameters may be abstract.
+        make_parts: Maps a PRNG key to a freshly initialized split module.
     """
     params = dict(nnx.to_flat_state(parts.params))
-    _refuse_integer_params(params)
+    _check_float_params(params)
     variables = dict(nnx.to_flat_state(parts.variables))
     initial = {path: variable.get_value() for path, variable in variables.items()}
-    random_streams = {p for p, v in variables.items() if isinstance(v, nnx.RngState)}
+    rng_paths = {p for p, v in variables.items() if isinstance(v, nnx.RngState)}
+    # Map string paths back to NNX paths. RNG streams are stored as raw key data, which
+    # NNX cannot use directly, so they are not exported.
     module_paths = {
-        as_strings(path): path
+        stringify_path(path): path
         for path in (*params, *variables)
-        if path not in random_streams
+        if path not in rng_paths
     }
 
     def export(params: Params) -> Any:
@@ -315,80 +316,37 @@ def _make_functional(
             module.eval()
         return module
 
-    def apply(params: Params, *inputs: Any) -> Any:
-        return merge(params)(*inputs)
-
     dims, dtypes = {}, {}
     for path, variable in params.items():
-        dims[as_strings(path)] = _read_dims(variable)
-        dtypes[".".join(as_strings(path))] = variable.get_value().dtype
+        dims[stringify_path(path)] = read_dim_names(variable)
+        dtypes[".".join(stringify_path(path))] = variable.get_value().dtype
+    variable_fns = make_variable_functions(
+        parts.variables,
+        parts.statistics,
+        init=lambda key: _to_dict(make_parts(key).variables),
+        merge=merge_with,
+    )
     return FunctionalModule(
-        lambda key: _to_dict(make_parts(key).params),
-        apply,
-        merge,
-        export,
-        unflatten_mapping(dims),
-        dtypes,
-        variables=make_variable_functions(
-            parts.variables,
-            parts.statistics,
-            lambda key: _to_dict(make_parts(key).variables),
-            merge_with,
-        )
-        if variables
-        else None,
+        init=lambda key: _to_dict(make_parts(key).params),
+        apply=lambda params, *inputs: merge(params)(*inputs),
+        merge=merge,
+        export=export,
+        dims=unflatten_mapping(dims),
+        dtypes=dtypes,
+        variables=variable_fns if variables else None,
     )
 
 
 def _to_dict(state: Any) -> Params:
-    leaves = nnx.to_flat_state(state)
-    return unflatten_mapping(
-        {as_strings(path): get_plain_value(leaf) for path, leaf in leaves}
-    )
+    """Converts an NNX state to a nested, string-keyed dict of plain arrays."""
+    return nest_by_strings({p: get_raw_array(v) for p, v in nnx.to_flat_state(state)})
 
 
-def _read_dims(variable: Any) -> tuple[str, ...]:
-    """Returns the dim names of a parameter; an empty tuple where it has none.
-
-    Our own layers write them as `dims`. Layers of flax may carry names of mesh axes for
-    their first dims, which stand for a dim where they are one of our names.
-    """
-    metadata = variable.get_metadata()
-    if isinstance(metadata.get("dims"), tuple) and metadata["dims"]:
-        return tuple(metadata["dims"])
-    sharding = metadata.get("out_sharding")
-    spec = getattr(sharding, "spec", sharding)
-    if not isinstance(spec, tuple | list | PartitionSpec) or not tuple(spec):
-        return ()
-    names = tuple(map(_read_dim, spec))
-    return names + ("none",) * (len(variable.get_value().shape) - len(names))
-
-
-def _read_dim(entry: Any) -> str:
-    """Returns the dim name of an entry of a partition spec; `none` if it is unknown.
-
-    An entry may name several axes. A tensor axis then shards by the name it knows.
-    """
-    names = entry if isinstance(entry, tuple | list) else (entry,)
-    for name in (*SHARDED_DIMS, "embed"):
-        if name in names:
-            return name
-    for name in names:
-        nearest = find_nearest(name, _DIM_NAMES) if isinstance(name, str) else None
-        if nearest in SHARDED_DIMS:
-            warnings.warn(
-                f"the model names a dim `{name}`, which no tensor axis cuts and which "
-                f"stays whole: did you mean `{nearest}`?",
-                stacklevel=2,
-            )
-    return "none"
-
-
-def _refuse_integer_params(params: Mapping[Path, Any]) -> None:
+def _check_float_params(params: Mapping[Path, Any]) -> None:
     for path, variable in params.items():
         dtype = variable.get_value().dtype
         if not jnp.issubdtype(dtype, jnp.floating):
-            name = ".".join(as_strings(path))
+            name = ".".join(stringify_path(path))
             raise ValueError(
                 f"parameter `{name}` of the model has type {dtype}; parameters must "
                 "be floating-point numbers: keep it as a plain array instead"

@@ -1,12 +1,12 @@
-"""Layers of the built-in models, whose parameters name their dims.
+"""Linear and normalization layers for the built-in models.
 
-A parameter's metadata `dims` holds one logical name a dim, such as `("embed", "mlp")`.
-(Not flax's `sharding_names`: flax places such a parameter on a mesh as soon as it is
-made, and refuses to make it where there is none.)
+Each parameter has a `dims` metadata entry with one logical name per dim, such as
+`("embed", "mlp")`, from which the compiler derives its sharding. Flax's
+`sharding_names` is not used because it requires a mesh when the parameter is created.
 
-Weights are made as zeros that know their standard deviation (`std` in the metadata);
-`init_weights` then draws those of a whole module at once, in fp32. One draw compiles
-several times as fast as one a weight.
+Constructors take no PRNG key. They create zero weights tagged with a standard
+deviation, and `init_weights` then samples all weights of a model at once, which
+compiles several times faster than one sampling operation per weight.
 """
 
 import math
@@ -24,27 +24,31 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 
 Dims = tuple[str, ...]
 M = TypeVar("M", bound=nnx.Module)
-# Outputs start near zero, so that the loss starts near ln(classes).
+# Scales the output layer's initialization, so that the loss starts near ln(classes).
 HEAD_STD = 0.1
 
 
 def normal_param(shape: Sequence[int], std: float, dims: Dims) -> nnx.Param[jax.Array]:
-    """Returns a parameter that `init_weights` draws from N(0, std^2)."""
+    """Creates an fp32 placeholder that `init_weights` fills from N(0, std^2)."""
     return nnx.Param(jnp.zeros(tuple(shape), jnp.float32), dims=dims, std=std)
 
 
 def constant_param(
     shape: Sequence[int], value: float, dims: Dims
 ) -> nnx.Param[jax.Array]:
-    """Returns a parameter whose values are all equal at the start."""
+    """Creates an fp32 parameter initialized to `value`."""
     return nnx.Param(jnp.full(tuple(shape), value, jnp.float32), dims=dims)
 
 
 def init_weights(module: M, rngs: nnx.Rngs) -> M:
-    """Draws the weights of a module, in the order of their paths, and returns it.
+    """Samples every `normal_param` of a module in place and seeds its dropout layers.
 
-    Its dropout layers, which are made without, get their random streams after that, so
-    that a model begins with the same weights whether it has them or not.
+    Args:
+        module: A newly constructed module. Weights are filled in path order.
+        rngs: Source of the `params` and `dropout` streams.
+
+    Returns:
+        The same module, for chaining.
 
     Example:
         >>> dense = Dense((3,), (2,), ("embed", "mlp"), std=1.0)
@@ -55,14 +59,15 @@ def init_weights(module: M, rngs: nnx.Rngs) -> M:
     leaves = [leaf for _, leaf in nnx.to_flat_state(state)]
     weights = [leaf for leaf in leaves if "std" in leaf.get_metadata()]
     total = sum(leaf.get_value().size for leaf in weights)
-    normal = jax.random.normal(rngs.params(), (total,), jnp.float32)
+    noise = jax.random.normal(rngs.params(), (total,), jnp.float32)
     start = 0
     for leaf in weights:
         shape = leaf.get_value().shape
         stop = start + math.prod(shape)
-        leaf.set_value(leaf.get_metadata("std") * normal[start:stop].reshape(shape))
+        leaf.set_value(leaf.get_metadata("std") * noise[start:stop].reshape(shape))
         start = stop
     nnx.update(module, state)
+    # Seed dropout last, so that enabling it does not change the initial weights.
     for _, layer in nnx.iter_graph(module):
         if isinstance(layer, nnx.Dropout):
             layer.rngs = rngs.dropout.fork()
@@ -70,17 +75,20 @@ def init_weights(module: M, rngs: nnx.Rngs) -> M:
 
 
 class Dense(nnx.Module):
-    """A linear map of the last dim, or of the last few, of its input.
+    """A linear layer over one or more trailing dims, with optional sharding.
 
-    The input is flattened to two dims around the product: XLA's CPU backend
-    contracts the weight gradient of a three-dim input at less than half the speed. It
-    is also slow where the inputs are wider than the outputs, for which there is
-    `transpose_gradient`.
+    If `axes` shards an output dim, the layer is column-parallel and returns the local
+    slice of the outputs. If it shards an input dim, the layer is row-parallel and
+    all-reduces the partial products. A sharded layer must run inside `shard_map`.
 
-    Over a tensor axis a device holds some columns of the kernel if a dim of the outputs
-    is sharded. If one of the inputs is, it holds some rows, and the partial products
-    are summed over the axis; so are those of the first layer where the columns of the
-    data are sharded. With `wide` the outputs are fp32 at least.
+    Args:
+        inputs: Global sizes of the contracted input dims.
+        outputs: Global sizes of the output dims.
+        dims: Logical name of each kernel dim, inputs first.
+        std: Standard deviation of the initial kernel.
+        bias: Whether to add a bias, initialized to zero.
+        fp32_output: Whether to return at least fp32 for bf16 operands, as for logits.
+        axes: Device groups that shard the model.
     """
 
     def __init__(
@@ -91,36 +99,38 @@ class Dense(nnx.Module):
         *,
         std: float,
         bias: bool = True,
-        wide: bool = False,
+        fp32_output: bool = False,
         axes: ModelAxes = UNSHARDED,
     ) -> None:
-        self.wide = wide
-        shape = (*inputs, *outputs)
-        local = [axes.local_size(*pair) for pair in zip(dims, shape, strict=True)]
-        num = len(inputs)
-        self.inputs, self.outputs = tuple(local[:num]), tuple(local[num:])
-        self.kernel = normal_param(local, std, dims)
-        self.bias = constant_param(self.outputs, 0.0, dims[num:]) if bias else None
+        self.fp32_output = fp32_output
+        named_sizes = zip(dims, (*inputs, *outputs), strict=True)
+        local_shape = tuple(axes.local_size(name, size) for name, size in named_sizes)
+        num_in = len(inputs)
+        self.inputs, self.outputs = local_shape[:num_in], local_shape[num_in:]
+        self.kernel = normal_param(local_shape, std, dims)
+        self.bias = constant_param(self.outputs, 0.0, dims[num_in:]) if bias else None
         has_all_columns = self.outputs == tuple(outputs)
         self.column_group = None if has_all_columns else axes.tensor
         has_all_rows = self.inputs == tuple(inputs)
-        self.row_group = None if has_all_rows else axes.row_group(dims[:num])
-        self.adapter: Any = nnx.data(None)  # see `adapters`
+        self.row_group = None if has_all_rows else axes.row_group(dims[:num_in])
+        self.adapter: Any = nnx.data(None)  # `add_adapters` may attach a LoRA adapter.
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[..., *inputs]` to `[..., *outputs]`."""
         if self.column_group is not None:
             x = self.column_group.copy_to_group(x)
         batch_dims = x.shape[: x.ndim - len(self.inputs)]
-        size = math.prod(self.inputs)
-        flat, kernel = x.reshape(-1, size), self.kernel[...].reshape(size, -1)
-        if size > kernel.shape[1] and jax.default_backend() == "cpu":
+        fan_in = math.prod(self.inputs)
+        # XLA's CPU backend computes the weight gradient over twice as fast in 2D.
+        x, kernel = x.reshape(-1, fan_in), self.kernel[...].reshape(fan_in, -1)
+        if fan_in > kernel.shape[1] and jax.default_backend() == "cpu":
             kernel = transpose_gradient(kernel)
-        y = fp32_einsum("ij,jk->ik", flat, kernel) if self.wide else flat @ kernel
+        y = fp32_einsum("ij,jk->ik", x, kernel) if self.fp32_output else x @ kernel
         if self.adapter is not None:
-            y = y + self.adapter(flat, self.column_group, self.row_group)
+            y = y + self.adapter(x, self.column_group, self.row_group)
         if self.row_group is not None:
             y = self.row_group.sum_over_group(y)
+        # The bias follows the all-reduce, so that it is added only once.
         if self.bias is not None:
             y = add_broadcast(y, self.bias[...].reshape(-1))
         return y.reshape(*batch_dims, *self.outputs)
@@ -128,11 +138,11 @@ class Dense(nnx.Module):
 
 @custom_vjp
 def transpose_gradient(kernel: jax.Array) -> jax.Array:
-    """Returns a kernel unchanged, and lets its gradient be computed transposed.
+    """An identity that makes XLA compute a kernel's gradient as `(dy.T @ x).T`.
 
-    Of the two factors of a weight gradient, XLA's CPU backend reads the first by its
-    columns. Where a row has a power of two of values, these fall on the same cache
-    lines: [512, 1024]' [512, 256] took two to six times as long as its transpose.
+    For `x.T @ dy`, XLA's CPU backend reads `x` by columns, and a power-of-two row
+    length causes cache conflicts. With x `[512, 1024]` and dy `[512, 256]`, the
+    transposed product measured two to six times faster.
     """
     return kernel
 
@@ -147,17 +157,18 @@ transpose_gradient.defvjp(lambda kernel: (kernel, None), _transpose_gradient_bwd
 
 
 def add_broadcast(x: jax.Array, y: jax.Array) -> jax.Array:
-    """Adds `y` to every row of `x`, in fp32 at least.
+    """Computes `x + y` in at least fp32 and casts the result to the dtype of `x`.
 
-    The gradient of `y` is a sum over all rows, too many for bf16.
+    The gradient of a broadcast `y` sums over all rows, which is inaccurate in bf16.
     """
     return (widen_to_fp32(x) + widen_to_fp32(y)).astype(x.dtype)
 
 
 class RmsNorm(nnx.Module):
-    """x / sqrt(mean(x^2) + eps) * scale, over the last dim (arXiv 1910.07467).
+    """RMS normalization over the last dim, in at least fp32 (arXiv 1910.07467).
 
-    With a `group`, each of its devices has other rows to normalize.
+    Computes `x / sqrt(mean(x^2) + eps) * scale`. Pass `group` if its devices normalize
+    different inputs, such as sharded heads, so that the scale's gradient is summed.
     """
 
     def __init__(
@@ -168,17 +179,20 @@ class RmsNorm(nnx.Module):
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Normalizes `[..., width]`."""
-        wide = widen_to_fp32(x)
-        square = jnp.mean(wide * wide, axis=-1, keepdims=True)
-        normal = wide * jax.lax.rsqrt(square + self.eps)
+        x32 = widen_to_fp32(x)
+        mean_square = jnp.mean(x32 * x32, axis=-1, keepdims=True)
+        normed = x32 * jax.lax.rsqrt(mean_square + self.eps)
         scale = widen_to_fp32(self.scale[...])
         if self.group is not None:
             scale = self.group.copy_to_group(scale)
-        return (normal * scale).astype(x.dtype)
+        return (normed * scale).astype(x.dtype)
 
 
 class LayerNorm(nnx.Module):
-    """(x - mean(x)) / sqrt(var(x) + eps) * scale + bias, over the last dim."""
+    """Layer normalization over the last dim, in at least fp32.
+
+    Computes `(x - mean(x)) / sqrt(var(x) + eps) * scale + bias`.
+    """
 
     def __init__(self, width: int, *, eps: float = 1e-6) -> None:
         self.eps = eps
@@ -187,32 +201,33 @@ class LayerNorm(nnx.Module):
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Normalizes `[..., width]`."""
-        wide = widen_to_fp32(x)
-        centred = wide - jnp.mean(wide, axis=-1, keepdims=True)
-        square = jnp.mean(centred * centred, axis=-1, keepdims=True)
-        normal = centred * jax.lax.rsqrt(square + self.eps)
-        scaled = normal * widen_to_fp32(self.scale[...]) + widen_to_fp32(self.bias[...])
+        x32 = widen_to_fp32(x)
+        centered = x32 - jnp.mean(x32, axis=-1, keepdims=True)
+        variance = jnp.mean(centered * centered, axis=-1, keepdims=True)
+        normed = centered * jax.lax.rsqrt(variance + self.eps)
+        scaled = normed * widen_to_fp32(self.scale[...]) + widen_to_fp32(self.bias[...])
         return scaled.astype(x.dtype)
 
 
 class BatchNorm(nnx.BatchNorm):
-    """(x - mean(x)) / sqrt(var(x) + eps) * scale + bias, over all dims but the last."""
+    """`nnx.BatchNorm` with logical dim names and statistics in at least fp32."""
 
     def __init__(self, channels: int) -> None:
-        names = {"dims": ("channels_out",)}
+        metadata = {"dims": ("channels_out",)}
         super().__init__(
             channels,
             momentum=0.9,
-            rngs=nnx.Rngs(0),  # ones and zeros are drawn by nobody
-            scale_metadata=names,
-            bias_metadata=names,
+            rngs=nnx.Rngs(0),  # Required, but the initializers are constant.
+            scale_metadata=metadata,
+            bias_metadata=metadata,
         )
 
     def __call__(self, x: jax.Array) -> jax.Array:  # type: ignore[override]
         """Normalizes `[examples, ..., channels]`."""
-        normal: jax.Array = super().__call__(widen_to_fp32(x))
-        return normal.astype(x.dtype)
+        normed: jax.Array = super().__call__(widen_to_fp32(x))
+        return normed.astype(x.dtype)
 
 
+# Layers by `norm` setting: for transformers, and for MLPs and convolutional networks.
 NORMS = {"rmsnorm": RmsNorm, "layernorm": LayerNorm}
 CHANNEL_NORMS = {"batchnorm": BatchNorm, "layernorm": LayerNorm}

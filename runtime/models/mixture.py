@@ -1,7 +1,9 @@
-"""The transformer whose feed-forward layers are mixtures of experts.
+"""A transformer whose feed-forward layers are sparse mixtures of experts.
 
-The equations, the routing and what crosses between devices stand in
-`compiler/parallelism/expert.py`.
+It replaces the dense transformer if a mesh axis has the `expert` strategy. A router
+sends each token to its top-k experts. Every expert has a fixed number of slots, and
+choices beyond that capacity are dropped. See `compiler/parallelism/expert.py` for the
+equations, the slot assignment and the communication cost.
 """
 
 import functools
@@ -27,16 +29,15 @@ from diamond.compiler.step.task import TokenGroups
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.runtime.models.layers import Dense, normal_param
-from diamond.runtime.models.transformer import AttentionHalf, EmbedAndHead
+from diamond.runtime.models.transformer import BlockBase, EmbedAndHead
 
 
 class RoutingStats(NamedTuple):
-    """How the tokens of a batch were routed.
+    """Load statistics of a router on one batch.
 
     Attributes:
-        imbalance: The balance loss, a scalar: 1 where all experts get as much, else
-            more.
-        dropped: Share of each example's choices that found no slot, `[examples]`.
+        imbalance: Scalar load-balancing loss, which is 1 under uniform routing.
+        dropped: Fraction of each example's choices that found no slot, `[examples]`.
     """
 
     imbalance: jax.Array
@@ -44,26 +45,34 @@ class RoutingStats(NamedTuple):
 
 
 class Mixture(nnx.Module):
-    """A router and its experts, each a feed-forward layer: `swiglu` or `gelu`."""
+    """A top-k router and a stack of SwiGLU or GELU feed-forward experts.
+
+    Args:
+        config: Transformer hyperparameters, which set the size of each expert.
+        experts: Number of experts, `top_k` and capacity factor.
+        axes: Device groups. An expert axis splits the experts, and a tensor axis splits
+            the hidden units of each expert.
+    """
 
     def __init__(
-        self, term: Transformer, experts: Expert, axes: ModelAxes = UNSHARDED
+        self, config: Transformer, experts: Expert, axes: ModelAxes = UNSHARDED
     ) -> None:
         self.experts = experts
-        self.gated = term.mlp == "swiglu"
-        width, hidden = term.width, max(1, round(term.width * term.expansion))
+        self.gated = config.mlp == "swiglu"
+        width, hidden = config.width, max(1, round(config.width * config.expansion))
         num_local = axes.local_size(EXPERT_DIM, experts.experts)
         units = axes.local_size("mlp", hidden)
-        self.group = axes.expert
-        self.tensor = axes.tensor if units != hidden else None
+        self.expert_group = axes.expert
+        self.tensor_group = axes.tensor if units != hidden else None
         self.router = Dense(
             (width,),
             (experts.experts,),
             ("embed", "router"),
             std=1 / math.sqrt(width),
             bias=False,
-            wide=True,
+            fp32_output=True,
         )
+        # SwiGLU stacks its gate and value projections along the `gate` dim.
         self.up = normal_param(
             (num_local, width, 1 + self.gated, units),
             1 / math.sqrt(width),
@@ -71,58 +80,64 @@ class Mixture(nnx.Module):
         )
         self.down = normal_param(
             (num_local, units, width),
-            1 / math.sqrt(2 * term.layers * hidden),
+            1 / math.sqrt(2 * config.layers * hidden),
             (EXPERT_DIM, "mlp", "embed"),
         )
 
     def __call__(self, x: jax.Array) -> tuple[jax.Array, RoutingStats]:
-        """Maps `[examples, tokens, width]` to the same, routing all tokens together."""
+        """Routes all tokens of `x`, `[examples, tokens, width]`, as one group.
+
+        Returns:
+            The output, with the same shape as `x`, and the routing statistics.
+        """
         tokens, top_k = x.reshape(-1, x.shape[-1]), self.experts.top_k
         logits = self.router(tokens)
-        wide = jnp.promote_types(logits.dtype, jnp.float32)
-        probabilities = jax.nn.softmax(logits.astype(wide), axis=-1)
-        weights, chosen = jax.lax.top_k(probabilities, top_k)
+        dtype = jnp.promote_types(logits.dtype, jnp.float32)
+        probabilities = jax.nn.softmax(logits.astype(dtype), axis=-1)
+        weights, choices = jax.lax.top_k(probabilities, top_k)
+        # A single weight would normalize to 1 and pass no gradient to the router.
         if top_k > 1:
             weights = weights / jnp.sum(weights, axis=1, keepdims=True)
         capacity = expert_capacity(self.experts, len(tokens))
-        slots = assign_to_experts(chosen, self.experts.experts, capacity)
-        y = self._combine_experts(tokens, weights.astype(x.dtype), slots)
-        dropped = 1 - slots.has_slot.reshape(len(x), -1).mean(axis=1, dtype=wide)
-        routing = RoutingStats(balance_loss(probabilities, chosen), dropped)
+        slots = assign_to_experts(choices, self.experts.experts, capacity)
+        y = self._dispatch_and_combine(tokens, weights.astype(x.dtype), slots)
+        dropped = 1 - slots.has_slot.reshape(len(x), -1).mean(axis=1, dtype=dtype)
+        routing = RoutingStats(balance_loss(probabilities, choices), dropped)
         return y.reshape(x.shape), routing
 
     def route_groups(
         self, x: jax.Array, groups: TokenGroups
     ) -> tuple[jax.Array, RoutingStats]:
-        """Maps the same, routing each group of tokens by itself.
+        """Like `__call__`, but routes each group of token positions separately.
 
-        So one device computes what the devices of a sequence axis do, which route the
-        part of each row that they hold.
+        This reproduces sequence parallelism, in which every device routes only its
+        local tokens, on a single device.
 
         Args:
-            x: `[examples, tokens, width]`.
-            groups: Positions of the tokens in a row, group by group, as many in each.
+            x: Activations, `[examples, tokens, width]`.
+            groups: A partition of the token positions into groups of equal size.
         """
         outputs, routings = zip(*(self(x[:, np.array(g)]) for g in groups), strict=True)
+        # The inverse permutation restores the original token order.
         order = np.argsort(np.concatenate(groups))
-        return jnp.concatenate(outputs, axis=1)[:, order], _mean(routings)
+        return jnp.concatenate(outputs, axis=1)[:, order], _average_stats(routings)
 
-    def _combine_experts(
+    def _dispatch_and_combine(
         self, tokens: jax.Array, weights: jax.Array, slots: ExpertSlots
     ) -> jax.Array:
-        """Sends tokens to their experts, and adds up the weighted outputs, a token."""
-        if self.tensor is not None:
-            tokens = self.tensor.copy_to_group(tokens)
-            weights = self.tensor.copy_to_group(weights)
-        x = slots.dispatch(tokens)
-        if self.group is None:
+        """Runs `[tokens, width]` through the experts and sums the weighted outputs."""
+        if self.tensor_group is not None:
+            tokens = self.tensor_group.copy_to_group(tokens)
+            weights = self.tensor_group.copy_to_group(weights)
+        x, group = slots.dispatch(tokens), self.expert_group
+        if group is None:
             y = self._apply_experts(x)
         else:
-            y = self.group.from_experts(self._apply_experts(self.group.to_experts(x)))
-        combined = slots.combine(y, weights)
-        # Over a tensor axis these are partial sums. They are added up here, where there
-        # are fewest of them: one vector a token, and not one for each of its experts.
-        return combined if self.tensor is None else self.tensor.sum_over_group(combined)
+            y = group.from_experts(self._apply_experts(group.to_experts(x)))
+        y = slots.combine(y, weights)
+        # Under tensor parallelism these are partial sums. Reducing after the combine
+        # sends one vector per token instead of one per slot.
+        return y if self.tensor_group is None else self.tensor_group.sum_over_group(y)
 
     def _apply_experts(self, x: jax.Array) -> jax.Array:
         """Maps `[local experts, slots, width]` to the same shape."""
@@ -137,19 +152,19 @@ class Mixture(nnx.Module):
         return jnp.einsum("esh,ehw->esw", hidden, self.down[...])
 
 
-class MixtureBlock(AttentionHalf):
-    """x + attention(norm(x)), then x + mixture(norm(x))."""
+class MixtureBlock(BlockBase):
+    """A pre-norm transformer block with a `Mixture` as its feed-forward layer."""
 
     def __init__(
-        self, term: Transformer, experts: Expert, axes: ModelAxes = UNSHARDED
+        self, config: Transformer, experts: Expert, axes: ModelAxes = UNSHARDED
     ) -> None:
-        super().__init__(term, axes)
-        self.mlp = Mixture(term, experts, axes)
+        super().__init__(config, axes)
+        self.mlp = Mixture(config, experts, axes)
 
     def __call__(
         self, x: jax.Array, groups: TokenGroups | None = None
     ) -> tuple[jax.Array, RoutingStats]:
-        """Maps `[examples, tokens, width]` to the same; see `Mixture.route_groups`."""
+        """Returns the output, shaped like `x`, and the block's routing statistics."""
         x = self.attend(x)
         y = self.mlp_norm(x)
         y, routing = self.mlp.route_groups(y, groups) if groups else self.mlp(y)
@@ -157,48 +172,52 @@ class MixtureBlock(AttentionHalf):
 
 
 class MixtureModule(EmbedAndHead):
-    """Maps tokens `[examples, tokens]` to logits `[examples, tokens, vocabulary]`.
+    """A decoder-only language model built from `MixtureBlock`s.
 
-    Over an expert axis a device holds some experts of each layer; over other axes it is
-    sharded like `TransformerModule`.
+    Args:
+        config: Transformer hyperparameters.
+        experts: Routing configuration, shared by all layers.
+        vocab: Global vocabulary size.
+        axes: Device groups that shard the layers.
+        remat: Rematerialization of blocks: `none`, `block`, `full` or `offload`.
     """
 
     def __init__(
         self,
-        term: Transformer,
+        config: Transformer,
         experts: Expert,
         vocab: int,
         axes: ModelAxes = UNSHARDED,
         *,
         remat: str = "none",
     ) -> None:
-        super().__init__(term, vocab, axes)
+        super().__init__(config, vocab, axes)
         self.remat, self.experts = remat, experts
-        blocks = (MixtureBlock(term, experts, axes) for _ in range(term.layers))
+        blocks = (MixtureBlock(config, experts, axes) for _ in range(config.layers))
         self.blocks = nnx.List(blocks)
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
-        """Returns the logits of the token after each one."""
+        """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""
         return self.apply_with_routing(tokens)[0]
 
     def apply_with_routing(
         self, tokens: jax.Array, groups: TokenGroups | None = None
     ) -> tuple[jax.Array, RoutingStats]:
-        """Returns the logits and the mean routing statistics of the layers.
+        """Returns next-token logits and the routing statistics averaged over layers.
 
         Args:
-            tokens: Integers `[examples, tokens]`.
-            groups: As in `Mixture.route_groups`; all tokens are one group where None.
+            tokens: Token ids, `[examples, tokens]`.
+            groups: See `Mixture.route_groups`. None routes all tokens together.
         """
         x, routings = self.embed_tokens(tokens), []
         for block in self.blocks:
             apply = functools.partial(block, groups=groups)
             x, routing = checkpoint_block(apply, self.remat)(x)
             routings.append(routing)
-        return self.compute_logits(x), _mean(routings)
+        return self.compute_logits(x), _average_stats(routings)
 
 
-def _mean(routings: Sequence[RoutingStats]) -> RoutingStats:
+def _average_stats(routings: Sequence[RoutingStats]) -> RoutingStats:
     mean: RoutingStats = jax.tree.map(
         lambda *values: jnp.mean(jnp.stack(values), axis=0), *routings
     )

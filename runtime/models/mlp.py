@@ -1,4 +1,9 @@
-"""The multilayer perceptron."""
+"""The built-in `mlp` model, a multilayer perceptron.
+
+It supports tensor parallelism over the hidden units and feature parallelism over the
+input columns. The constructor creates placeholder weights, which `layers.init_weights`
+then samples. Attribute names are checkpoint keys.
+"""
 
 import math
 
@@ -16,52 +21,59 @@ ACTIVATIONS = {
     "silu": jax.nn.silu,
     "tanh": jnp.tanh,
 }
-# Weights have variance gain / inputs, which keeps the size of activations over layers
-# (He et al. 2015, arXiv 1502.01852).
+# An initial weight variance of gain / fan_in preserves the scale of activations across
+# layers (He et al. 2015, arXiv 1502.01852).
 GAINS = {"relu": 2.0, "gelu": 2.0, "silu": 2.0, "tanh": 1.0}
 
 
 class MlpModule(nnx.Module):
-    """Dense layers with an activation between them; the input is flattened first.
+    """Hidden layers of `dropout(activation(norm(dense(x))))`, then a linear head.
 
-    Hidden dims are named `mlp` and `embed` by turns, so that tensor parallelism can
-    cut one layer by columns and the next by rows.
+    Args:
+        config: Depth, width, activation, and the optional norm and dropout.
+        inputs: Number of features in a flattened, unsharded example.
+        outputs: Number of classes or regression targets.
+        axes: Device groups that shard the layers. A sharded module must be called
+            inside `shard_map`.
     """
 
     def __init__(
-        self, term: Mlp, inputs: int, outputs: int, axes: ModelAxes = UNSHARDED
+        self, config: Mlp, inputs: int, outputs: int, axes: ModelAxes = UNSHARDED
     ) -> None:
-        self.activation = term.activation
-        sizes = [inputs, *[term.width] * term.layers]
-        names = ["features", *[("mlp", "embed")[i % 2] for i in range(term.layers)]]
-        gain = GAINS[term.activation]
+        self.activation = config.activation
+        sizes = [inputs, *[config.width] * config.layers]
+        # Tensor parallelism shards `mlp` dims but not `embed` dims. Alternating them
+        # pairs each column-parallel layer with a row-parallel one.
+        hidden_names = ["embed" if i % 2 else "mlp" for i in range(config.layers)]
+        dim_names = ["features", *hidden_names]
+        gain = GAINS[config.activation]
         self.hidden = nnx.List(
             Dense(
                 (sizes[i],),
                 (sizes[i + 1],),
-                (names[i], names[i + 1]),
+                (dim_names[i], dim_names[i + 1]),
                 std=math.sqrt(gain / sizes[i]),
                 axes=axes,
             )
-            for i in range(term.layers)
+            for i in range(config.layers)
         )
         self.norms = (
-            nnx.List(CHANNEL_NORMS[term.norm](term.width) for _ in range(term.layers))
-            if term.norm != "none"
+            nnx.List(CHANNEL_NORMS[config.norm](size) for size in sizes[1:])
+            if config.norm != "none"
             else None
         )
-        self.drop = nnx.Dropout(term.dropout) if term.dropout else None
+        self.drop = nnx.Dropout(config.dropout) if config.dropout else None
         self.head = Dense(
             sizes[-1:],
             (outputs,),
-            (names[-1], "classes"),
+            (dim_names[-1], "classes"),
             std=HEAD_STD / math.sqrt(sizes[-1]),
-            wide=True,
+            fp32_output=True,
             axes=axes,
         )
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """Maps `[examples, ...]` to `[examples, outputs]`."""
+        """Flattens `[examples, ...]` and returns `[examples, outputs]`."""
         x = x.reshape(len(x), -1).astype(self.head.kernel.dtype)
         for index, layer in enumerate(self.hidden):
             x = layer(x) if self.norms is None else self.norms[index](layer(x))

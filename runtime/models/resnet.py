@@ -1,14 +1,11 @@
-"""A residual network for images.
+"""The built-in `resnet` model, a residual network for small images.
 
-    x <- relu(norm(conv(relu(norm(conv(x))))) + way(x))
-
-over pairs of 3 x 3 convolutions, where `way` is x itself, or a 1 x 1 convolution where
-a stage halves the image and doubles the channels. Then the mean over the image, and a
-dense layer.
+This follows the CIFAR-10 architecture of the paper, but uses projection shortcuts in
+the blocks that downsample. Images are channels-last. Constructors create placeholder
+weights, which `layers.init_weights` then samples.
 
 Reference: He, Zhang, Ren, Sun, "Deep residual learning for image recognition", arXiv
-1512.03385, 2015; this is its network for small images, whose way past a block of other
-size is a convolution, too.
+1512.03385, 2015.
 """
 
 import math
@@ -24,7 +21,7 @@ from diamond.runtime.models.layers import CHANNEL_NORMS, HEAD_STD, Dense
 
 
 class NormedConv(nnx.Module):
-    """A convolution without bias, and the norm after it, which has one."""
+    """A convolution followed by a normalization layer, which supplies the bias."""
 
     def __init__(
         self, inputs: int, outputs: int, norm: str, *, size: int = 3, stride: int = 1
@@ -33,17 +30,27 @@ class NormedConv(nnx.Module):
         self.norm = CHANNEL_NORMS[norm](outputs)
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """Maps `[examples, height, width, inputs]` to the same with `outputs`."""
-        normal: jax.Array = self.norm(self.conv(x))
-        return normal
+        """Maps `[batch, h, w, inputs]` to `[batch, h/stride, w/stride, outputs]`."""
+        y: jax.Array = self.norm(self.conv(x))
+        return y
 
 
 class ResidualBlock(nnx.Module):
-    """Two convolutions beside a way past them."""
+    """A basic block: `relu(norm(conv(relu(norm(conv(x))))) + shortcut(x))`.
+
+    Args:
+        inputs: Number of input channels.
+        outputs: Number of output channels. The shortcut is the identity if this equals
+            `inputs`, and a 1 x 1 convolution otherwise.
+        norm: `batchnorm` or `layernorm`.
+        stride: Downsampling factor. Must be 1 with an identity shortcut.
+    """
 
     def __init__(self, inputs: int, outputs: int, norm: str, stride: int) -> None:
         self.first = NormedConv(inputs, outputs, norm, stride=stride)
         self.second = NormedConv(outputs, outputs, norm)
+        # The projection shortcut. The name `way` is fixed because it is a checkpoint
+        # key.
         self.way = (
             NormedConv(inputs, outputs, norm, size=1, stride=stride)
             if inputs != outputs
@@ -51,28 +58,36 @@ class ResidualBlock(nnx.Module):
         )
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """Maps `[examples, height, width, inputs]` to the same with `outputs`."""
+        """Maps `[batch, h, w, inputs]` to `[batch, h/stride, w/stride, outputs]`."""
         y = self.second(jax.nn.relu(self.first(x)))
-        return jax.nn.relu(y + (x if self.way is None else self.way(x)))
+        shortcut = x if self.way is None else self.way(x)
+        return jax.nn.relu(y + shortcut)
 
 
 class ResNetModule(nnx.Module):
-    """Stages of residual blocks, the mean over the image, and the head."""
+    """A 3 x 3 stem, stages of residual blocks, global average pooling and a head.
 
-    def __init__(self, term: ResNet, channels: int, outputs: int) -> None:
-        self.stem = NormedConv(channels, term.channels, term.norm)
-        blocks, width = [], term.channels
-        for stage in range(term.stages):
-            for block in range(term.blocks):
-                begins_stage = stage > 0 and block == 0
-                new_width = width * 2 if begins_stage else width
-                stride = 2 if begins_stage else 1
-                blocks.append(ResidualBlock(width, new_width, term.norm, stride))
-                width = new_width
+    Args:
+        config: Architecture hyperparameters.
+        channels: Number of channels of the input images.
+        outputs: Number of classes or regression targets.
+    """
+
+    def __init__(self, config: ResNet, channels: int, outputs: int) -> None:
+        self.stem = NormedConv(channels, config.channels, config.norm)
+        blocks, width = [], config.channels
+        for stage in range(config.stages):
+            for block in range(config.blocks):
+                # Later stages start by halving the resolution and doubling the width.
+                stride = 2 if stage > 0 and block == 0 else 1
+                blocks.append(ResidualBlock(width, width * stride, config.norm, stride))
+                width *= stride
         self.blocks = nnx.List(blocks)
-        self.drop = nnx.Dropout(term.dropout) if term.dropout else None
+        self.drop = nnx.Dropout(config.dropout) if config.dropout else None
         std = HEAD_STD / math.sqrt(width)
-        self.head = Dense((width,), (outputs,), ("mlp", "classes"), std=std, wide=True)
+        self.head = Dense(
+            (width,), (outputs,), ("mlp", "classes"), std=std, fp32_output=True
+        )
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, height, width, (channels)]` to `[examples, outputs]`."""
@@ -80,5 +95,6 @@ class ResNetModule(nnx.Module):
         x = jax.nn.relu(self.stem(x.astype(self.head.kernel.dtype)))
         for block in self.blocks:
             x = block(x)
+        # Pool in fp32, since a sum over all pixels is inaccurate in bf16.
         x = jnp.mean(widen_to_fp32(x), axis=(1, 2)).astype(x.dtype)
         return self.head(x if self.drop is None else self.drop(x))

@@ -1,6 +1,14 @@
-"""A model with its blocks stacked in one array a parameter, as pipelines need them."""
+"""Prepares models for pipeline parallelism.
+
+A pipeline shards a model by depth, so the parameters of all blocks must be stacked on a
+leading dim. `with_stacked_blocks` converts a model to this layout, and
+`make_transformer_parts` splits the built-in transformer into the embedding, block and
+loss functions that the stages call. "Variables" are non-parameter state such as dropout
+keys.
+"""
 
 from collections.abc import Callable, Sequence
+from operator import itemgetter, methodcaller
 from typing import Any
 
 import jax
@@ -36,31 +44,35 @@ from diamond.runtime.models.variables import VariableFunctions
 def with_stacked_blocks(
     model: FunctionalModule, order: Sequence[int]
 ) -> FunctionalModule:
-    """Returns a model whose blocks' parameters are stacked along a leading dim.
+    """Wraps a model to store its block parameters and variables as stacked arrays.
+
+    `{"blocks": {"0": a, "1": b}}` becomes `{"blocks": stack(a, b)}`. The wrapper's
+    `merge` and `export` restore the original layout.
 
     Args:
-        model: A model with `blocks` of equal shapes.
-        order: The number of the block at each index of the stack.
+        model: A model with a list `blocks` of identically shaped blocks.
+        order: The model's block index for each entry of the stack.
     """
 
     def stack(params: Params) -> Params:
         def stack_leaves(*leaves: jax.Array) -> jax.Array:
-            # Flat, or XLA's partitioner cuts what is drawn for attention like the
-            # experts beside it, and then has to put it together on every device.
+            # Stack flattened arrays. Otherwise XLA's partitioner propagates the
+            # experts' sharding to the attention initializers, and has to gather them
+            # again.
             flat = jnp.stack([leaf.reshape(-1) for leaf in leaves])
             return flat.reshape(len(leaves), *leaves[0].shape)
 
-        if BLOCKS not in params:  # other variables, of which the blocks have none
+        if BLOCKS not in params:  # A tree of variables may have no entry for blocks.
             return params
-        blocks = [params[BLOCKS][str(number)] for number in order]
+        blocks = [params[BLOCKS][str(layer)] for layer in order]
         return {**params, BLOCKS: jax.tree.map(stack_leaves, *blocks)}
 
     def unstack(params: Params) -> Params:
         if BLOCKS not in params:
             return params
         blocks = {
-            str(number): jax.tree.map(lambda leaf, i=i: leaf[i], params[BLOCKS])
-            for i, number in enumerate(order)
+            str(layer): jax.tree.map(itemgetter(i), params[BLOCKS])
+            for i, layer in enumerate(order)
         }
         return {**params, BLOCKS: blocks}
 
@@ -69,20 +81,21 @@ def with_stacked_blocks(
 
     variables = model.variables
     if variables is not None:
-        whole, are_statistics = variables, dict(variables.are_statistics)
+        inner, are_statistics = variables, dict(variables.are_statistics)
         if BLOCKS in are_statistics:
             are_statistics[BLOCKS] = are_statistics[BLOCKS]["0"]
         variables = VariableFunctions(
-            init=lambda key: stack(whole.init(key)),
-            merge=lambda params, values, *rest: whole.merge(
+            init=lambda key: stack(inner.init(key)),
+            merge=lambda params, values, *rest: inner.merge(
                 unstack(params), unstack(values), *rest
             ),
-            read=lambda module, before: stack(whole.read(module, unstack(before))),
+            read=lambda module, before: stack(inner.read(module, unstack(before))),
             start_next_step=lambda values: stack(
-                whole.start_next_step(unstack(values))
+                inner.start_next_step(unstack(values))
             ),
             are_statistics=are_statistics,
         )
+    # The logical dim name `LAYERS` marks the dim that the pipeline axis shards.
     block_dims = jax.tree.map(
         lambda names: (LAYERS, *names),
         model.dims[BLOCKS]["0"],
@@ -99,83 +112,75 @@ def with_stacked_blocks(
 
 
 def make_transformer_parts(
-    term: Transformer,
+    config: Transformer,
     vocab: int,
-    losses: Callable[[jax.Array, jax.Array], jax.Array | Mean],
+    loss_fn: Callable[[jax.Array, jax.Array], jax.Array | Mean],
     train: Train,
     axes: ModelAxes,
     experts: Expert | None = None,
     statistics_axes: tuple[str, ...] = (),
 ) -> PipelineParts:
-    """Returns a transformer and its loss as the functions that stages run.
+    """Splits the built-in transformer and its loss into pipeline functions.
 
     Args:
-        term: The model.
-        vocab: Tokens of the vocabulary.
-        losses: (logits, targets) -> one loss an example, or a `Mean` of arrays.
-        train: Precision, and what of a block is computed again for the gradient.
-        axes: The mesh axes that shard the layers.
-        experts: Where given, feed-forward layers are mixtures of experts.
-        statistics_axes: The mesh axes over whose devices batch statistics are taken.
+        config: Transformer hyperparameters.
+        vocab: Global vocabulary size.
+        loss_fn: Maps `(logits, targets)` to per-example losses, or to a `Mean` of
+            per-example sums and weights.
+        train: Training settings. Only `precision`, `remat` and `adapt` are used.
+        axes: Device groups that shard the layers within a stage.
+        experts: If set, replaces feed-forward layers with mixtures of experts.
+        statistics_axes: Mesh axes over which batch statistics are pooled.
     """
 
     def make_ends(rngs: nnx.Rngs) -> nnx.Module:
-        return init_weights(EmbedAndHead(term, vocab, axes), rngs)
+        return init_weights(EmbedAndHead(config, vocab, axes), rngs)
 
     def make_block(rngs: nnx.Rngs) -> nnx.Module:
         if experts:
-            return MixtureBlock(term, experts, axes)
+            return MixtureBlock(config, experts, axes)
         return add_adapters(
-            init_weights(TransformerBlock(term, axes), rngs), train.adapt, rngs
+            init_weights(TransformerBlock(config, axes), rngs), train.adapt, rngs
         )
 
+    # These modules serve as templates. The weights are passed in with each call.
     ends = with_precision(functionalize(make_ends), train.precision)
     block = with_precision(functionalize(make_block), train.precision)
 
     def embed(
         params: Params, variables: Params | None, batch: Batch
     ) -> tuple[jax.Array, Params | None]:
-        return call_in_training(
-            ends,
-            params,
-            variables,
-            batch,
-            statistics_axes,
-            lambda module: module.embed_tokens(batch["x"]),
-        )
+        call = methodcaller("embed_tokens", batch["x"])
+        return call_in_training(ends, params, variables, batch, statistics_axes, call)
 
     def apply_block(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
     ) -> tuple[BlockOutput, Params | None]:
+        def run(x: jax.Array) -> tuple[jax.Array, Params | None]:
+            return call_in_training(
+                block, params, variables, batch, statistics_axes, lambda m: m(x)
+            )
+
         if variables is not None:
-
-            def run(x: jax.Array) -> tuple[jax.Array, Params | None]:
-                return call_in_training(
-                    block,
-                    params,
-                    variables,
-                    batch,
-                    statistics_axes,
-                    lambda module: module(x),
-                )
-
-            y, left = checkpoint_block(run, train.remat)(x)
-            return (y, None), left
+            # Rebuild the module inside the checkpoint, so its mutations are outputs.
+            y, new_variables = checkpoint_block(run, train.remat)(x)
+            return (y, None), new_variables
         output = checkpoint_block(block.merge(params), train.remat)(x)
         if experts is None:
             return (output, None), None
         y, routing = output
-        # The penalty of the model is the mean over its layers, of which this is one.
-        return (y, experts.balance / term.layers * routing.imbalance), None
+        # The pipeline sums these terms, and the balance loss is a mean over layers.
+        return (y, experts.balance / config.layers * routing.imbalance), None
 
     def head_loss(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
     ) -> tuple[jax.Array, Params | None]:
-        logits = ends.merge(params).compute_logits(x)  # draws nothing
-        each = losses(logits, batch["y"])
-        if isinstance(each, Mean):
+        logits = ends.merge(params).compute_logits(x)  # The head has no variables.
+        loss = loss_fn(logits, batch["y"])
+        if isinstance(loss, Mean):
+            # Normalize by the weight of the entire batch, not only of this microbatch.
             factor, _ = pop_weight_factor(batch)
-            return jnp.sum(each.sum) * factor, variables
-        return jnp.mean(each), variables
+            return jnp.sum(loss.sum) * factor, variables
+        return jnp.mean(loss), variables
 
     return PipelineParts(embed, apply_block, head_loss)

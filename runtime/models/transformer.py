@@ -1,12 +1,13 @@
-"""The decoder-only transformer.
+"""The built-in `transformer` model, a decoder-only language model.
 
-Pre-normalized blocks of causal attention and a feed-forward layer (Vaswani et al.
-2017, arXiv 1706.03762; RoPE: Su et al. 2021, arXiv 2104.09864; SwiGLU: Shazeer 2020,
-arXiv 2002.05202). Heads of queries may share those of keys and values (Ainslie et al.
-2023, arXiv 2305.13245): q then has a kernel of its own. By default linear maps have no
-biases, and the head is not tied to the embedding: with small vocabularies that costs
-little, and each of the two can start at the scale that suits it. The other settings are
-those of the models that people start from: Llama, Mistral, Qwen and GPT-2.
+It stacks pre-norm blocks of causal attention and a feed-forward layer (Vaswani et al.
+2017, arXiv 1706.03762), with options that cover Llama, Mistral, Qwen and GPT-2. By
+default there are no biases and the head is untied, which costs little with a small
+vocabulary and lets the embedding and head be initialized at different scales.
+
+Constructors take `axes`, the device groups that shard the model, and allocate only the
+local shards. `layers.init_weights` then samples the weights. Attribute names are
+checkpoint keys.
 """
 
 import functools
@@ -21,7 +22,7 @@ from jax.ad_checkpoint import checkpoint_name
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import (
-    BLOCK,
+    BLOCK_INPUT,
     checkpoint_block,
     checkpoint_policy,
 )
@@ -36,27 +37,36 @@ from diamond.runtime.models.layers import (
     normal_param,
 )
 
-TIED_STD = 0.02  # as in GPT-2; for a head, 1 would be far too much
+# Initial scale of a tied embedding, as in GPT-2. The untied scale of 1 would give far
+# too large logits.
+TIED_STD = 0.02
 
 
 class FeedForward(nnx.Module):
-    """SwiGLU, `(silu(x G) * (x U)) D`, or `gelu(x U) D`."""
+    """The position-wise MLP of a block.
 
-    def __init__(self, term: Transformer, axes: ModelAxes = UNSHARDED) -> None:
-        self.gated = term.mlp == "swiglu"
-        hidden = max(1, round(term.width * term.expansion))
+    Computes SwiGLU, `(silu(x G) * (x U)) D` (Shazeer 2020, arXiv 2002.05202), or
+    `gelu(x U) D`, depending on `config.mlp`.
+    """
+
+    def __init__(self, config: Transformer, axes: ModelAxes = UNSHARDED) -> None:
+        self.gated = config.mlp == "swiglu"
+        hidden = max(1, round(config.width * config.expansion))
+        # G and U are stacked on a separate dim, so that sharding `mlp` keeps each gate
+        # on the same device as its value.
         outputs = (2, hidden) if self.gated else (hidden,)
         names = ("embed", "gate", "mlp") if self.gated else ("embed", "mlp")
-        std = 1 / math.sqrt(term.width)
-        has_bias = term.bias == "all"
+        std = 1 / math.sqrt(config.width)
+        has_bias = config.bias == "all"
         self.up = Dense(
-            (term.width,), outputs, names, std=std, bias=has_bias, axes=axes
+            (config.width,), outputs, names, std=std, bias=has_bias, axes=axes
         )
         self.down = Dense(
             (hidden,),
-            (term.width,),
+            (config.width,),
             ("mlp", "embed"),
-            std=1 / math.sqrt(2 * term.layers * hidden),
+            # Scale down by the number of residual branches, two per block, as in GPT-2.
+            std=1 / math.sqrt(2 * config.layers * hidden),
             bias=has_bias,
             axes=axes,
         )
@@ -70,21 +80,22 @@ class FeedForward(nnx.Module):
         return self.down(jax.nn.gelu(up))
 
 
-def look_up(
+def lookup_embeddings(
     table: jax.Array, tokens: jax.Array, group: DeviceGroup | None
 ) -> jax.Array:
     """Returns the embedding of each token, `[examples, tokens, width]`.
 
     Args:
-        table: `[vocabulary, width]`, or this device's rows of it.
-        tokens: Integers `[examples, tokens]`.
-        group: Where given, each of its devices has an equal slice of the rows.
+        table: Embedding matrix `[vocab, width]`, or this device's rows of the matrix.
+        tokens: Global token ids, `[examples, tokens]`.
+        group: Devices that split the rows evenly, or None if `table` is unsharded.
     """
     dtype = table.dtype
-    # The gradient of a row is a sum over all its tokens, too many for bf16.
+    # A row's gradient sums over all occurrences of its token, which needs fp32.
     table = widen_to_fp32(table)
     if group is None:
         return table[tokens].astype(dtype)
+    # One device holds each token's row, and the others contribute zeros to the sum.
     rows = tokens.astype(jnp.int32) - group.rank * len(table)
     is_local = (rows >= 0) & (rows < len(table))
     vectors = table[jnp.where(is_local, rows, 0)]
@@ -92,61 +103,61 @@ def look_up(
     return group.sum_over_group(vectors).astype(dtype)
 
 
-class AttentionHalf(nnx.Module):
-    """What blocks have in common: x + attention(norm(x)), and the norm after it."""
+class BlockBase(nnx.Module):
+    """The attention, norms and dropout shared by dense and sparse (MoE) blocks."""
 
-    def __init__(self, term: Transformer, axes: ModelAxes = UNSHARDED) -> None:
-        norm = functools.partial(NORMS[term.norm], eps=term.norm_eps)
-        self.attention_norm = norm(term.width)
-        self.attention = Attention(term, axes)
-        self.mlp_norm = norm(term.width)
-        self.drop = nnx.Dropout(term.dropout) if term.dropout else None
+    def __init__(self, config: Transformer, axes: ModelAxes = UNSHARDED) -> None:
+        norm = functools.partial(NORMS[config.norm], eps=config.norm_eps)
+        self.attention_norm = norm(config.width)
+        self.attention = Attention(config, axes)
+        self.mlp_norm = norm(config.width)
+        self.drop = nnx.Dropout(config.dropout) if config.dropout else None
 
     def attend(self, x: jax.Array, documents: jax.Array | None = None) -> jax.Array:
-        """Maps `[examples, tokens, width]` to the same shape; see `Attention`."""
-        return x + self.drop_out(self.attention(self.attention_norm(x), documents))
+        """Computes `x + dropout(attention(norm(x)))`. See `Attention` for shapes."""
+        return x + self.apply_dropout(self.attention(self.attention_norm(x), documents))
 
-    def drop_out(self, x: jax.Array) -> jax.Array:
-        """Leaves a part of an array out while the model trains, if it has dropout."""
+    def apply_dropout(self, x: jax.Array) -> jax.Array:
+        """Applies dropout, if configured."""
         return x if self.drop is None else self.drop(x)
 
 
-class TransformerBlock(AttentionHalf):
-    """x + attention(norm(x)), then x + feed_forward(norm(x))."""
+class TransformerBlock(BlockBase):
+    """A pre-norm block with residual attention and feed-forward sublayers."""
 
-    def __init__(self, term: Transformer, axes: ModelAxes = UNSHARDED) -> None:
-        super().__init__(term, axes)
-        self.mlp = FeedForward(term, axes)
+    def __init__(self, config: Transformer, axes: ModelAxes = UNSHARDED) -> None:
+        super().__init__(config, axes)
+        self.mlp = FeedForward(config, axes)
 
     def __call__(self, x: jax.Array, documents: jax.Array | None = None) -> jax.Array:
         """Maps `[examples, tokens, width]` to the same shape; see `Attention`."""
         x = self.attend(x, documents)
-        return x + self.drop_out(self.mlp(self.mlp_norm(x)))
+        return x + self.apply_dropout(self.mlp(self.mlp_norm(x)))
 
 
 class EmbedAndHead(nnx.Module):
-    """The embedding before the blocks, and the norm and head after them.
+    """The layers outside the blocks: embeddings, final norm and output head.
 
-    Over a tensor axis a device has the embeddings and the logits of a slice of the
-    vocabulary.
+    They form a separate module so that a pipeline can run them without the blocks.
+    Tensor parallelism shards the embedding and the logits by vocabulary.
     """
 
     def __init__(
-        self, term: Transformer, vocab: int, axes: ModelAxes = UNSHARDED
+        self, config: Transformer, vocab: int, axes: ModelAxes = UNSHARDED
     ) -> None:
-        width = term.width
+        width = config.width
         local_vocab = axes.local_size("vocab", vocab)
-        self.group = axes.tensor if local_vocab != vocab else None
+        self.vocab_group = axes.tensor if local_vocab != vocab else None
         self.sequence = axes.sequence
-        std = TIED_STD if term.tied else 1.0
+        std = TIED_STD if config.tied else 1.0
         self.embed = normal_param((local_vocab, width), std, ("vocab", "embed"))
-        # Position embeddings. The name stands in checkpoints.
-        is_learned, shape = term.positions == "learned", (term.context, width)
+        # Learned position embeddings. The name `places` is fixed by checkpoints.
+        is_learned, shape = config.positions == "learned", (config.context, width)
         self.places = (
             normal_param(shape, 0.1, ("context", "embed")) if is_learned else None
         )
-        self.drop = nnx.Dropout(term.dropout) if term.dropout else None
-        self.norm = NORMS[term.norm](width, eps=term.norm_eps)
+        self.drop = nnx.Dropout(config.dropout) if config.dropout else None
+        self.norm = NORMS[config.norm](width, eps=config.norm_eps)
         head = functools.partial(
             Dense,
             (width,),
@@ -154,14 +165,14 @@ class EmbedAndHead(nnx.Module):
             ("embed", "vocab"),
             std=HEAD_STD / math.sqrt(width),
             bias=False,
-            wide=True,
+            fp32_output=True,
             axes=axes,
         )
-        self.head = None if term.tied else head()
+        self.head = None if config.tied else head()
 
     def embed_tokens(self, tokens: jax.Array) -> jax.Array:
         """Maps tokens `[examples, tokens]` to `[examples, tokens, width]`."""
-        x = look_up(self.embed[...], tokens, self.group)
+        x = lookup_embeddings(self.embed[...], tokens, self.vocab_group)
         if self.places is not None:
             num_local = tokens.shape[1]
             if self.sequence is None:
@@ -173,43 +184,50 @@ class EmbedAndHead(nnx.Module):
         return x if self.drop is None else self.drop(x)
 
     def compute_logits(self, x: jax.Array) -> jax.Array:
-        """Maps `[examples, tokens, width]` to logits."""
+        """Maps `[examples, tokens, width]` to `[examples, tokens, local_vocab]`."""
         x = self.norm(x)
         if self.head is not None:
             return self.head(x)
-        if self.group is not None:
-            x = self.group.copy_to_group(x)
+        # With tied weights, the embedding matrix acts as a column-parallel head.
+        if self.vocab_group is not None:
+            x = self.vocab_group.copy_to_group(x)
         return fp32_einsum("bte,ve->btv", x, self.embed[...])
 
 
 class TransformerModule(EmbedAndHead):
-    """Maps tokens `[examples, tokens]` to logits `[examples, tokens, vocabulary]`.
+    """A decoder-only transformer that predicts the next token.
 
-    Over a tensor axis a device has the logits of a slice of the vocabulary; over a
-    sequence axis it has a slice of the tokens. With `remat` the activations inside of a
-    block are computed again for the gradient. With a `separator`, the token after each
-    document, tokens only attend to those of their own document.
+    Args:
+        config: Architecture hyperparameters.
+        vocab: Global vocabulary size.
+        axes: Device groups that shard the layers. A sharded module must be called
+            inside `shard_map`, and returns logits for its local tokens and vocabulary.
+        remat: Rematerialization of blocks: `none`, `block`, `full` or `offload`.
+        separator: If set, an end-of-document token that attention does not cross.
     """
 
     def __init__(
         self,
-        term: Transformer,
+        config: Transformer,
         vocab: int,
         axes: ModelAxes = UNSHARDED,
         *,
         remat: str = "none",
         separator: int | None = None,
     ) -> None:
-        super().__init__(term, vocab, axes)
+        super().__init__(config, vocab, axes)
         self.remat, self.separator = remat, separator
-        self.blocks = nnx.List(TransformerBlock(term, axes) for _ in range(term.layers))
+        self.blocks = nnx.List(
+            TransformerBlock(config, axes) for _ in range(config.layers)
+        )
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
-        """Returns the logits of the token after each one."""
+        """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""
         x, documents = self.embed_tokens(tokens), None
         if self.separator is not None:
-            is_last = tokens == self.separator
-            documents = jnp.cumsum(is_last, axis=1) - is_last
+            is_separator = tokens == self.separator
+            # The cumsum is exclusive, so a separator belongs to the document it ends.
+            documents = jnp.cumsum(is_separator, axis=1) - is_separator
         for block in self.blocks:
             x = self._apply_block(block, x, documents)
         return self.compute_logits(x)
@@ -219,10 +237,10 @@ class TransformerModule(EmbedAndHead):
     ) -> jax.Array:
         run = checkpoint_block(lambda x: block(x, documents), self.remat)
         if self.drop is not None and self.remat != "none":
-            # Random streams count their draws, and only nnx brings the counts out of
-            # what is computed again.
+            # Dropout increments its RNG counter. Unlike `jax.checkpoint`, `nnx.remat`
+            # propagates such mutations out of the wrapped function.
             checkpoint: Any = nnx.remat(
-                lambda block, x: block(checkpoint_name(x, BLOCK), documents),
+                lambda block, x: block(checkpoint_name(x, BLOCK_INPUT), documents),
                 policy=checkpoint_policy(self.remat),
             )
             run = functools.partial(checkpoint, block)

@@ -1,15 +1,15 @@
-"""Variables of an nnx module that are no parameters, in training.
+"""Threads the non-parameter state of an NNX module through training.
 
-A module is made anew for each microbatch, from parameters and from what the microbatch
-before has left. Two things are changed in it, so that a module as people write it
-trains alike on any number of devices:
+For each microbatch, the module is rebuilt from its parameters and from the variables
+that the previous microbatch produced. Two adjustments make an ordinary module train the
+same way on any count of devices:
 
-* its `nnx.BatchNorm` layers normalize over the examples of several devices;
-* its streams of random numbers, such as those of `nnx.Dropout`, give each example the
-  numbers of its place in the global batch (`example_keys.py`).
+* `nnx.BatchNorm` layers pool their statistics across devices.
+* RNG streams, as used by `nnx.Dropout`, derive each example's random numbers from its
+  index in the global batch (see `example_keys.py`).
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -20,21 +20,21 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from diamond.compiler.step.task import Params
 from diamond.runtime.models.example_keys import KEY_WORDS, make_example_keys
 
-Path = tuple[Any, ...]
+Path = tuple[Any, ...]  # Attribute names and list indices from the root module.
 
 
 class VariableFunctions(NamedTuple):
-    """The variables of a module that are no parameters, and how they change.
+    """Pure functions over a module's variables, stored as a string-keyed nested dict.
 
     Attributes:
-        init: Key -> the first variables, a nested dict of arrays with strings as keys.
-        merge: (parameters, variables, places of the examples in the global batch, mesh
-            axes over whose devices batch statistics are taken) -> the module, in the
-            mode in which its author left it.
-        read: (module, variables before) -> the variables that the module has left.
-        start_next_step: Variables -> the same, whose random streams give new numbers.
-        are_statistics: Variables' tree with a bool a leaf: whether it is a running
-            average of an `nnx.BatchNorm`.
+        init: Maps a PRNG key to the initial variables.
+        merge: `(params, variables, indices, axes) -> module`. `indices` are the
+            examples' consecutive indices in the global batch, and `axes` the mesh axes
+            for batch statistics. Layers keep the train/eval mode they were built with.
+        read: `(module, old_variables) -> variables`. Collects updates after a call.
+        start_next_step: Advances the RNG streams in `variables` by one training step.
+        are_statistics: Tree like the variables, with True for each running average of
+            an `nnx.BatchNorm`.
     """
 
     init: Callable[[jax.Array], Params]
@@ -50,92 +50,90 @@ def make_variable_functions(
     init: Callable[[jax.Array], Params],
     merge: Callable[[Params, Mapping[Path, Any]], Any],
 ) -> VariableFunctions:
-    """Returns how a module's variables change in training.
+    """Builds the `VariableFunctions` of a module.
 
     Args:
-        variables: Their nnx state, or its shapes.
-        statistics: Paths of the running averages of batch normalization.
-        init: As in `VariableFunctions`.
-        merge: (parameters, path of each variable -> its value) -> the module.
+        variables: NNX state of the non-parameter variables. Only paths and types are
+            used.
+        statistics: Paths of the batch normalization running averages.
+        init: Maps a PRNG key to the initial variables.
+        merge: Rebuilds the module from `(params, {NNX path: variable value})`.
     """
-    kinds = {path: type(variable) for path, variable in nnx.to_flat_state(variables)}
+    classes = {path: type(variable) for path, variable in nnx.to_flat_state(variables)}
 
     def merge_for_training(
-        params: Params, variables: Params, places: jax.Array, axes: tuple[str, ...]
+        params: Params, variables: Params, indices: jax.Array, axes: tuple[str, ...]
     ) -> Any:
-        values = dict(select_paths(variables, kinds))
-        for path, kind in kinds.items():
-            if issubclass(kind, nnx.RngKey):
-                # A stream draws by its key and the number of draws so far. Here it
-                # begins anew in each step, with a key that has the step in it.
-                count = (*path[:-1], "count")
-                keys = _fold_in(values[path], values[count])
-                values[path] = make_example_keys(keys, places[0], len(places))
-                values[count] = jnp.zeros_like(values[count])
+        values = _select_paths(variables, classes)
+        for path, cls in classes.items():
+            if issubclass(cls, nnx.RngKey):
+                # The stored count advances once per step. Fold it into the key, and let
+                # NNX count this forward pass's calls from zero.
+                count_path = (*path[:-1], "count")
+                keys = _fold_in(values[path], values[count_path])
+                values[path] = make_example_keys(keys, indices[0], len(indices))
+                values[count_path] = jnp.zeros_like(values[count_path])
         module = merge(params, values)
         for _, node in nnx.iter_graph(module):
             if isinstance(node, nnx.BatchNorm):
                 node.axis_name = axes or None  # type: ignore[assignment]
         return module
 
-    def read(module: Any, before: Params) -> Params:
-        after = dict(nnx.to_flat_state(nnx.state(module, nnx.Variable)))
-        return unflatten_mapping(
-            {
-                as_strings(path): value
-                if issubclass(kinds[path], nnx.RngState)
-                else after[path].get_value().astype(value.dtype)
-                for path, value in select_paths(before, kinds)
-            }
-        )
+    def read(module: Any, old_variables: Params) -> Params:
+        values = _select_paths(old_variables, classes)
+        current = dict(nnx.to_flat_state(nnx.state(module, nnx.Variable)))
+        for path, old in values.items():
+            # RNG state is not read back, so all microbatches of a step share keys.
+            if not issubclass(classes[path], nnx.RngState):
+                values[path] = current[path].get_value().astype(old.dtype)
+        return nest_by_strings(values)
 
     def start_next_step(variables: Params) -> Params:
-        return unflatten_mapping(
-            {
-                as_strings(path): value + 1
-                if issubclass(kinds[path], nnx.RngCount)
-                else value
-                for path, value in select_paths(variables, kinds)
-            }
-        )
+        values = _select_paths(variables, classes)
+        for path, value in values.items():
+            if issubclass(classes[path], nnx.RngCount):
+                values[path] = value + 1
+        return nest_by_strings(values)
 
-    are_statistics = {as_strings(path): path in statistics for path in kinds}
-    return VariableFunctions(
-        init,
-        merge_for_training,
-        read,
-        start_next_step,
-        unflatten_mapping(are_statistics),
-    )
+    mask = nest_by_strings({path: path in statistics for path in classes})
+    return VariableFunctions(init, merge_for_training, read, start_next_step, mask)
 
 
-def get_plain_value(variable: Any) -> Any:
-    """Returns a variable's array; of random keys the numbers that they are made of."""
+def get_raw_array(variable: Any) -> Any:
+    """Returns a variable's value, with PRNG keys unwrapped to `uint32[..., 2]`."""
     value = variable.get_value()
     if isinstance(variable, nnx.RngKey):
         return jax.random.key_data(value)[..., :KEY_WORDS]
     return value
 
 
-def select_paths(tree: Params, paths: Mapping[Path, Any]) -> Iterator[tuple[Path, Any]]:
-    """Yields a module's paths with their values in a nested dict, where it has them."""
-    flat = flatten_mapping(tree)
-    for path in paths:
-        if as_strings(path) in flat:
-            yield path, flat[as_strings(path)]
-
-
-def as_strings(path: Path) -> tuple[str, ...]:
-    """Returns a path whose indices into lists are text, as keys of dicts have to be."""
+def stringify_path(path: Path) -> tuple[str, ...]:
+    """Converts the list indices in an NNX path to strings."""
     return tuple(map(str, path))
 
 
-def _fold_in(keys: jax.Array, numbers: jax.Array) -> jax.Array:
-    """Folds a number into each key: `uint32[..., 2]` and `uint32[...]`."""
+def nest_by_strings(values: Mapping[Path, Any]) -> Params:
+    """Converts `{NNX path: value}` to a nested dict with string keys.
 
-    def fold_in(key: jax.Array, number: jax.Array) -> jax.Array:
-        typed = jax.random.wrap_key_data(key, impl="threefry2x32")
-        return jax.random.key_data(jax.random.fold_in(typed, number))
+    Example:
+        >>> nest_by_strings({("norms", 0, "mean"): 0.5})
+        {'norms': {'0': {'mean': 0.5}}}
+    """
+    return unflatten_mapping({stringify_path(p): x for p, x in values.items()})
 
-    folded = jax.vmap(fold_in)(keys.reshape(-1, KEY_WORDS), numbers.reshape(-1))
+
+def _select_paths(tree: Params, paths: Iterable[Path]) -> dict[Path, Any]:
+    """Inverts `nest_by_strings` for the given paths, skipping any that are absent."""
+    leaves = flatten_mapping(tree)
+    return {p: leaves[key] for p in paths if (key := stringify_path(p)) in leaves}
+
+
+def _fold_in(keys: jax.Array, counts: jax.Array) -> jax.Array:
+    """Folds `counts` (`uint32[...]`) into raw threefry `keys` (`uint32[..., 2]`)."""
+
+    def fold_in(key: jax.Array, count: jax.Array) -> jax.Array:
+        typed_key = jax.random.wrap_key_data(key, impl="threefry2x32")
+        return jax.random.key_data(jax.random.fold_in(typed_key, count))
+
+    folded = jax.vmap(fold_in)(keys.reshape(-1, KEY_WORDS), counts.reshape(-1))
     return folded.reshape(keys.shape)

@@ -1,1 +1,1 @@
-"""Building blocks for layers that are sharded over devices."""
+"""Collectives, mixed precision and rematerialization for sharded layers."""

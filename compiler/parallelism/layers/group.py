@@ -1,35 +1,37 @@
-"""A group: the devices along an axis that share one model.
+"""Differentiable collectives over one mesh axis, for use in sharded layers.
 
-Its collectives have correct transposes, so that layers written with them can be
-differentiated as usual. (Inside a `shard_map` without replication checks, JAX
-transposes a sum to a sum.) Values inside a sharded layer differ from device to device;
-values outside are equal on all.
+The training step runs in a `shard_map` without replication checks, where JAX transposes
+`psum` to `psum`. That would scale the gradient of a replicated loss by the axis size.
+Sharded layers instead mark their boundaries with two operations that have custom VJPs:
 
-    copy_to_group    the identity               its transpose sums the gradients
-    sum_over_group   the sum over the devices   its transpose is the identity
+                     forward      backward
+    copy_to_group    identity     all-reduce
+    sum_over_group   all-reduce   identity
 
 Reference: Shoeybi et al., "Megatron-LM: training multi-billion parameter language
 models using model parallelism", arXiv 1909.08053, 2019; section 3 calls them f and g.
 """
 
 import functools
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 import jax
 from jax.ad_checkpoint import checkpoint_name
 from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to_fp32
-from diamond.compiler.parallelism.layers.remat import SUMMED
+from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
 
 
-class DeviceGroup(NamedTuple):
-    """The devices along one mesh axis, inside `shard_map`.
+@dataclass(frozen=True)
+class DeviceGroup:
+    """The devices along one mesh axis. Methods must run inside `shard_map`.
 
     Attributes:
-        axis: Name of the axis.
-        size: Devices along it.
-        scope: Name that its collectives carry in compiled programs.
+        axis: Name of the mesh axis.
+        size: Number of devices along the axis.
+        scope: `jax.named_scope` that identifies the group's collectives in the HLO.
     """
 
     axis: str
@@ -42,62 +44,65 @@ class DeviceGroup(NamedTuple):
         return jax.lax.axis_index(self.axis)
 
     def copy_to_group(self, x: jax.Array) -> jax.Array:
-        """Passes a replicated value to a sharded layer; sums its gradients."""
-
-        @custom_vjp
-        def copy(x: jax.Array) -> jax.Array:
-            return x
-
-        copy.defvjp(lambda x: (x, None), lambda _, cotangent: (self._sum(cotangent),))
-        return copy(x)
+        """Marks a replicated input of a sharded layer, to all-reduce its gradient."""
+        identity = custom_vjp(lambda x: x)
+        identity.defvjp(lambda x: (x, None), lambda _, g: (self._sum_in_fp32(g),))
+        y: jax.Array = identity(x)
+        return y
 
     def sum_over_group(self, x: jax.Array) -> jax.Array:
-        """Sums the partial results of a sharded layer; leaves the gradient as it is."""
-
-        @custom_vjp
-        def sum_parts(x: jax.Array) -> jax.Array:
-            return self._sum(x)
-
-        sum_parts.defvjp(
-            lambda x: (self._sum(x), None), lambda _, cotangent: (cotangent,)
-        )
-        total: jax.Array = checkpoint_name(sum_parts(x), SUMMED)
+        """All-reduces a sharded layer's partial outputs, with an identity VJP."""
+        all_reduce = custom_vjp(self._sum_in_fp32)
+        all_reduce.defvjp(lambda x: (self._sum_in_fp32(x), None), lambda _, g: (g,))
+        # The name lets a remat policy save the result instead of communicating again.
+        total: jax.Array = checkpoint_name(all_reduce(x), COLLECTIVE_OUTPUT)
         return total
 
     def max_over_group(self, x: jax.Array) -> jax.Array:
-        """Returns the elementwise maximum over the devices, without a gradient."""
+        """Returns the elementwise maximum across devices, and stops the gradient."""
         with jax.named_scope(self.scope):
-            largest: jax.Array = jax.lax.pmax(jax.lax.stop_gradient(x), self.axis)
-        return largest
+            maximum: jax.Array = jax.lax.pmax(jax.lax.stop_gradient(x), self.axis)
+        return maximum
 
-    def send_to_next(self, tree: Any) -> Any:
-        """Sends arrays to the next device, and returns those of the previous one."""
-        pairs = [(rank, (rank + 1) % self.size) for rank in range(self.size)]
+    def sum(self, tree: Any) -> Any:
+        """All-reduces a pytree. Use `sum_over_group` in differentiated code."""
         with jax.named_scope(self.scope):
-            move = functools.partial(jax.lax.ppermute, axis_name=self.axis, perm=pairs)
-            return jax.tree.map(functools.partial(move_as_bits, move), tree)
+            # With one `psum` per leaf, unused sums are eliminated as dead code.
+            return jax.tree.map(lambda x: jax.lax.psum(x, self.axis), tree)
 
-    def all_to_all(self, x: jax.Array, cut: int, joined: int) -> jax.Array:
-        """Shards one dim instead of another; gradients go the opposite way."""
+    def shift(self, tree: Any, offset: int = 1, *, wrap: bool = True) -> Any:
+        """Sends a pytree to `rank + offset` and receives one from `rank - offset`.
 
-        @custom_vjp
-        def exchange(x: jax.Array) -> jax.Array:
-            return self._all_to_all(x, cut, joined)
+        With `wrap=False` the devices form a line instead of a ring, and a device
+        without a sender receives zeros.
+        """
+        pairs = [
+            (rank, (rank + offset) % self.size)
+            for rank in range(self.size)
+            if wrap or 0 <= rank + offset < self.size
+        ]
+        permute = functools.partial(jax.lax.ppermute, axis_name=self.axis, perm=pairs)
+        with jax.named_scope(self.scope):
+            return jax.tree.map(lambda x: move_as_bits(permute, x), tree)
 
-        exchange.defvjp(
-            lambda x: (self._all_to_all(x, cut, joined), None),
-            lambda _, cotangent: (self._all_to_all(cotangent, joined, cut),),
+    def all_to_all(self, x: jax.Array, split_dim: int, concat_dim: int) -> jax.Array:
+        """Reshards `x`: `split_dim` shrinks and `concat_dim` grows by `size` times."""
+
+        def send(x: jax.Array, *dims: int) -> jax.Array:
+            with jax.named_scope(self.scope):
+                return move_as_bits(
+                    lambda x: jax.lax.all_to_all(x, self.axis, *dims, tiled=True), x
+                )
+
+        # The bitcast in `move_as_bits` has no gradient, so the VJP is spelled out.
+        reshard = custom_vjp(lambda x: send(x, split_dim, concat_dim))
+        reshard.defvjp(
+            lambda x: (send(x, split_dim, concat_dim), None),
+            lambda _, g: (send(g, concat_dim, split_dim),),
         )
-        received: jax.Array = checkpoint_name(exchange(x), SUMMED)
-        return received
+        y: jax.Array = checkpoint_name(reshard(x), COLLECTIVE_OUTPUT)
+        return y
 
-    def _all_to_all(self, x: jax.Array, cut: int, joined: int) -> jax.Array:
-        with jax.named_scope(self.scope):
-            return move_as_bits(
-                lambda x: jax.lax.all_to_all(x, self.axis, cut, joined, tiled=True), x
-            )
-
-    def _sum(self, x: jax.Array) -> jax.Array:
-        with jax.named_scope(self.scope):
-            total: jax.Array = jax.lax.psum(widen_to_fp32(x), self.axis)
+    def _sum_in_fp32(self, x: jax.Array) -> jax.Array:
+        total: jax.Array = self.sum(widen_to_fp32(x))
         return total.astype(x.dtype)

@@ -1,16 +1,12 @@
-"""Mixed precision: the element type of each value in a bf16 step.
+"""Casts and matrix products for mixed-precision training (`precision = bf16`).
 
-    parameters, gradients, optimizer, exchanges    fp32 (the master weights)
-    the loss's forward and backward                bf16: x <- round(x) where it begins,
-                                                   so that gradients come out in fp32
+Master weights, gradients, optimizer state and replica averaging stay in fp32. The loss
+function rounds the parameters to bf16 on entry, so the forward and backward passes run
+in bf16 and the transposed cast returns fp32 gradients.
 
-Exceptions that need more than 8 bits of precision are fp32: sums over examples, tokens
-and devices, the statistics of norms, the softmax of attention, rotations, logits and
-the loss. Matrix products of bf16 arrays accumulate in fp32.
-
-Collectives that only move values send bf16 as bit patterns, `u16`: XLA's CPU backend
-widens bf16 to fp32 before a collective (seen with jax 0.10.2 and 0.12.0), which would
-double the bytes. Collectives that add use fp32.
+Operations that need more than bf16's 8 significant bits use fp32: sums over examples,
+tokens and devices, normalization statistics, the attention softmax, rotary embeddings,
+logits and the loss. Matrix products of bf16 arrays accumulate in fp32.
 
 References: Micikevicius et al., "Mixed precision training", arXiv 1710.03740, 2018;
 Kalamkar et al., "A study of BFLOAT16 for deep learning training", arXiv 1905.12322,
@@ -35,55 +31,64 @@ def round_to_bf16(tree: Any) -> Any:
     """
 
     def cast(leaf: Any) -> Any:
-        floating = jnp.issubdtype(leaf.dtype, jnp.floating)
-        return leaf.astype(jnp.bfloat16) if floating else leaf
+        is_float = jnp.issubdtype(leaf.dtype, jnp.floating)
+        return leaf.astype(jnp.bfloat16) if is_float else leaf
 
     return jax.tree.map(cast, tree)
 
 
 def widen_to_fp32(x: jax.Array) -> jax.Array:
-    """Converts an array to at least fp32."""
+    """Promotes an array to at least fp32. An fp64 array is unchanged."""
     return x.astype(jnp.promote_types(x.dtype, jnp.float32))
 
 
 def fp32_einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
-    """Returns an einsum of two arrays of one type, in at least fp32.
+    """Computes an einsum with an output of at least fp32.
 
-    Gradients are rounded to the type of the arrays first, so that their products are
-    of that type, too.
+    Args:
+        subscripts: Einsum specification for two operands.
+        a: First operand.
+        b: Second operand, with the same dtype as `a`.
 
     Example:
         >>> x = jnp.ones((2, 3), jnp.bfloat16)
         >>> fp32_einsum("ij,kj->ik", x, x).dtype
         dtype('float32')
     """
-    wide = jnp.promote_types(a.dtype, jnp.float32)
-    if a.dtype == wide:
+    out_dtype = jnp.promote_types(a.dtype, jnp.float32)
+    if a.dtype == out_dtype:
         return jnp.einsum(subscripts, a, b)
 
     def forward(a: jax.Array, b: jax.Array) -> jax.Array:
-        return jnp.einsum(subscripts, a, b, preferred_element_type=wide)
+        return jnp.einsum(subscripts, a, b, preferred_element_type=out_dtype)
 
     def backward(residuals: Any, cotangent: jax.Array) -> Any:
         a, b = residuals
-        _, pull = jax.vjp(lambda a, b: jnp.einsum(subscripts, a, b), a, b)
-        return pull(cotangent.astype(a.dtype))
+        _, vjp_fn = jax.vjp(lambda a, b: jnp.einsum(subscripts, a, b), a, b)
+        # Round the fp32 cotangent first, so that the backward products also run in the
+        # operands' lower precision.
+        return vjp_fn(cotangent.astype(a.dtype))
 
-    wide_product = custom_vjp(forward)
-    wide_product.defvjp(lambda a, b: (forward(a, b), (a, b)), backward)
-    result: jax.Array = wide_product(a, b)
+    einsum = custom_vjp(forward)
+    einsum.defvjp(lambda a, b: (forward(a, b), (a, b)), backward)
+    result: jax.Array = einsum(a, b)
     return result
 
 
-def move_as_bits(move: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
-    """Applies a function that only moves values to the bit patterns of an array.
+def move_as_bits(
+    collective: Callable[[jax.Array], jax.Array], x: jax.Array
+) -> jax.Array:
+    """Runs a data-movement collective, sending bf16 as `uint16` bit patterns.
+
+    XLA's CPU backend upcasts bf16 to fp32 before a collective (seen with jax 0.10.2 and
+    0.12.0), which would double the traffic. No gradient flows through the bitcast.
 
     Args:
-        move: A collective without arithmetic.
-        x: Any array; only bf16 is converted to bits.
+        collective: A function without arithmetic, such as an all-gather or a permute.
+        x: Array to send. Dtypes other than bf16 are passed to `collective` directly.
     """
     if x.dtype != jnp.bfloat16:
-        return move(x)
-    bits = move(jax.lax.bitcast_convert_type(x, jnp.uint16))
+        return collective(x)
+    bits = collective(jax.lax.bitcast_convert_type(x, jnp.uint16))
     result: jax.Array = jax.lax.bitcast_convert_type(bits, jnp.bfloat16)
     return result

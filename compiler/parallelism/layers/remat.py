@@ -1,16 +1,14 @@
-"""Rematerialisation: which activations are recomputed for the gradient, not kept.
+"""Rematerialization (activation checkpointing) of transformer blocks.
 
-    none     the gradient finds every activation that it needs in memory
-    block    it finds what goes into each block and what devices summed inside, and
-             computes the rest of a block again: nothing is sent twice
-    full     it finds what goes into each block: sums are sent twice, too
-    offload  as `block`, but what goes into a block waits in the host's memory and is
-             brought back when the gradient comes to that block
+The `remat` setting selects the activations to save for the backward pass. All others
+are recomputed:
 
-On a CPU that is the same memory: there `offload` moves nothing, and is `block`.
-An input is named inside its recomputation, so that it is copied back with its block's
-gradient. If it were named before, all inputs would be copied back before the first
-gradient where `zero` gathers again.
+    none      all activations
+    block     block inputs and the outputs of collectives, so nothing is sent twice
+    full      block inputs only, so the forward collectives run again
+    offload   like `block`, with the block inputs stored in host memory
+
+On CPU, host and device memory coincide and `offload` is equivalent to `block`.
 
 Reference: Chen, Xu, Zhang, Guestrin, "Training deep nets with sublinear memory cost",
 arXiv 1604.06174, 2016; Korthikanti et al., "Reducing activation recomputation in large
@@ -24,16 +22,17 @@ from typing import Any
 import jax
 from jax.ad_checkpoint import checkpoint_name
 
-SUMMED, BLOCK = "summed", "block"
-_SUMS = {"block": (SUMMED,), "full": (), "offload": (SUMMED,)}
+# `checkpoint_name` tags that the policies select values by.
+BLOCK_INPUT = "block"
+COLLECTIVE_OUTPUT = "summed"
 
 
 def checkpoint_block(block: Callable[..., Any], remat: str) -> Callable[..., Any]:
-    """Returns a block that is recomputed for its gradient.
+    """Wraps a block in `jax.checkpoint` according to the `remat` setting.
 
     Args:
         block: A function of one array.
-        remat: `none`, `block`, `full` or `offload`.
+        remat: `none` (returns `block` unchanged), `block`, `full` or `offload`.
 
     Example:
         >>> jax.grad(checkpoint_block(jax.numpy.sin, "block"))(0.0)
@@ -41,25 +40,30 @@ def checkpoint_block(block: Callable[..., Any], remat: str) -> Callable[..., Any
     """
     if remat == "none":
         return block
+    # Tag the input inside the checkpoint, so that an offloaded input is fetched just
+    # before this block's backward pass. Tagged outside, under ZeRO stage 3, the inputs
+    # of all blocks would be fetched up front.
     return jax.checkpoint(
-        lambda x: block(checkpoint_name(x, BLOCK)), policy=checkpoint_policy(remat)
+        lambda x: block(checkpoint_name(x, BLOCK_INPUT)),
+        policy=checkpoint_policy(remat),
     )
 
 
 def checkpoint_policy(remat: str) -> Callable[..., Any] | None:
-    """Returns the policy for values within blocks and around them.
+    """Returns the `jax.checkpoint` policy for `remat`, or None for `none`.
 
-    None keeps all of them. JAX only uses the outer policy of nested checkpoints, so a
-    loss that is recomputed around its blocks needs the same policy.
+    JAX honors only the outer policy of nested checkpoints. A checkpoint around the
+    entire loss must therefore use the same policy as the blocks inside it.
     """
     if remat == "none":
         return None
-    policies, sums = jax.checkpoint_policies, _SUMS[remat]
-    policy: Callable[..., Any] = policies.save_only_these_names(BLOCK, *sums)
+    policies = jax.checkpoint_policies
+    names = () if remat == "full" else (COLLECTIVE_OUTPUT,)
+    policy: Callable[..., Any] = policies.save_only_these_names(BLOCK_INPUT, *names)
     if remat == "offload":
         policy = policies.save_and_offload_only_these_names(
-            names_which_can_be_saved=sums,
-            names_which_can_be_offloaded=(BLOCK,),
+            names_which_can_be_saved=names,
+            names_which_can_be_offloaded=(BLOCK_INPUT,),
             offload_src="device",
             offload_dst="pinned_host",
         )

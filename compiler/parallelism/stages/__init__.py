@@ -1,1 +1,5 @@
-"""Pipeline stages: their schedules, tables of ticks, and work."""
+"""Pipeline schedules and the per-stage computation that executes them.
+
+`schedules` builds a `table` of work per stage and tick, `slots` allocates its buffers,
+`ticks` groups it into scans, and `stage` runs the forward and backward passes.
+"""

@@ -1,10 +1,10 @@
-"""Applies an optimizer for unstacked blocks to stacked blocks.
+"""Adapts a user's optimizer to the stacked block parameters of a pipeline.
 
-The optimizer may have a mask by the number of dims, or labels by the paths of
-parameters, which would be wrong for stacked arrays. So it is mapped over the dim
-`layers` (`jax.vmap`), and sees one block at a time. The same entry is a different block
-on each stage, so the optimizer gets it under the names of all blocks, and must treat
-all of them alike.
+A pipeline stores `{"blocks": {"0": a, "1": b}}` as `{"blocks": stack(a, b)}`. This
+would break optimizers that mask by `ndim` or label by parameter path. The wrapper here
+vmaps the optimizer over the stacked dim and restores the original tree structure inside
+the vmap. A stack entry is a different block on every stage, so it is presented under
+all block names at once, and the optimizer must treat all blocks alike.
 """
 
 from typing import Any
@@ -18,20 +18,24 @@ from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 Tree = Any
 
 
-class _EachLeftOut(optax.MaskedNode):  # type: ignore[misc]
-    """Stands for blocks that an optimizer masks one by one, not as a whole."""
+class _MaskedPerBlock(optax.MaskedNode):  # type: ignore[misc]
+    """Marks state that has a `MaskedNode` per block instead of one for all blocks.
+
+    The distinction is needed to restore the optimizer's original state structure.
+    """
 
 
 def vmap_over_blocks(
-    optimizer: optax.GradientTransformation, num: int
+    optimizer: optax.GradientTransformation, num_blocks: int
 ) -> optax.GradientTransformation:
-    """Returns an optimizer for stacked blocks, given one for the model's own tree.
-
-    Its state is stacked like the parameters.
+    """Wraps an optimizer for the unstacked model to accept stacked blocks.
 
     Args:
         optimizer: An elementwise optimizer that treats all blocks alike.
-        num: How many blocks the model has.
+        num_blocks: Number of blocks in the full model.
+
+    Returns:
+        A transformation whose per-parameter state is stacked like the parameters.
 
     Example:
         >>> matrices = lambda params: jax.tree.map(lambda x: x.ndim > 1, params)
@@ -39,77 +43,77 @@ def vmap_over_blocks(
         >>> x = {"blocks": {"bias": jax.numpy.ones((2, 3))}}
         >>> stacked = vmap_over_blocks(decay, 2)
         >>> updates, _ = stacked.update(x, stacked.init(x), x)
-        >>> float(updates["blocks"]["bias"].sum())  # and 12 without it
+        >>> float(updates["blocks"]["bias"].sum())  # Biases are not decayed.
         6.0
     """
-    names = [str(index) for index in range(num)]
+    names = [str(index) for index in range(num_blocks)]
 
     def expand_blocks(tree: Tree) -> Tree:
+        """Repeats a single block under the name of every block."""
         block = tree[BLOCKS]
-        if not isinstance(block, dict | _EachLeftOut):
-            return tree
+        if not isinstance(block, dict | _MaskedPerBlock):
+            return tree  # One `MaskedNode` already covers all blocks.
         block = block if isinstance(block, dict) else optax.MaskedNode()
         return {**tree, BLOCKS: dict.fromkeys(names, block)}
 
-    def select_block(tree: Tree) -> Tree:
+    def collapse_blocks(tree: Tree) -> Tree:
+        """Inverts `expand_blocks`. The discarded duplicates become dead code."""
         if not isinstance(tree[BLOCKS], dict):
             return tree
         block = tree[BLOCKS][names[0]]
-        return {**tree, BLOCKS: block if isinstance(block, dict) else _EachLeftOut()}
+        return {**tree, BLOCKS: block if isinstance(block, dict) else _MaskedPerBlock()}
 
     def find_state_axes(state: Tree, params: Tree) -> Tree:
-        return map_param_trees(_axes, state, params, lambda _: None)
+        # State that belongs to no parameter, such as a step count, is not mapped.
+        return map_param_trees(_vmap_axes, state, params, lambda _: None)
 
     def init_block(params: Tree) -> Tree:
         expanded = expand_blocks(params)
-        return map_param_trees(select_block, optimizer.init(expanded), expanded)
+        return map_param_trees(collapse_blocks, optimizer.init(expanded), expanded)
 
     def update_block(gradients: Tree, state: Tree, params: Tree) -> tuple[Tree, Tree]:
         expanded = expand_blocks(gradients)
-        before = map_param_trees(expand_blocks, state, gradients)
-        updates, after = optimizer.update(expanded, before, expand_blocks(params))
-        return select_block(updates), map_param_trees(select_block, after, expanded)
+        state = map_param_trees(expand_blocks, state, gradients)
+        updates, state = optimizer.update(expanded, state, expand_blocks(params))
+        state = map_param_trees(collapse_blocks, state, expanded)
+        return collapse_blocks(updates), state
 
     def init(params: Tree) -> Tree:
-        if not _is_params(params):
+        # A parameter server passes its shard instead of the model's dict.
+        if not isinstance(params, dict):
             return optimizer.init(params)
-        block_state = jax.eval_shape(lambda tree: init_block(_first(tree)), params)
-        return jax.vmap(
-            init_block, (_axes(params),), find_state_axes(block_state, params)
-        )(params)
+        # Trace one block first, since `out_axes` needs the structure of the state.
+        block_state = jax.eval_shape(lambda p: init_block(_take_first_block(p)), params)
+        state_axes = find_state_axes(block_state, params)
+        return jax.vmap(init_block, (_vmap_axes(params),), state_axes)(params)
 
     def update(gradients: Tree, state: Tree, params: Tree) -> tuple[Tree, Tree]:
         apply = optimizer.update
-        if _is_params(gradients):
-            axes, state_axes = _axes(gradients), find_state_axes(state, gradients)
+        if isinstance(gradients, dict):
+            axes, state_axes = _vmap_axes(gradients), find_state_axes(state, gradients)
             apply = jax.vmap(update_block, (axes, state_axes, axes), (axes, state_axes))
-        updates, after = apply(gradients, state, params)
-        return updates, after
+        updates, state = apply(gradients, state, params)
+        return updates, state
 
     return optax.GradientTransformation(init, update)
 
 
-def unstack_blocks(params: Tree, num: int) -> Tree:
-    """Returns the shapes of the model's own tree, given those of stacked blocks.
+def unstack_blocks(params: Tree, num_blocks: int) -> Tree:
+    """Returns `ShapeDtypeStruct`s of the unstacked model, given stacked `params`.
 
     Example:
         >>> stacked = {"blocks": {"w": jax.ShapeDtypeStruct((2, 3), "float32")}}
         >>> unstack_blocks(stacked, 2)["blocks"]["1"]["w"].shape
         (3,)
     """
-    first = jax.eval_shape(_first, params)
-    return {**first, BLOCKS: {str(index): first[BLOCKS] for index in range(num)}}
+    shapes = jax.eval_shape(_take_first_block, params)
+    return {**shapes, BLOCKS: {str(i): shapes[BLOCKS] for i in range(num_blocks)}}
 
 
-def _is_params(tree: Tree) -> bool:
-    """Whether it is a dict, unlike the shard of a parameter server."""
-    return isinstance(tree, dict)
-
-
-def _first(params: Tree) -> Tree:
-    """Returns the parameters with those of one block, not stacked."""
+def _take_first_block(params: Tree) -> Tree:
+    """Replaces the stack of blocks with its first entry."""
     return {**params, BLOCKS: jax.tree.map(lambda leaf: leaf[0], params[BLOCKS])}
 
 
-def _axes(tree: Tree) -> dict[str, int | None]:
+def _vmap_axes(tree: Tree) -> dict[str, int | None]:
     return {name: 0 if name == BLOCKS else None for name in tree}

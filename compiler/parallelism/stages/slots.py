@@ -1,33 +1,41 @@
-"""Assigns buffer slots to the arrays that a pipeline stage keeps between ticks.
+"""Allocates buffer slots for the arrays that pipeline stages store between ticks.
 
-A stage has a buffer for the inputs of its chunks, one for the gradients with respect to
-their outputs, and, if the backward pass is split, one for the arrays that W needs from
-B. An input is kept until its backward pass, which recomputes the chunk. Slots are
-reused, so a buffer has as many as the busiest stage uses at once.
+A schedule runs in a `lax.scan`, so its storage must have a static shape. Each stage has
+three buffers, whose slots are assigned at compile time like registers. With F, B and W
+for the forward, backward and weight-gradient passes of a chunk of blocks:
+
+    buffer      written by                 last read by
+    inputs      F of the previous chunk    B, which recomputes the chunk
+    gradients   B of the next chunk        B
+    residuals   B                          W (`zero_bubble` only)
+
+All stages run the same program, so each buffer is sized for the busiest stage.
 """
 
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from diamond.compiler.parallelism.stages.table import Kind, ScheduleTable
 
-UNUSED = -1
-KINDS: tuple[Kind | None, ...] = (None, "F", "B", "W")
+UNUSED = -1  # Replaces None, since the table becomes an int32 array.
+KINDS: tuple[Kind | None, ...] = (None, "F", "B", "W")  # None means idle.
+
+# Maps (microbatch, position of the consuming chunk) to a slot.
+SlotMap = dict[tuple[int, int], int]
 
 
 class StageTick(NamedTuple):
-    """What one stage does at one tick; `UNUSED` for unused slots.
+    """The instruction for one stage at one tick. The defaults describe an idle tick.
 
     Attributes:
-        kind: Index into `KINDS`.
-        microbatch: Which microbatch.
-        chunk: Which of its chunks.
-        position: The chunk's index in the model.
+        kind: Operation to run, as an index into `KINDS`.
+        microbatch: Index of the microbatch to process.
+        chunk: Index of the chunk within this stage.
+        position: Index of the chunk within the model.
         input: Slot of the chunk's input.
-        gradient: Slot of the gradient with respect to its output.
-        kept: Slot of the arrays for W.
-        arriving_input: Slot for an input that arrives at the end of the tick.
-        arriving_gradient: Slot for a gradient that arrives then.
+        gradient: Slot of the cotangent of the chunk's output.
+        residual: Slot of the residuals that B saves for W.
+        arriving_input: Slot for the activation received at the end of the tick.
+        arriving_gradient: Slot for the cotangent received at the end of the tick.
     """
 
     kind: int = 0
@@ -36,126 +44,97 @@ class StageTick(NamedTuple):
     position: int = UNUSED
     input: int = UNUSED
     gradient: int = UNUSED
-    kept: int = UNUSED
+    residual: int = UNUSED
     arriving_input: int = UNUSED
     arriving_gradient: int = UNUSED
 
 
-class Slots(NamedTuple):
-    """The slots of one buffer: (microbatch, position) -> slot, and their number."""
-
-    of: dict[tuple[int, int], int]
-    num: int
-
-
 class SlottedTable(NamedTuple):
-    """A table with the slots of all buffers.
+    """A schedule with its buffer slots assigned.
 
     Attributes:
-        rows: For each tick and stage.
-        inputs: Slots of the buffer of inputs.
-        gradients: Slots of the buffer of gradients.
-        kept: Slots of the buffer of arrays for W.
+        rows: Instructions, indexed as `rows[tick][stage]`.
+        num_inputs: Number of slots in the input buffer.
+        num_gradients: Number of slots in the gradient buffer.
+        num_residuals: Number of slots in the residual buffers.
     """
 
     rows: tuple[tuple[StageTick, ...], ...]
-    inputs: int
-    gradients: int
-    kept: int
-
-
-@dataclass(frozen=True, slots=True)
-class _Times:
-    """The tick of each piece of work, by (kind, microbatch, position)."""
-
-    table: ScheduleTable
-    at: dict[tuple[str, int, int], int]
-
-    def assign(self, begin: tuple[Kind, int], end: Kind) -> Slots:
-        """Assigns slots to arrays that one kind of work writes and another one reads.
-
-        Args:
-            begin: The kind that writes, and the offset of its chunk's position.
-            end: The kind that reads.
-        """
-        kind, offset = begin
-        uses = sorted(
-            (
-                self.at[kind, m, position + offset],
-                self.at[end, m, position],
-                m,
-                position,
-            )
-            for (work_kind, m, position) in self.at
-            if work_kind == end and (kind, m, position + offset) in self.at
-        )
-        slots: dict[tuple[int, int], int] = {}
-        buffers: list[list[int]] = [[] for _ in range(self.table.stages)]
-        for start, stop, m, position in uses:
-            busy_until = buffers[position % self.table.stages]
-            # The first free slot, or else a new one.
-            slot = next(
-                (i for i, t in enumerate(busy_until) if t <= start), len(busy_until)
-            )
-            busy_until[slot : slot + 1] = [stop]
-            slots[m, position] = slot
-        return Slots(slots, max(map(len, buffers)))
+    num_inputs: int
+    num_gradients: int
+    num_residuals: int
 
 
 def assign_slots(table: ScheduleTable) -> SlottedTable:
-    """Returns a table with slots.
+    """Translates a schedule into per-stage instructions with buffer slots.
 
     Example:
-        >>> from diamond.compiler.parallelism.stages.schedules import gpipe
-        >>> from diamond.compiler.parallelism.stages.schedules import one_f_one_b
-        >>> assign_slots(gpipe(2, 8)).inputs, assign_slots(one_f_one_b(2, 8)).inputs
-        (8, 2)
+        >>> from diamond.compiler.parallelism.stages import schedules
+        >>> assign_slots(schedules.gpipe(stages=2, microbatches=8)).num_inputs
+        8
+        >>> assign_slots(schedules.one_f_one_b(stages=2, microbatches=8)).num_inputs
+        2
     """
-    times = _Times(
-        table,
-        {
-            (w.kind, w.microbatch, table.position(s, w)): t
-            for t, s, w in table.iterate_work()
-        },
-    )
-    inputs, gradients = times.assign(("F", -1), "B"), times.assign(("B", 1), "B")
-    kept = times.assign(("B", 0), "W")
+    inputs, num_inputs = _allocate(table, writer="F", reader="B", offset=1)
+    gradients, num_gradients = _allocate(table, writer="B", reader="B", offset=-1)
+    residuals, num_residuals = _allocate(table, writer="B", reader="W", offset=0)
 
-    def row(tick: int, stage: int) -> StageTick:
-        row = StageTick()
-        work = table.ticks[tick][stage]
-        if work is not None:
-            key = (work.microbatch, table.position(stage, work))
-            row = StageTick(
-                KINDS.index(work.kind),
-                work.microbatch,
-                work.chunk,
-                key[1],
-                inputs.of.get(key, UNUSED),
-                gradients.of.get(key, UNUSED),
-                kept.of.get(key, UNUSED),
-            )
-        before, after = (stage - 1) % table.stages, (stage + 1) % table.stages
-        return row._replace(
-            arriving_input=_find_arrival_slot(table, tick, before, "F", 1, inputs),
-            arriving_gradient=_find_arrival_slot(
-                table, tick, after, "B", -1, gradients
-            ),
+    rows = [[StageTick()] * table.stages for _ in table.ticks]
+    for tick, stage, work in table.iterate_work():
+        row, position = rows[tick], table.position(stage, work)
+        row[stage] = row[stage]._replace(
+            kind=KINDS.index(work.kind),
+            microbatch=work.microbatch,
+            chunk=work.chunk,
+            position=position,
+            input=inputs.get((work.microbatch, position), UNUSED),
+            gradient=gradients.get((work.microbatch, position), UNUSED),
+            residual=residuals.get((work.microbatch, position), UNUSED),
         )
+        # The neighbor stores the result within the same tick, even if it is idle. The
+        # last chunk's F and the first chunk's B have no consumer, and hence no slot.
+        if work.kind == "F":
+            receiver = (stage + 1) % table.stages
+            slot = inputs.get((work.microbatch, position + 1), UNUSED)
+            row[receiver] = row[receiver]._replace(arriving_input=slot)
+        elif work.kind == "B":
+            receiver = (stage - 1) % table.stages
+            slot = gradients.get((work.microbatch, position - 1), UNUSED)
+            row[receiver] = row[receiver]._replace(arriving_gradient=slot)
+    instructions = tuple(map(tuple, rows))
+    return SlottedTable(instructions, num_inputs, num_gradients, num_residuals)
 
-    rows = tuple(
-        tuple(row(tick, stage) for stage in range(table.stages))
-        for tick in range(len(table.ticks))
+
+def _allocate(
+    table: ScheduleTable, *, writer: Kind, reader: Kind, offset: int
+) -> tuple[SlotMap, int]:
+    """Assigns the slots of one buffer by linear scan over the arrays' lifetimes.
+
+    Args:
+        table: The pipeline schedule.
+        writer: Operation that produces an array.
+        reader: Operation that reads the array last.
+        offset: Position of the reader's chunk relative to the writer's.
+
+    Returns:
+        The slot of each array, and the number of slots needed.
+    """
+    tick_of = {
+        (work.kind, work.microbatch, table.position(stage, work)): tick
+        for tick, stage, work in table.iterate_work()
+    }
+    lifetimes = sorted(
+        (tick_of[writer, microbatch, position - offset], stop, microbatch, position)
+        for (kind, microbatch, position), stop in tick_of.items()
+        if kind == reader and (writer, microbatch, position - offset) in tick_of
     )
-    return SlottedTable(rows, inputs.num, gradients.num, kept.num)
-
-
-def _find_arrival_slot(
-    table: ScheduleTable, tick: int, sender: int, kind: Kind, offset: int, slots: Slots
-) -> int:
-    """Returns the slot for an array that a neighbour sends at a tick."""
-    work = table.ticks[tick][sender]
-    if work is None or work.kind != kind:
-        return UNUSED
-    position = table.position(sender, work) + offset
-    return slots.of.get((work.microbatch, position), UNUSED)
+    slots: SlotMap = {}
+    buffers: list[dict[int, int]] = [{} for _ in range(table.stages)]
+    for start, stop, microbatch, position in lifetimes:
+        busy_until = buffers[position % table.stages]
+        # Reads precede writes within a tick, so a slot is free at its last read.
+        free_slots = (slot for slot, tick in busy_until.items() if tick <= start)
+        slot = next(free_slots, len(busy_until))
+        busy_until[slot] = stop
+        slots[microbatch, position] = slot
+    return slots, max(map(len, buffers))

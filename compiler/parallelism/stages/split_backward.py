@@ -1,8 +1,10 @@
-"""Splits a backward pass into the gradients of the input and of the weights.
+"""Splits a VJP into an input-gradient pass (B) and a weight-gradient pass (W).
 
-`zero_bubble` does the two at different ticks, B and W. The whole backward pass is
-traced. W gets all equations that the input's gradient does not need, with the arrays
-that they read.
+The zero-bubble pipeline schedule runs B early, because the previous stage waits for it,
+and defers W to otherwise idle time. Two separate `jax.vjp` calls would duplicate most
+of the work. Instead, the full VJP is traced once and its jaxpr is partitioned: B takes
+the equations that the input gradient depends on, and W takes the rest. Values that B
+computes and W reads are passed on as residuals.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -12,123 +14,127 @@ import jax
 from jax.extend import core
 
 Vars = set[Any]
-Finish = Callable[[Any], tuple[jax.Array, list[jax.Array]]]
+InputVjp = Callable[[Any], tuple[jax.Array, list[jax.Array]]]
 
 
 class SplitBackward(NamedTuple):
-    """A function's backward pass in two parts.
+    """A function's forward pass and the two halves of its backward pass.
 
     Attributes:
-        kept: Shapes of the arrays that W needs from B.
-        run: (weights, input) -> (outputs, `finish`); `finish` takes the gradients by
-            the outputs, and returns the gradient by the input and the arrays for W.
-        weights: (weights, arrays from B) -> the gradient by the weights.
+        residual_shapes: Shapes and dtypes of the arrays that B passes to W.
+        forward: `(weights, x) -> (outputs, input_vjp)`. Calling `input_vjp` on the
+            output cotangents runs B and returns `(dx, residuals)`.
+        weight_vjp: `(weights, residuals) -> d_weights`, which runs W.
     """
 
-    kept: list[jax.ShapeDtypeStruct]
-    run: Callable[[Any, jax.Array], tuple[Any, Finish]]
-    weights: Callable[[Any, Sequence[jax.Array]], Any]
+    residual_shapes: list[jax.ShapeDtypeStruct]
+    forward: Callable[[Any, jax.Array], tuple[Any, InputVjp]]
+    weight_vjp: Callable[[Any, Sequence[jax.Array]], Any]
 
 
 def split_backward(
     function: Callable[[Any, jax.Array], Any], weights: Any, x: Any
 ) -> SplitBackward:
-    """Returns the two parts of a function's backward pass.
+    """Traces the VJP of `function` and partitions it into B and W.
 
     Args:
-        function: (weights, input) -> outputs, a tree of arrays.
-        weights: The weights or their shapes.
-        x: The input or its shape.
+        function: Maps `(weights, x)` to a pytree of arrays.
+        weights: Pytree of arrays or `ShapeDtypeStruct`s. Only shapes and dtypes matter.
+        x: A single input array, or its `ShapeDtypeStruct`.
 
     Example:
-        >>> import jax.numpy as jnp
-        >>> halves = split_backward(lambda w, x: x * w, jnp.float32(3), jnp.float32(2))
-        >>> y, finish = halves.run(jnp.float32(3), jnp.float32(2))
-        >>> by_x, kept = finish(jnp.float32(1))
-        >>> float(y), float(by_x), float(halves.weights(jnp.float32(3), kept))
+        >>> w, x, dy = map(jax.numpy.float32, (3, 2, 1))
+        >>> split = split_backward(lambda w, x: x * w, w, x)
+        >>> y, input_vjp = split.forward(w, x)
+        >>> dx, residuals = input_vjp(dy)
+        >>> float(y), float(dx), float(split.weight_vjp(w, residuals))
         (6.0, 3.0, 2.0)
     """
 
-    def value_and_gradients(weights: Any, x: jax.Array, by_output: Any) -> Any:
-        outputs, pull = jax.vjp(function, weights, x)
-        by_weights, by_x = pull(by_output)
-        return outputs, by_x, by_weights
+    def value_and_gradients(weights: Any, x: jax.Array, d_output: Any) -> Any:
+        outputs, vjp_fn = jax.vjp(function, weights, x)
+        d_weights, dx = vjp_fn(d_output)
+        return outputs, dx, d_weights
 
+    # The flat jaxpr maps (*weights, x, *d_outputs) to (*outputs, dx, *d_weights).
     output_shapes = jax.eval_shape(function, weights, x)
     closed = jax.make_jaxpr(value_and_gradients)(weights, x, output_shapes)
     jaxpr, output_tree = closed.jaxpr, jax.tree.structure(output_shapes)
     leaves, weight_tree = jax.tree.flatten(weights)
     weight_vars = jaxpr.invars[: len(leaves)]
-    x_var, *by_output_vars = jaxpr.invars[len(leaves) :]
-    outputs = jaxpr.outvars[: len(by_output_vars)]
-    by_x, *by_weights = jaxpr.outvars[len(by_output_vars) :]
+    x_var, *d_output_vars = jaxpr.invars[len(leaves) :]
+    outputs = jaxpr.outvars[: len(d_output_vars)]
+    dx, *d_weights = jaxpr.outvars[len(d_output_vars) :]
 
     # B computes what the input's gradient needs, and W everything else.
-    first = _select_needed(jaxpr.eqns, [*outputs, by_x])
-    second = [e for e in _select_needed(jaxpr.eqns, by_weights) if e not in first]
+    b_eqns = _select_needed(jaxpr.eqns, [*outputs, dx])
+    w_eqns = [e for e in _select_needed(jaxpr.eqns, d_weights) if e not in b_eqns]
     # Values that only depend on the weights, such as rounded copies, are recomputed in
     # W. Keeping them would take as much memory as the weights, for each microbatch that
     # waits for W.
-    known = _find_determined(jaxpr.eqns, {*weight_vars, *jaxpr.constvars})
-    of_weights = [e for e in first if _read_vars([e]) <= known]
-    repeated = _select_needed(of_weights, _read_vars(second))
-    computed = {var for e in (*second, *repeated) for var in e.outvars}
-    # A gradient of the weights may be an array that B computes anyway, so no equation
-    # of W reads it.
-    read = _read_vars([*second, *repeated]) | {v for v in by_weights if _is_var(v)}
+    static_vars = _find_computable(jaxpr.eqns, {*weight_vars, *jaxpr.constvars})
+    static_eqns = [e for e in b_eqns if _read_vars([e]) <= static_vars]
+    recomputed_eqns = _select_needed(static_eqns, _read_vars(w_eqns))
+    weight_eqns = [e for e in jaxpr.eqns if e in w_eqns or e in recomputed_eqns]
+
+    # The residuals are the values that W needs but cannot compute. They include any
+    # weight gradient that B produces as a by-product, which no W equation reads.
+    w_inputs = _read_vars(weight_eqns) | {v for v in d_weights if _is_var(v)}
+    w_outputs = {var for e in weight_eqns for var in e.outvars}
+    missing_vars = w_inputs - w_outputs - static_vars
+    # List them in jaxpr order, since set order would vary between runs.
     all_vars = [*jaxpr.invars, *(var for e in jaxpr.eqns for var in e.outvars)]
-    order = {var: index for index, var in enumerate(all_vars)}
-    saved: list[Any] = sorted(read - computed - known, key=lambda var: order[var])
-    # B itself has two parts: between them, the loss of the outputs gives their
-    # gradient.
-    forward = _select_needed(jaxpr.eqns, outputs)
-    backward = [e for e in first if e not in forward]
-    weight_part = [e for e in jaxpr.eqns if e in second or e in repeated]
+    residual_vars: list[Any] = [var for var in all_vars if var in missing_vars]
+    # The forward pass is separate because the caller derives the output cotangents from
+    # the outputs.
+    forward_eqns = _select_needed(jaxpr.eqns, outputs)
+    backward_eqns = [e for e in b_eqns if e not in forward_eqns]
     constants = dict(zip(jaxpr.constvars, closed.consts, strict=True))
 
-    def run(weights: Any, x: jax.Array) -> tuple[Any, Finish]:
+    def forward(weights: Any, x: jax.Array) -> tuple[Any, InputVjp]:
         env = constants | dict(zip(weight_vars, jax.tree.leaves(weights), strict=True))
         env[x_var] = x
-        _evaluate(forward, env)
+        _evaluate(forward_eqns, env)
 
-        def finish(by_output: Any) -> tuple[jax.Array, list[jax.Array]]:
-            env.update(zip(by_output_vars, jax.tree.leaves(by_output), strict=True))
-            _evaluate(backward, env)
-            return _value(by_x, env), [env[var] for var in saved]
+        def input_vjp(d_output: Any) -> tuple[jax.Array, list[jax.Array]]:
+            env.update(zip(d_output_vars, jax.tree.leaves(d_output), strict=True))
+            _evaluate(backward_eqns, env)
+            return _lookup(dx, env), [env[var] for var in residual_vars]
 
-        return jax.tree.unflatten(
-            output_tree, [_value(y, env) for y in outputs]
-        ), finish
+        result = jax.tree.unflatten(output_tree, [_lookup(y, env) for y in outputs])
+        return result, input_vjp
 
-    def weight_gradient(weights: Any, kept: Sequence[jax.Array]) -> Any:
+    def weight_vjp(weights: Any, residuals: Sequence[jax.Array]) -> Any:
         env = constants | dict(zip(weight_vars, jax.tree.leaves(weights), strict=True))
-        env |= dict(zip(saved, kept, strict=True))
-        _evaluate(weight_part, env)
-        return jax.tree.unflatten(weight_tree, [_value(var, env) for var in by_weights])
+        env |= dict(zip(residual_vars, residuals, strict=True))
+        _evaluate(weight_eqns, env)
+        return jax.tree.unflatten(weight_tree, [_lookup(var, env) for var in d_weights])
 
-    shapes = [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in saved]
-    return SplitBackward(shapes, run, weight_gradient)
+    shapes = [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in residual_vars]
+    return SplitBackward(shapes, forward, weight_vjp)
 
 
 def _is_var(atom: Any) -> bool:
     return not isinstance(atom, core.Literal)
 
 
-def _read_vars(equations: Iterable[Any]) -> Vars:
+def _read_vars(equations: Iterable[core.JaxprEqn]) -> Vars:
     return {atom for e in equations for atom in e.invars if _is_var(atom)}
 
 
-def _find_determined(equations: Iterable[Any], known: Vars) -> Vars:
-    """Returns the known variables, and all that are computed from them alone."""
-    determined = set(known)
+def _find_computable(equations: Iterable[core.JaxprEqn], sources: Vars) -> Vars:
+    """Returns `sources` and every variable that depends on them alone."""
+    computable = set(sources)
     for equation in equations:
-        if _read_vars([equation]) <= determined:
-            determined |= set(equation.outvars)
-    return determined
+        if _read_vars([equation]) <= computable:
+            computable |= set(equation.outvars)
+    return computable
 
 
-def _select_needed(equations: Sequence[Any], results: Iterable[Any]) -> list[Any]:
-    """Returns the equations that some results depend on, in order."""
+def _select_needed(
+    equations: Sequence[core.JaxprEqn], results: Iterable[Any]
+) -> list[core.JaxprEqn]:
+    """Returns the equations that `results` depend on, in their original order."""
     needed = {atom for atom in results if _is_var(atom)}
     selected = []
     for equation in reversed(equations):
@@ -138,12 +144,12 @@ def _select_needed(equations: Sequence[Any], results: Iterable[Any]) -> list[Any
     return selected[::-1]
 
 
-def _evaluate(equations: Iterable[Any], env: dict[Any, Any]) -> None:
+def _evaluate(equations: Iterable[core.JaxprEqn], env: dict[Any, Any]) -> None:
+    """Interprets jaxpr equations, reading and writing variable values in `env`."""
     for equation in equations:
         params = equation.primitive.get_bind_params(equation.params)
-        values = [_value(atom, env) for atom in equation.invars]
-        # `bind` would drop the traced scopes, by which the certificate knows
-        # collectives.
+        values = [_lookup(atom, env) for atom in equation.invars]
+        # `bind` drops the original named scopes, which identify collectives in the HLO.
         with jax.named_scope(str(equation.source_info.name_stack)):
             results = equation.primitive.bind(*values, **params)
         if not equation.primitive.multiple_results:
@@ -151,5 +157,5 @@ def _evaluate(equations: Iterable[Any], env: dict[Any, Any]) -> None:
         env.update(zip(equation.outvars, results, strict=True))
 
 
-def _value(atom: Any, env: dict[Any, Any]) -> Any:
+def _lookup(atom: Any, env: dict[Any, Any]) -> Any:
     return env[atom] if _is_var(atom) else atom.val

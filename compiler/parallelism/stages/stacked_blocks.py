@@ -1,8 +1,10 @@
-"""The parts of a model in a pipeline: stacked equal blocks, and two ends.
+"""The interface and parameter layout that a model needs to be pipelined.
 
-The parameters of the blocks are stacked: under the key `blocks`, each array has a
-leading dim `layers`. A stage holds a slice of it: its first chunk, then its second, and
-so on. So the blocks are in the order of stages, not of the model.
+A pipelined model consists of an embedding, a sequence of identically shaped blocks, and
+a head. Block parameters are stacked on a leading dim under the key `blocks`, and that
+dim is sharded over the pipeline stages. With an interleaved schedule a stage holds
+several non-adjacent chunks of blocks, so the stack is ordered by stage rather than by
+depth in the model.
 """
 
 from collections.abc import Callable
@@ -11,24 +13,25 @@ from typing import Any, NamedTuple
 import jax
 
 BLOCKS = "blocks"
+# The activation, and a scalar auxiliary loss if the block has one.
 BlockOutput = tuple[jax.Array, jax.Array | None]
 
 
 class PipelineParts(NamedTuple):
-    """The parts of a model and its loss.
+    """A model and its loss, split into the pure functions that pipeline stages call.
 
-    Each also takes the model's other variables, such as batch statistics and the keys
-    of dropout, and returns what its layers have left of them. They are None where a
-    model has none.
+    Each function takes and returns `variables`, the non-parameter state such as batch
+    statistics and dropout keys, which is None for stateless models. `embed` and
+    `head_loss` both receive all parameters and variables outside the blocks.
 
     Attributes:
-        embed: (parameters, variables, batch) -> (input of the first block, variables),
-            all without those of the blocks.
-        block: (parameters of one block, its variables, its input, batch) -> ((its
-            output, of the same shape, its term of the microbatch's mean loss or None),
-            variables). The batch is None if the model has no variables.
-        head_loss: (parameters, variables, output of the last block, batch) -> (mean
-            loss, variables), all without those of the blocks.
+        embed: `(params, variables, batch) -> (x, variables)`. Computes the input of the
+            first block.
+        block: `(params, variables, x, batch) -> ((y, aux_loss), variables)`. Applies
+            one unstacked block. `y` has the shape of `x`, and `aux_loss` is added to
+            the microbatch's mean loss unless None. Stateless models get no `batch`.
+        head_loss: `(params, variables, y, batch) -> (loss, variables)`. Computes the
+            microbatch's mean loss from the output of the last block.
     """
 
     embed: Callable[[Any, Any, Any], tuple[jax.Array, Any]]
@@ -37,16 +40,21 @@ class PipelineParts(NamedTuple):
 
 
 def order_stacked_blocks(layers: int, stages: int, chunks: int) -> tuple[int, ...]:
-    """Returns the model's index of each block in the stacked arrays.
+    """Returns the model's block index for each entry of the stacked dim.
+
+    Args:
+        layers: Number of blocks. Must be divisible by `stages * chunks`.
+        stages: Number of pipeline stages.
+        chunks: Number of chunks per stage. Chunks are assigned to stages round-robin.
 
     Example:
         >>> order_stacked_blocks(8, stages=2, chunks=2)
         (0, 1, 4, 5, 2, 3, 6, 7)
     """
-    size = layers // (stages * chunks)
+    chunk_size = layers // (stages * chunks)
     return tuple(
-        (chunk * stages + stage) * size + block
+        (chunk * stages + stage) * chunk_size + block
         for stage in range(stages)
         for chunk in range(chunks)
-        for block in range(size)
+        for block in range(chunk_size)
     )

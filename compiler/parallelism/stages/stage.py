@@ -1,7 +1,17 @@
-"""The work of one pipeline stage at one tick; `pipeline.py` sends its results."""
+"""The computation of one pipeline stage at one tick of the schedule.
+
+A stage holds one or more chunks of consecutive blocks. At each tick it idles, runs a
+chunk forward (F) or backward (B), or computes deferred weight gradients (W). `Stage`
+provides these operations as `lax.switch` branches, and `pipeline.py` scans over the
+ticks and sends the results between stages.
+
+The "ends" are the layers outside the blocks: the embedding, which runs with the model's
+first chunk, and the head and loss, which run with the last.
+"""
 
 import functools
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import jax
@@ -14,350 +24,319 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
 )
 from diamond.compiler.parallelism.stages.table import ScheduleTable
-from diamond.compiler.parallelism.stages.ticks import Branch, TickRange
+from diamond.compiler.parallelism.stages.ticks import BranchScopes, TickRange
 
 
 class StageSums(NamedTuple):
-    """Sums over microbatches: the loss, and gradients of the ends and of the blocks."""
+    """The loss and parameter gradients accumulated over microbatches."""
 
     loss: jax.Array
-    ends: Any
-    blocks: Any
+    end_grads: Any
+    block_grads: Any
 
 
-class Buffers(NamedTuple):
-    """Arrays that a stage keeps between ticks, each `[slots, ...]`.
+class StageBuffers(NamedTuple):
+    """Arrays stored between ticks, each with shape `[slots, ...]`.
 
     Attributes:
-        inputs: Inputs of its chunks.
-        gradients: Gradients with respect to the outputs of its chunks.
-        kept: Arrays that W needs from B.
+        inputs: Chunk inputs received from the previous stage.
+        gradients: Cotangents of chunk outputs received from the next stage.
+        residuals: Arrays that B saves for W. Empty unless the backward pass is split.
     """
 
     inputs: jax.Array
     gradients: jax.Array
-    kept: list[jax.Array]
+    residuals: list[jax.Array]
 
 
-class Variables(NamedTuple):
-    """The model's variables beside its parameters; None where it has none.
-
-    Backward passes hand them on, so that a microbatch changes them once.
-    """
+class StageVariables(NamedTuple):
+    """Non-parameter state such as batch statistics. Fields are None without any."""
 
     ends: Any
     blocks: Any
 
 
-class Carry(NamedTuple):
-    """The state that the loop over ticks carries."""
+class StageCarry(NamedTuple):
+    """The carry of the scan over ticks."""
 
     sums: StageSums
-    buffers: Buffers
-    variables: Variables
+    buffers: StageBuffers
+    variables: StageVariables
 
 
-class Sent(NamedTuple):
-    """What a stage sends: an activation forward, and a gradient backward."""
+class Outbox(NamedTuple):
+    """The activation for the next stage and the gradient for the previous stage."""
 
-    forward: jax.Array
-    backward: jax.Array
+    activation: jax.Array
+    gradient: jax.Array
 
 
-Worker = Callable[[Carry, StageTick], tuple[Carry, Sent]]
+Result = tuple[StageCarry, Outbox]
 
 
 class Stage(NamedTuple):
-    """One device's part of a pipeline during one step.
+    """One device's inputs to a pipelined step, and the operations on them.
 
     Attributes:
-        table: The schedule.
-        stack: The model in parts.
-        share: Factor of all gradients.
-        ends: Parameters without the blocks.
-        blocks: Parameters of this device's blocks.
-        microbatches: The batch, `[microbatches, examples, ...]`.
-        variables: Other variables of both.
-        split_backward: The backward pass of a chunk, if it is split.
+        table: The pipeline schedule.
+        parts: The model's embedding, block and loss functions.
+        grad_scale: Factor applied to all gradients.
+        ends: Parameters outside the blocks, replicated on all stages.
+        blocks: This stage's block parameters, stacked on a leading dim.
+        microbatches: Batch arrays, reshaped to `[microbatches, examples, ...]`.
+        variables: Non-parameter state at the start of the step.
+        split_backward: A chunk's B and W functions, or None if the schedule has no W.
     """
 
     table: ScheduleTable
-    stack: PipelineParts
-    share: float
+    parts: PipelineParts
+    grad_scale: float
     ends: Any
     blocks: Any
     microbatches: dict[str, jax.Array]
-    variables: Variables
+    variables: StageVariables
     split_backward: SplitBackward | None = None
 
-    def init_carry(self, rows: SlottedTable) -> Carry:
-        """Returns buffers and sums of zeros."""
-        activation = self.activation_shape()
-        kept_shapes = self.split_backward.kept if self.split_backward else []
-        zeros = jax.tree.map(jnp.zeros_like, (self.ends, self.blocks))
+    def init_carry(self, slots: SlottedTable) -> StageCarry:
+        """Returns zero sums, and zero buffers with the sizes that `slots` requires."""
+        x = self.activation_shape()
+        residuals = self.split_backward.residual_shapes if self.split_backward else []
+        grads = jax.tree.map(jnp.zeros_like, (self.ends, self.blocks))
         loss, _ = jax.eval_shape(
-            self.stack.head_loss,
-            self.ends,
-            self.variables.ends,
-            activation,
-            self._microbatch(0),
+            self.parts.head_loss, self.ends, self.variables.ends, x, self._microbatch(0)
         )
-        buffers = Buffers(
-            _empty_buffer(rows.inputs, activation),
-            _empty_buffer(rows.gradients, activation),
-            [_empty_buffer(rows.kept, shape) for shape in kept_shapes],
+        buffers = StageBuffers(
+            jnp.zeros((slots.num_inputs, *x.shape), x.dtype),
+            jnp.zeros((slots.num_gradients, *x.shape), x.dtype),
+            [jnp.zeros((slots.num_residuals, *r.shape), r.dtype) for r in residuals],
         )
-        return Carry(
-            StageSums(jnp.zeros((), loss.dtype), *zeros), buffers, self.variables
-        )
+        sums = StageSums(jnp.zeros((), loss.dtype), *grads)
+        return StageCarry(sums, buffers, self.variables)
 
-    def make_branches(self, span: TickRange) -> list[Worker]:
-        """Returns the function for each kind of work in a loop of ticks."""
-        workers = (self._wait, self._forward, self._backward, self._weights)
-        branches = [Branch(span, kind, self._last_position) for kind in span.kinds]
-        return [
-            branch.anywhere(functools.partial(workers[branch.kind], branch))
-            for branch in branches
-        ]
+    def make_branches(self, ticks: TickRange) -> list[Callable[..., Result]]:
+        """Returns a branch `(carry, tick) -> (carry, outbox)` per kind in `ticks`."""
+        ops = (self._idle, self._forward, self._backward, self._weights)  # As in KINDS.
+        last_position = self.table.stages * self.table.chunks - 1
+        branches = []
+        for index, kind in enumerate(ticks.kinds):
+            # Every device compiles every branch. The scopes record how often each stage
+            # takes a branch, so that the collectives inside it can be counted.
+            scopes = BranchScopes(ticks.rows, index, last_position)
+            branches.append(scopes.on_every_chunk(functools.partial(ops[kind], scopes)))
+        return branches
 
-    # All devices compile all branches, with the collectives in them. `branch.first` and
-    # the like encode in their names how often each stage takes them, so that the plan
-    # and the certificate can count them.
+    def activation_shape(self) -> jax.ShapeDtypeStruct:
+        """Returns the shape and dtype of the activations passed between stages."""
+        args = self.ends, self.variables.ends, self._microbatch(0)
+        shape: jax.ShapeDtypeStruct = jax.eval_shape(self.parts.embed, *args)[0]
+        return shape
 
-    def _wait(self, branch: Branch, carry: Carry, row: StageTick) -> tuple[Carry, Sent]:
-        return carry, self._no_messages()
+    def apply_stateless_chunk(self, params: Any, x: jax.Array) -> BlockOutput:
+        """Applies stacked blocks that have no variables."""
+        return self._apply_chunk(params, None, x, microbatch_index=0)[0]
+
+    def _idle(self, scopes: BranchScopes, carry: StageCarry, tick: StageTick) -> Result:
+        return carry, self._empty_outbox()
 
     def _forward(
-        self, branch: Branch, carry: Carry, row: StageTick
-    ) -> tuple[Carry, Sent]:
-        """Computes a chunk, except the last: only its backward pass needs it."""
+        self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
+    ) -> Result:
+        """Runs F: computes a chunk's output for the next stage."""
 
-        def compute() -> jax.Array:
-            (y, _), _ = self._apply_chunk(
-                self._chunk(self.blocks, row),
-                self._chunk(carry.variables.blocks, row),
-                self._input(branch, carry, row),
-                row,
-            )
+        def compute_output() -> jax.Array:
+            params = self._read_chunk(self.blocks, tick)
+            variables = self._read_chunk(carry.variables.blocks, tick)
+            x = self._read_input(scopes, carry, tick)
+            # Discard the auxiliary loss and variable updates. B recomputes both, and
+            # each microbatch must count once.
+            (y, _), _ = self._apply_chunk(params, variables, x, tick.microbatch)
             return y
 
-        nothing = self._no_messages()
-        output = jax.lax.cond(
-            row.position == self._last_position,
-            lambda: nothing.forward,
-            branch.before_last(compute),
+        # The last chunk has no successor, so it runs during B only.
+        outbox = self._empty_outbox()
+        y = jax.lax.cond(
+            tick.position == scopes.last_position,
+            lambda: outbox.activation,
+            scopes.before_last_chunk(compute_output),
         )
-        return carry, nothing._replace(forward=output)
+        return carry, outbox._replace(activation=y)
 
     def _backward(
-        self, branch: Branch, carry: Carry, row: StageTick
-    ) -> tuple[Carry, Sent]:
-        """Recomputes a chunk, and computes its gradients.
-
-        If the backward pass is split, W computes the gradient of the weights.
-        """
-        x, params = self._input(branch, carry, row), self._chunk(self.blocks, row)
-        buffers, variables = carry.buffers, carry.variables
+        self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
+    ) -> Result:
+        """Runs B: recomputes a chunk and backpropagates through it."""
+        x = self._read_input(scopes, carry, tick)
+        params = self._read_chunk(self.blocks, tick)
+        buffers, block_vars = carry.buffers, carry.variables.blocks
         if self.split_backward is None:
-            chunk_variables = self._chunk(variables.blocks, row)
-            output, pull, chunk_variables = jax.vjp(
-                lambda params, x: self._apply_chunk(params, chunk_variables, x, row),
+            chunk_vars = self._read_chunk(block_vars, tick)
+            output, vjp_fn, chunk_vars = jax.vjp(
+                lambda p, x: self._apply_chunk(p, chunk_vars, x, tick.microbatch),
                 params,
                 x,
                 has_aux=True,
             )
-            variables = variables._replace(
-                blocks=_write_chunk(variables.blocks, chunk_variables, row)
-            )
-            sums, ends, by_output = self._add_loss(branch, carry, row, output)
-            blocks, by_input = pull(by_output)
-            sums = self._add_block_gradients(sums, row, blocks)
+            block_vars = _write_chunk(block_vars, chunk_vars, tick)
+            sums, end_vars, d_output = self._backprop_loss(scopes, carry, tick, output)
+            chunk_grads, dx = vjp_fn(d_output)
+            sums = _add_chunk_gradients(sums, chunk_grads, tick)
         else:
-            output, finish = self.split_backward.run(params, x)
-            sums, ends, by_output = self._add_loss(branch, carry, row, output)
-            by_input, kept = finish(by_output)
-            pairs = zip(buffers.kept, kept, strict=True)
-            slots = [write_slot(buffer, array, row.kept) for buffer, array in pairs]
-            buffers = buffers._replace(kept=slots)
-        sums, ends = self._add_embedding_gradients(branch, sums, ends, row, by_input)
-        carry = Carry(sums, buffers, variables._replace(ends=ends))
-        return carry, self._no_messages()._replace(backward=by_input)
+            # The previous stage waits for dx only. Weight gradients are deferred to W.
+            output, input_vjp = self.split_backward.forward(params, x)
+            sums, end_vars, d_output = self._backprop_loss(scopes, carry, tick, output)
+            dx, residuals = input_vjp(d_output)
+            pairs = zip(buffers.residuals, residuals, strict=True)
+            residuals = [write_slot(buffer, r, tick.residual) for buffer, r in pairs]
+            buffers = buffers._replace(residuals=residuals)
+
+        # For the first chunk, backpropagation continues into the embedding.
+        microbatch = self._microbatch(tick.microbatch)
+
+        def backprop_embedding() -> tuple[StageSums, Any]:
+            _, vjp_fn, new_vars = jax.vjp(
+                lambda p: self.parts.embed(p, end_vars, microbatch),
+                self.ends,
+                has_aux=True,
+            )
+            end_grads = jax.tree.map(jnp.add, sums.end_grads, *vjp_fn(dx))
+            return sums._replace(end_grads=end_grads), new_vars
+
+        sums, end_vars = jax.lax.cond(
+            tick.position == 0,
+            scopes.on_first_chunk(backprop_embedding),
+            lambda: (sums, end_vars),
+        )
+        carry = StageCarry(sums, buffers, StageVariables(end_vars, block_vars))
+        return carry, self._empty_outbox()._replace(gradient=dx)
 
     def _weights(
-        self, branch: Branch, carry: Carry, row: StageTick
-    ) -> tuple[Carry, Sent]:
-        saved = [_read_slot(buffer, row.kept) for buffer in carry.buffers.kept]
+        self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
+    ) -> Result:
+        """Runs W: computes the weight gradients that B deferred."""
         assert self.split_backward is not None
-        blocks = self.split_backward.weights(self._chunk(self.blocks, row), saved)
-        sums = self._add_block_gradients(carry.sums, row, blocks)
-        return carry._replace(sums=sums), self._no_messages()
+        residuals = [_read_slot(b, tick.residual) for b in carry.buffers.residuals]
+        params = self._read_chunk(self.blocks, tick)
+        chunk_grads = self.split_backward.weight_vjp(params, residuals)
+        sums = _add_chunk_gradients(carry.sums, chunk_grads, tick)
+        return carry._replace(sums=sums), self._empty_outbox()
 
-    def _add_loss(
-        self, branch: Branch, carry: Carry, row: StageTick, output: BlockOutput
+    def _backprop_loss(
+        self, scopes: BranchScopes, carry: StageCarry, tick: StageTick, out: BlockOutput
     ) -> tuple[StageSums, Any, BlockOutput]:
-        """Adds to the loss; returns variables and the gradients of a chunk's outputs.
+        """Accumulates a chunk's loss terms and obtains the cotangent of its output.
 
-        The variables are those outside the blocks. The last chunk gets the gradient of
-        its activation from the loss, others from the buffer.
+        The last chunk differentiates the head and the loss. Other chunks read the
+        cotangent that the next stage sent.
+
+        Returns:
+            The updated sums, the ends' updated variables, and the cotangent of `out`.
         """
-        sums, microbatch = carry.sums, self._microbatch(row.microbatch)
-        variables = carry.variables.ends
-        mean = 1 / self.table.microbatches
-        y, aux_loss = output
+        sums, end_vars = carry.sums, carry.variables.ends
+        microbatch = self._microbatch(tick.microbatch)
+        weight = 1 / self.table.microbatches
+        y, aux_loss = out
 
-        def take_loss() -> tuple[StageSums, Any, jax.Array]:
-            loss, pull, left = jax.vjp(
-                lambda p, y: self.stack.head_loss(p, variables, y, microbatch),
+        def backprop_head() -> tuple[StageSums, Any, jax.Array]:
+            loss, vjp_fn, new_vars = jax.vjp(
+                lambda p, y: self.parts.head_loss(p, end_vars, y, microbatch),
                 self.ends,
                 y,
                 has_aux=True,
             )
-            ends, by_output = pull(jnp.full_like(loss, mean * self.share))
-            total = jax.tree.map(jnp.add, sums.ends, ends)
-            new_sums = sums._replace(loss=sums.loss + loss * mean, ends=total)
-            return new_sums, left, by_output
+            # Scaling the seed cotangent scales the gradients of all stages.
+            grads, dy = vjp_fn(jnp.full_like(loss, weight * self.grad_scale))
+            grads = jax.tree.map(jnp.add, sums.end_grads, grads)
+            new_sums = sums._replace(loss=sums.loss + loss * weight, end_grads=grads)
+            return new_sums, new_vars, dy
 
-        def read_gradient() -> tuple[StageSums, Any, jax.Array]:
-            return sums, variables, _read_slot(carry.buffers.gradients, row.gradient)
+        def read_cotangent() -> tuple[StageSums, Any, jax.Array]:
+            return sums, end_vars, _read_slot(carry.buffers.gradients, tick.gradient)
 
-        is_last = row.position == self._last_position
-        sums, variables, by_output = jax.lax.cond(
-            is_last, branch.last(take_loss), read_gradient
+        is_last = tick.position == scopes.last_position
+        sums, end_vars, dy = jax.lax.cond(
+            is_last, scopes.on_last_chunk(backprop_head), read_cotangent
         )
         if aux_loss is None:
-            return sums, variables, (by_output, None)
-        loss = sums.loss + (aux_loss * mean).astype(sums.loss.dtype)
-        by_aux_loss = jnp.full_like(aux_loss, mean * self.share)
-        return sums._replace(loss=loss), variables, (by_output, by_aux_loss)
+            return sums, end_vars, (dy, None)
+        loss = sums.loss + (aux_loss * weight).astype(sums.loss.dtype)
+        d_aux_loss = jnp.full_like(aux_loss, weight * self.grad_scale)
+        return sums._replace(loss=loss), end_vars, (dy, d_aux_loss)
 
-    def _add_embedding_gradients(
-        self,
-        branch: Branch,
-        sums: StageSums,
-        variables: Any,
-        row: StageTick,
-        by_input: jax.Array,
-    ) -> tuple[StageSums, Any]:
-        """Adds the embedding's gradient, if the chunk is the first one."""
-        microbatch = self._microbatch(row.microbatch)
+    def _read_input(
+        self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
+    ) -> jax.Array:
+        """Returns the buffered chunk input, or the embedding for the first chunk."""
 
-        def add_gradients() -> tuple[StageSums, Any]:
-            _, pull, left = jax.vjp(
-                lambda p: self.stack.embed(p, variables, microbatch),
-                self.ends,
-                has_aux=True,
-            )
-            total = jax.tree.map(jnp.add, sums.ends, *pull(by_input))
-            return sums._replace(ends=total), left
-
-        is_first = row.position == 0
-        return jax.lax.cond(  # type: ignore[no-any-return]
-            is_first, branch.first(add_gradients), lambda: (sums, variables)
-        )
-
-    def _add_block_gradients(
-        self, sums: StageSums, row: StageTick, blocks: Any
-    ) -> StageSums:
-        """Adds the gradient of a chunk to the rows of its blocks."""
-
-        def add(total: jax.Array, gradient: jax.Array) -> jax.Array:
-            start = row.chunk * len(gradient)
-            current = jax.lax.dynamic_slice_in_dim(total, start, len(gradient))
-            return jax.lax.dynamic_update_slice_in_dim(
-                total, current + gradient, start, 0
-            )
-
-        return sums._replace(blocks=jax.tree.map(add, sums.blocks, blocks))
-
-    def _input(self, branch: Branch, carry: Carry, row: StageTick) -> jax.Array:
+        @scopes.on_first_chunk
         def embed() -> jax.Array:
-            microbatch = self._microbatch(row.microbatch)
-            return self.stack.embed(self.ends, carry.variables.ends, microbatch)[0]
+            microbatch = self._microbatch(tick.microbatch)
+            return self.parts.embed(self.ends, carry.variables.ends, microbatch)[0]
 
-        def read() -> jax.Array:
-            return _read_slot(carry.buffers.inputs, row.input)
-
-        is_first = row.position == 0
-        return jax.lax.cond(is_first, branch.first(embed), read)  # type: ignore[no-any-return]
-
-    def apply_stateless_chunk(self, blocks: Any, x: jax.Array) -> BlockOutput:
-        """Applies blocks without variables, as `_apply_chunk` does."""
-        return self._apply_chunk(blocks, None, x, None)[0]
+        read = functools.partial(_read_slot, carry.buffers.inputs, tick.input)
+        x: jax.Array = jax.lax.cond(tick.position == 0, embed, read)
+        return x
 
     def _apply_chunk(
-        self, blocks: Any, variables: Any, x: jax.Array, row: StageTick | None
+        self, params: Any, variables: Any, x: jax.Array, microbatch_index: int
     ) -> tuple[BlockOutput, Any]:
-        """Applies blocks one after another; also returns their sum of loss terms."""
-        microbatch = None
-        if variables is not None:
-            assert row is not None
-            microbatch = self._microbatch(row.microbatch)
-        aux_losses, left = [], []
-        for index in range(len(jax.tree.leaves(blocks)[0])):
-            block, own = jax.tree.map(
-                lambda leaf, p=index: leaf[p], (blocks, variables)
-            )
-            (x, aux_loss), own = self.stack.block(block, own, x, microbatch)
+        """Applies stacked blocks, returning `((y, summed aux loss), new variables)`."""
+        # Only blocks with variables read the batch, whose example indices seed dropout.
+        batch = None if variables is None else self._microbatch(microbatch_index)
+        aux_losses, new_vars = [], []
+        for index in range(len(jax.tree.leaves(params)[0])):
+            block, block_vars = jax.tree.map(itemgetter(index), (params, variables))
+            (x, aux_loss), block_vars = self.parts.block(block, block_vars, x, batch)
             aux_losses.append(aux_loss)
-            left.append(own)
+            new_vars.append(block_vars)
+        # `tree.map` passes None through for blocks without an auxiliary loss.
         aux_loss = jax.tree.map(lambda *losses: sum(losses), *aux_losses)
-        return (x, aux_loss), jax.tree.map(lambda *leaves: jnp.stack(leaves), *left)
+        return (x, aux_loss), jax.tree.map(lambda *leaves: jnp.stack(leaves), *new_vars)
 
-    def _chunk(self, stacked: Any, row: StageTick) -> Any:
-        """Returns a chunk's part of what is stacked for all blocks of the device."""
-        chunks = self.table.chunks
-        if chunks == 1:
-            return stacked
-        return jax.tree.map(
-            lambda leaf: jax.lax.dynamic_slice_in_dim(
-                leaf, row.chunk * (len(leaf) // chunks), len(leaf) // chunks
-            ),
-            stacked,
-        )
+    def _read_chunk(self, stacked: Any, tick: StageTick) -> Any:
+        """Slices the current chunk from a pytree stacked over this stage's blocks."""
 
-    def _microbatch(self, microbatch: Any) -> dict[str, jax.Array]:
-        return {name: array[microbatch] for name, array in self.microbatches.items()}
+        def take(leaf: jax.Array) -> jax.Array:
+            length = len(leaf) // self.table.chunks
+            return jax.lax.dynamic_slice_in_dim(leaf, tick.chunk * length, length)
 
-    def activation_shape(self) -> jax.ShapeDtypeStruct:
-        """Returns the shape of a microbatch's activations."""
-        shape: jax.ShapeDtypeStruct
-        shape, _ = jax.eval_shape(
-            self.stack.embed, self.ends, self.variables.ends, self._microbatch(0)
-        )
-        return shape
+        return stacked if self.table.chunks == 1 else jax.tree.map(take, stacked)
 
-    def _no_messages(self) -> Sent:
-        shape = self.activation_shape()
-        zeros = jnp.zeros(shape.shape, shape.dtype)
-        return Sent(zeros, zeros)
+    def _microbatch(self, index: int) -> dict[str, jax.Array]:
+        return {name: array[index] for name, array in self.microbatches.items()}
 
-    @property
-    def _last_position(self) -> int:
-        """Position of the last chunk."""
-        return self.table.stages * self.table.chunks - 1
+    def _empty_outbox(self) -> Outbox:
+        # All branches of a switch must return the same shapes, even with no message.
+        x = self.activation_shape()
+        zeros = jnp.zeros(x.shape, x.dtype)
+        return Outbox(zeros, zeros)
 
 
-def _write_chunk(stacked: Any, chunk: Any, row: StageTick) -> Any:
-    """Writes a chunk's rows."""
-    return jax.tree.map(
-        lambda leaf, rows: jax.lax.dynamic_update_slice_in_dim(
-            leaf, rows, row.chunk * len(rows), 0
-        ),
-        stacked,
-        chunk,
-    )
+def _add_chunk_gradients(sums: StageSums, grads: Any, tick: StageTick) -> StageSums:
+    """Adds a chunk's gradients to its slice of the stacked block gradients."""
+
+    def add(total: jax.Array, grad: jax.Array) -> jax.Array:
+        start = tick.chunk * len(grad)
+        current = jax.lax.dynamic_slice_in_dim(total, start, len(grad))
+        return jax.lax.dynamic_update_slice_in_dim(total, current + grad, start, 0)
+
+    return sums._replace(block_grads=jax.tree.map(add, sums.block_grads, grads))
 
 
-def _empty_buffer(slots: int, shape: Any) -> jax.Array:
-    return jnp.zeros((slots, *shape.shape), shape.dtype)
+def _write_chunk(stacked: Any, chunk: Any, tick: StageTick) -> Any:
+    """Replaces the current chunk's slice of a stacked pytree."""
+
+    def write(leaf: jax.Array, x: jax.Array) -> jax.Array:
+        return jax.lax.dynamic_update_slice_in_dim(leaf, x, tick.chunk * len(x), 0)
+
+    return jax.tree.map(write, stacked, chunk)
 
 
-def _read_slot(buffer: jax.Array, slot: Any) -> jax.Array:
-    read: jax.Array = jax.lax.dynamic_index_in_dim(buffer, slot, keepdims=False)
-    return read
+def _read_slot(buffer: jax.Array, slot: int) -> jax.Array:
+    x: jax.Array = jax.lax.dynamic_index_in_dim(buffer, slot, keepdims=False)
+    return x
 
 
-def write_slot(buffer: jax.Array, x: jax.Array, slot: Any) -> jax.Array:
-    """Writes one slot of a buffer."""
-    written: jax.Array = jax.lax.dynamic_update_index_in_dim(buffer, x, slot, 0)
-    return written
+def write_slot(buffer: jax.Array, x: jax.Array, slot: int) -> jax.Array:
+    """Returns `buffer` with `x` stored at the (possibly traced) index `slot`."""
+    updated: jax.Array = jax.lax.dynamic_update_index_in_dim(buffer, x, slot, 0)
+    return updated

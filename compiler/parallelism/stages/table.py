@@ -1,34 +1,34 @@
-"""A pipeline's table of ticks: built from orders of work, verified, and drawn as text.
+"""The tabular form of a pipeline schedule: construction, validation and display.
 
-A tick is one piece of work on one chunk of blocks: the forward of a microbatch (F), its
-backward (B), or, if a schedule splits that, the gradients of the chunk's input (B) and
-of its weights (W). The chunks of all stages are numbered in the order of the model:
+A table assigns each stage at most one operation per tick (time step). An operation is
+the forward (F) or backward (B) pass of one microbatch through one chunk of consecutive
+blocks. Schedules that split the backward pass compute only the input gradient in B and
+the weight gradient in a separate W. Results reach other stages before the next tick.
+
+Chunks are assigned to stages round-robin, so a chunk's index within the model is
 
     position = chunk * stages + stage
-
-so a stage holds one chunk for every pass through the stages.
-
-A stage starts a piece of work as soon as its inputs have arrived and the one before it
-is done. Results of a tick reach other stages before the next one.
 """
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from string import ascii_lowercase
 from typing import Literal, TypeAlias
 
 Kind = Literal["F", "B", "W"]
-Column: TypeAlias = tuple["Work | None", ...]
+Column: TypeAlias = tuple["Work | None", ...]  # One tick, with an entry per stage.
+WorkKeys = set[tuple[str, int, int]]  # Operations as (kind, microbatch, position).
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """One piece of work of one stage.
+    """One operation of one stage.
 
     Attributes:
-        kind: Forward, backward (of the input, if it is split), or of the weights.
-        microbatch: Which microbatch.
-        chunk: Which of the stage's chunks of blocks.
+        kind: `F` (forward), `B` (backward) or `W` (weight gradient).
+        microbatch: Index of the microbatch.
+        chunk: Index of the chunk within the stage.
     """
 
     kind: Kind
@@ -38,13 +38,13 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleTable:
-    """A schedule, for given numbers of stages, microbatches and chunks.
+    """The operations of all pipeline stages during one training step.
 
     Attributes:
-        stages: Devices along the axis.
-        microbatches: Microbatches per step.
-        chunks: Chunks of blocks per stage.
-        ticks: The work of each stage at each tick; None where it is idle.
+        stages: Number of stages.
+        microbatches: Number of microbatches per step.
+        chunks: Number of chunks per stage.
+        ticks: Operations indexed as `ticks[tick][stage]`, with None for an idle stage.
     """
 
     stages: int
@@ -54,20 +54,17 @@ class ScheduleTable:
 
     @property
     def is_split(self) -> bool:
-        """Whether gradients of the weights have their own ticks."""
+        """Whether the backward pass is split into B and W."""
         return any(work.kind == "W" for _, _, work in self.iterate_work())
 
     @property
     def bubble(self) -> float:
-        """Fraction of all ticks of all stages in which a stage is idle.
-
-        All kinds of ticks count the same.
-        """
-        waiting = sum(work is None for tick in self.ticks for work in tick)
-        return waiting / (len(self.ticks) * self.stages)
+        """The idle fraction of the table, assuming that F, B and W take equal time."""
+        num_idle = sum(work is None for tick in self.ticks for work in tick)
+        return num_idle / (len(self.ticks) * self.stages)
 
     def iterate_work(self) -> Iterator[tuple[int, int, Work]]:
-        """Yields tick, stage and work, in the order of the ticks."""
+        """Yields `(tick, stage, work)` for every operation in chronological order."""
         for tick, column in enumerate(self.ticks):
             for stage, work in enumerate(column):
                 if work is not None:
@@ -78,69 +75,65 @@ class ScheduleTable:
         return work.chunk * self.stages + stage
 
     def max_live_inputs(self, stage: int) -> int:
-        """Returns the most chunk inputs that a stage keeps at once.
+        """Returns the peak number of chunk inputs that `stage` stores at once.
 
-        An input is kept from the forward pass until the last gradient that needs it.
+        An input is live from F until B, or until W if the backward pass is split.
         """
-        last_kind, num_held, maximum = "W" if self.is_split else "B", 0, 0
-        for _, other, work in self.iterate_work():
-            if other == stage and work.kind == "F":
-                num_held += 1
-                maximum = max(maximum, num_held)
-            elif other == stage and work.kind == last_kind:
-                num_held -= 1
+        last_kind, num_live, maximum = "W" if self.is_split else "B", 0, 0
+        for _, work_stage, work in self.iterate_work():
+            if work_stage == stage and work.kind == "F":
+                num_live += 1
+                maximum = max(maximum, num_live)
+            elif work_stage == stage and work.kind == last_kind:
+                num_live -= 1
         return maximum
 
 
-Order = Sequence[Work]
-Done = set[tuple[str, int, int]]
-
-
 def schedule_work(
-    orders: Sequence[Order], microbatches: int, chunks: int
+    orders: Sequence[Sequence[Work]], microbatches: int, chunks: int
 ) -> ScheduleTable:
-    """Returns the table in which each stage works in order, as early as possible.
+    """Builds a table by starting each operation as soon as its inputs are ready.
 
     Args:
-        orders: For each stage its work, in order.
-        microbatches: Microbatches per step.
-        chunks: Chunks a stage.
+        orders: For each stage, the operations in execution order.
+        microbatches: Number of microbatches per step.
+        chunks: Number of chunks per stage.
 
     Raises:
         ValueError: If the orders deadlock.
     """
     stages = len(orders)
     remaining = [list(order) for order in orders]
-    done: Done = set()
+    done: WorkKeys = set()
     ticks: list[Column] = []
     while any(remaining):
-        ready = [
-            bool(order) and is_ready(order[0], stage, stages, chunks, done)
+        # `done` is updated after the tick, so no stage sees a concurrent result.
+        column = tuple(
+            order.pop(0)
+            if order and is_ready(order[0], stage, stages, chunks, done)
+            else None
             for stage, order in enumerate(remaining)
-        ]
-        if not any(ready):
+        )
+        if not any(column):
             raise ValueError(f"no stage can continue at tick {len(ticks)}")
-        pairs = zip(remaining, ready, strict=True)
-        column = tuple(order.pop(0) if is_next else None for order, is_next in pairs)
-        done |= list_done(column, stages)
+        done |= collect_work_keys(column, stages)
         ticks.append(column)
     return ScheduleTable(stages, microbatches, chunks, tuple(ticks))
 
 
-def is_ready(work: Work, stage: int, stages: int, chunks: int, done: Done) -> bool:
-    """Whether the work that a piece of work depends on is done."""
+def is_ready(work: Work, stage: int, stages: int, chunks: int, done: WorkKeys) -> bool:
+    """Whether `done` contains every operation that `work` on `stage` depends on."""
     position, last = work.chunk * stages + stage, stages * chunks - 1
     if work.kind == "F":
         return position == 0 or ("F", work.microbatch, position - 1) in done
     if work.kind == "W":
         return ("B", work.microbatch, position) in done
-    is_computed = ("F", work.microbatch, position) in done
-    return is_computed and (
-        position == last or ("B", work.microbatch, position + 1) in done
-    )
+    # The last chunk takes its cotangent from the loss, not from a successor.
+    has_cotangent = position == last or ("B", work.microbatch, position + 1) in done
+    return has_cotangent and ("F", work.microbatch, position) in done
 
 
-def list_done(column: Column, stages: int) -> Done:
+def collect_work_keys(column: Column, stages: int) -> WorkKeys:
     """Returns the work of a tick, as (kind, microbatch, position)."""
     return {
         (work.kind, work.microbatch, work.chunk * stages + stage)
@@ -150,15 +143,13 @@ def list_done(column: Column, stages: int) -> Done:
 
 
 def verify_table(table: ScheduleTable) -> None:
-    """Refuses a table with missing, repeated or premature work.
-
-    That a stage does one piece of work per tick follows from the table's structure.
+    """Checks that every operation runs exactly once and after its dependencies.
 
     Raises:
-        ValueError: Naming the tick, the stage and the work.
+        ValueError: If an operation is missing, repeated or premature.
     """
     _verify_counts(table)
-    done: Done = set()
+    done: WorkKeys = set()
     for tick, column in enumerate(table.ticks):
         for stage, work in enumerate(column):
             if work and not is_ready(work, stage, table.stages, table.chunks, done):
@@ -166,7 +157,7 @@ def verify_table(table: ScheduleTable) -> None:
                     f"tick {tick}, stage {stage}: {_describe(work)} runs before its "
                     "inputs are ready"
                 )
-        done |= list_done(column, table.stages)
+        done |= collect_work_keys(column, table.stages)
 
 
 def _verify_counts(table: ScheduleTable) -> None:
@@ -174,10 +165,10 @@ def _verify_counts(table: ScheduleTable) -> None:
         raise ValueError(
             f"a tick does not have an entry for each of {table.stages} stages"
         )
-    kinds = ("F", "B", "W") if table.is_split else ("F", "B")
+    kinds: tuple[Kind, ...] = ("F", "B", "W") if table.is_split else ("F", "B")
     counts = Counter((stage, work) for _, stage, work in table.iterate_work())
     expected = {
-        (stage, Work(kind, microbatch, chunk))  # type: ignore[arg-type]
+        (stage, Work(kind, microbatch, chunk))
         for stage in range(table.stages)
         for kind in kinds
         for microbatch in range(table.microbatches)
@@ -185,7 +176,7 @@ def _verify_counts(table: ScheduleTable) -> None:
     }
     for stage, work in expected | set(counts):
         count = counts[stage, work]
-        if count != ((stage, work) in expected):
+        if count != (1 if (stage, work) in expected else 0):
             raise ValueError(f"stage {stage} does {_describe(work)} {count} times")
 
 
@@ -193,12 +184,11 @@ def _describe(work: Work) -> str:
     return f"{work.kind} of microbatch {work.microbatch} in chunk {work.chunk}"
 
 
-WIDTH = 76
-_LETTERS = "abcdefghijklmnopqrstuvwxyz"
+def draw_table(table: ScheduleTable, width: int = 76) -> tuple[str, ...]:
+    r"""Renders a table as one line per stage, eliding middle ticks to fit `width`.
 
-
-def draw_table(table: ScheduleTable, width: int = WIDTH) -> tuple[str, ...]:
-    r"""Draws a table; for a long one, only the first and the last ticks.
+    A cell shows the operation and the microbatch, followed by a chunk letter if stages
+    have several chunks. A dot marks an idle tick.
 
     Example:
         >>> from diamond.compiler.parallelism.stages.schedules import gpipe
@@ -211,28 +201,25 @@ def draw_table(table: ScheduleTable, width: int = WIDTH) -> tuple[str, ...]:
         for stage in range(table.stages)
     ]
     cell_width = max(len(cell) for row in cells for cell in row)
-    heads = [f"stage {stage}  " for stage in range(table.stages)]
-    max_cells = max(2, (width - max(map(len, heads))) // (cell_width + 1))
-    visible = [_shorten(row, max_cells) for row in cells]
-    return tuple(
-        (
-            head.ljust(max(map(len, heads)))
-            + " ".join(c.ljust(cell_width) for c in row)
-        ).rstrip()
-        for head, row in zip(heads, visible, strict=True)
-    )
+    label_width = len(f"stage {table.stages - 1}  ")
+    max_cells = max(2, (width - label_width) // (cell_width + 1))
+    lines = []
+    for stage, row in enumerate(cells):
+        text = " ".join(c.ljust(cell_width) for c in _elide_middle(row, max_cells))
+        lines.append(f"stage {stage}".ljust(label_width) + text.rstrip())
+    return tuple(lines)
 
 
 def _format_cell(work: Work | None, chunks: int) -> str:
     if work is None:
         return "."
-    letter = ""
-    if chunks > 1:
-        letter = _LETTERS[work.chunk] if chunks <= len(_LETTERS) else f"/{work.chunk}"
-    return f"{work.kind}{work.microbatch}{letter}"
+    text = f"{work.kind}{work.microbatch}"
+    if chunks > len(ascii_lowercase):
+        return f"{text}/{work.chunk}"
+    return text + ascii_lowercase[work.chunk] if chunks > 1 else text
 
 
-def _shorten(row: list[str], max_cells: int) -> list[str]:
+def _elide_middle(row: list[str], max_cells: int) -> list[str]:
     if len(row) <= max_cells:
         return row
     num_first = (max_cells - 1) // 2

@@ -1,8 +1,9 @@
-"""Splits a pipeline's ticks into loops, and encodes in branch names how often they run.
+"""Groups the ticks (time steps) of a pipeline schedule into `lax.scan` loops.
 
-A branch may have collectives over other axes, since all devices of a stage take the
-same branch. A compiled program does not show how often it runs, so the branch's name
-does.
+A loop body switches between branches for idle, forward and backward work. A branch may
+contain collectives over other mesh axes, but compiled HLO does not reveal how often a
+branch runs. Each branch is therefore traced in a named scope that encodes its execution
+count per stage, which planning and `Program.certify` parse to count the bytes sent.
 """
 
 import itertools
@@ -16,112 +17,88 @@ from numpy.typing import NDArray
 from diamond.compiler.parallelism.stages.slots import UNUSED, SlottedTable, StageTick
 from diamond.compiler.plan.scopes import branch_scope
 
-Positions = NDArray[Any]
+Function = Callable[..., Any]
 
 
 class TickRange(NamedTuple):
-    """Successive ticks that one loop runs.
+    """Consecutive ticks that run as one scan.
 
     Attributes:
-        rows: `int32[ticks, stages]` for each field of a row; `kind` counts `kinds`.
-        kinds: The kinds of work in them, as indices into `slots.KINDS`.
-        forward: Whether activations are sent.
-        backward: Whether gradients are sent.
+        rows: The scan's inputs, with an `int32[ticks, stages]` array in every field.
+            `rows.kind` indexes `kinds`, so it can select a `lax.switch` branch.
+        kinds: The kinds of work that occur in this range, as indices into
+            `slots.KINDS`.
+        sends_forward: Whether each tick sends activations to the next stage.
+        sends_backward: Whether each tick sends gradients to the previous stage.
     """
 
     rows: StageTick
     kinds: tuple[int, ...]
-    forward: bool
-    backward: bool
-
-    @property
-    def ticks(self) -> int:
-        """Number of ticks."""
-        return len(np.asarray(self.rows.kind))
-
-    def count_ticks(
-        self, kind: int, select: Callable[[Positions], Positions]
-    ) -> list[int]:
-        """Counts for each stage the ticks with one kind of work on some chunks.
-
-        Args:
-            kind: The kind, as an index into `slots.KINDS`; one of `kinds`.
-            select: Positions of chunks, `int32[ticks, stages]` -> which of them count.
-        """
-        kinds, positions = np.asarray(self.rows.kind), np.asarray(self.rows.position)
-        is_selected = (kinds == self.kinds.index(kind)) & select(positions)
-        return [int(num) for num in is_selected.sum(axis=0)]
+    sends_forward: bool
+    sends_backward: bool
 
 
-def split_ticks(rows: SlottedTable) -> list[TickRange]:
-    """Splits the ticks at the first gradient and the last activation that are sent.
+def split_ticks(table: SlottedTable) -> list[TickRange]:
+    """Splits a schedule into warmup, steady state and cooldown, omitting empty ranges.
 
-    Before the first gradient nothing is sent back, and after the last activation
-    nothing forward, so these loops need half of the messages.
+    Warmup lasts until the first gradient is sent, and cooldown starts after the last
+    activation is sent. Both communicate in one direction only, halving their traffic.
     """
-    array = np.array(rows.rows, np.int32)
-    is_used = {
-        name: array[..., StageTick._fields.index(name)].max(axis=1) != UNUSED
-        for name in ("arriving_input", "arriving_gradient")
-    }
-    forward, backward = is_used["arriving_input"], is_used["arriving_gradient"]
-    end = len(array) - int(np.argmax(forward[::-1]))
-    start = int(np.argmax(backward))
-    cuts = sorted({0, start, max(start, end), len(array)})
-    return [
-        _make_range(array[a:b], bool(forward[a:b].any()), bool(backward[a:b].any()))
-        for a, b in itertools.pairwise(cuts)
-    ]
+    # Transpose to one `[ticks, stages]` array per field.
+    fields: Any = StageTick(*np.moveaxis(np.array(table.rows, np.int32), -1, 0))
+    has_activation = (fields.arriving_input != UNUSED).any(axis=1)
+    has_gradient = (fields.arriving_gradient != UNUSED).any(axis=1)
+    warmup_end = int(np.argmax(has_gradient))
+    cooldown_start = len(table.rows) - int(np.argmax(has_activation[::-1]))
+    # GPipe has no steady state: its activations end before its gradients start.
+    bounds = sorted({0, warmup_end, max(warmup_end, cooldown_start), len(table.rows)})
+
+    def make_range(start: int, stop: int) -> TickRange:
+        rows = fields._make(field[start:stop] for field in fields)
+        # Renumber the kinds, so that only the branches in use are compiled.
+        kinds = np.unique(rows.kind)
+        return TickRange(
+            rows=rows._replace(kind=np.searchsorted(kinds, rows.kind).astype(np.int32)),
+            kinds=tuple(kinds.tolist()),
+            sends_forward=bool(has_activation[start:stop].any()),
+            sends_backward=bool(has_gradient[start:stop].any()),
+        )
+
+    return [make_range(start, stop) for start, stop in itertools.pairwise(bounds)]
 
 
-def _make_range(array: np.ndarray, forward: bool, backward: bool) -> TickRange:
-    fields = {name: array[..., index] for index, name in enumerate(StageTick._fields)}
-    kinds, fields["kind"] = np.unique(fields["kind"], return_inverse=True)
-    shaped = {name: field.reshape(array.shape[:2]) for name, field in fields.items()}
-    row = StageTick(**{name: field.astype(np.int32) for name, field in shaped.items()})  # type: ignore[arg-type]
-    return TickRange(row, tuple(map(int, kinds)), forward, backward)
+class BranchScopes(NamedTuple):
+    """Wraps the functions of one branch in scopes that record how often they run.
 
-
-Function = Callable[..., Any]
-
-
-class Branch(NamedTuple):
-    """The branch for one kind of work in a loop of ticks.
+    A chunk is a group of consecutive blocks, and its position is its index in the
+    model. The wrappers only add a label. The caller must apply the matching condition.
 
     Attributes:
-        span: The ticks.
-        kind: The kind of work, as an index into `slots.KINDS`.
-        end: Position of the last chunk.
+        rows: `TickRange.rows` of the enclosing scan.
+        branch_index: Value of `rows.kind` that selects this branch.
+        last_position: Position of the model's last chunk.
     """
 
-    span: TickRange
-    kind: int
-    end: int
+    rows: StageTick
+    branch_index: int
+    last_position: int
 
-    def anywhere(self, function: Function) -> Function:
-        """Names a function that runs for every chunk."""
-        return self._with_counts(function, lambda positions: positions == positions)
+    def on_every_chunk(self, fn: Function) -> Function:
+        """Labels a function that runs whenever the branch is taken."""
+        return self._label(fn, True)
 
-    def first(self, function: Function) -> Function:
-        """Names a function that only runs for the first chunk."""
-        return self._with_counts(function, lambda positions: positions == 0)
+    def on_first_chunk(self, fn: Function) -> Function:
+        """Labels a function that runs for the model's first chunk only."""
+        return self._label(fn, self.rows.position == 0)
 
-    def last(self, function: Function) -> Function:
-        """Names a function that only runs for the last chunk."""
-        return self._with_counts(function, lambda positions: positions == self.end)
+    def on_last_chunk(self, fn: Function) -> Function:
+        """Labels a function that runs for the model's last chunk only."""
+        return self._label(fn, self.rows.position == self.last_position)
 
-    def before_last(self, function: Function) -> Function:
-        """Names a function that runs for every chunk except the last one."""
-        return self._with_counts(function, lambda positions: positions != self.end)
+    def before_last_chunk(self, fn: Function) -> Function:
+        """Labels a function that runs for every chunk except the last."""
+        return self._label(fn, self.rows.position != self.last_position)
 
-    def _with_counts(
-        self, function: Function, select: Callable[[Positions], Positions]
-    ) -> Function:
-        counts = self.span.count_ticks(self.kind, select)
-        name = branch_scope(counts, self.span.ticks)
-
-        def call(*args: Any) -> Any:
-            with jax.named_scope(name):
-                return function(*args)
-
-        return call
+    def _label(self, fn: Function, mask: NDArray[np.bool_] | bool) -> Function:
+        runs = np.equal(self.rows.kind, self.branch_index) & mask  # [ticks, stages]
+        return jax.named_scope(branch_scope(runs.sum(axis=0).tolist(), len(runs)))(fn)

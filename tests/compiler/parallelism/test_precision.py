@@ -272,7 +272,7 @@ def test_what_is_passed_on_crosses_as_bits_and_what_is_added_up_in_fp32() -> Non
     group = DeviceGroup("host", 2, "diamond:host.tensor")
 
     def inside(x: Any) -> Any:
-        return group.sum_over_group(x), group.send_to_next(x), group.all_to_all(x, 2, 1)
+        return group.sum_over_group(x), group.shift(x), group.all_to_all(x, 2, 1)
 
     everywhere = PartitionSpec()
     mapped = jax.shard_map(

@@ -110,28 +110,28 @@ def _replay(table: ScheduleTable) -> None:
             if work.kind == "B" and place < last:
                 assert gradients[stage, row.gradient] == (m, place)
             if work.kind == "B" and table.is_split:
-                kept[stage, row.kept] = (m, place)
+                kept[stage, row.residual] = (m, place)
             if work.kind == "W":
-                assert kept[stage, row.kept] == (m, place)
+                assert kept[stage, row.residual] == (m, place)
         for stage, row in enumerate(rows.rows[tick]):
             before, after = (stage - 1) % table.stages, (stage + 1) % table.stages
             if row.arriving_input != UNUSED:
                 sent = column[before]
                 assert sent is not None and sent.kind == "F"
                 arrived = (sent.microbatch, table.position(before, sent) + 1)
-                assert row.arriving_input < rows.inputs
+                assert row.arriving_input < rows.num_inputs
                 inputs[stage, row.arriving_input] = arrived
             if row.arriving_gradient != UNUSED:
                 sent = column[after]
                 assert sent is not None and sent.kind == "B"
                 arrived = (sent.microbatch, table.position(after, sent) - 1)
-                assert row.arriving_gradient < rows.gradients
+                assert row.arriving_gradient < rows.num_gradients
                 gradients[stage, row.arriving_gradient] = arrived
 
 
 def test_buffers_are_of_the_size_that_a_schedule_promises() -> None:
-    assert assign_slots(_made("gpipe", 4, 16)).inputs == 16
-    assert assign_slots(_made("one_f_one_b", 4, 16)).inputs == 4
+    assert assign_slots(_made("gpipe", 4, 16)).num_inputs == 16
+    assert assign_slots(_made("one_f_one_b", 4, 16)).num_inputs == 4
     assert assign_slots(_made("zero_bubble", 4, 16))[1:] == (4, 1, 4)
 
 

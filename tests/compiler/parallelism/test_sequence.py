@@ -16,8 +16,11 @@ from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Sequence, Zero
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.runtime.models.attention import apply_rope, causal_attention
-from diamond.runtime.models.transformer import rope_frequencies
+from diamond.runtime.models.attention import (
+    apply_rope,
+    causal_attention,
+    rope_frequencies,
+)
 from diamond.runtime.reference import ReferenceEngine
 from tests.helpers.shards import Tokens, cut_program, cut_scheme, task_of, tokens_at
 
@@ -35,7 +38,7 @@ def _in_fp64():
 def _over(devices: int, method: str):
     """Returns rotated attention over devices, as a function of whole arrays."""
     mesh = make_mesh((devices,), ("host",), jax.devices()[:devices])
-    group = SequenceGroup("host", devices, method, "diamond:host.sequence")
+    group = SequenceGroup("host", devices, "diamond:host.sequence", method)
     spec = PartitionSpec(None, "host")
     order = zigzag_order(TOKENS, devices) if method == "ring" else np.arange(TOKENS)
 

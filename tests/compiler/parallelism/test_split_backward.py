@@ -47,9 +47,9 @@ def test_both_halves_are_the_gradient(beside, by_added) -> None:
     halves = split_backward(block, params, _draw(0))
 
     def by_halves(params, x, back):
-        (y, added), finish = halves.run(params, x)
+        (y, added), finish = halves.forward(params, x)
         by_x, kept = finish((back, by_added))
-        return y, added, by_x, halves.weights(params, kept)
+        return y, added, by_x, halves.weight_vjp(params, kept)
 
     def at_once(params, x, back):
         (y, added), pull = jax.vjp(block, params, x)
@@ -71,19 +71,19 @@ def test_the_second_half_is_one_product_a_linear_map() -> None:
     halves = split_backward(block, params, _draw(0))
 
     def first(params, x, back):
-        made, finish = halves.run(params, x)
+        made, finish = halves.forward(params, x)
         return made, finish((back, None))
 
     before = jax.make_jaxpr(first)(params, _draw(0), _draw(1)).jaxpr
-    after = jax.make_jaxpr(halves.weights)(params, halves.kept).jaxpr
+    after = jax.make_jaxpr(halves.weight_vjp)(params, halves.residual_shapes).jaxpr
     # Four maps and two products of attention; attention has no weights.
     assert (_products(before), _products(after)) == (4 + 2 + 4 + 4, 4)
 
 
 def test_weights_are_not_kept() -> None:
     halves = split_backward(lambda w, x: x + w * w, jnp.ones(3), jnp.ones(3))
-    _, finish = halves.run(jnp.full(3, 2.0), jnp.ones(3))
+    _, finish = halves.forward(jnp.full(3, 2.0), jnp.ones(3))
     back, kept = finish(jnp.full(3, 5.0))
     assert [each.tolist() for each in kept] == [[5.0] * 3]
     assert back.tolist() == [5.0] * 3
-    assert halves.weights(jnp.full(3, 2.0), kept).tolist() == [20.0] * 3
+    assert halves.weight_vjp(jnp.full(3, 2.0), kept).tolist() == [20.0] * 3

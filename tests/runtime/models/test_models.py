@@ -122,7 +122,7 @@ def test_integers_are_taken_for_numbers() -> None:
     [
         (Transformer(**SMALL), (8, 8, 1), False, "takes rows of tokens"),
         (Transformer(width=10, heads=4), (12,), True, "no multiple of 4"),
-        (Transformer(width=12, heads=4), (12,), True, "a head, not 3"),
+        (Transformer(width=12, heads=4), (12,), True, "per head, not 3"),
         (Transformer(**SMALL), (13,), True, "has 13 tokens"),
         (Mlp(), (12,), True, "only `transformer` takes"),
         (ConvNet(), (64,), False, "takes images"),

@@ -7,8 +7,11 @@ import pytest
 
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models import functionalize, make_module_factory
-from diamond.runtime.models.attention import apply_rope, causal_attention
-from diamond.runtime.models.transformer import rope_frequencies
+from diamond.runtime.models.attention import (
+    apply_rope,
+    causal_attention,
+    rope_frequencies,
+)
 
 SHAPE = (2, 6, 3, 4)
 RATES = rope_frequencies(Transformer(), SHAPE[3])

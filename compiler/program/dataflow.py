@@ -1,0 +1,147 @@
+"""Flattens a jaxpr into the dataflow graph that `liveness.py` analyzes.
+
+The graph mimics the simplifications that XLA makes before it assigns buffers: calls are
+inlined, reshapes alias their operand, and consecutive all-reduces are merged. Loops and
+conditionals remain single operations.
+
+Sets of operations are stored as integer bitsets, with bit i for operation i. A training
+step has thousands of operations, and Python sets would take seconds.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from jax.extend import core
+
+SizeFn = Callable[[Any], int]  # Maps a jaxpr variable to its size in bytes.
+
+# Primitives whose outputs share the memory of their inputs.
+_RESHAPES = {"reshape", "squeeze", "expand_dims"}
+_ALIASING = _RESHAPES | {"bitcast_convert_type", "copy", "name"}
+_ALIASING |= {"optimization_barrier", "stop_gradient"}
+
+
+@dataclass(eq=False, slots=True)
+class ArrayNode:
+    """An array in the graph. `liveness.py` fills in the fields after `is_result`.
+
+    Attributes:
+        bytes: Size of the array, or 0 for an argument or constant.
+        defined_at: Index of the producing operation, or -1 for an argument or constant.
+        readers: Indices of the consuming operations.
+        is_result: Whether the jaxpr returns the array.
+        ancestors: Bitset of the producer and its transitive dependencies.
+        stored_ancestors: Bitset of the ancestors reached through a materialized array.
+            They must finish before a fused reader can compute this array.
+        is_fused: Whether the array is never materialized.
+        is_recomputed: Whether readers recompute the array, even if it is materialized.
+    """
+
+    bytes: int = 0
+    defined_at: int = -1
+    readers: list[int] = field(default_factory=list)
+    is_result: bool = False
+    ancestors: int = 0
+    stored_ancestors: int = 0
+    is_fused: bool = False
+    is_recomputed: bool = False
+
+
+@dataclass(eq=False, slots=True)
+class OpNode:
+    """One jaxpr equation, or several merged all-reduces.
+
+    Attributes:
+        name: Name of the primitive.
+        params: Static parameters of the primitive, such as a loop's body.
+        operands: All operands in order, with None for a literal.
+        outputs: The arrays that the operation produces.
+        last_reads: Bitset of the operations during which the inputs are actually read:
+            this one if its output is materialized, and any that it is fused into.
+    """
+
+    name: str
+    params: dict[str, Any]
+    operands: list[ArrayNode | None]
+    outputs: list[ArrayNode]
+    last_reads: int = 0
+
+    @property
+    def inputs(self) -> list[ArrayNode]:
+        """The operands that are not literals."""
+        return [operand for operand in self.operands if operand is not None]
+
+
+def build_graph(
+    jaxpr: core.Jaxpr, size_of: SizeFn
+) -> tuple[list[OpNode], dict[Any, ArrayNode], set[ArrayNode]]:
+    """Builds the dataflow graph of a jaxpr.
+
+    Returns:
+        The operations in execution order, the node of each top-level variable, and the
+        results that are returned directly rather than through a reshape.
+    """
+    env: dict[Any, ArrayNode] = {var: ArrayNode() for var in jaxpr.invars}
+    reshaped_vars: set[Any] = set()
+    ops = _merge_all_reduces(_flatten(jaxpr, env, reshaped_vars, size_of))
+    for index, op in enumerate(ops):
+        for array in op.inputs:
+            array.readers.append(index)
+        for array in op.outputs:
+            array.defined_at = index
+    results = [var for var in jaxpr.outvars if not isinstance(var, core.Literal)]
+    for var in results:
+        env[var].is_result = True
+    return ops, env, {env[var] for var in results if var not in reshaped_vars}
+
+
+def unwrap_jaxpr(jaxpr: Any) -> Any:
+    """Returns the `Jaxpr` inside a `ClosedJaxpr`, or a plain `Jaxpr` unchanged."""
+    return getattr(jaxpr, "jaxpr", jaxpr)
+
+
+def _flatten(
+    jaxpr: Any, env: dict[Any, ArrayNode], reshaped_vars: set[Any], size_of: SizeFn
+) -> Iterator[OpNode]:
+    """Yields the operations with calls inlined, updating `env` and `reshaped_vars`."""
+    env.update((var, ArrayNode()) for var in jaxpr.constvars)
+    for eqn in jaxpr.eqns:
+        name, params = eqn.primitive.name, eqn.params
+        operands = [None if isinstance(v, core.Literal) else env[v] for v in eqn.invars]
+        inputs = [operand or ArrayNode() for operand in operands]
+        bodies = [
+            params[k] for k in ("jaxpr", "call_jaxpr", "fun_jaxpr") if k in params
+        ]
+        if bodies and name not in ("scan", "while", "cond"):
+            # XLA inlines before it fuses, so a call boundary materializes nothing.
+            body = unwrap_jaxpr(bodies[0])
+            body_env = dict(zip(body.invars, inputs, strict=True))
+            yield from _flatten(body, body_env, reshaped_vars, size_of)
+            for outer, inner in zip(eqn.outvars, body.outvars, strict=True):
+                is_literal = isinstance(inner, core.Literal)
+                env[outer] = ArrayNode() if is_literal else body_env[inner]
+                if not is_literal and inner in reshaped_vars:
+                    reshaped_vars.add(outer)
+        elif name in _ALIASING:
+            env.update(zip(eqn.outvars, inputs, strict=False))
+            if name in _RESHAPES:
+                reshaped_vars.update(eqn.outvars)
+        else:
+            outputs = [ArrayNode(size_of(var)) for var in eqn.outvars]
+            env.update(zip(eqn.outvars, outputs, strict=True))
+            yield OpNode(name, params, operands, outputs)
+
+
+def _merge_all_reduces(ops: Iterable[OpNode]) -> list[OpNode]:
+    merged: list[OpNode] = []
+    for op in ops:
+        is_psum = op.name in ("psum", "psum_invariant")
+        follows_psum = is_psum and merged and merged[-1].name == op.name
+        # An all-reduce cannot be merged with one whose output it reads.
+        if follows_psum and set(op.inputs).isdisjoint(merged[-1].outputs):
+            merged[-1].operands += op.operands
+            merged[-1].outputs += op.outputs
+        else:
+            merged.append(op)
+    return merged
