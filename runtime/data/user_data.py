@@ -12,6 +12,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.dtypes import canonicalize_dtype, result_type
 from numpy.typing import ArrayLike
 
 from diamond.runtime.data.array_dataset import ArrayDataset
@@ -151,7 +152,7 @@ def _to_arrays(arrays: Arrays) -> Batch:
     batch = {name: np.asarray(array) for name, array in arrays.items()}
     _check_leading_dims(batch)
     return {
-        name: array.astype(jax.dtypes.canonicalize_dtype(array.dtype), copy=False)
+        name: array.astype(canonicalize_dtype(array.dtype), copy=False)
         for name, array in batch.items()
     }
 
@@ -202,6 +203,6 @@ def infer_batch_shapes(batch: Arrays) -> dict[str, jax.ShapeDtypeStruct]:
     """
     _check_leading_dims(batch)
     return {
-        name: jax.ShapeDtypeStruct(np.shape(array), jax.dtypes.result_type(array))
-        for name, array in batch.items()
+        name: jax.ShapeDtypeStruct(np.shape(x), canonicalize_dtype(result_type(x)))
+        for name, x in batch.items()
     }

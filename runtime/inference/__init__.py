@@ -1,1 +1,1 @@
-"""Trained models at work: predictions for new examples, and text."""
+"""Uses the model of a run for prediction, text generation and export."""

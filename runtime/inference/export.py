@@ -1,4 +1,9 @@
-"""Writes the weights of a run to a file, without its data and devices."""
+"""Exports the trained weights of a run, for `diamondc export` and `diamond.export`.
+
+The output is a single safetensors file or, for the built-in transformer, a directory
+that Hugging Face `transformers` (or `peft`, for LoRA adapters) can load. Only the run
+directory is needed, not the training data or the original devices.
+"""
 
 import json
 from pathlib import Path
@@ -9,15 +14,14 @@ import numpy as np
 from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.dsl.vocabulary.parallelism import Expert
-from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
+from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.weights.hugging_face import (
     parse_without_code,
     write_adapter,
-    write_folder,
+    write_hugging_face,
 )
 from diamond.runtime.weights.pretrained_files import (
     GENERATION_CONFIG,
@@ -33,35 +37,38 @@ DTYPES = {"fp32": np.float32, "bf16": ml_dtypes.bfloat16, "fp16": np.float16}
 def export_weights(
     folder: Path, to: Path, *, adapter: bool = False, dtype: str | None = None
 ) -> int:
-    """Writes the weights of a run to a file; returns the step they are of.
+    """Exports the checkpoint that `read_run` selects.
 
-    They are those of `read_run`. Each is named by its path in the model, such as
-    `layers.0.kernel`. Batch statistics are among them. Adapters are added to the
-    parameters that they stand beside.
+    In a safetensors file, parameters and batch statistics are named by their path in
+    the model, e.g. `layers.0.kernel`.
 
     Args:
-        folder: The run folder.
-        to: A .safetensors file; or a folder for `transformers`, where the model is a
-            `transformer`. They are replaced if they exist.
-        adapter: Whether to write the adapters alone.
-        dtype: One of `DTYPES`; None for the type of the run's parameters.
+        folder: Run directory.
+        to: A `.safetensors` file, or a path without a suffix for a Hugging Face
+            directory. Existing files are replaced.
+        adapter: Whether to export only the LoRA adapters. By default, they are merged
+            into the base weights.
+        dtype: `"fp32"`, `"bf16"` or `"fp16"`. None keeps the stored dtype.
+
+    Returns:
+        The training step of the exported weights.
 
     Raises:
-        SetupError: If the folder holds no run, or the file cannot be written.
-        InvalidSchemeError: If `transformers` has no such model, or a weight is too
-            large for `dtype`.
-        ValueError: If there is no such `dtype`.
+        SetupError: If `folder` contains no run or the output is not writable.
+        InvalidSchemeError: If `transformers` has no matching architecture, or a weight
+            overflows `dtype`.
+        ValueError: If `dtype` is unknown.
     """
     if dtype is not None and dtype not in DTYPES:
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
     run = read_run(folder)
     scheme, tensors = run.scheme, run.tensors
-    term = scheme.train.adapt
-    if term is None and adapter:
+    lora = scheme.train.adapt
+    if lora is None and adapter:
         raise SetupError(f"`{scheme.name}` has no `adapt`, and so no adapter")
-    if term is not None and not adapter:
-        tensors = merge_adapters(tensors, term)
-    if dtype is not None:  # after the merge, to round once
+    if lora is not None and not adapter:
+        tensors = merge_adapters(tensors, lora)
+    if dtype is not None:  # cast after merging, so that values are rounded only once
         tensors = _cast_tensors(tensors, dtype)
     try:
         if adapter and isinstance(scheme.model, Transformer) and not to.suffix:
@@ -73,10 +80,10 @@ def export_weights(
             write_tensors(to, tensors, {"scheme": scheme.name, "step": str(run.step)})
         elif to.suffix:
             raise SetupError(f"{to} is neither a {SUFFIX} file nor a folder")
-        elif isinstance(scheme.model, Transformer) and not _has_experts(scheme):
-            others = _list_other_files(run)
-            write_folder(scheme.model, tensors, to, others.pop(CONFIG, None))
-            for name, data in others.items():
+        elif isinstance(scheme.model, Transformer) and find_experts(scheme) is None:
+            files = _collect_config_files(run)
+            write_hugging_face(scheme.model, tensors, to, files.pop(CONFIG, None))
+            for name, data in files.items():
                 (to / name).write_bytes(data)
         else:
             raise InvalidSchemeError(
@@ -94,6 +101,7 @@ def export_weights(
 
 def _cast_tensors(tensors: Tensors, dtype: str) -> Tensors:
     try:
+        # By default, NumPy only warns when a value overflows to infinity.
         with np.errstate(over="raise"):
             return {name: x.astype(DTYPES[dtype]) for name, x in tensors.items()}
     except FloatingPointError as error:
@@ -102,33 +110,27 @@ def _cast_tensors(tensors: Tensors, dtype: str) -> Tensors:
         ) from error
 
 
-def _has_experts(scheme: Scheme) -> bool:
-    return any(isinstance(each.strategy, Expert) for each in scheme.parallelism)
-
-
-def _list_other_files(run: TrainedRun) -> dict[str, bytes]:
-    """Returns what `transformers` loads beside the weights, by the names of files.
-
-    It is what the folder had that the run began from; without one it is the tokenizer
-    of the training.
-    """
+def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:
+    """Returns the tokenizer and config files to ship with the weights, by name."""
     data = run.scheme.data
     tokenizer = data.tokenizer if isinstance(data, Text) else None
     if tokenizer is None and not run.has_preprocessing:
         return {}
-    inputs, files = run.read_preprocessing(), {}
-    originals = decode_files(inputs.get("pretrained", {}))
+    preprocessing, files = run.read_preprocessing(), {}
+    originals = decode_files(preprocessing.get("pretrained", {}))
     if isinstance(data, Text) and tokenizer is not None:
         settings = {"tokenizer_class": "PreTrainedTokenizerFast"}
         if data.separator is not None:
             settings["eos_token"] = data.separator
-        files[TOKENIZER] = inputs["tokenizer"].encode()
+        files[TOKENIZER] = preprocessing["tokenizer"].encode()
         files[TOKENIZER_CONFIG] = json.dumps(settings).encode()
-        if not originals and inputs.get("separator") is not None:
-            text = json.dumps({"eos_token_id": inputs["separator"]}) + "\n"
+        if not originals and preprocessing.get("separator") is not None:
+            text = json.dumps({"eos_token_id": preprocessing["separator"]}) + "\n"
             files[GENERATION_CONFIG] = text.encode()
+    # The files of a pretrained base model take precedence over the generated ones.
     files |= originals
     if TOKENIZER_CONFIG in files:
+        # Do not pass on settings that would make `transformers` load remote code.
         settings = parse_without_code(files[TOKENIZER_CONFIG])
         text = json.dumps(settings, indent=2, ensure_ascii=False) + "\n"
         files[TOKENIZER_CONFIG] = text.encode()

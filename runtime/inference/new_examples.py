@@ -1,5 +1,14 @@
-"""Reads new examples for a model, as those of its training were read."""
+"""Loads unlabeled examples for prediction, with the preprocessing used in training.
 
+A run saves its preprocessing state, such as column means, categories and class names.
+This module applies that state to new image files and tables. Arrays are taken as ready
+model inputs, except that uint8 images are scaled to [0, 1].
+
+If the training table was joined from several *parties*, each holding some of the
+columns, a new table must contain the columns of all parties.
+"""
+
+import functools
 import glob
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -11,25 +20,25 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from diamond.dsl.vocabulary.data import Arrays, Images, Table
+from diamond.runtime.data.array_dataset import cast_to_32_bits
 from diamond.runtime.data.arrays import READ_ERRORS
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import CACHE_DIR
 from diamond.runtime.failures import DataError, format_reason
 from diamond.runtime.inference.trained_run import TrainedRun
 
-INPUTS = "x"
 Array = NDArray[Any]
 Source = Path | Sequence[str | Path] | ArrayLike
 
 
 class NewExamples(NamedTuple):
-    """Examples without targets.
+    """Model inputs that can be read in slices.
 
     Attributes:
-        num_examples: Their number.
-        read: Rows -> their inputs.
-        classes: The names of the classes; empty where they are numbers.
-        files: The file of each example, where it has one.
+        num_examples: Total number of examples.
+        read: Returns the preprocessed inputs for a slice of the examples.
+        classes: Name of each class index. Empty if classes are unnamed.
+        files: Path of each example. Empty unless the examples are image files.
     """
 
     num_examples: int
@@ -39,23 +48,24 @@ class NewExamples(NamedTuple):
 
 
 def read_new_examples(run: TrainedRun, source: Source) -> NewExamples:
-    """Reads examples, with the preprocessing of a run's training.
+    """Opens examples for the model of a run.
 
     Args:
-        run: The run.
-        source: A folder of images, an image or a list of these, where the run was
-            trained on `images`; the files of a table, where it was on `table`; and for
-            every run an array, a .npy file, or a .npz file with the inputs by the name
-            that they had in training, or `x`.
+        run: Trained run, which determines the preprocessing.
+        source: An array, an `.npy` file, or an `.npz` archive with the same input key
+            as in training (`x` by default). A run on images also accepts an image file,
+            a directory, or a list of these. A run on a table also accepts a table file
+            or directory.
 
     Raises:
-        DataError: If they cannot be read.
+        DataError: If the examples are unreadable or do not match the training data.
     """
     data = run.scheme.data
     items = source if isinstance(source, list | tuple) else [source]
     paths = [Path(item) for item in items if isinstance(item, str | Path)]
+    # Anything other than paths, e.g. a nested list of numbers, is treated as an array.
     if not paths or len(paths) < len(items):
-        return _take_rows(run, np.asarray(source), "`inputs`")
+        return _wrap_array(run, np.asarray(source), "`inputs`")
     if len(paths) > 1 and not isinstance(data, Images):
         raise DataError(
             "a list of paths is for a run on `images`: pass one file at a time, or the "
@@ -63,8 +73,8 @@ def read_new_examples(run: TrainedRun, source: Source) -> NewExamples:
         )
     source = paths[0]
     if len(paths) == 1 and source.suffix in (".npy", ".npz"):
-        name = data.inputs if isinstance(data, Arrays) else INPUTS
-        return _take_rows(run, _read_array(source, name), f"{source}")
+        name = data.inputs if isinstance(data, Arrays) else "x"
+        return _wrap_array(run, _read_array(source, name), f"{source}")
     if isinstance(data, Images):
         with explain_missing_library("images", "Pillow"):
             return _read_images(run, data, paths)
@@ -74,8 +84,8 @@ def read_new_examples(run: TrainedRun, source: Source) -> NewExamples:
     raise DataError(f"{source} is neither a .npy nor a .npz file")
 
 
-def _take_rows(run: TrainedRun, array: Array, name: str) -> NewExamples:
-    """Returns the rows of an array, in 32 bits like those of the training."""
+def _wrap_array(run: TrainedRun, array: Array, name: str) -> NewExamples:
+    """Validates an array and serves its rows in the 32-bit dtypes of training."""
     if array.dtype.kind not in "iubf" or not array.ndim or not len(array):
         raise DataError(f"{name} holds no rows of numbers")
     data = run.scheme.data
@@ -83,31 +93,29 @@ def _take_rows(run: TrainedRun, array: Array, name: str) -> NewExamples:
     classes = preprocessing.get("classes", ())
     if preprocessing and isinstance(data, Images):
         _check_pixels(array, data, name)
-        white = np.float32(255 if array.dtype == np.uint8 else 1)
+        max_value = np.float32(255 if array.dtype == np.uint8 else 1)
         return NewExamples(
-            len(array), lambda rows: array[rows].astype(np.float32) / white, classes
+            len(array), lambda rows: array[rows].astype(np.float32) / max_value, classes
         )
-    if "parties" in preprocessing and array.shape[1:] != (
-        len(preprocessing["parties"]) * preprocessing["width"],
-    ):
+    num_parties = len(preprocessing.get("parties", ()))
+    if num_parties and array.shape[1:] != (num_parties * preprocessing["width"],):
         raise DataError(
             f"{name} has shape {list(array.shape)}, and the model takes "
             f"{preprocessing['width']} scaled inputs of each party, padded with zeros: "
             "pass the file of a table with the columns of all parties instead"
         )
-    kind = np.int32 if array.dtype.kind in "iub" else np.float32
-    return NewExamples(len(array), lambda rows: array[rows].astype(kind), classes)
+    return NewExamples(len(array), lambda rows: cast_to_32_bits(array[rows]), classes)
 
 
 def _check_pixels(array: Array, data: Images, name: str) -> None:
-    """Refuses images that a convolution would take, and predict wrongly."""
+    """Rejects wrong sizes and ranges, which a convnet would accept but mispredict."""
     height, width = data.size
     if array.shape[1:] != (height, width, 3):
         raise DataError(
             f"{name} has shape {list(array.shape)}, and the model was trained on "
             f"[images, {height}, {width}, 3]: resize them, or pass their files"
         )
-    # Not at 0 and 1, which resizing may overshoot.
+    # Leave a margin around [0, 1], because resampling filters can overshoot.
     if array.dtype != np.uint8 and not -0.5 < array.min() <= array.max() < 1.5:
         raise DataError(
             f"{name} has pixels from {array.min():g} to {array.max():g}: pass numbers "
@@ -120,8 +128,7 @@ def _read_array(file: Path, name: str) -> Array:
         array = np.load(file, allow_pickle=False)
         if isinstance(array, np.lib.npyio.NpzFile):
             array = array[name]
-        examples: Array = array
-        return examples
+        return np.asarray(array)
     except KeyError:
         raise DataError(f"{file} has no array `{name}`") from None
     except READ_ERRORS as error:
@@ -129,29 +136,22 @@ def _read_array(file: Path, name: str) -> Array:
 
 
 def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewExamples:
-    from diamond.runtime.data.images import (
-        CHANNELS,
-        decode_image,
-        normalize_pixels,
-        select_images,
-    )
+    from diamond.runtime.data import images  # needs the optional Pillow
 
     paths = []
     for source in sources:
         files = sorted(path for path in source.rglob("*") if path.is_file())
-        images = select_images(files, source) if source.is_dir() else [source]
-        if not images:
+        selected = images.select_images(files, source) if source.is_dir() else [source]
+        if not selected:
             raise DataError(f"{source} has no images")
-        paths += images
+        paths += selected
     height, width = data.size
 
     def read(rows: slice) -> Array:
+        decode = functools.partial(images.decode_image, size=(height, width))
         with ThreadPoolExecutor() as pool:
-            images = pool.map(
-                lambda path: decode_image(path, (height, width)), paths[rows]
-            )
-            pixels = np.frombuffer(b"".join(images), np.uint8)
-        return normalize_pixels(pixels.reshape(-1, height, width, CHANNELS))
+            pixels = np.frombuffer(b"".join(pool.map(decode, paths[rows])), np.uint8)
+        return images.normalize_pixels(pixels.reshape(-1, height, width, 3))
 
     classes = run.read_preprocessing()["classes"]
     return NewExamples(len(paths), read, classes, [str(path) for path in paths])
@@ -165,36 +165,33 @@ def _read_table(run: TrainedRun, data: Table, source: Path) -> NewExamples:
     from diamond.runtime.data.table.stats import TableStats
 
     preprocessing = run.read_preprocessing()
-    parts = [
-        InputEncoder(
-            data,
-            ColumnLayout(*lists_to_tuples(each["layout"])),
-            TableStats(*lists_to_tuples(each["survey"])),
-        )
-        for each in (
-            [preprocessing]
-            if data.key is None
-            else _read_parties(run, preprocessing["parties"])
-        )
-    ]
-    names = Counter(n for p in parts for n in {*p.layout.numbers, *p.layout.categories})
-    if twice := [name for name, count in names.items() if count > 1]:
+    states = [preprocessing]
+    if data.key is not None:
+        states = _read_parties(run, preprocessing["parties"])
+    encoders, names = [], Counter[str]()
+    for state in states:
+        layout = ColumnLayout(*lists_to_tuples(state["layout"]))
+        stats = TableStats(*lists_to_tuples(state["survey"]))
+        encoders.append(InputEncoder(data, layout, stats))
+        names.update({*layout.numbers, *layout.categories})
+    if duplicates := [name for name, count in names.items() if count > 1]:
         raise DataError(
-            f"several parties have a column `{min(twice)}`, which one table cannot "
-            "tell apart: train with different names"
+            f"several parties have a column `{min(duplicates)}`, which one table "
+            "cannot tell apart: train with different names"
         )
-    source = source.resolve()  # files behind links out of its folder would be refused
+    source = source.resolve()  # `open_blocks` rejects symlinks that leave its root
     blocks = open_blocks(source.parent, glob.escape(source.name))
     if not blocks:
         raise DataError(f"{source} has no rows")
-    columns = [read_new_rows(inputs, blocks) for inputs in parts]
-    width = max(inputs.width for inputs in parts)  # of each party; see `join_tables`
+    columns = [read_new_rows(encoder, blocks) for encoder in encoders]
+    # As in training, every party's features are zero-padded to a common width.
+    width = max(encoder.width for encoder in encoders)
     rows = np.hstack([np.pad(x, ((0, 0), (0, width - x.shape[1]))) for x in columns])
     return NewExamples(len(rows), lambda part: rows[part], preprocessing["classes"])
 
 
 def _read_parties(run: TrainedRun, parties: Sequence[Any]) -> list[Any]:
-    """Returns the preprocessing of each party, given it or the name of its file."""
+    """Returns each party's preprocessing, which is inline or in a private file."""
     files = {i: Path(x).name for i, x in enumerate(parties) if isinstance(x, str)}
     missing = [name for name in files.values() if not (run.folder / name).exists()]
     if missing:

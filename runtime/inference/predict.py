@@ -1,4 +1,9 @@
-"""Predictions of a trained model for new examples."""
+"""Batch prediction with a trained model, for `diamondc predict` and `diamond.predict`.
+
+The model is rebuilt from the run's checkpoint and applied on a single device, in
+evaluation mode. The training loss determines how its outputs are presented: as classes
+and probabilities, or unchanged.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -12,47 +17,56 @@ from diamond.runtime.failures import InvalidSchemeError, format_reason
 from diamond.runtime.inference.new_examples import Source, read_new_examples
 from diamond.runtime.inference.trained_run import build_model, read_run
 
-EXAMPLES_AT_ONCE = 1024
+BATCH_SIZE = 1024
 
 
 def predict_examples(
     folder: Path, inputs: Source, model: Any = None
 ) -> dict[str, NDArray[Any]]:
-    """Returns what the model of a run predicts for new examples.
+    """Applies the model of a run to new examples.
 
     Args:
-        folder: The run folder.
-        inputs: The examples, as `read_new_examples` takes them.
-        model: The model, where it was the caller's own.
+        folder: Run directory.
+        inputs: An array, or paths of arrays, images or a table.
+        model: The NNX module or its factory, if the run trained a user-defined model.
 
     Returns:
-        `classes` and `probabilities` for a cross entropy, and else `predictions`; each
-        with the examples as its first dim. Where classes have names, `classes` has
-        these, and `names` those of the columns of `probabilities`. A binary cross
-        entropy only gives classes if they have names. Of images, `files` has the paths.
+        A dict of arrays with the applicable keys below. All but `names` have one row
+        per example.
+
+        * `predictions`: raw outputs, for regression and user-defined losses.
+        * `probabilities`: softmax or sigmoid outputs, for cross-entropy losses.
+        * `classes`: the most likely class, by name if classes are named. Omitted for
+          binary cross-entropy with unnamed classes.
+        * `names`: the class name of each column of `probabilities`.
+        * `files`: the path of each input image.
 
     Raises:
-        DataError: If the examples cannot be read.
-        InvalidSchemeError: If they do not fit the model.
+        DataError: If the examples are unreadable.
+        InvalidSchemeError: If the examples do not fit the model.
     """
     run = read_run(folder)
     examples = read_new_examples(run, inputs)
-    first = examples.read(slice(1))
+    example = examples.read(slice(1))
     try:
-        functions, params = build_model(run, first.shape[1:], model)
+        functions, params = build_model(run, example.shape[1:], model)
         apply = jax.jit(lambda params, x: functions.merge(params)(x))
-        jax.eval_shape(apply, params, first)
+        # Trace one example, to report a shape mismatch before compiling anything.
+        jax.eval_shape(apply, params, example)
     except (ValueError, TypeError) as error:
-        shape = list(first.shape[1:])
+        shape = list(example.shape[1:])
         raise InvalidSchemeError(
             f"examples of shape {shape} do not fit the model: {format_reason(error)}"
         ) from error
+
+    # Transfer the parameters once instead of with every batch.
     params = jax.device_put(params)
-    parts = [
-        np.asarray(apply(params, examples.read(slice(start, start + EXAMPLES_AT_ONCE))))
-        for start in range(0, examples.num_examples, EXAMPLES_AT_ONCE)
+    batches = [
+        np.asarray(apply(params, examples.read(slice(start, start + BATCH_SIZE))))
+        for start in range(0, examples.num_examples, BATCH_SIZE)
     ]
-    outputs = np.concatenate(parts)
+    outputs = np.concatenate(batches)
+
     columns = {"files": np.array(examples.files)} if examples.files else {}
     names, loss = np.array(examples.classes), run.scheme.train.loss
     has_classes = isinstance(loss, CrossEntropy | BinaryCrossEntropy)
@@ -61,7 +75,7 @@ def predict_examples(
     if isinstance(loss, BinaryCrossEntropy):
         if len(names):
             columns["classes"] = names[(outputs[:, 0] > 0).astype(int)]
-            names = names[1:]  # the probabilities are those of the second class
+            names = names[1:]  # the sigmoid is the probability of the second class
         columns["probabilities"] = np.asarray(jax.nn.sigmoid(outputs))
     else:
         classes = outputs.argmax(-1)

@@ -1,7 +1,9 @@
-"""Draws text from a trained transformer, one token after another.
+"""Autoregressive text generation from a trained transformer, with a KV cache.
 
-Keys and values of earlier tokens are kept, so that a token costs one pass of itself.
-To the layers this cache looks like a sequence axis: it has the other tokens of the row.
+The model has no separate decoding mode. Decoding reuses its hook for sequence
+parallelism, through which a layer that holds only some tokens attends to the others.
+`CachedAttention` implements that hook, with the current token as the only local one and
+all earlier keys and values in the cache.
 """
 
 import codecs
@@ -23,50 +25,55 @@ from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.inference.trained_run import build_model, read_run
 from diamond.runtime.models.functional import FunctionalModule
 
-# What stands for a character of which some bytes are missing.
+# A tokenizer decodes a partial UTF-8 sequence to this character.
 INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 
 
-class Memory(NamedTuple):
-    """Keys and values of the tokens so far: `[layers, 1, tokens, kv_heads, size]`."""
+class KVCache(NamedTuple):
+    """Cached keys and values, each `[layers, 1, tokens, kv_heads, head_dim]`."""
 
     keys: jax.Array
     values: jax.Array
 
 
-class TokenCache:
-    """The tokens of a row before the one at `position`, in place of a sequence axis.
+class CachedAttention:
+    """Attention of one token over a KV cache, valid for a single forward pass.
 
     Attributes:
-        size: Tokens that there is room for.
-        position: The place of the token that a pass computes, `int32[]`.
-        memory: Those before it; each layer adds its own keys and values.
-        window: As in `transformer`.
+        size: Capacity of the cache, in tokens.
+        position: Index of the current token, an int32 scalar.
+        cache: Keys and values so far. Every call of `attend` updates one layer.
+        window: Size of the sliding attention window, or None for full attention.
     """
 
-    def __init__(self, position: jax.Array, memory: Memory, window: int | None) -> None:
-        self.size = memory.keys.shape[2]
-        self.position, self.memory, self.window = position, memory, window
+    def __init__(self, position: jax.Array, cache: KVCache, window: int | None) -> None:
+        self.size = cache.keys.shape[2]
+        self.position, self.cache, self.window = position, cache, window
         self._layer = 0
 
     def select_local(self, rows: Any) -> jax.Array:
-        """Selects the token's row from an array with one row per token."""
+        """Selects the current token's row from a table such as position embeddings."""
         return jax.lax.dynamic_slice_in_dim(jnp.asarray(rows), self.position, 1)
 
     def attend(self, q: jax.Array, k: jax.Array, v: jax.Array, _: Any) -> jax.Array:
-        """Computes attention of the token to itself and all before it."""
+        """Caches the token's key and value, and attends to all visible positions.
+
+        Layers must call this once each, in order. `q` and the result have shape
+        `[1, 1, heads, head_dim]`, while `k` and `v` have `kv_heads` heads.
+        """
         start = (self._layer, 0, self.position, 0, 0)
-        self.memory = Memory(
-            *(
-                jax.lax.dynamic_update_slice(kept, new[None], start)
-                for kept, new in zip(self.memory, (k, v), strict=True)
-            )
+        self.cache = KVCache(
+            jax.lax.dynamic_update_slice(self.cache.keys, k[None], start),
+            jax.lax.dynamic_update_slice(self.cache.values, v[None], start),
         )
-        keys, values = (jnp.swapaxes(x[self._layer], 1, 2) for x in self.memory)
+        keys, values = (jnp.swapaxes(x[self._layer], 1, 2) for x in self.cache)
         self._layer += 1
         q = jnp.swapaxes(q, 1, 2) / q.shape[3] ** 0.5
         q, heads = split_heads(q, keys.shape[1], 1), q.shape[1]
+        # b: batch, h: KV heads, g: query heads per KV head, q and k: tokens, d:
+        # head_dim.
         scores = fp32_einsum("bhgqd,bhkd->bhgqk", q, keys)
+        # The cache has a static shape, so slots that are not filled yet must be masked.
         distance = self.position - jnp.arange(self.size)
         is_visible = distance >= 0
         if self.window is not None:
@@ -84,20 +91,20 @@ def sample_text(
     temperature: float = 1.0,
     seed: int = 0,
 ) -> Iterator[str]:
-    """Yields a prompt, and how the transformer of a run goes on from it.
+    """Yields the prompt, followed by pieces of generated text as they are sampled.
 
-    It ends early where the model ends a document, if the data has a `separator`.
+    Generation stops early at the document separator, if the training data has one.
 
     Args:
-        folder: The run folder.
-        prompt: The text before.
-        count: Tokens to draw: bytes, or those of the tokenizer of the training.
-        temperature: As for `sample_tokens`.
-        seed: Likewise.
+        folder: Run directory.
+        prompt: Text to continue.
+        count: Maximum number of new tokens, which are bytes without a tokenizer.
+        temperature: Divisor of the logits. 0 selects greedy decoding.
+        seed: Random seed for sampling.
 
     Raises:
-        InvalidSchemeError: If the run has no transformer for text, or no place for as
-            many tokens.
+        InvalidSchemeError: If the run is not a transformer trained on text, or the
+            sequence exceeds its learned position embeddings.
     """
     run = read_run(folder)
     term, data = run.scheme.model, run.scheme.data
@@ -105,41 +112,42 @@ def sample_text(
         raise InvalidSchemeError(
             f"`{run.scheme.name}` is no `transformer` trained on `text`"
         )
-    coder: _Bytes | _SubwordTokenizer = _Bytes()
+    tokenizer: _ByteTokenizer | _SubwordTokenizer = _ByteTokenizer()
     if data.tokenizer is not None:
         with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
             definition = run.read_preprocessing()["tokenizer"]
-            coder = _SubwordTokenizer(definition, data.separator)
+            tokenizer = _SubwordTokenizer(definition, data.separator)
     model, params = build_model(run)
-    known = coder.encode(prompt)
+    prompt_ids = tokenizer.encode(prompt)
     tokens = sample_tokens(
         term,
         model,
         params,
-        known,
+        prompt_ids,
         count,
         temperature=temperature,
         seed=seed,
-        num_tokens=coder.vocabulary,
+        num_tokens=tokenizer.vocab_size,
     )
     try:
-        first = next(tokens)
+        # Start the generator, so that invalid arguments fail before any text is output.
+        first = list(itertools.islice(tokens, 1))
     except ValueError as error:
         raise InvalidSchemeError(str(error)) from error
     yield prompt
-    yield from coder.decode(known, itertools.chain([first], tokens))
+    yield from tokenizer.decode(prompt_ids, itertools.chain(first, tokens))
 
 
-class _Bytes:
-    """Text whose tokens are its bytes."""
+class _ByteTokenizer:
+    """Treats each UTF-8 byte as a token."""
 
-    vocabulary = BYTE_VOCAB_SIZE
+    vocab_size = BYTE_VOCAB_SIZE
 
     def encode(self, text: str) -> list[int]:
         return list(text.encode())
 
-    def decode(self, known: list[int], tokens: Iterable[int]) -> Iterator[str]:
-        # Bytes of one character may come one by one.
+    def decode(self, prompt_ids: list[int], tokens: Iterable[int]) -> Iterator[str]:
+        # The incremental decoder buffers the bytes of an unfinished character.
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         for token in tokens:
             yield decoder.decode(bytes([token]))
@@ -147,7 +155,7 @@ class _Bytes:
 
 
 class _SubwordTokenizer:
-    """Text whose tokens are those of a tokenizer."""
+    """Adds streaming decoding to a Hugging Face tokenizer."""
 
     def __init__(self, definition: str, separator: str | None) -> None:
         from tokenizers import Tokenizer
@@ -155,31 +163,32 @@ class _SubwordTokenizer:
         self._tokenizer: Any = Tokenizer.from_str(definition)
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
-        self.vocabulary: int = self._tokenizer.get_vocab_size()
-        self._end = separator and self._tokenizer.token_to_id(separator)
+        self.vocab_size: int = self._tokenizer.get_vocab_size()
+        self._separator_id = separator and self._tokenizer.token_to_id(separator)
 
     def encode(self, text: str) -> list[int]:
-        # As the text was encoded for the training, where a document follows another.
+        # Match training, which adds no special tokens. An empty prompt becomes the
+        # separator, which precedes the start of a document there.
         tokens = self._tokenizer.encode(text, add_special_tokens=False).ids
-        return tokens or ([] if self._end is None else [self._end])
+        return tokens or ([] if self._separator_id is None else [self._separator_id])
 
-    def decode(self, known: list[int], tokens: Iterable[int]) -> Iterator[str]:
-        """Yields the text of tokens, which depends on those before them."""
-        ids = list(known)
-        before = text = self._decode(ids)
+    def decode(self, prompt_ids: list[int], tokens: Iterable[int]) -> Iterator[str]:
+        """Yields the text that each token adds, up to the first separator."""
+        ids = list(prompt_ids)
+        emitted = text = self._decode(ids)
         for token in tokens:
-            if token == self._end:
+            if token == self._separator_id:
                 break
+            # A token's text depends on its context, so decode the full sequence again.
             ids.append(token)
             text = self._decode(ids)
             if not text.endswith(INCOMPLETE):
-                yield text[len(before) :]
-                before = text
-        yield text[len(before) :]
+                yield text[len(emitted) :]
+                emitted = text
+        yield text[len(emitted) :]
 
     def _decode(self, ids: list[int]) -> str:
-        text: str = self._tokenizer.decode(ids, skip_special_tokens=False)
-        return text
+        return str(self._tokenizer.decode(ids, skip_special_tokens=False))
 
 
 def sample_tokens(
@@ -193,21 +202,22 @@ def sample_tokens(
     seed: int = 0,
     num_tokens: int | None = None,
 ) -> Iterator[int]:
-    """Yields tokens that follow a prompt.
+    """Yields sampled token IDs that continue a prompt.
 
     Args:
-        term: The model's settings.
-        model: The model.
-        params: Its parameters.
-        prompt: The tokens before, one at least.
-        count: How many to draw.
-        temperature: Divisor of the logits; with 0 the most likely token is taken.
-        seed: Seed of the draws.
-        num_tokens: The tokens of the data, where the vocabulary has more.
+        term: Architecture of the transformer.
+        model: The transformer as pure functions.
+        params: Unsharded model parameters.
+        prompt: Token IDs to continue, at least one.
+        count: Number of tokens to sample.
+        temperature: Divisor of the logits. 0 selects greedy decoding.
+        seed: Random seed for sampling.
+        num_tokens: If given, only IDs below this value are sampled. Use it if the
+            model's vocabulary is larger than the tokenizer's.
 
     Raises:
-        ValueError: If the prompt is empty, or positions are learned and there are fewer
-            than tokens.
+        ValueError: If the prompt is empty, or the sequence exceeds the learned position
+            embeddings.
     """
     length = len(prompt) + count
     if not prompt:
@@ -220,28 +230,29 @@ def sample_tokens(
 
     @jax.jit
     def step(
-        params: Any, token: jax.Array, position: jax.Array, memory: Memory
-    ) -> tuple[jax.Array, Memory]:
+        params: Any, token: jax.Array, position: jax.Array, cache: KVCache
+    ) -> tuple[jax.Array, KVCache]:
         module = model.merge(params)
-        cache = TokenCache(position, memory, term.window)
-        module.sequence = cache
+        attention = CachedAttention(position, cache, term.window)
+        module.sequence = attention
         for block in module.blocks:
-            block.attention.sequence = cache
+            block.attention.sequence = attention
         logits = module(token[None, None])[0, 0, :num_tokens]
         key = jax.random.fold_in(jax.random.key(seed), position)
         if temperature == 0:
-            return jnp.argmax(logits), cache.memory
-        return jax.random.categorical(key, logits / temperature), cache.memory
+            return jnp.argmax(logits), attention.cache
+        return jax.random.categorical(key, logits / temperature), attention.cache
 
     heads, size = term.kv_heads or term.heads, term.head_dim or term.width // term.heads
     empty = jnp.zeros((term.layers, 1, length, heads, size), params["embed"].dtype)
-    params, memory = jax.device_put(params), Memory(empty, empty)
+    params, cache = jax.device_put(params), KVCache(empty, empty)
+    # The prompt is fed one token at a time too, so only one shape is compiled.
     token = prompt[0]
     for position in range(length - 1):
         arguments = jnp.asarray(token, jnp.int32), jnp.asarray(position, jnp.int32)
-        drawn, memory = step(params, *arguments, memory)
+        next_token, cache = step(params, *arguments, cache)
         if position + 1 < len(prompt):
             token = prompt[position + 1]
         else:
-            token = int(drawn)
+            token = int(next_token)
             yield token

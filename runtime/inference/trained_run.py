@@ -1,4 +1,11 @@
-"""Reads the model of a run, without its data and its devices."""
+"""Loads the trained model from a run directory, for inference and export.
+
+A checkpoint reflects how training was distributed: it may hold several diverged
+replicas of the model, and pipeline blocks stacked in stage order. `read_run` undoes
+both and returns plain NumPy weights. It needs neither the training data nor the
+original devices, because the checkpoint includes the scheme (the training
+configuration).
+"""
 
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,12 +20,13 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     order_stacked_blocks,
 )
 from diamond.compiler.passes.begin_plan import make_mesh_axes
+from diamond.compiler.step.task import Params
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.legality.timeline import active_strategies
 from diamond.dsl.load import load_text
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.dsl.vocabulary.parallelism import Ensemble, Expert, Pipeline
+from diamond.dsl.vocabulary.parallelism import Ensemble, Pipeline
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime import files
@@ -27,23 +35,24 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reas
 from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.adapters import merge_adapters
 from diamond.runtime.models.functional import FunctionalModule
+from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.training.evaluations import find_best
 from diamond.runtime.training.metrics import list_evaluations, read_records
 from diamond.runtime.training.run_folder import INPUTS, RunFolder
 from diamond.runtime.weights.safetensors import Tensors
 
-MAX_INPUTS = 256 * 2**20
+MAX_PREPROCESSING_BYTES = 256 * 2**20
 
 
 class TrainedRun(NamedTuple):
-    """What a run has learned.
+    """The weights and configuration of a run.
 
     Attributes:
-        folder: Its folder.
-        scheme: Its scheme.
-        step: The step of the weights.
-        tensors: The weights by their names, such as `layers.0.kernel`.
-        has_user_loss: Whether the loss was the caller's own, and not the scheme's.
+        folder: Run directory.
+        scheme: Configuration that the run was trained with.
+        step: Training step of the weights.
+        tensors: Parameters and batch statistics by dotted path, e.g. `layers.0.kernel`.
+        has_user_loss: Whether a Python function overrode the scheme's loss.
     """
 
     folder: Path
@@ -54,20 +63,20 @@ class TrainedRun(NamedTuple):
 
     @property
     def has_preprocessing(self) -> bool:
-        """Whether the run folder says how the inputs were made."""
+        """Whether the run saved preprocessing state."""
         return (self.folder / INPUTS).exists()
 
     def read_preprocessing(self, name: str = INPUTS) -> dict[str, Any]:
-        """Returns how the inputs were made in training; see `Fingerprint`.
+        """Reads saved preprocessing state, such as the tokenizer or column means.
 
         Args:
-            name: The file in the run folder; a party may have one of its own.
+            name: Name of the JSON file in the run directory.
 
         Raises:
-            SetupError: If the run does not know it.
+            SetupError: If the file is missing or corrupt.
         """
         try:
-            data = files.read_regular(self.folder, name, MAX_INPUTS)
+            data = files.read_regular(self.folder, name, MAX_PREPROCESSING_BYTES)
             return files.check_type(dict, files.parse_json(data))
         except (OSError, ValueError, TypeError) as error:
             raise SetupError(
@@ -77,13 +86,13 @@ class TrainedRun(NamedTuple):
 
 
 def read_run(folder: Path) -> TrainedRun:
-    """Reads the best weights of a run that keeps them (`keep`), and else the newest.
+    """Reads the best checkpoint if the scheme sets `keep`, and otherwise the latest.
 
-    They are the mean of the copies where these differ, and the average over the steps
-    if the scheme has an `average`.
+    Diverged replicas are averaged. If the scheme sets `average`, the weights averaged
+    over training steps are used instead of the raw parameters.
 
     Raises:
-        SetupError: If the folder holds no run, or no single model.
+        SetupError: If there is no usable checkpoint, or the run is an ensemble.
     """
     run = RunFolder(folder)
     reader = CheckpointReader(run.checkpoints)
@@ -92,10 +101,10 @@ def read_run(folder: Path) -> TrainedRun:
         raise SetupError(f"{folder} holds no complete checkpoint")
     meta = reader.metadata(step)
     if (engine := meta["fields"]["engine"]) == "reference":
-        raise SetupError(f"{folder} is a run of the reference engine: train it anew")
+        raise SetupError(f"{folder} is a run of the reference engine: train it again")
     try:
-        # The name is that of no file: settings are those of the run, whatever weights
-        # lie in this folder now.
+        # The source name is deliberately not a real file. Settings must come from the
+        # saved text, not from any pretrained weights that are in the directory now.
         scheme, _ = load_text(meta["scheme"], f"{folder}/scheme")
     except SchemeError as error:
         raise SetupError(
@@ -104,96 +113,80 @@ def read_run(folder: Path) -> TrainedRun:
     if scheme.train.keep is not None:
         evaluations = list_evaluations(read_records(run.metrics))
         step = find_best(evaluations, scheme.train.keep, reader.all_steps()) or step
-    params = "params/" if scheme.train.average is None else "average/"
+    prefix = "params/" if scheme.train.average is None else "average/"
     tensors: Tensors = {}
-    for name, array in reader.load_arrays(step, (params, "variables/")).items():
+    for name, array in reader.load_arrays(step, (prefix, "variables/")).items():
         if not jax.numpy.issubdtype(array.dtype, np.floating):
-            continue  # keys of random streams, and counts
+            continue  # RNG keys and counters
         path = name.partition("/")[2]
-        if engine == "mesh":  # a server has one copy
-            array = _average_copies(scheme, array)
-        tensors |= _split_blocks(scheme, path, array)
+        if engine == "mesh":  # only this engine stores a dim per replica axis
+            array = _average_replicas(scheme, array)
+        tensors |= _unstack_blocks(scheme, path, array)
     has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
     return TrainedRun(folder, scheme, step, tensors, has_user_loss)
 
 
-def _average_copies(scheme: Scheme, array: NDArray[Any]) -> NDArray[Any]:
-    """Returns the mean over the leading dims, which loose axes have."""
+def _average_replicas(scheme: Scheme, array: NDArray[Any]) -> NDArray[Any]:
+    """Averages over the leading dims that index diverged replicas."""
     axes = make_mesh_axes(scheme)
     if any(isinstance(axis.strategy, Ensemble) for axis in axes):
         raise SetupError(
             f"`{scheme.name}` is an ensemble of several models: export the run of "
             "its student"
         )
+    # There is one such dim per *loose* mesh axis, along which replicas may differ.
     dims = tuple(range(sum(axis.is_loose for axis in axes)))
-    if not dims:
-        return array
-    mean: NDArray[Any] = array.mean(dims, dtype=np.float64).astype(array.dtype)
-    return mean
+    return array.mean(dims, dtype=np.float64).astype(array.dtype) if dims else array
 
 
-def _split_blocks(scheme: Scheme, path: str, array: NDArray[Any]) -> Tensors:
-    """Returns an array by its name; that of stacked blocks as one for each."""
+def _unstack_blocks(scheme: Scheme, path: str, array: NDArray[Any]) -> Tensors:
+    """Names an array by its dotted path, splitting stacked pipeline blocks."""
     pipeline = next(active_strategies(scheme, Pipeline), None)
     if pipeline is None or not path.startswith(f"{BLOCKS}/"):
         return {path.replace("/", "."): array}
     axis, term = pipeline
     order = order_stacked_blocks(len(array), axis.size, term.chunks)
-    rest = path.removeprefix(f"{BLOCKS}/").replace("/", ".")
-    return {f"{BLOCKS}.{i}.{rest}": array[j] for j, i in enumerate(order)}
-
-
-class TrainedModel(NamedTuple):
-    """The model of a run.
-
-    Attributes:
-        functions: The model as pure functions.
-        params: Its parameters and batch statistics, in NumPy.
-    """
-
-    functions: FunctionalModule
-    params: Any
+    suffix = path.removeprefix(f"{BLOCKS}/").replace("/", ".")
+    return {f"{BLOCKS}.{i}.{suffix}": array[j] for j, i in enumerate(order)}
 
 
 def build_model(
-    run: TrainedRun, inputs: tuple[int, ...] = (), own: Any = None
-) -> TrainedModel:
-    """Returns the model of a run.
+    run: TrainedRun, input_shape: tuple[int, ...] = (), user_model: Any = None
+) -> tuple[FunctionalModule, Params]:
+    """Rebuilds the model of a run, with any LoRA adapters merged.
 
     Args:
-        run: The run.
-        inputs: The shape of one example, where the model is no `transformer`.
-        own: The model, where it was the caller's own.
+        run: Result of `read_run`.
+        input_shape: Shape of one example, for built-in models other than `transformer`.
+        user_model: The NNX module or its factory, if the model was user-defined.
+
+    Returns:
+        The model as pure functions, and its weights as a nested dict of NumPy arrays.
 
     Raises:
-        InvalidSchemeError: If the scheme names no model and none is given, or it has
-            experts.
+        InvalidSchemeError: If `user_model` is required but missing, or the model is a
+            mixture of experts, whose routing depends on the full batch.
     """
     scheme, tensors = run.scheme, run.tensors
     term, adapt = scheme.model, scheme.train.adapt
-    if term is None and own is None:
+    if term is None and user_model is None:
         raise InvalidSchemeError(
             f"`{scheme.name}` was trained with a model of your own: pass it to "
             "`diamond.predict` in Python"
         )
-    if any(isinstance(each.strategy, Expert) for each in scheme.parallelism):
-        raise InvalidSchemeError(
-            "mixtures of experts route whole batches, and are not here"
-        )
+    if find_experts(scheme) is not None:
+        raise InvalidSchemeError("inference with mixtures of experts is not supported")
     if adapt is not None:
         tensors = merge_adapters(tensors, adapt)
-    if own is not None:
-        model = functionalize(own)
+    # The output width was inferred from the data, so recover it from the weights.
+    if user_model is not None:
+        model = user_model
     elif isinstance(term, PluginModel):
-        model = functionalize(term.make_module)
+        model = term.make_module
+    elif isinstance(term, Transformer):
+        vocab_size = len(tensors["embed"])
+        model = make_module_factory(term, (term.context,), vocab_size, tokens=True)
     else:
         assert term is not None
-        is_transformer = isinstance(term, Transformer)
-        outputs = tensors["embed" if is_transformer else "head.bias"].shape[0]
-        shape = (term.context,) if isinstance(term, Transformer) else inputs
-        factory = make_module_factory(term, shape, outputs, tokens=is_transformer)
-        model = functionalize(factory)
-    params = unflatten_mapping(
-        {tuple(name.split(".")): array for name, array in tensors.items()}
-    )
-    return TrainedModel(model, params)
+        model = make_module_factory(term, input_shape, len(tensors["head.bias"]))
+    return functionalize(model), unflatten_mapping(tensors, sep=".")

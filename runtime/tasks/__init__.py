@@ -1,1 +1,1 @@
-"""Tasks: model, loss and optimizer as pure functions."""
+"""Builds a `Task`: a model, loss and optimizer as pure, device-agnostic functions."""

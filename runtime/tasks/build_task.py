@@ -1,4 +1,11 @@
-"""From a model, a loss and an optimizer to the pure functions of a task."""
+"""Assembles a `Task` from a model, a loss and an optimizer.
+
+A `Task` is the bundle of pure functions that the compiler distributes over devices:
+`init`, the scalar training `loss`, `measure` (per-example evaluation metrics) and
+`report` (post-processing of their means). Built-in and user-defined models both pass
+through `build_task`. The loss and optimizer come from the scheme, the user's training
+configuration, unless they are overridden from Python.
+"""
 
 import functools
 from collections.abc import Callable
@@ -27,11 +34,13 @@ from diamond.runtime.models.build import apply_with_metrics, apply_with_penalty
 from diamond.runtime.models.functional import with_precision
 from diamond.runtime.tasks.losses import (
     ExampleLosses,
+    LossFn,
+    apply_example_weights,
     make_example_losses,
-    mean_loss,
-    weigh,
+    reduce_losses,
 )
 from diamond.runtime.tasks.metrics import add_metrics, perplexity
+from diamond.runtime.tasks.model_variables import ShardFactory, add_model_variables
 from diamond.runtime.tasks.optimizers import build_optimizer, check_mask
 from diamond.runtime.tasks.precision import (
     check_dtypes,
@@ -39,72 +48,79 @@ from diamond.runtime.tasks.precision import (
     compute_in_fp64,
 )
 from diamond.runtime.tasks.targets import to_classes
+from diamond.runtime.tasks.tracing import trace_init
 
-COUNTED = "counted"  # targets that the accuracy is divided by, where some are ignored
-UserLoss = Callable[[Any, Batch], jax.Array]
+# Key of the accuracy's denominator, for losses that ignore some targets.
+COUNTED = "counted"
 Metrics = dict[str, float]
 
 
 def build_task(
     train: Train,
     model: FunctionalModule,
-    loss: UserLoss | None = None,
+    loss: LossFn | None = None,
     optimizer: optax.GradientTransformation | None = None,
     num_stacked: int = 0,
+    make_shard: ShardFactory | None = None,
 ) -> Task:
-    """Builds the pure functions that train a model as a scheme's `train` says.
+    """Builds the task that trains a model.
 
     Args:
-        train: Loss, optimizer, precision and steps.
-        model: The model.
-        loss: The caller's own loss, in place of the scheme's.
-        optimizer: The caller's own optimizer, in place of the scheme's.
-        num_stacked: How many blocks of the model are stacked in its parameters; 0
-            where each block has its own.
+        train: Training settings: loss, optimizer, precision, metrics and step count.
+        model: The unsharded model as pure functions.
+        loss: A function `(model, batch) -> loss` that overrides `train.loss`.
+        optimizer: An optax transformation that overrides `train.optimizer`.
+        num_stacked: Number of blocks whose parameters are stacked along a leading dim
+            for pipelining, or 0 if they are not stacked.
+        make_shard: Builds one device's shard of the model, for `add_model_variables`.
+            None if every device runs the full model.
 
     Raises:
-        ValueError: If the optimizer or the precision do not fit the parameters.
+        ValueError: If the optimizer or precision is incompatible with the parameters.
     """
     is_named = optimizer is None
     if train.adapt is not None:
-        named = build_optimizer(train.optimizer, train.steps)
-        optimizer = train_adapters(optimizer or named)
+        # LoRA fine-tuning freezes everything except the adapters.
+        base_optimizer = optimizer or build_optimizer(train.optimizer, train.steps)
+        optimizer = train_adapters(base_optimizer)
     if optimizer is None:
-        transformation = build_optimizer(train.optimizer, train.steps)
-        key = jax.eval_shape(lambda: jax.random.key(0))
-        check_mask(train.optimizer, jax.eval_shape(model.init, key))
+        tx = build_optimizer(train.optimizer, train.steps)
+        check_mask(train.optimizer, trace_init(model.init))
     else:
-        transformation = (
-            vmap_over_blocks(optimizer, num_stacked) if num_stacked else optimizer
-        )
-        _check_optimizer_init(transformation, model)
+        # A user's optimizer is written for separate blocks, not for stacked ones.
+        tx = vmap_over_blocks(optimizer, num_stacked) if num_stacked else optimizer
+        _check_optimizer_init(tx, model)
+
     check_dtypes(model, train.precision)
     if loss is None:
-        task = _build_with_scheme_loss(train, model, transformation)
+        task = _build_with_scheme_loss(train, model, tx)
     else:
-        task = _build_with_own_loss(model, loss, transformation)
+        task = _build_with_user_loss(model, loss, tx)
         task = compute_in_bf16(task) if train.precision == "bf16" else task
     task = compute_in_fp64(task) if train.precision == "fp64" else task
-    if loss is None and isinstance(train.loss, CrossEntropy) and train.loss.has_weight:
-        task = divide_by_weight(task)
     if loss is None:
+        if isinstance(train.loss, CrossEntropy) and train.loss.has_weight:
+            task = divide_by_weight(task)
         task = add_metrics(task, train)
+    task = add_model_variables(task, train, model, loss, make_shard)
     return task._replace(user_optimizer=optimizer, is_optimizer_named=is_named)
 
 
 def make_mean_loss(
     model: FunctionalModule, losses: ExampleLosses
 ) -> Callable[..., Any]:
-    """Returns a function (parameters, batch, groups of tokens) -> mean loss, or `Mean`.
+    """Returns the training loss `(params, batch, groups=None) -> scalar or Mean`.
 
-    The loss includes the model's own penalty, such as that of uneven expert routing.
+    The result includes any auxiliary loss of the model, such as the load-balancing
+    penalty of a mixture of experts. `groups` lists token positions that are routed to
+    experts together.
     """
 
     def loss(
         params: Params, batch: Batch, groups: TokenGroups | None = None
     ) -> jax.Array | Mean:
         outputs, penalty = apply_with_penalty(model, params, batch["x"], groups)
-        mean = mean_loss(weigh(losses(outputs, batch["y"]), batch))
+        mean = reduce_losses(apply_example_weights(losses(outputs, batch["y"]), batch))
         if penalty is None:
             return mean
         assert not isinstance(mean, Mean), "experts take no weighted loss"
@@ -124,22 +140,24 @@ def _build_with_scheme_loss(
     def predict(params: Params, batch: Batch) -> jax.Array:
         return apply_with_metrics(model, params, batch["x"])[0]
 
-    def note(params: Params, batch: Batch) -> dict[str, jax.Array]:
+    def model_metrics(params: Params, batch: Batch) -> dict[str, jax.Array]:
         return apply_with_metrics(model, params, batch["x"])[1]
 
-    def judge(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
-        each = weigh(losses(outputs, batch["y"]), batch)
-        if isinstance(each, Mean):
-            metrics = {"loss": each.sum, WEIGHT: each.weight}
+    def output_metrics(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
+        per_example = apply_example_weights(losses(outputs, batch["y"]), batch)
+        if isinstance(per_example, Mean):
+            metrics = {"loss": per_example.sum, WEIGHT: per_example.weight}
         else:
-            metrics = {"loss": each}
-        hits = _find_hits(term, outputs, batch["y"])
+            metrics = {"loss": per_example}
+        accuracy = _measure_accuracy(term, outputs, batch["y"])
         dtype = metrics["loss"].dtype
-        return metrics | {name: value.astype(dtype) for name, value in hits.items()}
+        return metrics | {name: value.astype(dtype) for name, value in accuracy.items()}
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        return {**judge(predict(params, batch), batch), **note(params, batch)}
+        metrics = output_metrics(predict(params, batch), batch)
+        return metrics | model_metrics(params, batch)
 
+    are_logits = isinstance(term, CrossEntropy)
     return Task(
         init=model.init,
         loss=loss,
@@ -149,24 +167,26 @@ def _build_with_scheme_loss(
         dims=model.dims,
         module=model.merge,
         export=model.export,
-        predictions=Predictions(predict, judge, note, isinstance(term, CrossEntropy)),
+        predictions=Predictions(predict, output_metrics, model_metrics, are_logits),
         routed_loss=loss,
     )
 
 
-def _build_with_own_loss(
+def _build_with_user_loss(
     model: FunctionalModule,
-    user_loss: UserLoss,
+    user_loss: LossFn,
     optimizer: optax.GradientTransformation,
 ) -> Task:
     def loss(params: Params, batch: Batch) -> jax.Array:
         return user_loss(model.merge(params), batch)
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        # The loss takes batches, so each example becomes a batch of one.
-        singles = jax.tree.map(lambda array: array[:, None], dict(batch))
-        each, aux = split_aux(jax.vmap(lambda single: loss(params, single))(singles))
-        return {"loss": each, **aux}
+        # The loss reduces over a batch, so vmap it over batches of one example.
+        batches = jax.tree.map(lambda array: array[:, None], dict(batch))
+        per_example, aux = split_aux(
+            jax.vmap(lambda example: loss(params, example))(batches)
+        )
+        return {"loss": per_example, **aux}
 
     return Task(
         init=model.init,
@@ -183,53 +203,53 @@ def _build_with_own_loss(
 def _check_optimizer_init(
     optimizer: optax.GradientTransformation, model: FunctionalModule
 ) -> None:
-    """Refuses an optimizer that cannot be initialized with the model's parameters."""
+    """Checks that `optimizer.init` accepts the model's parameter tree."""
     if not hasattr(optimizer, "update"):
+        # A common mistake is to pass `optax.adam` instead of `optax.adam(...)`.
         name = getattr(optimizer, "__name__", "")
-        advice = f": call it, `{name}(...)`" if name else ""
+        hint = f": call it, `{name}(...)`" if name else ""
         raise ValueError(
             "the optimizer must be an optax transformation, not "
-            f"{name or type(optimizer).__name__}{advice}"
+            f"{name or type(optimizer).__name__}{hint}"
         )
-    params = jax.eval_shape(model.init, jax.eval_shape(lambda: jax.random.key(0)))
+    params = trace_init(model.init)
     try:
         jax.eval_shape(optimizer.init, params)
-    except (TypeError, ValueError) as reason:
+    except (TypeError, ValueError) as error:
         raise ValueError(
-            f"the optimizer does not take the model's parameters: {reason}\n"
-            "Their names are text, also places in a list: in place of a ready-made "
-            "tree (a mask, labels), give optax a function that makes it of them"
-        ) from reason
+            f"the optimizer does not take the model's parameters: {error}\n"
+            "All keys of the parameter tree are strings, even list indices: give optax "
+            "a function that builds the mask or labels, not a ready-made tree"
+        ) from error
 
 
-def _find_hits(
+def _measure_accuracy(
     term: Loss, outputs: jax.Array, targets: jax.Array
 ) -> dict[str, jax.Array]:
-    """Returns what the accuracy is the mean of; nothing for numbers and tokens."""
+    """Returns per-example accuracy, or `{}` for regression and token prediction."""
     if isinstance(term, BinaryCrossEntropy):
-        is_hit = (outputs.ravel() > 0) == (targets.ravel() > 0.5)
-        return {"accuracy": jnp.mean(is_hit.reshape(len(targets), -1), axis=1)}
+        is_correct = (outputs.ravel() > 0) == (targets.ravel() > 0.5)
+        return {"accuracy": jnp.mean(is_correct.reshape(len(targets), -1), axis=1)}
     if not isinstance(term, CrossEntropy) or outputs.ndim > 2:
         return {}
     classes = to_classes(targets, outputs.shape, term.ignore)
-    is_hit = jnp.argmax(outputs, axis=-1) == classes
+    is_correct = jnp.argmax(outputs, axis=-1) == classes
     if term.ignore is None:
-        return {"accuracy": is_hit}
+        return {"accuracy": is_correct}
     is_counted = classes != term.ignore
-    return {"accuracy": is_hit & is_counted, COUNTED: is_counted}
+    return {"accuracy": is_correct & is_counted, COUNTED: is_counted}
 
 
 def _report_means(term: Loss, means: Metrics) -> Metrics:
-    """Returns the metrics that people read, of the means over all examples.
-
-    Sums are divided by their weights, and tokens, which have no accuracy, get a
-    perplexity.
-    """
+    """Converts the means of per-example values to the reported metrics."""
     metrics = dict(means)
-    for member in ("", "member_"):  # of an ensemble, its members' own stand beside
+    for prefix in ("", "member_"):  # ensembles also report per-member metrics
         for name, divisor in (("loss", WEIGHT), ("accuracy", COUNTED)):
-            if member + divisor in metrics:
-                metrics[member + name] /= metrics.pop(member + divisor) or 1.0
+            if prefix + divisor in metrics:
+                # The ratio of the two means is the weighted mean, or 0 without any
+                # weight.
+                metrics[prefix + name] /= metrics.pop(prefix + divisor) or 1.0
     if not isinstance(term, CrossEntropy) or "accuracy" in metrics:
         return metrics
+    # Token prediction reports perplexity instead of accuracy.
     return {**metrics, "perplexity": perplexity(metrics["loss"])}

@@ -1,4 +1,10 @@
-"""Builds the task of a built-in model, and the shards of it that devices compute."""
+"""Builds the task for a built-in model, such as `mlp` or `transformer`.
+
+A task is the model, loss and optimizer as pure functions, and a scheme is the user's
+training configuration. Input and output sizes are inferred from the data. Built-in
+models can also be instantiated as one device's shard, so their tasks carry the extra
+functions for model parallelism: `sharded_loss`, or `pipeline_parts` in a pipeline.
+"""
 
 import functools
 from collections.abc import Callable
@@ -28,19 +34,18 @@ from diamond.runtime.data.text import TextDataset
 from diamond.runtime.models import FunctionalModule, functionalize, make_module_factory
 from diamond.runtime.models.functional import with_precision
 from diamond.runtime.models.stacked import make_transformer_parts, with_stacked_blocks
-from diamond.runtime.tasks.build_task import UserLoss, build_task, make_mean_loss
-from diamond.runtime.tasks.losses import make_example_losses, make_model_loss
-from diamond.runtime.tasks.model_variables import ModelLoss, add_model_variables
+from diamond.runtime.tasks.build_task import build_task, make_mean_loss
+from diamond.runtime.tasks.losses import LossFn, make_example_losses, make_model_loss
 from diamond.runtime.tasks.precision import widen_to_fp64
 from diamond.runtime.tasks.targets import are_tokens, count_outputs
 
-# JAX finds what it has traced and compiled by the identity of functions. So schemes
-# that train the same model get the same functions, as when several are compared.
+# JAX caches traces and executables by function identity. Caching models and tasks lets
+# schemes that train the same model, e.g. in a comparison, share that work.
 CACHE_SIZE = 32
 
 
 class _ModelSpec(NamedTuple):
-    """All that a built-in model depends on; see `make_module_factory`."""
+    """A hashable cache key with the arguments of `make_module_factory`."""
 
     term: Model
     inputs: tuple[int, ...]
@@ -50,11 +55,11 @@ class _ModelSpec(NamedTuple):
     experts: Expert | None
     separator: int | None
     adapt: Lora | None
-    has_x64: bool  # decides the types of arrays that name none
+    has_x64: bool  # part of the key, because it changes default dtypes
 
 
 def find_experts(scheme: Scheme) -> Expert | None:
-    """Returns the scheme's `expert` strategy; None where its model has no experts."""
+    """Returns the scheme's mixture-of-experts settings, or None if it has none."""
     strategies = (clause.strategy for clause in scheme.parallelism)
     return next((term for term in strategies if isinstance(term, Expert)), None)
 
@@ -62,19 +67,20 @@ def find_experts(scheme: Scheme) -> Expert | None:
 def make_built_in_task(
     scheme: Scheme,
     data: Dataset | None,
-    loss: UserLoss | None,
+    loss: LossFn | None,
     optimizer: optax.GradientTransformation | None,
 ) -> Task:
-    """Builds the task of the model that a scheme names.
+    """Builds the task for `scheme.model`.
 
     Args:
-        scheme: The scheme.
-        data: Its data; may be left out where it is `digits` or `text`.
-        loss: The caller's own loss, in place of the scheme's.
-        optimizer: The caller's own optimizer, in place of the scheme's.
+        scheme: Model, training and parallelism settings.
+        data: The opened dataset. If None, `digits`, `text` and plugin data are opened
+            here, relative to the working directory.
+        loss: Optional override of the scheme's loss, `(model, batch) -> loss`.
+        optimizer: Optional override of the scheme's optimizer.
 
     Raises:
-        ValueError: If model, data and strategies do not fit together.
+        ValueError: If the model, data and parallelism are incompatible.
     """
     term, train, experts = scheme.model, scheme.train, find_experts(scheme)
     if term is None:
@@ -88,58 +94,57 @@ def make_built_in_task(
         data = open_scheme_data(scheme, Path())
     shapes = data.example_shapes()
     num_outputs = count_outputs(scheme, shapes, data.classes)
-    # Numbers may be whole without being tokens.
+    # Integer regression data can have the same shapes as tokens, so check the loss too.
     has_tokens = are_tokens(shapes) and not has_numeric_targets(train.loss)
 
-    model = _ModelSpec(
+    spec = _ModelSpec(
         term,
-        shapes["x"].shape[1:],
-        num_outputs,
-        has_tokens,
-        train.remat,
-        experts,
-        data.separator if isinstance(data, TextDataset) else None,
-        train.adapt,
-        jax.config.read("jax_enable_x64"),
+        inputs=shapes["x"].shape[1:],
+        num_outputs=num_outputs,
+        has_tokens=has_tokens,
+        remat=train.remat,
+        experts=experts,
+        separator=data.separator if isinstance(data, TextDataset) else None,
+        adapt=train.adapt,
+        has_x64=jax.config.read("jax_enable_x64"),
     )
     pipelines = active_strategies(scheme, Pipeline)
-    stages = next(((axis.size, each.chunks) for axis, each in pipelines), None)
-    # The caller's functions may read what changes, so they are traced anew.
-    build = _build_once if loss is None and optimizer is None else _build_model_task
-    return build(model, train, stages, loss, optimizer)
+    stages = next(((axis.size, pipeline.chunks) for axis, pipeline in pipelines), None)
+    # User-defined functions may close over mutable state, so their tasks are not
+    # cached.
+    build = _build_cached if loss is None and optimizer is None else _build_model_task
+    return build(spec, train, stages, loss, optimizer)
 
 
 @functools.lru_cache(maxsize=CACHE_SIZE)
-def _make_part(model: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
-    """Returns one device's part of a model."""
+def _build_shard(spec: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
+    """Builds the part of the model that one device computes when split over `axes`."""
     factory = make_module_factory(
-        model.term,
-        model.inputs,
-        model.num_outputs,
-        tokens=model.has_tokens,
+        spec.term,
+        spec.inputs,
+        spec.num_outputs,
+        tokens=spec.has_tokens,
         axes=axes,
-        remat=model.remat,
-        experts=model.experts,
-        separator=model.separator,
-        adapt=model.adapt,
+        remat=spec.remat,
+        experts=spec.experts,
+        separator=spec.separator,
+        adapt=spec.adapt,
     )
     return functionalize(factory)
 
 
 def _build_model_task(
-    model: _ModelSpec,
+    spec: _ModelSpec,
     train: Train,
     stages: tuple[int, int] | None,
-    loss: UserLoss | None,
+    loss: LossFn | None,
     optimizer: optax.GradientTransformation | None,
 ) -> Task:
-    term, num_outputs, experts = model.term, model.num_outputs, model.experts
-    whole = _make_part(model, UNSHARDED)
-    if loss is not None:  # the caller's loss calls the whole model, not a shard
-        task = build_task(train, whole, loss, optimizer)
-        return add_model_variables(
-            task, train, whole, lambda axes: (whole, loss), is_user_loss=True
-        )
+    """Builds the task. `stages` is (pipeline stages, chunks per stage), or None."""
+    term, num_outputs, experts = spec.term, spec.num_outputs, spec.experts
+    full_model = _build_shard(spec, UNSHARDED)
+    if loss is not None:  # a user-defined loss always sees the unsharded model
+        return build_task(train, full_model, loss, optimizer)
 
     if stages is not None:
         num_stages, num_chunks = stages
@@ -160,29 +165,24 @@ def _build_model_task(
                 term, num_outputs, losses, train, axes, experts, statistics_axes
             )
 
-        stacked = with_stacked_blocks(whole, order)
+        stacked = with_stacked_blocks(full_model, order)
         task = build_task(train, stacked, None, optimizer, num_stacked=len(order))
-        task = task._replace(pipeline_parts=pipeline_parts)
-        loss_of_whole = make_model_loss(train)
-        return add_model_variables(
-            task, train, stacked, lambda axes: (stacked, loss_of_whole)
-        )
+        return task._replace(pipeline_parts=pipeline_parts)
 
     def sharded_loss(axes: ModelAxes) -> Callable[[Params, Batch], jax.Array]:
-        part = with_precision(_make_part(model, axes), train.precision)
+        shard = with_precision(_build_shard(spec, axes), train.precision)
         losses = make_example_losses(train.loss, num_outputs, axes.tensor)
-        loss = make_mean_loss(part, losses)
+        loss = make_mean_loss(shard, losses)
         if train.precision == "fp64":
             return lambda params, batch: loss(params, widen_to_fp64(batch))
         return loss
 
-    task = build_task(train, whole, None, optimizer)._replace(sharded_loss=sharded_loss)
+    def make_shard(axes: ModelAxes) -> tuple[FunctionalModule, LossFn]:
+        shard = _build_shard(spec, axes)
+        return shard, make_model_loss(train, num_outputs, axes.tensor)
 
-    def make_trained_part(axes: ModelAxes) -> tuple[FunctionalModule, ModelLoss]:
-        part = _make_part(model, axes)
-        return part, make_model_loss(train, num_outputs, axes.tensor)
-
-    return add_model_variables(task, train, whole, make_trained_part)
+    task = build_task(train, full_model, None, optimizer, make_shard=make_shard)
+    return task._replace(sharded_loss=sharded_loss)
 
 
-_build_once = functools.lru_cache(maxsize=CACHE_SIZE)(_build_model_task)
+_build_cached = functools.lru_cache(maxsize=CACHE_SIZE)(_build_model_task)

@@ -1,21 +1,23 @@
-"""Splits a loss at its one call of the model, for the stages of a pipeline.
+"""Splits a user-defined loss at its call of the model, for pipeline parallelism.
 
-A loss `(model, batch) -> scalar` is called twice with a probe in place of the model.
-The first time the probe raises when it is called, which tells the input of the first
-stage. The second time it answers with the output of the last stage.
+In a pipeline, the first stage needs the code of `loss(model, batch)` before the model
+call, and the last stage needs the code after it. Both are obtained by passing a probe
+as the model. `find_model_call` aborts the loss at the call and captures the arguments.
+`compute_loss_from_outputs` makes the call return the last stage's outputs.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 import jax
 from jax.extend.core import get_opaque_trace_state
 
-Loss = Callable[[Any, Mapping[str, jax.Array]], jax.Array]
+from diamond.compiler.step.task import Batch
+from diamond.runtime.tasks.losses import LossFn
 
 
-class UnsupportedLoss(Exception):
-    """A loss does more with the model than to call it once; the message says what."""
+class UnsupportedLossError(Exception):
+    """The loss uses the model other than by calling it exactly once."""
 
 
 class ModelCall(NamedTuple):
@@ -26,12 +28,12 @@ class ModelCall(NamedTuple):
 
     @property
     def positional(self) -> tuple[Any, ...]:
-        """All arguments by position: the first stage may name its own differently."""
+        """All arguments in order, since the first stage may use other keyword names."""
         return (*self.args, *self.kwargs.values())
 
 
 class _ModelCalled(Exception):
-    """Unwinds a loss from its call of the model."""
+    """Control-flow signal that aborts a loss at its call of the model."""
 
     def __init__(self, call: ModelCall) -> None:
         super().__init__()
@@ -39,35 +41,32 @@ class _ModelCalled(Exception):
 
 
 class ModelProbe:
-    """Stands in for a model that a loss may call once, and use in no other way."""
+    """A fake model that permits one call and no access to public attributes."""
 
     __slots__ = ("_answer", "_num_calls")
 
-    def __init__(self, answer: Callable[[ModelCall], Any]) -> None:
-        self._answer, self._num_calls = answer, 0
+    def __init__(self, on_call: Callable[[ModelCall], Any]) -> None:
+        self._on_call, self._num_calls = on_call, 0
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Answers the first call.
-
-        Raises:
-            UnsupportedLoss: At the second one.
-        """
+        """Forwards the first call to `on_call` and rejects any further call."""
         self._num_calls += 1
         if self._num_calls > 1:
-            raise UnsupportedLoss("calls the model more than once")
-        return self._answer(ModelCall(args, kwargs))
+            raise UnsupportedLossError("calls the model more than once")
+        return self._on_call(ModelCall(args, kwargs))
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):  # Python and JAX look these up on any callable
             raise AttributeError(name)
-        raise UnsupportedLoss(f"reads `{name}` of the model")
+        raise UnsupportedLossError(f"reads `{name}` of the model")
 
 
-def find_model_call(loss: Loss, batch: Mapping[str, jax.Array]) -> ModelCall:
-    """Returns the arguments that a loss calls its model with.
+def find_model_call(loss: LossFn, batch: Batch) -> ModelCall:
+    """Runs a loss up to its call of the model and returns the call's arguments.
 
     Raises:
-        UnsupportedLoss: If it calls no model, or reads an attribute of it.
+        UnsupportedLossError: If the loss never calls the model, reads one of its
+            attributes, or calls it inside a JAX transformation.
 
     Example:
         >>> loss = lambda model, batch: model(2 * batch["x"]).sum()
@@ -77,29 +76,30 @@ def find_model_call(loss: Loss, batch: Mapping[str, jax.Array]) -> ModelCall:
     trace_state = get_opaque_trace_state(convention="nnx")
 
     def unwind(call: ModelCall) -> NoReturn:
-        # Tracers of an inner `jax.vmap` or `jax.grad` would outlive it.
+        # Arguments captured inside a nested `jax.vmap` or `jax.grad` would leak
+        # tracers.
         if get_opaque_trace_state(convention="nnx") != trace_state:
-            raise UnsupportedLoss("calls the model inside a transformation of JAX's")
+            raise UnsupportedLossError(
+                "calls the model inside a transformation of JAX's"
+            )
         raise _ModelCalled(call)
 
     try:
         loss(ModelProbe(unwind), batch)
     except _ModelCalled as signal:
         return signal.call
-    raise UnsupportedLoss("does not call the model")
+    raise UnsupportedLossError("does not call the model")
 
 
-def loss_of_outputs(
-    loss: Loss, outputs: Any, batch: Mapping[str, jax.Array]
-) -> jax.Array:
-    """Returns the value of a loss whose model call gives these outputs.
+def compute_loss_from_outputs(loss: LossFn, outputs: Any, batch: Batch) -> jax.Array:
+    """Evaluates a loss as if its call of the model had returned `outputs`.
 
     Raises:
-        UnsupportedLoss: If it uses the model for anything else.
+        UnsupportedLossError: If the loss calls the model twice or reads an attribute.
 
     Example:
         >>> loss = lambda model, batch: model(batch["x"]) - batch["y"]
-        >>> loss_of_outputs(loss, 3.0, {"x": 1.0, "y": 2.0})
+        >>> compute_loss_from_outputs(loss, 3.0, {"x": 1.0, "y": 2.0})
         1.0
     """
     return loss(ModelProbe(lambda call: outputs), batch)

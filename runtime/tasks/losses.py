@@ -1,7 +1,13 @@
-"""The losses of the language, as functions that give one value an example."""
+"""The built-in losses: cross-entropy, binary cross-entropy, squared error and Huber.
+
+Each returns one value per example, computed in at least float32, so that training and
+evaluation can share it. With class weights or ignored targets, the result is instead a
+`Mean`, a (sum, weight) pair that is divided only after summing over all devices.
+Cross-entropy also accepts logits whose class dim is sharded over devices.
+"""
 
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -13,27 +19,32 @@ from diamond.compiler.parallelism.layers.precision import (
     round_to_bf16,
     widen_to_fp32,
 )
-from diamond.compiler.step.task import Mean
+from diamond.compiler.step.task import Batch, Mean
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Huber, Loss
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.dataset import WEIGHT
 from diamond.runtime.tasks.targets import to_classes
 
+# A loss as users write it: (model, batch) -> scalar or `Mean`.
+LossFn = Callable[[Any, Batch], Any]
+# (outputs, targets) -> one loss per example.
 ExampleLosses = Callable[[jax.Array, jax.Array], jax.Array | Mean]
 
 
 def make_example_losses(
     term: Loss, num_outputs: int | None = None, group: DeviceGroup | None = None
 ) -> ExampleLosses:
-    """Returns (outputs, targets) -> one loss an example, for a loss of the language.
-
-    If examples or tokens have different weights, this is a `Mean` of two arrays: each
-    example's weighted loss, and its weight.
+    """Returns the per-example loss function for a loss setting.
 
     Args:
-        term: The loss; `weights = balanced` must have been replaced by numbers.
-        num_outputs: Number of outputs of the whole model.
-        group: Devices along a tensor axis, each of which may hold a slice of them.
+        term: The loss and its options. `weights = balanced` must already have been
+            resolved by `balance_classes`.
+        num_outputs: Output width of the unsharded model. Required with `group`.
+        group: Tensor-parallel devices over which the logits may be sharded.
+
+    Returns:
+        A function `(outputs, targets) -> losses` of shape `[examples]`. For weighted
+        cross-entropy, it returns a `Mean` of two such arrays.
 
     Example:
         >>> from diamond.dsl.vocabulary.losses import MeanSquaredError
@@ -49,54 +60,50 @@ def make_example_losses(
         return mean_squared_error
 
     def losses(logits: jax.Array, targets: jax.Array) -> jax.Array | Mean:
-        # Where the group's size does not divide the outputs, each device has them all.
+        # Logits are replicated if the group size does not divide the number of classes.
         is_sharded = group is not None and logits.shape[-1] != num_outputs
         shards = group if is_sharded else None
         num_classes = logits.shape[-1] * (shards.size if shards else 1)
         classes = to_classes(targets, (*logits.shape[:-1], num_classes), term.ignore)
         if not term.has_weight:
             return cross_entropy(logits, classes, shards, term.smoothing)
-        each = _class_losses(logits, classes, shards, term.smoothing)
-        weights = _class_weights(term, classes, num_classes).astype(each.dtype)
-        # A product alone would not do: the loss of an ignored target may be NaN.
-        weighted = jnp.where(_are_ignored(term, classes), 0, weights * each)
-        num = len(targets)
-        return Mean(
-            jnp.sum(weighted.reshape(num, -1), 1), jnp.sum(weights.reshape(num, -1), 1)
-        )
+        per_target = _class_losses(logits, classes, shards, term.smoothing)
+        weights = _class_weights(term, classes, num_classes).astype(per_target.dtype)
+        # A zero weight is not enough, because the loss of an ignored target may be NaN.
+        weighted = jnp.where(_are_ignored(term, classes), 0, weights * per_target)
+        shape = (len(targets), -1)
+        return Mean(weighted.reshape(shape).sum(1), weights.reshape(shape).sum(1))
 
     return losses
 
 
 def make_model_loss(
     train: Train, num_outputs: int | None = None, group: DeviceGroup | None = None
-) -> Callable[[Any, Mapping[str, jax.Array]], Any]:
-    """Returns a scheme's loss as a caller would write it, `(model, batch) -> loss`.
-
-    So a loss of the language and a caller's own are taken in the same way.
+) -> LossFn:
+    """Returns `train.loss` with the signature of a user-defined loss.
 
     Args:
-        train: The loss, and the precision that the model gets its inputs in.
-        num_outputs: As in `make_example_losses`.
-        group: Likewise.
+        train: Training settings. Under bf16, inputs are rounded but targets are not.
+        num_outputs: Output width of the unsharded model. Required with `group`.
+        group: Tensor-parallel devices over which the logits may be sharded.
     """
     losses = make_example_losses(train.loss, num_outputs, group)
     is_bf16 = train.precision == "bf16"
 
-    def loss(model: Any, batch: Mapping[str, jax.Array]) -> Any:
+    def loss(model: Any, batch: Batch) -> Any:
         x = round_to_bf16(batch["x"]) if is_bf16 else batch["x"]
-        return mean_loss(weigh(losses(model(x), batch["y"]), batch))
+        return reduce_losses(apply_example_weights(losses(model(x), batch["y"]), batch))
 
     return loss
 
 
-def weigh(losses: jax.Array | Mean, batch: Mapping[str, jax.Array]) -> jax.Array | Mean:
-    """Multiplies the loss of each example by its weight, where a batch has weights.
+def apply_example_weights(losses: jax.Array | Mean, batch: Batch) -> jax.Array | Mean:
+    """Scales per-example losses by the batch's example weights, if it has any.
 
-    Their mean over the training examples is 1, so the loss stays a mean over examples.
+    The weights average 1 over the training set, so no renormalization is needed.
 
     Example:
-        >>> weigh(jnp.ones(2), {"w": jnp.array([0.5, 1.5])}).tolist()
+        >>> apply_example_weights(jnp.ones(2), {"w": jnp.array([0.5, 1.5])}).tolist()
         [0.5, 1.5]
     """
     if WEIGHT not in batch:
@@ -107,8 +114,8 @@ def weigh(losses: jax.Array | Mean, batch: Mapping[str, jax.Array]) -> jax.Array
     return losses * batch[WEIGHT].astype(losses.dtype)
 
 
-def mean_loss(losses: jax.Array | Mean) -> jax.Array | Mean:
-    """Returns the mean loss of a batch, or a `Mean` if its examples have weights."""
+def reduce_losses(losses: jax.Array | Mean) -> jax.Array | Mean:
+    """Reduces per-example losses to their mean, or to a `Mean` of scalars."""
     if isinstance(losses, Mean):
         return Mean(jnp.sum(losses.sum), jnp.sum(losses.weight))
     return jnp.mean(losses)
@@ -120,18 +127,18 @@ def cross_entropy(
     group: DeviceGroup | None = None,
     smoothing: float = 0.0,
 ) -> jax.Array:
-    """Returns the negative log-likelihood of integer targets, in nats, an example.
-
-    The logarithm of the softmax is taken in fp32 at least. Where an example has many
-    targets (tokens), its value is the mean over them. A target that is no class makes
-    the value NaN.
+    """Computes the softmax cross-entropy with integer targets, in nats.
 
     Args:
-        logits: `[examples, ..., classes]`.
-        targets: Integers `[examples, ...]`.
-        group: Where given, each of its devices has the logits of an equal slice of the
-            classes. They are never gathered: only sums and maxima cross.
-        smoothing: Share of the probability that is spread evenly over all classes.
+        logits: Unnormalized log-probabilities, `[examples, ..., classes]`.
+        targets: Class indices, `[examples, ...]`.
+        group: If given, each of these devices holds an equal slice of the classes, and
+            the call must run inside `shard_map`. The logits are never gathered.
+        smoothing: Fraction of the target probability that is spread over all classes.
+
+    Returns:
+        Losses of shape `[examples]`, averaged over any token dims. An out-of-range
+        target gives NaN.
 
     Raises:
         ValueError: If the shapes do not match.
@@ -155,12 +162,12 @@ def _class_losses(
     """Returns the loss of each target, `[examples, ...]`."""
     logits = widen_to_fp32(logits)
     if targets.dtype.itemsize < 4:
-        targets = targets.astype(jnp.int32)  # a byte does not count to 256
+        targets = targets.astype(jnp.int32)  # class indices could overflow
     num_local = logits.shape[-1]
     num_classes = num_local * (1 if group is None else group.size)
-    first = 0 if group is None else group.rank.astype(targets.dtype) * num_local
-    classes = first + jnp.arange(num_local, dtype=targets.dtype)
-    # A masked sum, not a gather, whose gradient would be a scatter.
+    offset = 0 if group is None else group.rank.astype(targets.dtype) * num_local
+    classes = offset + jnp.arange(num_local, dtype=targets.dtype)
+    # Use a masked sum, because the gradient of a gather would be a scatter.
     target_logits = jnp.sum(
         jnp.where(classes == targets[..., None], logits, 0), axis=-1
     )
@@ -170,9 +177,10 @@ def _class_losses(
     if group is None:
         losses = jax.nn.logsumexp(logits, axis=-1) - target_logits
     else:
-        peak = group.max_over_group(jnp.max(logits, axis=-1))
-        exponentials = jnp.sum(jnp.exp(logits - peak[..., None]), -1)
-        log_sum = jnp.log(group.sum_over_group(exponentials)) + peak
+        # A distributed logsumexp, which communicates only scalars per target.
+        max_logit = group.max_over_group(jnp.max(logits, axis=-1))
+        sum_exp = jnp.sum(jnp.exp(logits - max_logit[..., None]), -1)
+        log_sum = jnp.log(group.sum_over_group(sum_exp)) + max_logit
         losses = log_sum - group.sum_over_group(target_logits)
     return jnp.where((targets >= 0) & (targets < num_classes), losses, jnp.nan)
 
@@ -180,7 +188,7 @@ def _class_losses(
 def _class_weights(
     term: CrossEntropy, classes: jax.Array, num_classes: int
 ) -> jax.Array:
-    """Returns the weight of each target: that of its class, or 0 if it is ignored."""
+    """Returns each target's class weight, or 0 for an ignored target."""
     is_counted = ~_are_ignored(term, classes)
     if term.weights is None:
         return is_counted
@@ -199,14 +207,15 @@ def _are_ignored(term: CrossEntropy, classes: jax.Array) -> jax.Array:
 
 
 def binary_cross_entropy(logits: jax.Array, targets: jax.Array) -> jax.Array:
-    """Returns the negative log-likelihood of labels 0 and 1, in nats, per example.
-
-    If an example has several labels, this is their mean. Targets between 0 and 1 are
-    probabilities; other targets make the value NaN.
+    """Computes the sigmoid cross-entropy, in nats.
 
     Args:
-        logits: `[examples, ...]`, as many values as the targets.
-        targets: `[examples, ...]`.
+        logits: `[examples, ...]`, one logit per target.
+        targets: Labels or probabilities in [0, 1], `[examples, ...]`.
+
+    Returns:
+        Losses of shape `[examples]`, averaged over each example's labels. A target
+        outside [0, 1] gives NaN.
 
     Raises:
         ValueError: If logits and targets differ in size.
@@ -215,18 +224,18 @@ def binary_cross_entropy(logits: jax.Array, targets: jax.Array) -> jax.Array:
         >>> f"{binary_cross_entropy(jnp.zeros((1, 1)), jnp.array([1]))[0]:.4f}"
         '0.6931'
     """
-    logits, targets = _match_outputs(logits, targets, "binary cross entropy")
+    logits, targets = _flatten_pair(logits, targets, "binary cross entropy")
     losses = optax.sigmoid_binary_cross_entropy(logits, targets)
     is_valid = (targets >= 0) & (targets <= 1)
     return jnp.mean(jnp.where(is_valid, losses, jnp.nan), axis=1)
 
 
 def mean_squared_error(outputs: jax.Array, targets: jax.Array) -> jax.Array:
-    """Returns the mean squared difference an example.
+    """Computes the mean squared error of each example.
 
     Args:
-        outputs: `[examples, ...]`, as many values as the targets have.
-        targets: `[examples, ...]`.
+        outputs: Predictions, `[examples, ...]`, one per target.
+        targets: True values, `[examples, ...]`.
 
     Raises:
         ValueError: If outputs and targets differ in size.
@@ -235,30 +244,30 @@ def mean_squared_error(outputs: jax.Array, targets: jax.Array) -> jax.Array:
         >>> mean_squared_error(jnp.ones((2, 1)), jnp.array([1.0, 3.0])).tolist()
         [0.0, 4.0]
     """
-    outputs, targets = _match_outputs(outputs, targets, "mean squared error")
+    outputs, targets = _flatten_pair(outputs, targets, "mean squared error")
     difference = outputs - targets
     return jnp.mean(difference * difference, axis=1)
 
 
 def huber(outputs: jax.Array, targets: jax.Array, delta: float = 1.0) -> jax.Array:
-    """Returns the mean Huber loss per example; shapes are as in `mean_squared_error`.
+    """Like `mean_squared_error`, but for the Huber loss with threshold `delta`.
 
     Example:
         >>> huber(jnp.ones((2, 1)), jnp.array([1.5, 5.0])).tolist()
         [0.125, 3.5]
     """
-    outputs, targets = _match_outputs(outputs, targets, "Huber loss")
+    outputs, targets = _flatten_pair(outputs, targets, "Huber loss")
     return jnp.mean(optax.huber_loss(outputs, targets, delta=delta), axis=1)
 
 
-def _match_outputs(
+def _flatten_pair(
     outputs: jax.Array, targets: jax.Array, name: str
 ) -> tuple[jax.Array, jax.Array]:
-    """Returns both as `[examples, values]`, the outputs in fp32 at least."""
+    """Reshapes both to `[examples, values]` and promotes outputs to at least fp32."""
     if outputs.size != targets.size:
         raise ValueError(
             f"outputs have shape {outputs.shape} and targets {targets.shape}, but a "
             f"{name} needs one output per target"
         )
-    num = len(targets)
-    return widen_to_fp32(outputs.reshape(num, -1)), targets.reshape(num, -1)
+    size = len(targets)
+    return widen_to_fp32(outputs.reshape(size, -1)), targets.reshape(size, -1)

@@ -1,7 +1,9 @@
-"""The metrics of a scheme, computed by scikit-learn from all held-out examples.
+"""Optional evaluation metrics, such as F1, AUROC and R2.
 
-Most are not means over examples. So the devices return the model's outputs, and the
-host computes each metric once.
+Most of these are not means over examples, so they cannot be accumulated batch by batch
+on the devices. Instead, `add_metrics` makes a task's evaluation function, `measure`,
+return the raw model outputs as well. The host collects them for the full held-out set
+and calls `compute_metrics`, which uses NumPy and scikit-learn.
 """
 
 import functools
@@ -14,14 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.step.model_variables import join_trees
-from diamond.compiler.step.task import (
-    PREDICTED,
-    Batch,
-    BatchShapes,
-    Params,
-    Task,
-)
+from diamond.compiler.step.task import PREDICTED, Batch, BatchShapes, Params, Task
 from diamond.dsl.legality.metrics import supports_loss
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.metrics import (
@@ -38,25 +33,27 @@ from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.arrays import is_one_hot
 from diamond.runtime.tasks.targets import to_classes
+from diamond.runtime.tasks.tracing import trace_model_state
 
 Array = NDArray[Any]
 
 
 def add_metrics(task: Task, train: Train, *, is_user_loss: bool = False) -> Task:
-    """Adds the metrics of a scheme to a task.
+    """Extends a task so that evaluations also report `train.metrics`.
 
     Args:
-        task: The task.
-        train: The metrics, and the loss.
-        is_user_loss: Whether the loss is the caller's own. Then the metrics compare the
-            model's outputs for `x` with `y`.
+        task: Model and loss functions. Returned as is if no metrics are configured.
+        train: Training settings with the metrics and the loss.
+        is_user_loss: Whether the task's loss is user-defined. The metrics then compare
+            `model(batch["x"])` with `batch["y"]`.
 
     Raises:
-        ValueError: If the loss does not support a metric.
+        ValueError: If a metric is incompatible with the loss.
     """
     if not train.metrics:
         return task
     if is_user_loss:
+        # A user-defined loss does not expose the outputs, so call the model separately.
         make_module = task.module
         assert make_module is not None
 
@@ -80,22 +77,22 @@ def add_metrics(task: Task, train: Train, *, is_user_loss: bool = False) -> Task
     predictions = task.predictions
     assert predictions is not None
 
-    def judge(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
+    def output_metrics(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
         return {**predictions.output_metrics(outputs, batch), PREDICTED: outputs}
 
-    def judge_predicted(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        judged = judge(predictions.predict(params, batch), batch)
-        return {**judged, **predictions.model_metrics(params, batch)}
+    def measure_outputs(params: Params, batch: Batch) -> dict[str, jax.Array]:
+        metrics = output_metrics(predictions.predict(params, batch), batch)
+        return {**metrics, **predictions.model_metrics(params, batch)}
 
     return task._replace(
-        measure=judge_predicted,
-        predictions=predictions._replace(output_metrics=judge),
+        measure=measure_outputs,
+        predictions=predictions._replace(output_metrics=output_metrics),
         score=functools.partial(compute_metrics, train.metrics, train.loss),
     )
 
 
 def name_metric(metric: Metric) -> str:
-    """Returns the name of a metric in results.
+    """Returns the key under which a metric is reported.
 
     Example:
         >>> name_metric(F1()), name_metric(TopKAccuracy(k=3))
@@ -107,16 +104,10 @@ def name_metric(metric: Metric) -> str:
 
 
 def list_metrics(task: Task, train: Train, shapes: BatchShapes) -> list[str]:
-    """Returns the names of the metrics of an evaluation, without any device."""
-    key = jax.eval_shape(lambda: jax.random.key(0))
-    params = jax.eval_shape(task.init, key)
-    if task.variables is not None:
-        params = join_trees(params, jax.eval_shape(task.variables.init, key))
-    measured = jax.eval_shape(task.measure, params, dict(shapes))
-    # The loss first, as in an evaluation; the order of a set differs between processes.
-    names = sorted(
-        measured.keys() - {PREDICTED}, key=lambda name: (name != "loss", name)
-    )
+    """Lists the metric names that an evaluation will report, by tracing only."""
+    outputs = jax.eval_shape(task.measure, trace_model_state(task), dict(shapes))
+    # Sort the names, because set order differs between processes.
+    names = ["loss", *sorted(outputs.keys() - {"loss", PREDICTED})]
     means = task.report(dict.fromkeys(names, 0.0))
     return [*means, *map(name_metric, train.metrics)]
 
@@ -128,14 +119,15 @@ def compute_metrics(
     targets: Array,
     mean_loss: float,
 ) -> dict[str, float]:
-    """Computes metrics; returns them by name.
+    """Computes metrics on the host and returns them by name.
 
     Args:
-        metrics: The metrics.
-        loss: The scheme's loss; None if it is the caller's own.
-        outputs: The model's outputs for all examples.
-        targets: Their targets.
-        mean_loss: Their mean loss.
+        metrics: Metrics to compute.
+        loss: Built-in loss, which determines how outputs are interpreted. If None, the
+            interpretation is inferred from the shapes.
+        outputs: Logits or predictions for all held-out examples, `[examples, ...]`.
+        targets: Corresponding targets, `[examples, ...]`.
+        mean_loss: Mean held-out loss, used for the perplexity.
 
     Example:
         >>> y = np.array([1.0, 3.0])
@@ -155,7 +147,7 @@ def compute_metrics(
 
 
 def perplexity(mean_loss: float) -> float:
-    """Returns the exponential of a loss, or infinity if it is too large."""
+    """Returns `exp(mean_loss)`, or infinity on overflow."""
     try:
         return math.exp(mean_loss)
     except OverflowError:
@@ -165,11 +157,11 @@ def perplexity(mean_loss: float) -> float:
 def _score_numbers(
     metric: MeanAbsoluteError | R2, outputs: Array, targets: Array
 ) -> float:
-    from sklearn.metrics import mean_absolute_error, r2_score  # takes a second
+    from sklearn.metrics import mean_absolute_error, r2_score  # slow to import
 
-    function = r2_score if isinstance(metric, R2) else mean_absolute_error
-    num = len(targets)
-    return float(function(targets.reshape(num, -1), outputs.reshape(num, -1)))
+    score_fn = r2_score if isinstance(metric, R2) else mean_absolute_error
+    size = len(targets)
+    return float(score_fn(targets.reshape(size, -1), outputs.reshape(size, -1)))
 
 
 def _score_classes(
@@ -178,13 +170,15 @@ def _score_classes(
     logits: Array,
     targets: Array,
 ) -> float:
-    """Scores predictions of classes or binary labels, with one column for each."""
+    """Computes a classification metric. F1 and AUROC are macro-averaged."""
     from sklearn.metrics import f1_score, roc_auc_score
 
     is_binary = isinstance(loss, BinaryCrossEntropy)
     if loss is None and not isinstance(metric, TopKAccuracy):
         # With one output per target, these are the logits of binary labels.
         is_binary = logits.size == targets.size and not is_one_hot(targets)
+    # Bring both cases to a common form: `scores`, and the boolean indicators `truth`
+    # and `predicted`, each of shape [examples, classes or labels].
     if is_binary:
         scores = logits.reshape(len(logits), -1)
         truth, predicted = targets.reshape(scores.shape) > 0.5, scores > 0
@@ -195,9 +189,9 @@ def _score_classes(
         logits = logits[is_counted].astype(np.float64)
         exponentials = np.exp(logits - np.max(logits, axis=-1, keepdims=True))
         scores = exponentials / np.sum(exponentials, axis=-1, keepdims=True)
-        numbers = np.arange(scores.shape[-1])
-        truth = classes[is_counted][:, None] == numbers
-        predicted = np.argmax(scores, axis=-1)[:, None] == numbers
+        labels = np.arange(scores.shape[-1])
+        truth = classes[is_counted][:, None] == labels
+        predicted = np.argmax(scores, axis=-1)[:, None] == labels
     if isinstance(metric, TopKAccuracy):
         rank = np.sum(scores > scores[truth][:, None], axis=-1)
         return float(np.mean(rank < metric.k))
@@ -205,7 +199,8 @@ def _score_classes(
         return float(np.mean(truth == predicted if is_binary else truth[predicted]))
     columns = zip(truth.T, predicted.T, scores.T, strict=True)
     if isinstance(metric, F1):
-        each = [f1_score(y, p, zero_division=0) for y, p, _ in columns if any(y | p)]
+        # Skip classes that neither occur nor are predicted.
+        values = [f1_score(y, p, zero_division=0) for y, p, _ in columns if any(y | p)]
     else:  # the curve is undefined if all labels are equal
-        each = [roc_auc_score(y, s) for y, _, s in columns if 0 < np.sum(y) < len(y)]
-    return float(np.mean(each)) if each else math.nan
+        values = [roc_auc_score(y, s) for y, _, s in columns if 0 < np.sum(y) < len(y)]
+    return float(np.mean(values)) if values else math.nan

@@ -1,8 +1,9 @@
-"""Adds to a task how its model trains that has batch statistics, dropout and the like.
+"""Training support for models with mutable state, such as BatchNorm or dropout.
 
-`Task.loss` and `Task.measure` are those of the model in evaluation. Training takes the
-module in the mode in which its author left it, calls the same loss with it, and reads
-back what its layers have written.
+A task's `loss` and `measure` functions run the model in evaluation mode. Models with
+non-parameter variables (batch statistics, RNG state) need a second, stateful loss for
+training. It rebuilds the NNX module in the mode that its author configured, applies the
+same loss, and returns the updated variables along with the value.
 """
 
 from collections.abc import Callable
@@ -14,51 +15,58 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, ModelVariables, Task
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
-from diamond.runtime.tasks.precision import make_rounding, widen_to_fp64
+from diamond.runtime.tasks.losses import LossFn, make_model_loss
+from diamond.runtime.tasks.precision import make_precision_casts, widen_to_fp64
 
-ModelLoss = Callable[[Any, Batch], Any]
+# Returns one device's shard of a model that is split over mesh axes, and its loss.
+ShardFactory = Callable[[ModelAxes], tuple[FunctionalModule, LossFn]]
 
 
 def add_model_variables(
     task: Task,
     train: Train,
     model: FunctionalModule,
-    make_part: Callable[[ModelAxes], tuple[FunctionalModule, ModelLoss]],
-    *,
-    is_user_loss: bool = False,
+    user_loss: LossFn | None,
+    make_shard: ShardFactory | None,
 ) -> Task:
-    """Returns a task whose model's other variables change while it trains.
+    """Sets `task.variables`, if the model has variables other than parameters.
 
     Args:
-        task: The task, for a model's parameters alone.
-        train: The precision, and over which examples batch statistics are taken.
-        model: The model. The task stays as it is if all its variables are parameters.
-        make_part: The groups that cut layers up -> one device's part of the model, and
-            its loss, `(module, batch) -> scalar` or a `Mean`.
-        is_user_loss: Whether the loss is the caller's, and not the scheme's.
+        task: The stateless functions of the model.
+        train: Training settings, including the precision and whether batch statistics
+            are synchronized between replicas.
+        model: The unsharded model as pure functions.
+        user_loss: Override of `train.loss`, or None.
+        make_shard: Builds one device's shard of the model and its loss. If None, every
+            device runs `model`.
     """
-    whole = model.variables
-    if whole is None:
+    full_fns = model.variables
+    if full_fns is None:
         return task
-    rounding = make_rounding(train.precision, is_user_loss)
+    casts = make_precision_casts(train.precision, is_user_loss=user_loss is not None)
+    full_loss = make_model_loss(train) if user_loss is None else user_loss
 
     def init(key: jax.Array) -> Any:
-        variables = whole.init(key)
+        variables = full_fns.init(key)
         return widen_to_fp64(variables) if train.precision == "fp64" else variables
 
     def make_loss(
-        names: tuple[str, ...], axes: ModelAxes = UNSHARDED
+        stats_axes: tuple[str, ...], axes: ModelAxes = UNSHARDED
     ) -> Callable[[Any, Any, Batch], Any]:
-        part, loss = make_part(axes)
-        trained = part.variables
-        assert trained is not None
+        """Builds the stateful loss, reducing batch statistics over `stats_axes`."""
+        shard, loss = make_shard(axes) if make_shard else (model, full_loss)
+        fns = shard.variables
+        assert fns is not None
 
         def training_loss(params: Any, variables: Any, batch: Batch) -> Any:
             examples = dict(batch)
-            places = examples.pop(EXAMPLE_INDICES)
-            module = trained.merge(rounding.params(params), variables, places, names)
-            value = loss(module, rounding.batch(examples))
-            return jax.tree.map(rounding.loss, value), trained.read(module, variables)
+            # Dropout is keyed by each example's index in the global batch, so that
+            # masks do not depend on how the batch is sharded.
+            indices = examples.pop(EXAMPLE_INDICES)
+            module = fns.merge(casts.params(params), variables, indices, stats_axes)
+            value = loss(module, casts.batch(examples))
+            # The value may be a pytree: a `Mean`, or a pair (loss, aux).
+            return jax.tree.map(casts.loss, value), fns.read(module, variables)
 
         return training_loss
 
@@ -66,8 +74,8 @@ def add_model_variables(
         variables=ModelVariables(
             init,
             make_loss,
-            whole.start_next_step,
-            whole.are_statistics,
+            full_fns.start_next_step,
+            full_fns.are_statistics,
             has_local_statistics=train.statistics == "own",
         )
     )

@@ -1,9 +1,15 @@
-"""Builds the optax optimizer or schedule that a scheme names."""
+"""Builds optax optimizers and learning-rate schedules from their descriptions.
+
+A training configuration stores `adamw(lr = cosine(peak = 1e-3))` as plain data, a
+`Call` with a name and keyword arguments. This module validates a call against the known
+signatures and invokes the optax function of that name. It also defines shorthand
+schedules, such as `warmup_cosine`, that take their length from the run.
+"""
 
 import functools
 from collections.abc import Callable
 from fnmatch import fnmatchcase
-from typing import Any, cast
+from typing import Any
 
 import jax
 import numpy as np
@@ -14,21 +20,18 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES, Signature
 from diamond.dsl.vocabulary.training import Call
 
-Schedule = Callable[[Any], jax.Array]
 
-
-@functools.lru_cache(maxsize=32)  # the same functions are traced and compiled once
+# Returning the same function objects lets JAX reuse its tracing and compilation caches.
+@functools.lru_cache(maxsize=32)
 def build_optimizer(call: Call, total_steps: int) -> optax.GradientTransformation:
-    """Returns the optax optimizer that a call names.
+    """Builds the optax optimizer that `call` describes.
 
     Args:
-        call: Name and arguments, as in optax; `lr` is `learning_rate`.
-        total_steps: Steps of the whole training, over which short forms of schedules
-            decay.
+        call: Name and arguments as in optax, with `lr` as alias of `learning_rate`.
+        total_steps: Length of the run, over which shorthand schedules decay.
 
     Raises:
-        ValueError: If there is no such optimizer, it has no such argument, or optax
-            refuses the values.
+        ValueError: If the name or an argument is unknown, or optax rejects a value.
 
     Example:
         >>> warm = Call("warmup_cosine", (("peak", 0.1), ("warmup", 5)))
@@ -36,10 +39,8 @@ def build_optimizer(call: Call, total_steps: int) -> optax.GradientTransformatio
         >>> int(optimizer.init({"w": 1.0})[1].count)
         0
     """
-    optimizer = cast(
-        optax.GradientTransformation, _build(call, OPTIMIZERS, "optimizer", total_steps)
-    )
-    # optax judges some arguments only when a step is taken, so one is traced.
+    optimizer = _build(call, OPTIMIZERS, "optimizer", total_steps)
+    # optax validates some arguments only in `update`, so trace one to fail early.
     params = {"weight": jax.ShapeDtypeStruct((2, 2), np.float32)}
     try:
         jax.eval_shape(lambda p: optimizer.update(p, optimizer.init(p), p), params)
@@ -49,52 +50,46 @@ def build_optimizer(call: Call, total_steps: int) -> optax.GradientTransformatio
     return optimizer
 
 
-def build_schedule(call: Call, total_steps: int) -> Schedule:
-    """Returns the schedule that a call names: a function of the step.
+def build_schedule(call: Call, total_steps: int) -> optax.Schedule:
+    """Builds the function `step -> value` that `call` describes.
 
     Example:
         >>> rate = build_schedule(Call("cosine", (("peak", 0.5),)), total_steps=10)
         >>> float(rate(0)), float(rate(10))
         (0.5, 0.0)
     """
-    return cast(Schedule, _build(call, SCHEDULES, "schedule", total_steps))
+    return _build(call, SCHEDULES, "schedule", total_steps)
 
 
-def match_parameters(patterns: str) -> Callable[[Any], Any]:
-    """Returns a function of a tree that says which parameters some patterns match.
+def make_mask_fn(patterns: str) -> Callable[[Any], Any]:
+    """Returns an optax mask function that selects parameters by path.
 
     Args:
-        patterns: Paths of parameters, with spaces between them; `*` stands for any
-            text, also for a `/`.
+        patterns: Space-separated glob patterns for paths such as `head/kernel`. A `*`
+            also matches `/`.
 
     Example:
-        >>> match_parameters("*kernel head/*")({"kernel": 1, "head": {"b": 2}, "b": 3})
+        >>> make_mask_fn("*kernel head/*")({"kernel": 1, "head": {"b": 2}, "b": 3})
         {'b': False, 'head': {'b': True}, 'kernel': True}
     """
 
     def matches(path: Any, _: Any) -> bool:
-        names = _name_path(path)
-        return any(fnmatchcase(names, pattern) for pattern in patterns.split())
+        name = _format_path(path)
+        return any(fnmatchcase(name, pattern) for pattern in patterns.split())
 
     return functools.partial(jax.tree_util.tree_map_with_path, matches)
 
 
-def _name_path(path: Any) -> str:
+def _format_path(path: Any) -> str:
     return jax.tree_util.keystr(path, simple=True, separator="/")
 
 
 def check_mask(call: Call, params: Any) -> None:
-    """Checks that the `mask` of an optimizer names parameters of the model.
-
-    Raises:
-        ValueError: If it does not.
-    """
+    """Raises `ValueError` if the optimizer's `mask` matches none of `params`."""
     mask = dict(call.arguments).get("mask")
-    if mask is None or any(jax.tree.leaves(match_parameters(str(mask))(params))):
+    if mask is None or any(jax.tree.leaves(make_mask_fn(str(mask))(params))):
         return
-    names = [
-        _name_path(path) for path, _ in jax.tree_util.tree_leaves_with_path(params)
-    ]
+    names = [_format_path(path) for path, _ in jax.tree.leaves_with_path(params)]
     raise ValueError(
         f'`mask = "{mask}"` of `{call.name}` matches no parameter of the model: it has '
         f"{join_words(names[:5], 'and')}"
@@ -103,11 +98,12 @@ def check_mask(call: Call, params: Any) -> None:
 
 def _build(
     call: Call, table: tuple[Signature, ...], family: str, total_steps: int
-) -> object:
+) -> Any:
+    """Looks `call` up in a table of signatures and invokes its factory."""
     signature = next((row for row in table if row.name == call.name), None)
     if signature is None:
         raise ValueError(f"there is no {family} `{call.name}`")
-    arguments = _keyword_arguments(call, signature, total_steps)
+    arguments = _resolve_arguments(call, signature, total_steps)
     try:
         if signature.module == "diamond":
             return SHORT_FORMS[call.name](**arguments, total_steps=total_steps)
@@ -117,14 +113,14 @@ def _build(
         raise ValueError(f"`{call.name}` cannot be built: {error}") from error
 
 
-def _keyword_arguments(
+def _resolve_arguments(
     call: Call, signature: Signature, total_steps: int
 ) -> dict[str, Any]:
-    """Returns a call's arguments by optax's names, with schedules built."""
+    """Resolves argument aliases and builds nested schedules and masks."""
     optax_names = {p.alias or p.name: p.name for p in signature.parameters}
     arguments: dict[str, Any] = {}
     for alias, value in call.arguments:
-        name = optax_names.get(alias, alias)  # both names are taken
+        name = optax_names.get(alias, alias)  # optax's own name is accepted too
         if name not in optax_names.values():
             names = ", ".join(optax_names)
             raise ValueError(
@@ -135,7 +131,7 @@ def _keyword_arguments(
         if isinstance(value, Call):
             arguments[name] = build_schedule(value, total_steps)
         elif name == "mask":
-            arguments[name] = match_parameters(str(value))
+            arguments[name] = make_mask_fn(str(value))
         else:
             arguments[name] = value
     for parameter in signature.parameters:
@@ -146,49 +142,46 @@ def _keyword_arguments(
 
 def warmup_cosine(
     peak: float, warmup: int, end: float = 0.0, *, total_steps: int
-) -> Schedule:
-    """From 0 up to `peak` in a line, then down to `end` along half a cosine."""
+) -> optax.Schedule:
+    """Linear warmup from 0 to `peak` over `warmup` steps, then cosine decay."""
     if warmup == 0:
         return cosine(peak, end, total_steps=total_steps)
-    if warmup >= total_steps:  # the run is the first part of a longer one
-        return cast(Schedule, optax.linear_schedule(0.0, peak, warmup))
-    return cast(
-        Schedule,
-        optax.warmup_cosine_decay_schedule(0.0, peak, warmup, total_steps, end),
-    )
+    if warmup >= total_steps:  # the run ends during warmup
+        return optax.linear_schedule(0.0, peak, warmup)
+    return optax.warmup_cosine_decay_schedule(0.0, peak, warmup, total_steps, end)
 
 
 def warmup_linear(
     peak: float, warmup: int, end: float = 0.0, *, total_steps: int
-) -> Schedule:
-    """From 0 up to `peak` and down to `end`, both in a line."""
-    down = optax.linear_schedule(peak, end, max(total_steps - warmup, 1))
+) -> optax.Schedule:
+    """Linear warmup from 0 to `peak` over `warmup` steps, then linear decay."""
+    decay = optax.linear_schedule(peak, end, max(total_steps - warmup, 1))
     if warmup == 0:
-        return cast(Schedule, down)
-    up = optax.linear_schedule(0.0, peak, warmup)
-    return cast(Schedule, optax.join_schedules([up, down], [warmup]))
+        return decay
+    ramp = optax.linear_schedule(0.0, peak, warmup)
+    return optax.join_schedules([ramp, decay], [warmup])
 
 
 def warmup_stable_decay(
     peak: float, warmup: int, decay_steps: int, end: float = 0.0, *, total_steps: int
-) -> Schedule:
-    """From 0 up to `peak`, constant, and down to `end`, both in a line."""
+) -> optax.Schedule:
+    """Linear warmup, constant `peak`, then linear decay in the last `decay_steps`."""
     stable = optax.constant_schedule(peak)
-    up = optax.linear_schedule(0.0, peak, warmup) if warmup else stable
-    down = optax.linear_schedule(peak, end, decay_steps)
+    ramp = optax.linear_schedule(0.0, peak, warmup) if warmup else stable
+    decay = optax.linear_schedule(peak, end, decay_steps)
+    # In a short run, the warmup completes and the decay is truncated.
     decay_start = max(total_steps - decay_steps, warmup)
-    return cast(
-        Schedule, optax.join_schedules([up, stable, down], [warmup, decay_start])
-    )
+    return optax.join_schedules([ramp, stable, decay], [warmup, decay_start])
 
 
-def cosine(peak: float, end: float = 0.0, *, total_steps: int) -> Schedule:
-    """From `peak` down to `end` along half a cosine."""
+def cosine(peak: float, end: float = 0.0, *, total_steps: int) -> optax.Schedule:
+    """Cosine decay from `peak` to `end` over the full run."""
+    # optax takes the final value as a fraction of the initial one.
     floor = end / peak if peak else 0.0
-    return cast(Schedule, optax.cosine_decay_schedule(peak, total_steps, floor))
+    return optax.cosine_decay_schedule(peak, total_steps, floor)
 
 
-SHORT_FORMS: dict[str, Callable[..., Schedule]] = {
+SHORT_FORMS: dict[str, Callable[..., optax.Schedule]] = {
     "warmup_cosine": warmup_cosine,
     "warmup_linear": warmup_linear,
     "warmup_stable_decay": warmup_stable_decay,

@@ -1,20 +1,122 @@
-"""Which variables of a caller's own module the stages of a pipeline can have."""
+"""Verifies that a user-defined module can be trained as a pipeline.
 
+A pipeline never calls the module itself. It runs `embed`, each of `blocks`, and `head`
+separately, so any other logic in `__call__` would be dropped silently. Before
+compilation, the module is checked in three steps: its structure (`describe_parts`), its
+mutable state (`find_unsupported_variable`), and its equivalence to the sequence of its
+parts (`check_stages`). Most violations are reported as *findings*, diagnostics that a
+`LegalityError` carries.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
+import jax
+import jax.numpy as jnp
+import numpy as np
 from flax import nnx
 
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
-from diamond.runtime.models import ModuleFactory
-from diamond.runtime.tasks.user_pipeline import inspect_module
+from diamond.compiler.parallelism.model_axes import UNSHARDED
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BLOCKS,
+    PipelineParts,
+)
+from diamond.compiler.step.task import Batch, BatchShapes, Mean, Params, Task
+from diamond.dsl.legality.finding import Finding, LegalityError
+from diamond.dsl.legality.parallelism.pipeline import (
+    ModuleParts,
+    report_call_mismatch,
+    report_unequal_blocks,
+    report_unsupported_loss,
+)
+from diamond.dsl.vocabulary.scheme import Axis
+from diamond.runtime.models.functional import (
+    ModuleFactory,
+)
+from diamond.runtime.tasks.loss_probe import (
+    UnsupportedLossError,
+    find_model_call,
+)
+from diamond.runtime.tasks.losses import LossFn
+from diamond.runtime.tasks.tracing import inspect_module, trace_init
+from diamond.runtime.tasks.user_pipeline import EmbedAndHead, SplitModule, drop_blocks
+
+# Settings for the numerical comparison of a module with its parts.
+NUM_EXAMPLES = 2
+RANDOM_SCALE = 0.1
+RELATIVE_TOLERANCE = 1e-3  # the parts may sum in a different order
+
+ApplyFn = Callable[[Params, Batch], Any]
+
+
+def describe_parts(model: nnx.Module | ModuleFactory) -> ModuleParts:
+    """Summarizes a module's structure for the rules in `check_module_parts`.
+
+    Example:
+        >>> describe_parts(lambda rngs: nnx.Linear(2, 2, rngs=rngs)).missing_parts[0]
+        '`Linear` has no `embed`'
+    """
+    return inspect_module(model, _describe)
+
+
+def _describe(module: Any) -> ModuleParts:
+    name = type(module).__name__
+    missing_parts = tuple(_find_missing_parts(module, name))
+    if missing_parts:
+        return ModuleParts(name, missing_parts)
+    blocks = [_find_params(block) for block in module.blocks]
+    # Parameters are tracked by identity, to detect weight sharing with a block.
+    ends = _find_params(EmbedAndHead(module))
+    path_of_param = {key: path for key, (path, _) in ends.items()}
+    shared = []
+    for index, block in enumerate(blocks):
+        for key, (path, _) in block.items():
+            path = f"{BLOCKS}/{index}/{path}"
+            if key in path_of_param:
+                shared.append((path_of_param[key], path))
+            path_of_param[key] = path
+    params = _find_params(module)
+    outside = [path for key, (path, _) in params.items() if key not in path_of_param]
+    return ModuleParts(
+        name,
+        blocks=tuple(tuple(block.values()) for block in blocks),
+        shared=tuple(shared),
+        outside=tuple(outside),
+    )
+
+
+def _find_missing_parts(module: Any, name: str) -> Iterator[str]:
+    for part in ("embed", BLOCKS, "head"):
+        value = getattr(module, part, None)
+        cls = type(value).__name__
+        if value is None:
+            yield f"`{name}` has no `{part}`"
+        elif part == BLOCKS:
+            is_list = isinstance(value, nnx.List | list | tuple) and len(value) > 0
+            if not is_list or not all(isinstance(block, nnx.Module) for block in value):
+                yield f"`{part}` of `{name}` is a `{cls}`, and no list of modules"
+        elif isinstance(value, nnx.Variable) or not callable(value):
+            yield f"`{part}` of `{name}` is a `{cls}`, which is no module"
+
+
+def _find_params(node: Any) -> dict[int, tuple[str, str]]:
+    """Maps the `id` of each `nnx.Param` to its path and its formatted type."""
+    params = {}
+    for path, variable in nnx.iter_graph(node):
+        if isinstance(variable, nnx.Param):
+            types = _format_types(variable.get_value())
+            params[id(variable)] = (_join_path(path), types)
+    return params
 
 
 def find_unsupported_variable(model: nnx.Module | ModuleFactory) -> str | None:
-    """Says which variable of a module its stages cannot have, or returns None.
+    """Describes the first variable that a pipeline cannot support, or returns None.
 
-    Stages have the random streams and the batch statistics of their own parts. These
-    are computed twice, forwards and again backwards, with the same result: what layers
-    make of other variables of their own may depend on the order.
+    Besides parameters, only RNG state and batch statistics are allowed. Stages
+    recompute the forward pass during the backward pass. These two reproduce the same
+    result, whereas other mutable state could depend on the order of execution.
 
     Example:
         >>> find_unsupported_variable(nnx.Dict(count=nnx.Variable(0)))
@@ -23,39 +125,40 @@ def find_unsupported_variable(model: nnx.Module | ModuleFactory) -> str | None:
 
     def read(module: Any) -> str | None:
         parts = {name: getattr(module, name, None) for name in ("embed", "head")}
-        parts |= {f"{BLOCKS}/{i}": b for i, b in enumerate(getattr(module, BLOCKS, ()))}
-        settings = {
-            name: _list_training_settings(part)
-            for name, part in parts.items()
-            if name.startswith(BLOCKS)
-        }
-        for name, own in settings.items():
-            first = next(iter(settings))
-            if own != settings[first]:
-                return f"`{name}` drops or normalizes otherwise than `{first}`"
+        blocks = getattr(module, BLOCKS, ())
+        # Every block runs with the first block's code, so their settings must agree.
+        settings = [_list_training_settings(block) for block in blocks]
+        for index, block in enumerate(blocks):
+            name = f"{BLOCKS}/{index}"
+            parts[name] = block
+            if settings[index] != settings[0]:
+                return f"`{name}` drops or normalizes otherwise than `{BLOCKS}/0`"
+        # Parts may run on different devices, so they cannot share mutable state.
         owners: dict[int, str] = {}
         for name, part in parts.items():
             for path, variable in nnx.iter_graph(part):
                 if isinstance(variable, nnx.RngState | nnx.BatchStat):
                     owner = owners.setdefault(id(variable), name)
                     if owner != name:
-                        return f"`{_join(path)}` of `{name}` belongs to `{owner}`, too"
+                        label = _join_path(path)
+                        return f"`{label}` of `{name}` belongs to `{owner}`, too"
         for path, variable in nnx.iter_graph(module):
             is_param = isinstance(variable, nnx.Param)
             if is_param or not isinstance(variable, nnx.Variable):
                 continue
             if not isinstance(variable, nnx.RngState | nnx.BatchStat):
-                return f"`{_join(path)}` is a `{type(variable).__name__}`"
+                return f"`{_join_path(path)}` is a `{type(variable).__name__}`"
             if id(variable) not in owners:
-                return f"`{_join(path)}` is outside of `embed`, `blocks` and `head`"
+                return (
+                    f"`{_join_path(path)}` is outside of `embed`, `blocks` and `head`"
+                )
         return None
 
-    reason: str | None = inspect_module(model, read)
-    return reason
+    return inspect_module(model, read)
 
 
 def _list_training_settings(block: Any) -> list[tuple[Any, ...]]:
-    """Lists what a block does in training alone, which its outputs do not tell."""
+    """Lists the settings that an evaluation-mode comparison of outputs would miss."""
     settings: list[tuple[Any, ...]] = []
     for path, layer in nnx.iter_graph(block):
         if isinstance(layer, nnx.Dropout):
@@ -67,5 +170,130 @@ def _list_training_settings(block: Any) -> list[tuple[Any, ...]]:
     return settings
 
 
-def _join(path: tuple[Any, ...]) -> str:
+def _join_path(path: tuple[Any, ...]) -> str:
     return "/".join(map(str, path))
+
+
+def check_stages(
+    module: SplitModule, task: Task, loss: LossFn, shapes: BatchShapes, axis: Axis
+) -> None:
+    """Checks that running the parts in sequence reproduces the module and its loss.
+
+    Args:
+        module: The module and its parts.
+        task: Task built from the module, with `pipeline_parts` set.
+        loss: A function `(model, batch) -> scalar`.
+        shapes: Shapes and dtypes of a batch.
+        axis: Mesh axis of the pipeline stages, for error messages.
+
+    Raises:
+        LegalityError: If the parts compute something different.
+        ValueError: If the loss is weighted or returns auxiliary values.
+    """
+    size = min(NUM_EXAMPLES, *(x.shape[0] for x in shapes.values()))
+    batch = {name: x.update(shape=(size, *x.shape[1:])) for name, x in shapes.items()}
+    params = trace_init(task.init)
+    # Trace the unsplit loss first, so that its errors are not blamed on the pipeline.
+    output = jax.eval_shape(task.loss, params, batch)
+    if type(output) is tuple:  # not `isinstance`, since `Mean` is a tuple too
+        raise ValueError(
+            "the last stage of a pipeline hands on the loss alone, and no `aux`: "
+            f"return the loss by itself, or use `zero over {axis.name}`"
+        )
+    if task.weighted_loss is not None or isinstance(output, Mean):
+        raise ValueError(
+            "the last stage of a pipeline takes the loss of each microbatch by itself, "
+            "and adds up no weights of a `diamond.Mean`, or of `weights` and `ignore` "
+            "of `cross_entropy`: take a mean over examples, "
+            f"or use `zero over {axis.name}`"
+        )
+    _check_call(module, loss, trace_init(module.full.init), batch, axis)
+    assert task.pipeline_parts is not None
+    _check_blocks(module.name, task.pipeline_parts(UNSHARDED), params, batch, axis)
+
+
+def _check_call(
+    module: SplitModule, loss: LossFn, params: Any, batch: BatchShapes, axis: Axis
+) -> None:
+    """Checks that calling the module equals applying its parts in sequence."""
+
+    def apply_full(params: Any, batch: Batch) -> Any:
+        call = find_model_call(loss, batch)
+        return module.full.merge(params)(*call.args, **call.kwargs)
+
+    def apply_parts(params: Any, batch: Batch) -> Any:
+        return module.apply_parts(params, find_model_call(loss, batch))
+
+    with _report_errors(partial(report_unsupported_loss, axis)):
+        jax.eval_shape(apply_full, params, batch)
+    report_mismatch = partial(report_call_mismatch, axis, module.name)
+    with _report_errors(lambda reason: report_mismatch(f"that {reason}")):
+        jax.eval_shape(apply_parts, params, batch)
+    if not _are_equivalent(apply_full, apply_parts, params, batch):
+        raise LegalityError((report_mismatch("the same numbers give other outputs"),))
+
+
+def _check_blocks(
+    name: str, parts: PipelineParts, params: Any, batch: BatchShapes, axis: Axis
+) -> None:
+    """Checks that blocks keep their input's shape, and that `head` feeds the loss."""
+    ends, blocks = drop_blocks(params), params[BLOCKS]
+    x, _ = jax.eval_shape(parts.embed, ends, None, batch)
+    # Drop the leading dim, along which the blocks are stacked.
+    block = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), blocks)
+    y = jax.eval_shape(parts.block, block, None, x, batch)
+    before, after = _format_types(x), _format_types(y)
+    if not isinstance(x, jax.ShapeDtypeStruct) or before != after:
+        reason = f"a block of `{name}` makes {after} of {before}"
+        raise LegalityError((report_unequal_blocks(axis, reason),))
+    with _report_errors(partial(report_unsupported_loss, axis)):
+        jax.eval_shape(parts.head_loss, ends, None, x, batch)
+
+
+@contextlib.contextmanager
+def _report_errors(make_finding: Callable[[str], Finding]) -> Iterator[None]:
+    """Converts any exception from user code to a `LegalityError`."""
+    try:
+        yield
+    except UnsupportedLossError as error:
+        raise LegalityError((make_finding(str(error)),)) from error
+    except Exception as error:
+        [first_line, *_] = str(error).splitlines() or [""]
+        reason = f"fails with {type(error).__name__}: {first_line}"
+        raise LegalityError((make_finding(reason),)) from error
+
+
+def _are_equivalent(f: ApplyFn, g: ApplyFn, params: Any, batch: Any) -> bool:
+    """Compares two functions, given the shapes of their arguments."""
+
+    def lower(function: ApplyFn) -> str:
+        # The lowered text contains the function's name, so give both the same one.
+        def call(params: Any, batch: Any) -> Any:
+            return function(params, batch)
+
+        return jax.jit(call).lower(params, batch).as_text()
+
+    # Identical StableHLO proves equivalence. Otherwise, compare on random inputs.
+    if lower(f) == lower(g):
+        return True
+    rng = np.random.default_rng(0)
+
+    def sample(leaf: jax.ShapeDtypeStruct) -> Any:
+        if jnp.issubdtype(leaf.dtype, jnp.floating):
+            return (RANDOM_SCALE * rng.normal(size=leaf.shape)).astype(leaf.dtype)
+        return rng.integers(0, 2, leaf.shape).astype(leaf.dtype)
+
+    def are_close(a: jax.Array, b: jax.Array) -> bool:
+        if a.shape != b.shape:
+            return False
+        tolerance = RELATIVE_TOLERANCE * float(jnp.abs(b).max(initial=0))
+        return bool(jnp.all(jnp.abs(a - b) <= tolerance))
+
+    arguments = jax.tree.map(sample, (params, batch))
+    outputs = [jax.tree.leaves(jax.jit(function)(*arguments)) for function in (f, g)]
+    return all(are_close(a, b) for a, b in zip(*outputs, strict=True))
+
+
+def _format_types(x: Any) -> str:
+    types = [f"{leaf.dtype}{list(leaf.shape)}" for leaf in jax.tree.leaves(x)]
+    return " and ".join(types) or "nothing"

@@ -1,8 +1,14 @@
-"""The precision of a task: fp32, fp64, or bf16 with parameters kept in fp32."""
+"""Applies the `precision` setting to a task's model and loss functions.
+
+* `fp32` needs no casts.
+* `bf16` is mixed precision. Parameters are stored in float32 and rounded to bfloat16,
+  along with the inputs, for each forward pass. The loss is returned in float32.
+* `fp64` promotes parameters and batches, and requires `jax_enable_x64`.
+"""
 
 import functools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,9 +16,8 @@ import jax.numpy as jnp
 from diamond.compiler.parallelism.layers.precision import round_to_bf16, widen_to_fp32
 from diamond.compiler.step.task import Batch, Mean, Params, Task, split_aux
 from diamond.runtime.models import FunctionalModule
-from diamond.runtime.tasks.user_pipeline import Rounding
 
-# The dtypes that a model's own parameters may have; for fp64 fp32 is widened.
+# Parameter dtypes that a model may be constructed with, the preferred one first.
 PARAMETER_DTYPES = {
     "bf16": ("float32",),
     "fp32": ("float32",),
@@ -20,26 +25,42 @@ PARAMETER_DTYPES = {
 }
 
 
-def make_rounding(precision: str, is_user_loss: bool) -> Rounding:
-    """Returns the casts of `build_task` one by one, for the stages of a pipeline."""
+class PrecisionCasts(NamedTuple):
+    """The dtype conversions around a forward pass.
 
-    def keep(value: Any) -> Any:
+    Attributes:
+        params: Converts stored parameters to the compute dtype.
+        batch: Converts a batch before it is passed to the loss.
+        loss: Converts the loss value to the reported dtype.
+    """
+
+    params: Callable[[Params], Params]
+    batch: Callable[[Batch], Batch]
+    loss: Callable[[jax.Array], jax.Array]
+
+
+def make_precision_casts(precision: str, is_user_loss: bool) -> PrecisionCasts:
+    """Returns the individual casts, for pipeline stages and stateful losses.
+
+    Args:
+        precision: One of `"fp32"`, `"bf16"` and `"fp64"`.
+        is_user_loss: Whether the loss is user-defined rather than built in.
+    """
+
+    def identity(value: Any) -> Any:
         return value
 
     if precision == "bf16":
-        # A loss of the language rounds what the model reads, and no targets.
-        batch = (lambda b: round_to_bf16(dict(b))) if is_user_loss else keep
-        return Rounding(round_to_bf16, batch, widen_to_fp32)
-    widen = widen_to_fp64 if precision == "fp64" else keep
-    return Rounding(widen, widen, keep)
+        # A built-in loss rounds the inputs itself and keeps the targets exact. For a
+        # user-defined loss, inputs and targets cannot be told apart.
+        batch = (lambda b: round_to_bf16(dict(b))) if is_user_loss else identity
+        return PrecisionCasts(round_to_bf16, batch, widen_to_fp32)
+    widen = widen_to_fp64 if precision == "fp64" else identity
+    return PrecisionCasts(widen, widen, identity)
 
 
 def check_dtypes(model: FunctionalModule, precision: str) -> None:
-    """Refuses a model whose parameters have a dtype that the precision excludes.
-
-    Raises:
-        ValueError: If one has.
-    """
+    """Raises `ValueError` if a parameter's dtype is not allowed under `precision`."""
     allowed = PARAMETER_DTYPES[precision]
     for name, dtype in model.dtypes.items():
         if dtype not in allowed:
@@ -51,45 +72,47 @@ def check_dtypes(model: FunctionalModule, precision: str) -> None:
 
 
 def compute_in_fp64(task: Task) -> Task:
-    """Returns a task that widens its initial parameters and every batch to fp64."""
+    """Returns a task that casts its initial parameters and every batch to float64."""
 
-    def with_wide_batch(function: Callable[..., Any]) -> Callable[..., Any]:
+    def with_fp64_batch(function: Callable[..., Any]) -> Callable[..., Any]:
         return lambda x, batch, *groups: function(x, widen_to_fp64(batch), *groups)
 
-    predictions = task.predictions
+    if predictions := task.predictions:
+        predictions = predictions._replace(
+            predict=with_fp64_batch(predictions.predict),
+            output_metrics=with_fp64_batch(predictions.output_metrics),
+            model_metrics=with_fp64_batch(predictions.model_metrics),
+        )
     return task._replace(
         init=_widen_init(task.init),
-        loss=with_wide_batch(task.loss),
-        measure=with_wide_batch(task.measure),
-        predictions=predictions
-        and predictions._replace(
-            predict=with_wide_batch(predictions.predict),
-            output_metrics=with_wide_batch(predictions.output_metrics),
-            model_metrics=with_wide_batch(predictions.model_metrics),
-        ),
-        routed_loss=task.routed_loss and with_wide_batch(task.routed_loss),
+        loss=with_fp64_batch(task.loss),
+        measure=with_fp64_batch(task.measure),
+        predictions=predictions,
+        routed_loss=task.routed_loss and with_fp64_batch(task.routed_loss),
     )
 
 
-@functools.lru_cache(maxsize=32)  # tasks of one model compile it once
-def _widen_init(draw: Callable[[jax.Array], Params]) -> Callable[[jax.Array], Params]:
+@functools.lru_cache(maxsize=32)  # so that tasks of one model share a compilation
+def _widen_init(
+    base_init: Callable[[jax.Array], Params],
+) -> Callable[[jax.Array], Params]:
     def init(key: jax.Array) -> Params:
         if not jax.config.read("jax_enable_x64"):
             raise ValueError(
                 "the scheme asks for `precision = fp64`, and JAX is without it: set "
                 '`jax.config.update("jax_enable_x64", True)` first'
             )
-        return widen_to_fp64(draw(key))
+        return widen_to_fp64(base_init(key))
 
     return init
 
 
 def compute_in_bf16(task: Task) -> Task:
-    """Returns a task that rounds parameters and batches for the caller's own loss."""
+    """Wraps a task with a user-defined loss to round parameters and batches to bf16."""
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        measured = task.measure(round_to_bf16(params), round_to_bf16(dict(batch)))
-        return {name: widen_to_fp32(values) for name, values in measured.items()}
+        metrics = task.measure(round_to_bf16(params), round_to_bf16(dict(batch)))
+        return {name: widen_to_fp32(values) for name, values in metrics.items()}
 
     def loss(params: Params, batch: Batch) -> Any:
         rounded = task.loss(round_to_bf16(params), round_to_bf16(dict(batch)))

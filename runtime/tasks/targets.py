@@ -1,8 +1,9 @@
-"""Converts targets to classes, and counts and weighs these.
+"""Interprets targets: class indices, the model's output width and class weights.
 
-Classes may be integers or floats that are whole numbers, have a last dim of 1, or be
-one-hot. Shapes are checked before the model is built, and values where the loss is
-computed.
+Class labels may be integers, integer-valued floats or one-hot vectors, and may have a
+trailing dim of size 1. Their shapes are validated before the model is built. Their
+values are only seen inside the compiled loss, which cannot raise, so an invalid label
+makes the loss NaN.
 """
 
 import math
@@ -25,20 +26,22 @@ from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
 from diamond.runtime.data.sites import SiteDataset
 
-NO_CLASS = -(2**31)  # replaces targets that are not a class: their loss is NaN
+NO_CLASS = -(2**31)  # marks an invalid target, whose loss becomes NaN
 
 
 def to_classes(
     targets: jax.Array, logits_shape: tuple[int, ...], ignore: int | None = None
 ) -> jax.Array:
-    """Converts targets to integers `[examples, ...]`.
-
-    Invalid ones become `NO_CLASS`.
+    """Converts targets in any supported encoding to class indices.
 
     Args:
-        targets: The targets.
-        logits_shape: `[examples, ..., classes]`, of the whole model.
-        ignore: The value of ignored targets, which stays as it is.
+        targets: Labels of shape `[examples, ...]` or `[examples, ..., 1]`, or one-hot
+            vectors with the shape of the logits.
+        logits_shape: Unsharded shape of the logits, `[examples, ..., classes]`.
+        ignore: Label that is passed through even if it is out of range.
+
+    Returns:
+        Integers of shape `[examples, ...]`, with `NO_CLASS` for invalid targets.
 
     Raises:
         ValueError: If the shapes do not match.
@@ -68,6 +71,7 @@ def to_classes(
     if ignore is not None:
         is_valid |= classes == ignore
     if jnp.issubdtype(targets.dtype, jnp.floating):
+        # The cast would silently truncate a label such as 1.5.
         is_valid &= classes == targets
     return jnp.where(is_valid, classes, NO_CLASS)
 
@@ -75,15 +79,15 @@ def to_classes(
 def count_outputs(
     scheme: Scheme, shapes: dict[str, jax.ShapeDtypeStruct], classes: int | None
 ) -> int:
-    """Returns the width of a model's head: the number of classes or of numbers.
+    """Returns the output width that a built-in model needs for the data.
 
     Args:
-        scheme: The scheme.
-        shapes: Shapes and types of a batch.
-        classes: The number of classes of the data; None if the targets are not classes.
+        scheme: Training configuration with the model and the loss.
+        shapes: Shapes and dtypes of a batch.
+        classes: Class count or vocabulary size of the data, or None if it has none.
 
     Raises:
-        ValueError: If the loss does not support these targets.
+        ValueError: If the targets are incompatible with the loss or the model.
     """
     loss, dims = scheme.train.loss, shapes["y"].shape[1:]
     is_transformer = isinstance(scheme.model, Transformer)
@@ -96,7 +100,7 @@ def count_outputs(
         return math.prod(dims)
     name = scheme.data.targets if isinstance(scheme.data, Arrays) else "y"
     shape = f"`{name}` has shape [{', '.join(map(str, ('rows', *dims)))}]"
-    several = "use `binary_cross_entropy` for several labels, 0 or 1, per example"
+    hint = "use `binary_cross_entropy` for several labels, 0 or 1, per example"
     if classes is None and scheme.data is None and shapes["y"].dtype.kind in "iu":
         raise ValueError(
             "nothing says how many classes there are: give `classes` to "
@@ -106,12 +110,12 @@ def count_outputs(
         raise ValueError(
             f"`cross_entropy` needs one class per example, but {shape} and type "
             f"{shapes['y'].dtype}, and its values are not classes: store classes as "
-            f"integers, starting at 0; use `mean_squared_error` for numbers; {several}"
+            f"integers, starting at 0; use `mean_squared_error` for numbers; {hint}"
         )
     if are_tokens(shapes) and not is_transformer:
         raise ValueError(
             f"{shape}, an integer for each input, so `cross_entropy` treats them as "
-            f"tokens, which only `transformer` supports; {several}"
+            f"tokens, which only `transformer` supports; {hint}"
         )
     if isinstance(scheme.model, Transformer) and scheme.model.vocabulary is not None:
         if classes > scheme.model.vocabulary:
@@ -119,34 +123,34 @@ def count_outputs(
                 f"the data has {classes} tokens, and the `vocabulary` of `transformer` "
                 f"{scheme.model.vocabulary}: make it as large"
             )
+        # An explicit vocabulary, e.g. of a pretrained model, may exceed the data's.
         return scheme.model.vocabulary
     return classes
 
 
 def are_tokens(shapes: dict[str, jax.ShapeDtypeStruct]) -> bool:
-    """Whether examples are rows of tokens: integers with an integer target each."""
+    """Returns whether `x` and `y` are both integer arrays `[batch, length]`."""
     x, y = shapes["x"], shapes["y"]
     are_integers = all(jnp.issubdtype(s.dtype, jnp.integer) for s in (x, y))
     return are_integers and x.shape == y.shape and len(x.shape) == 2
 
 
 def balance_classes(train: Train, data: Dataset | None) -> Train:
-    """Replaces `weights = balanced` by numbers.
+    """Resolves `weights = balanced` in `train.loss` to one weight per class.
 
-    With n_c of n training examples in class c, of C classes, its weight is n / (C n_c),
-    as in scikit-learn.
+    As in scikit-learn, class c gets the weight `n / (C * n_c)`, for n training examples
+    in C classes. Other losses are returned unchanged.
 
     Raises:
-        ValueError: If the training examples are not known.
+        ValueError: If the dataset does not support counting its classes.
     """
     loss = train.loss
     if not isinstance(loss, CrossEntropy) or loss.weights != "balanced":
         return train
     if isinstance(data, SiteDataset):
-        numbers = Counter[int]()
-        for site in data.counts:
-            numbers.update(site.classes)
-        counts = np.array([numbers[label] for label in range(data.classes or 0)])
+        # Federated data may be in other processes, which share only their counts.
+        totals = sum((Counter(site.classes) for site in data.counts), Counter[int]())
+        counts = np.array([totals[label] for label in range(data.classes or 0)])
     elif isinstance(data, ArrayDataset):
         targets = np.asarray(data.arrays["y"][data.train_rows])
         if is_one_hot(targets):

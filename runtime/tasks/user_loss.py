@@ -1,11 +1,11 @@
-"""Checks whether a loss of the caller's own may be taken of parts of a batch.
+"""Tests whether a user-defined loss can be computed on slices of a batch.
 
-Devices and microbatches take the loss of their share of a batch, and an evaluation that
-of single examples. This is right where the loss of a batch is the mean of its examples'
-losses, and for `diamond.Mean`, whose sums and weights add up. Nothing in a function's
-signature tells that, so the loss of a few examples together is compared with their
-losses one by one: on distinct examples of a real batch, where there is one, and on
-random numbers.
+Data parallelism and gradient accumulation average the loss over slices of a batch, and
+evaluation averages it over single examples. This is correct if the loss is a mean over
+examples, or a `diamond.Mean`, whose sums and weights are added up separately. It is
+silently wrong for, e.g., a contrastive loss. A signature does not reveal which case
+applies, so before compilation the loss of small batches is compared numerically with
+the losses of their examples, on real data if available and on random data.
 """
 
 import itertools
@@ -22,19 +22,22 @@ from diamond.compiler.compat import dce_jaxpr
 from diamond.compiler.parallelism.stages.schedules import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.global_batch import find_gathered
-from diamond.compiler.step.task import Batch, Mean, Params, Task, split_aux
+from diamond.compiler.step.task import Batch, BatchShapes, Mean, Params, Task, split_aux
 from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
 from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.tasks.tracing import trace_init
 
-NUM_EXAMPLES = 4  # of a batch that the loss is tried on
+NUM_EXAMPLES = 4  # per test batch
 RELATIVE_TOLERANCE = 1e-3
-NUM_DISTINCT = 16  # examples with distinct values, for each array of a real batch
-SPECIAL_TARGETS = (2, -1, -100)  # integers that losses often mask, or weigh apart
-MAX_PARAMETERS = 10**8  # more may not fit on one device
-# Random parameters repeat this many numbers; a prime, so that rows of a matrix differ.
+NUM_DISTINCT = 16  # distinct examples to test, per array of a real batch
+SPECIAL_TARGETS = (2, -1, -100)  # labels that losses often mask or reweight
+MAX_PARAMETERS = 10**8  # larger models are not tested, as they may not fit one device
+# Test parameters tile this many random numbers. It is prime so that matrix rows differ.
 NUM_RANDOM = 4099
-RANDOM_PRIMITIVES = ("random_bits", "threefry2x32", "random_seed")
-# Names in `metrics.jsonl` and in evaluations that `aux` cannot use.
+# Jaxpr fragments that prevent the test. A batch and its single examples would sample
+# different noise, and a while loop might never terminate on random parameters.
+UNTESTABLE_PRIMITIVES = ("random_bits", "threefry2x32", "random_seed", " while[")
+# Keys that `metrics.jsonl` and evaluations already use, and that `aux` must avoid.
 LOGGED_NAMES = (
     "evaluation",
     "examples_per_second",
@@ -44,8 +47,6 @@ LOGGED_NAMES = (
     "step",
     WEIGHT,
 )
-WHILE_LOOP = " while["  # may never end on random parameters
-Shapes = Mapping[str, jax.ShapeDtypeStruct]
 ReadBatch = Callable[[], Mapping[str, Any]]
 
 
@@ -53,33 +54,38 @@ def check_user_loss(
     task: Task,
     exact_task: Task,
     scheme: Scheme,
-    shapes: Shapes,
+    shapes: BatchShapes,
     read_batch: ReadBatch | None,
 ) -> Task:
-    """Returns the task with its loss classified: a mean, a `diamond.Mean`, or neither.
+    """Validates a user-defined loss and adapts the task to its return type.
 
-    Warns if it is neither and the scheme takes a batch in several parts.
+    Warns if the loss does not decompose over examples but batches will be split.
 
     Args:
-        task: What is trained.
-        exact_task: The same without rounding to bf16, which would hide differences.
-        scheme: The scheme, which says in how many parts a batch is taken.
-        shapes: Shapes and element types of a batch.
-        read_batch: Reads a real batch, whose classes and masks tell more than random
-            ones; None where there is no data.
+        task: Model and loss functions. The loss may return a scalar or a `Mean`,
+            optionally paired with a dict `aux` of scalars to log.
+        exact_task: The same task without bf16 rounding, which would mask differences.
+        scheme: Training configuration, which determines how batches are split.
+        shapes: Shapes and dtypes of a batch.
+        read_batch: Returns a real batch, whose labels and masks make a better test than
+            random ones. None if no data is available.
+
+    Returns:
+        A task whose `loss` returns a scalar. If the loss does not decompose, `is_joint`
+        is set and evaluation uses full batches.
 
     Raises:
-        ValueError: If the loss returns anything else than a scalar or a `Mean`, or the
-            weight of that depends on the parameters.
+        ValueError: If the return type is unsupported, or the weight of a `Mean` depends
+            on the parameters.
     """
-    params = jax.eval_shape(task.init, jax.eval_shape(lambda: jax.random.key(0)))
+    params = trace_init(task.init)
     output = jax.eval_shape(task.loss, params, dict(shapes))
     if type(output) is tuple and len(output) == 2 and isinstance(output[1], dict):
         output, aux = output
         _check_aux(aux)
         task, exact_task = _with_aux(task), _with_aux(exact_task)
     if isinstance(output, Mean):
-        _refuse_learned_weights(task, params, shapes)
+        _reject_learned_weights(task, params, shapes)
         task, exact_task = _with_weighted_loss(task), _with_weighted_loss(exact_task)
     elif getattr(output, "shape", None) != ():
         is_array = isinstance(output, jax.ShapeDtypeStruct)
@@ -90,6 +96,8 @@ def check_user_loss(
             f"`diamond.Mean` of a sum and a weight, not {name}; it can also return "
             "`(loss, aux)`, with a dict of numbers to log"
         )
+
+    # A loss that calls `diamond.gather_batch` couples examples by design.
     gathered, is_nested = find_gathered(task.loss, params, dict(shapes))
     if gathered:
         task = task._replace(gathered=gathered)
@@ -103,9 +111,10 @@ def check_user_loss(
     elif _is_mean_over_examples(exact_task, params, shapes, read_batch):
         return task
     else:
-        _warn_of_parts(scheme)
+        _warn_if_batch_is_split(scheme)
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
+        # There is no per-example loss, so every example reports the loss of its batch.
         num_examples = len(next(iter(batch.values())))
         metrics = {"loss": task.loss(params, batch)}
         if task.loss_and_aux is not None:
@@ -115,24 +124,24 @@ def check_user_loss(
     return task._replace(measure=measure, report=dict, is_joint=True)
 
 
-def _warn_of_parts(scheme: Scheme) -> None:
+def _warn_if_batch_is_split(scheme: Scheme) -> None:
     """Warns if a batch is split, for a loss that is not a mean over examples."""
     axes = make_mesh_axes(scheme)
-    members = math.prod(axis.size for axis in axes if axis.splits_batch)
-    parts = members * scheme.train.accumulate * count_microbatches(axes)
-    if parts > 1:
+    num_shards = math.prod(axis.size for axis in axes if axis.splits_batch)
+    num_parts = num_shards * scheme.train.accumulate * count_microbatches(axes)
+    if num_parts > 1:
         warnings.warn(
             "the loss of a batch is not the mean of its examples' losses, and it is "
-            f"computed separately for each of {parts} parts of a batch: this trains "
-            "differently than on one device. If the loss divides by a weight, return "
-            "`diamond.Mean(sum, weight)`; if it compares examples, use "
+            f"computed separately for each of {num_parts} parts of a batch: this "
+            "trains differently than on one device. If the loss divides by a weight, "
+            "return `diamond.Mean(sum, weight)`; if it compares examples, use "
             "`diamond.gather_batch`",
             stacklevel=5,
         )
 
 
 def _check_aux(aux: Mapping[str, Any]) -> None:
-    """Refuses values that cannot be logged, and names that the log already has."""
+    """Rejects non-scalar values and reserved names."""
     for name, value in aux.items():
         if getattr(value, "shape", None) != ():
             raise ValueError(
@@ -146,7 +155,7 @@ def _check_aux(aux: Mapping[str, Any]) -> None:
 
 
 def _with_aux(task: Task) -> Task:
-    """Splits the loss of a task, which returns `(loss, aux)`."""
+    """Separates `loss` from `loss_and_aux` for a loss that returns `(loss, aux)`."""
     loss_and_aux: Callable[..., Any] = task.loss
 
     def loss(params: Params, batch: Batch) -> Any:
@@ -156,13 +165,13 @@ def _with_aux(task: Task) -> Task:
 
 
 def _with_weighted_loss(task: Task) -> Task:
-    """Turns a task whose loss returns a `Mean` into one whose loss is its quotient."""
+    """Adapts a task whose loss returns a `Mean` to report `sum / weight`."""
     loss_and_aux: Callable[..., Any] = task.loss_and_aux or task.loss
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        singles = jax.tree.map(lambda array: array[:, None], dict(batch))
-        each = jax.vmap(lambda one: loss_and_aux(params, one))(singles)
-        (totals, weights), aux = split_aux(each)
+        batches = jax.tree.map(lambda array: array[:, None], dict(batch))
+        per_example = jax.vmap(lambda example: loss_and_aux(params, example))(batches)
+        (totals, weights), aux = split_aux(per_example)
         return {"loss": totals, WEIGHT: weights.astype(totals.dtype), **aux}
 
     def report(means: dict[str, float]) -> dict[str, float]:
@@ -173,24 +182,26 @@ def _with_weighted_loss(task: Task) -> Task:
     return divide_by_weight(task)._replace(measure=measure, report=report)
 
 
-def _refuse_learned_weights(task: Task, params: Params, shapes: Shapes) -> None:
-    """Refuses a `Mean` whose weight depends on parameters: it would need a gradient."""
+def _reject_learned_weights(task: Task, params: Params, shapes: BatchShapes) -> None:
+    """Rejects a `Mean` whose weight would need a gradient."""
     loss: Callable[..., Any] = task.loss
     traced = jax.make_jaxpr(lambda p, b: loss(p, b).weight)(params, dict(shapes))
+    # Dead code elimination reveals the inputs that the weight uses. Parameters come
+    # first.
     _, is_input_used = dce_jaxpr(traced.jaxpr, [True])
     if any(is_input_used[: len(jax.tree.leaves(params))]):
         raise ValueError(
-            "the weight of a `diamond.Mean` is what the batch weighs, and this one "
-            "hangs on the model: make it of the batch alone"
+            "the weight of a `diamond.Mean` must not depend on the model: compute it "
+            "from the batch alone"
         )
 
 
 def _is_mean_over_examples(
-    task: Task, params: Params, shapes: Shapes, read_batch: ReadBatch | None
+    task: Task, params: Params, shapes: BatchShapes, read_batch: ReadBatch | None
 ) -> bool:
-    """Whether the loss of a few examples is the mean of their losses one by one.
+    """Returns whether the batch loss equals the mean per-example loss.
 
-    Where that cannot be told, the loss is trusted.
+    A loss that cannot be tested is assumed to be such a mean.
     """
     if sum(leaf.size for leaf in jax.tree.leaves(params)) > MAX_PARAMETERS:
         return True
@@ -210,33 +221,33 @@ def _is_mean_over_examples(
     try:
         with jax.default_matmul_precision("highest"):
             traced = jax.jit(evaluate).trace(numbers, dict(shapes))
-    except Exception:  # a loss for whole batches only, which may reshape by their size
+    except Exception:  # e.g. a loss that hard-codes the batch size in a reshape
         return False
-    if any(name in str(traced.jaxpr) for name in (*RANDOM_PRIMITIVES, WHILE_LOOP)):
-        return True  # a batch and its examples draw different noise: no comparison
+    if any(name in str(traced.jaxpr) for name in UNTESTABLE_PRIMITIVES):
+        return True
     compiled = traced.lower().compile()
     for batch in _make_test_batches(rng, shapes, read_batch):
         batch_loss, metrics = jax.tree.map(np.asarray, compiled(numbers, batch))
         if not np.isfinite(batch_loss):
-            continue  # tells nothing
+            continue  # inconclusive
         means = {n: float(np.mean(v, dtype=np.float64)) for n, v in metrics.items()}
         scale = max(abs(float(batch_loss)), float(np.max(np.abs(metrics["loss"]))))
         difference = abs(task.report(means)["loss"] - batch_loss)
-        # `not <=`, since the loss of a single example may be NaN.
+        # Negating `<=` makes a NaN per-example loss count as a mismatch.
         if not difference <= RELATIVE_TOLERANCE * scale:
             return False
     return True
 
 
 def _make_test_batches(
-    rng: np.random.Generator, shapes: Shapes, read_batch: ReadBatch | None
+    rng: np.random.Generator, shapes: BatchShapes, read_batch: ReadBatch | None
 ) -> Iterator[dict[str, Any]]:
-    """Yields batches of few examples, real ones first."""
+    """Yields batches of `NUM_EXAMPLES` examples, real ones before random ones."""
     if read_batch is not None:
         real = {n: np.asarray(x, shapes[n].dtype) for n, x in read_batch().items()}
         for indices in _select_distinct_examples(rng, real):
             yield {name: array[indices] for name, array in real.items()}
-    yield {name: _draw_array(rng, shape) for name, shape in shapes.items()}
+    yield {name: _sample_array(rng, shape) for name, shape in shapes.items()}
     if read_batch is None:
         # One array at a time: special values in the inputs may make any loss infinite.
         integers = [
@@ -244,7 +255,7 @@ def _make_test_batches(
         ]
         for special, value in itertools.product(integers, SPECIAL_TARGETS):
             yield {
-                name: _draw_array(rng, shape, value if name == special else 1)
+                name: _sample_array(rng, shape, value if name == special else 1)
                 for name, shape in shapes.items()
             }
 
@@ -252,31 +263,31 @@ def _make_test_batches(
 def _select_distinct_examples(
     rng: np.random.Generator, batch: Mapping[str, Any]
 ) -> np.ndarray:
-    """Returns indices `[batches, examples]` of examples that differ in each array.
+    """Returns indices `[batches, NUM_EXAMPLES]` that cover varied values per array.
 
-    The first examples would not do: a batch may be sorted by class, and a mask may
-    leave out few of its examples.
+    The leading examples would be a poor test, because a batch may be sorted by class
+    and a mask may affect only a few examples.
     """
     selected = []
     for array in batch.values():
         flat = array.reshape(len(array), -1)
-        # Examples are equal where a random projection of them is.
+        # A random projection reduces finding distinct rows to finding distinct scalars.
         projection = rng.uniform(0.5, 1.5, flat.shape[1]).astype(np.float32)
-        _, first = np.unique(flat @ projection, return_index=True)
-        spaced = np.linspace(0, len(first) - 1, NUM_DISTINCT).astype(int)
-        selected.append(first[spaced])
+        _, distinct = np.unique(flat @ projection, return_index=True)
+        positions = np.linspace(0, len(distinct) - 1, NUM_DISTINCT).astype(int)
+        selected.append(distinct[positions])
     indices = rng.permutation(np.unique(np.concatenate(selected)))
     num_batches = -(-len(indices) // NUM_EXAMPLES)
     return np.resize(indices, (num_batches, NUM_EXAMPLES))
 
 
-def _draw_array(
-    rng: np.random.Generator, shape: jax.ShapeDtypeStruct, one: int = 1
+def _sample_array(
+    rng: np.random.Generator, shape: jax.ShapeDtypeStruct, nonzero: int = 1
 ) -> Any:
-    """Draws fractions, or integers that are 0 or `one`: most losses take 0 and 1."""
+    """Samples floats in (0, 1) or integers in {0, nonzero}, as most losses accept."""
     if jnp.issubdtype(shape.dtype, jnp.floating):
         return rng.uniform(0.05, 0.95, shape.shape).astype(shape.dtype)
     integers = rng.integers(0, 2, shape.shape)
-    # Both values occur: the weight of a class cancels out if all examples are of it.
+    # Force both values to occur, since a class weight cancels in a single-class batch.
     integers[0], integers[-1] = 0, 1
-    return (integers * one).astype(shape.dtype)
+    return (integers * nonzero).astype(shape.dtype)

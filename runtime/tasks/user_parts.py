@@ -1,8 +1,13 @@
-"""What a Python program brings in place of what a scheme names, made into a task."""
+"""The model, loss and optimizer that a user passes in from Python.
+
+The Python API lets each of the three override its counterpart in the scheme (the
+training configuration). `UserParts` carries these overrides, builds and validates the
+resulting `Task`, and summarizes them as text for checkpoints, so that resuming with a
+different model, loss or optimizer can be detected.
+"""
 
 import functools
 import hashlib
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -10,38 +15,35 @@ import jax
 import optax
 from flax import nnx
 
-from diamond.compiler.step.task import Task
+from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.plugins import PluginLoss, PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.models import ModuleFactory
-from diamond.runtime.models.functional import select_submodule
-from diamond.runtime.tasks.build_task import UserLoss
+from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.metrics import add_metrics
 from diamond.runtime.tasks.task import make_task
+from diamond.runtime.tasks.tracing import inspect_module, trace_init
 from diamond.runtime.tasks.user_loss import ReadBatch, check_user_loss
-
-Shapes = Mapping[str, jax.ShapeDtypeStruct]
-Settings = (bool, int, float, str)
 
 
 @dataclass(frozen=True, slots=True)
 class UserParts:
-    """A model, a loss and an optimizer of the caller's own; the scheme's where None.
+    """Optional overrides of a scheme. A None field defers to the scheme.
 
     Attributes:
-        model: An nnx module, or a function `rngs -> module`.
-        loss: `(model, batch) -> loss`, a number or a `diamond.Mean`.
+        model: An NNX module, or a function `rngs -> module`.
+        loss: A function `(model, batch) -> loss`, returning a scalar or `diamond.Mean`.
         optimizer: An optax transformation.
     """
 
     model: nnx.Module | ModuleFactory | None = None
-    loss: UserLoss | None = None
+    loss: LossFn | None = None
     optimizer: optax.GradientTransformation | None = None
 
     def with_plugins(self, scheme: Scheme) -> "UserParts":
-        """Adds the functions that a scheme names, where the caller brings nothing."""
+        """Fills unset fields with the plugin model and loss that the scheme names."""
         model, loss = self.model, self.loss
         if model is None and isinstance(scheme.model, PluginModel):
             model = scheme.model.make_module
@@ -53,19 +55,19 @@ class UserParts:
         self,
         scheme: Scheme,
         data: Dataset | None,
-        shapes: Shapes,
+        shapes: BatchShapes,
         read_batch: ReadBatch | None,
     ) -> Task:
-        """Returns the task; a loss of the caller's own was checked on a batch.
+        """Builds the task and checks any user-defined parts against a batch.
 
         Args:
-            scheme: The scheme.
-            data: The data; None where the program feeds batches itself.
-            shapes: Shapes and element types of a batch.
-            read_batch: Reads a real batch, if there is one.
+            scheme: Training configuration, which supplies the parts that are None.
+            data: The opened dataset, or None if the user feeds batches directly.
+            shapes: Shapes and dtypes of a batch.
+            read_batch: Returns a real batch to test the loss on. None without data.
 
         Raises:
-            ValueError: If model, data, loss and optimizer do not fit together.
+            ValueError: If the model, data, loss and optimizer are incompatible.
         """
         parts: dict[str, Any] = {"model": self.model, "loss": self.loss}
         task = make_task(scheme, data, **parts, optimizer=self.optimizer, shapes=shapes)
@@ -73,6 +75,7 @@ class UserParts:
             if self.model is not None:
                 _check_batch(task, shapes)
             return task
+        # The numerical test of the loss needs more precision than bf16 offers.
         exact_task = task
         if scheme.train.precision == "bf16":
             exact = replace(scheme, train=replace(scheme.train, precision="fp32"))
@@ -81,21 +84,20 @@ class UserParts:
         return add_metrics(task, scheme.train, is_user_loss=True)
 
     def describe(self, task: Task) -> dict[str, str]:
-        """Describes the parts for checkpoints, by the settings that they replace.
+        """Summarizes each override, keyed by the scheme setting that it replaces.
 
-        A module is known by its name, the settings that it keeps as attributes and the
-        shapes of its arrays; a loss by its name; an optimizer by its state. Their code
-        is not compared.
+        Code is not compared. A model is identified by its structure, a loss by its
+        name, and an optimizer by the tree structure of its state.
         """
         fields = {}
         if self.model is not None:
             fields["model"] = describe_module(self.model)
-        if self.loss is not None and not _is_word(self.loss):
+        # A plugin loss is already recorded, with its arguments, as part of the scheme.
+        is_plugin = isinstance(getattr(self.loss, "__self__", None), PluginLoss)
+        if self.loss is not None and not is_plugin:
             fields["train.loss"] = _describe_function(self.loss)
         if self.optimizer is not None:
-            params = jax.eval_shape(
-                task.init, jax.eval_shape(lambda: jax.random.key(0))
-            )
+            params = trace_init(task.init)
             state = jax.tree.structure(jax.eval_shape(task.optimizer.init, params))
             fields["train.optimizer"] = f"an optax transformation {_digest(str(state))}"
         return fields
@@ -104,15 +106,15 @@ class UserParts:
 NO_USER_PARTS = UserParts()
 
 
-def _check_batch(task: Task, shapes: Shapes) -> None:
-    """Checks that a model of the caller's own fits the data and the scheme's loss."""
+def _check_batch(task: Task, shapes: BatchShapes) -> None:
+    """Checks that a user-defined model can be traced with the built-in loss."""
     if not {"x", "y"} <= set(shapes):
         raise ValueError(
             "the scheme's loss compares the model's outputs for `x` with `y`, but a "
             f"batch has {join_words(sorted(shapes), 'and')}: use these "
             "names, or pass a `loss` of your own"
         )
-    params = jax.eval_shape(task.init, jax.eval_shape(lambda: jax.random.key(0)))
+    params = trace_init(task.init)
     try:
         jax.eval_shape(task.loss, params, dict(shapes))
     except (TypeError, ValueError) as error:
@@ -123,44 +125,36 @@ def _check_batch(task: Task, shapes: Shapes) -> None:
 
 
 def describe_module(model: nnx.Module | ModuleFactory) -> str:
-    """Describes a module by its name, its settings and the rest of what it is made of.
+    """Returns a module's class name, scalar attributes and a hash of its structure.
 
     Example:
         >>> make = lambda rngs: nnx.Linear(2, 3, use_bias=False, rngs=rngs)
         >>> describe_module(make).rpartition(" ")[0]
         'Linear(in_features=2, out_features=3, use_bias=False)'
     """
-    if isinstance(model, nnx.Module):
-        return _describe(model)
-    make_and_describe: Any = select_submodule(model, _describe)
-    texts: list[str] = []  # a text is no array, which `eval_shape` could return
-    jax.eval_shape(lambda: texts.append(make_and_describe(nnx.Rngs(0))))
-    return texts[0]
+    return inspect_module(model, _describe)
 
 
 def _describe(module: nnx.Module) -> str:
-    settings, parts = [], []
+    # Public top-level scalars are spelled out to make a mismatch readable. All scalars,
+    # array types and submodule classes go into the hash.
+    settings, structure = [], []
     for path, value in nnx.iter_graph(module):
-        if isinstance(value, Settings):
-            parts.append(f"{path} {value!r}")
+        if isinstance(value, bool | int | float | str):
+            structure.append(f"{path} {value!r}")
             if len(path) == 1 and not str(path[0]).startswith("_"):
                 settings.append(f"{path[0]}={value!r}")
         elif isinstance(value, nnx.Variable):
             array = value.get_value()
-            parts.append(f"{path} {getattr(array, 'shape', ())} {array.dtype}")
+            structure.append(f"{path} {getattr(array, 'shape', ())} {array.dtype}")
         elif isinstance(value, nnx.Module):
-            parts.append(f"{path} {type(value).__name__}")
-    digest = _digest("\n".join(parts))
+            structure.append(f"{path} {type(value).__name__}")
+    digest = _digest("\n".join(structure))
     return f"{type(module).__name__}({', '.join(settings)}) {digest}"
 
 
-def _is_word(loss: Any) -> bool:
-    """Whether a loss is a word of the scheme, which describes it with its arguments."""
-    return isinstance(getattr(loss, "__self__", None), PluginLoss)
-
-
 def _describe_function(function: Any) -> str:
-    """Describes a function by its name, and the arguments of a `functools.partial`."""
+    """Returns a function's name with any keywords bound by `functools.partial`."""
     settings = []
     while isinstance(function, functools.partial):
         settings += [f"{name}={value!r}" for name, value in function.keywords.items()]

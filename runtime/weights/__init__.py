@@ -1,1 +1,1 @@
-"""Weights in files of safetensors: read to start from, and written after training."""
+"""Loads pretrained weights from safetensors files and writes trained weights."""

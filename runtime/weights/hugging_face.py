@@ -1,9 +1,12 @@
-"""The tensors of Hugging Face's transformers as those of `transformer`, and back.
+"""Converts between Hugging Face checkpoints and the built-in `transformer`.
 
-Llama, Mistral, Qwen   linear maps are [outputs, inputs]
-GPT-2                  they are [inputs, outputs]; q, k and v are one
-here                   [inputs, outputs], where both may be several dims; q, k and v
-are stacked along one, and so are the two halves of SwiGLU
+One list of parameter mappings drives loading pretrained weights, exporting a model, and
+exporting LoRA adapters. Besides the names, the layouts of linear layers differ:
+
+* Llama, Mistral and Qwen store `[outputs, inputs]`, with separate q, k and v.
+* GPT-2 stores `[inputs, outputs]`, with q, k and v concatenated.
+* Diamond stores `[*inputs, *outputs]`, e.g. with a separate dim for the heads. It
+  stacks q, k and v along an extra dim, and likewise the two SwiGLU projections.
 """
 
 import json
@@ -28,60 +31,69 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.files import parse_json
 from diamond.runtime.models.adapters import ADAPTER_KEY
-from diamond.runtime.weights.lazy import Stack, Tensor
-from diamond.runtime.weights.safetensors import SINGLE, Tensors, write_tensors
+from diamond.runtime.weights.lazy import LazyStack, LazyTensor
+from diamond.runtime.weights.safetensors import SINGLE_FILE, Tensors, write_tensors
 
-# Tensors that some folders have and no model needs: masks, rotations, a tied head.
-UNUSED = re.compile(r".*(\.attn\.(masked_)?bias|rotary_emb\.inv_freq|lm_head\.weight)")
+# Redundant tensors in some checkpoints: causal masks, rotary frequencies, a tied head.
+IGNORED_TENSORS = re.compile(
+    r".*(\.attn\.(masked_)?bias|rotary_emb\.inv_freq|lm_head\.weight)"
+)
 
 
-class _Row(NamedTuple):
-    """A parameter of `transformer`, and the tensors that it is made of.
+class _Param(NamedTuple):
+    """The mapping of one Diamond parameter to one or more Hugging Face tensors.
 
     Attributes:
-        ours: Its name.
-        theirs: Their names; several are stacked along a dim.
-        shape: The shape of each, as a part of ours.
-        rows: The number of values that a linear map takes; None for other parameters.
-        dim: The dim along which they are stacked.
-        is_transposed: Whether theirs is [outputs, inputs].
+        name: Dotted path of the Diamond parameter.
+        hf_names: Names of the corresponding Hugging Face tensors.
+        shape: Shape of each such tensor in Diamond's layout, before stacking.
+        fan_in: Number of input features of a kernel. None for other parameters.
+        dim: Dim along which the tensors are stacked. None for a single tensor.
+        is_transposed: Whether Hugging Face stores `[outputs, inputs]`.
     """
 
-    ours: str
-    theirs: tuple[str, ...]
+    name: str
+    hf_names: tuple[str, ...]
     shape: tuple[int, ...]
-    rows: int | None = None
+    fan_in: int | None = None
     dim: int | None = None
     is_transposed: bool = False
 
-    def read(self, tensors: Mapping[str, NDArray[Any]]) -> Tensor:
-        """Returns ours, which reads theirs where it is used."""
+    def read(self, tensors: Mapping[str, NDArray[Any]]) -> LazyTensor:
+        """Returns the Diamond parameter as a lazy view of the Hugging Face tensors."""
         parts = []
-        for name in self.theirs:
+        for name in self.hf_names:
             array = tensors[name]
             if array.size != math.prod(self.shape):
                 raise ValueError(f"`{name}` has shape {list(array.shape)}")
-            # Views of the file: splitting a dim copies nothing.
+            # Transposing and splitting dims give views, so the file is not read yet.
             parts.append((array.T if self.is_transposed else array).reshape(self.shape))
-        return parts[0] if self.dim is None else Stack(parts, self.dim)
+        return parts[0] if self.dim is None else LazyStack(parts, self.dim)
 
-    def write(self, ours: NDArray[Any]) -> Tensors:
-        """Returns theirs by their names."""
-        parts = [ours] if self.dim is None else list(np.moveaxis(ours, self.dim, 0))
-        if self.rows is not None:
-            parts = [part.reshape(self.rows, -1) for part in parts]
-        elif self.ours not in ("embed", "places"):
+    def write(self, array: NDArray[Any]) -> Tensors:
+        """Converts the Diamond parameter to named Hugging Face tensors."""
+        parts = [array] if self.dim is None else list(np.moveaxis(array, self.dim, 0))
+        if self.fan_in is not None:
+            parts = [part.reshape(self.fan_in, -1) for part in parts]
+        elif self.name not in ("embed", "places"):
             parts = [part.reshape(-1) for part in parts]
         parts = [part.T if self.is_transposed else part for part in parts]
-        return dict(zip(self.theirs, parts, strict=True))
+        return dict(zip(self.hf_names, parts, strict=True))
 
 
-def to_diamond(term: Transformer, folder: Path, tensors: Tensors) -> dict[str, Tensor]:
-    """Returns the tensors of a folder by the names of `transformer`.
+def from_hugging_face(
+    term: Transformer, folder: Path, tensors: Tensors
+) -> dict[str, LazyTensor]:
+    """Converts Hugging Face tensors to Diamond's names and layouts, without copying.
+
+    Args:
+        term: Architecture of the model to initialize.
+        folder: Checkpoint directory, whose `config.json` must agree with `term`.
+        tensors: Tensors of the checkpoint, by Hugging Face name.
 
     Raises:
-        ValueError: If the model has other settings than the folder, or the folder other
-            tensors than its `config.json` says.
+        ValueError: If the architectures differ, or a tensor is missing, unexpected or
+            of the wrong size.
     """
     settings = read_settings(folder)
     for name, *values in find_differences(term, replace(term, **settings), settings):
@@ -89,52 +101,54 @@ def to_diamond(term: Transformer, folder: Path, tensors: Tensors) -> dict[str, T
             f"`{name}` of the model is {values[0]}, and of the weights {values[1]}: "
             "take `diamond.read_transformer` for the model"
         )
-    if "wte.weight" in tensors:  # GPT-2 without its head
+    if "wte.weight" in tensors:  # a headless GPT-2 omits the prefix
         tensors = {f"transformer.{name}": array for name, array in tensors.items()}
-    rows = tuple(_list_rows(term))
-    used = {name for row in rows for name in row.theirs}
-    missing, unknown = used - tensors.keys(), tensors.keys() - used
-    unknown = {name for name in unknown if not UNUSED.fullmatch(name)}
+    params = tuple(_map_params(term))
+    expected = {name for param in params for name in param.hf_names}
+    missing, unknown = expected - tensors.keys(), tensors.keys() - expected
+    unknown = {name for name in unknown if not IGNORED_TENSORS.fullmatch(name)}
     if missing or unknown:
-        lacks = "has no" if missing else "has an unknown"
-        raise ValueError(f"the folder {lacks} tensor `{min(missing or unknown)}`")
-    return {row.ours: row.read(tensors) for row in rows}
+        problem = "has no" if missing else "has an unknown"
+        raise ValueError(f"the folder {problem} tensor `{min(missing or unknown)}`")
+    return {param.name: param.read(tensors) for param in params}
 
 
-def write_folder(
+def write_hugging_face(
     term: Transformer, tensors: Tensors, folder: Path, original: bytes | None = None
 ) -> None:
-    """Writes a transformer as a folder that `transformers` loads.
+    """Writes `model.safetensors` and `config.json` for `transformers` to load.
 
     Args:
-        term: The model.
-        tensors: Its parameters by their names.
-        folder: The folder, which is made if it does not exist.
-        original: The `config.json` of the folder that its training began from.
+        term: Architecture of the model.
+        tensors: Parameters by Diamond name.
+        folder: Output directory, created if necessary.
+        original: For a fine-tuned model, the base model's `config.json`, whose other
+            settings are preserved.
 
     Raises:
-        ValueError: If no architecture of `transformers` is like it, or the original is
-            of another model.
+        ValueError: If `transformers` has no matching architecture, or `original`
+            describes a different model.
     """
     term = replace(term, vocabulary=len(tensors["embed"]))
     config = write_config(term)
     if original is not None:
         config = _restore_config(term, original, config)
-    else:  # left out, they would be those of the first Llama or GPT-2
+    else:
+        # Without explicit nulls, these would default to the IDs of Llama or GPT-2.
         config |= dict.fromkeys(("bos_token_id", "eos_token_id"))
-    theirs: Tensors = {}
-    for row in _list_rows(term):
-        theirs |= row.write(tensors[row.ours])
-    # Older versions know the type by its older name alone.
+    hf_tensors: Tensors = {}
+    for param in _map_params(term):
+        hf_tensors |= param.write(tensors[param.name])
+    # Older versions of `transformers` recognize only the key `torch_dtype`.
     name = "torch_dtype" if "torch_dtype" in config else "dtype"
     config[name] = str(tensors["embed"].dtype)
     folder.mkdir(parents=True, exist_ok=True)
-    write_tensors(folder / SINGLE, theirs, {"format": "pt"})
+    write_tensors(folder / SINGLE_FILE, hf_tensors, {"format": "pt"})
     (folder / CONFIG).write_text(json.dumps(config, indent=2) + "\n")
 
 
 def parse_without_code(data: bytes) -> dict[str, Any]:
-    """Returns the settings of a JSON file, without those that name code to load.
+    """Parses a JSON config, dropping settings that could load remote code.
 
     Example:
         >>> parse_without_code(b'{"eos_token": "<eos>", "auto_map": {"x": "a/b--c.D"}}')
@@ -152,9 +166,9 @@ def parse_without_code(data: bytes) -> dict[str, Any]:
 
 
 def _restore_config(
-    term: Transformer, original: bytes, written: dict[str, Any]
+    term: Transformer, original: bytes, generated: dict[str, Any]
 ) -> dict[str, Any]:
-    """Returns the original `config.json`, with what the training has changed."""
+    """Returns the base model's config, updated for the fine-tuned model."""
     config = parse_without_code(original)
     settings = parse_settings(config, "the original `config.json`")
     for name, *values in find_differences(term, replace(term, **settings), settings):
@@ -162,7 +176,7 @@ def _restore_config(
             f"`{name}` of the model is {values[0]}, and of the original `config.json` "
             f"{values[1]}"
         )
-    config["architectures"] = written["architectures"]  # it may have had no head
+    config["architectures"] = generated["architectures"]  # the original may lack a head
     length = config.get("max_position_embeddings")
     if isinstance(length, int) and length < term.context:
         config["max_position_embeddings"] = term.context
@@ -170,33 +184,33 @@ def _restore_config(
 
 
 def write_adapter(scheme: Scheme, tensors: Tensors, folder: Path) -> None:
-    """Writes the adapters of a transformer as a folder that the library `peft` loads.
+    """Writes a transformer's LoRA adapters in the format of the `peft` library.
 
     Args:
-        scheme: The scheme, with `adapt`.
-        tensors: The parameters by their names, adapters included.
-        folder: The folder, which is made if it does not exist.
+        scheme: Training configuration, with `train.adapt` set.
+        tensors: All parameters by Diamond name, including the adapters.
+        folder: Output directory, created if necessary.
     """
     term, adapter = scheme.model, scheme.train.adapt
     assert isinstance(term, Transformer) and adapter is not None
     term = replace(term, vocabulary=len(tensors["embed"]))
-    write_config(term)  # refuses what `transformers` does not have
-    theirs: Tensors = {}
+    write_config(term)  # raises if `transformers` has no such architecture
+    hf_tensors: Tensors = {}
     modules = set()
-    for row in _list_rows(term):
-        path = row.ours.removesuffix(".kernel")
-        if f"{path}.{ADAPTER_KEY}.a" not in tensors or row.rows is None:
+    for param in _map_params(term):
+        path = param.name.removesuffix(".kernel")
+        if f"{path}.{ADAPTER_KEY}.a" not in tensors or param.fan_in is None:
             continue
-        a = tensors[f"{path}.{ADAPTER_KEY}.a"].reshape(row.rows, -1)
+        a = tensors[f"{path}.{ADAPTER_KEY}.a"].reshape(param.fan_in, -1)
         b = tensors[f"{path}.{ADAPTER_KEY}.b"]
-        # Stacked maps, such as q, k and v, have one A and a part of B each.
-        parts = [b] if row.dim is None else list(np.moveaxis(b, row.dim, 0))
-        for name, part in zip(row.theirs, parts, strict=True):
+        # Fused projections, such as q, k and v, share A and each take a slice of B.
+        parts = [b] if param.dim is None else list(np.moveaxis(b, param.dim, 0))
+        for name, part in zip(param.hf_names, parts, strict=True):
             module = name.removesuffix(".weight")
             modules.add(module.rpartition(".")[2])
             prefix = f"base_model.model.{module}"
-            theirs[f"{prefix}.lora_A.weight"] = a.T
-            theirs[f"{prefix}.lora_B.weight"] = part.reshape(len(b), -1).T
+            hf_tensors[f"{prefix}.lora_A.weight"] = a.T
+            hf_tensors[f"{prefix}.lora_B.weight"] = part.reshape(len(b), -1).T
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -208,97 +222,91 @@ def write_adapter(scheme: Scheme, tensors: Tensors, folder: Path) -> None:
         "inference_mode": True,
     }
     folder.mkdir(parents=True, exist_ok=True)
-    write_tensors(folder / "adapter_model.safetensors", theirs, {"format": "pt"})
+    write_tensors(folder / "adapter_model.safetensors", hf_tensors, {"format": "pt"})
     text = json.dumps(config, indent=2) + "\n"
     (folder / "adapter_config.json").write_text(text)
 
 
-def _list_rows(term: Transformer) -> Iterator[_Row]:
+def _map_params(term: Transformer) -> Iterator[_Param]:
+    """Yields the mapping of every parameter of the model."""
     assert term.vocabulary is not None
     vocab, width = term.vocabulary, term.width
+    # GPT-2 is the only supported architecture with learned position embeddings.
     if term.positions == "learned":
-        yield _Row("embed", ("transformer.wte.weight",), (vocab, width))
-        yield _Row("places", ("transformer.wpe.weight",), (term.context, width))
-        for index in range(term.layers):
-            yield from _list_gpt2_block(
-                term, f"blocks.{index}", f"transformer.h.{index}"
-            )
-        yield from _norm("norm", "transformer.ln_f", width, has_bias=True)
+        yield _Param("embed", ("transformer.wte.weight",), (vocab, width))
+        # `places` is the position embedding. Checkpoints fix that name.
+        yield _Param("places", ("transformer.wpe.weight",), (term.context, width))
+        for i in range(term.layers):
+            yield from _map_gpt2_block(term, f"blocks.{i}", f"transformer.h.{i}")
+        yield from _map_norm("norm", "transformer.ln_f", width, has_bias=True)
     else:
-        yield _Row("embed", ("model.embed_tokens.weight",), (vocab, width))
-        for index in range(term.layers):
-            yield from _list_llama_block(
-                term, f"blocks.{index}", f"model.layers.{index}"
-            )
-        yield from _norm("norm", "model.norm", width)
+        yield _Param("embed", ("model.embed_tokens.weight",), (vocab, width))
+        for i in range(term.layers):
+            yield from _map_llama_block(term, f"blocks.{i}", f"model.layers.{i}")
+        yield from _map_norm("norm", "model.norm", width)
     if not term.tied:
-        yield _Row(
-            "head.kernel", ("lm_head.weight",), (width, vocab), width, None, True
-        )
+        yield from _map_linear("head", ["lm_head"], (width,), (vocab,), has_bias=False)
 
 
-def _norm(ours: str, theirs: str, width: int, has_bias: bool = False) -> Iterator[_Row]:
-    yield _Row(f"{ours}.scale", (f"{theirs}.weight",), (width,))
+def _map_norm(
+    name: str, hf: str, width: int, has_bias: bool = False
+) -> Iterator[_Param]:
+    yield _Param(f"{name}.scale", (f"{hf}.weight",), (width,))
     if has_bias:
-        yield _Row(f"{ours}.bias", (f"{theirs}.bias",), (width,))
+        yield _Param(f"{name}.bias", (f"{hf}.bias",), (width,))
 
 
-def _list_llama_block(term: Transformer, ours: str, theirs: str) -> Iterator[_Row]:
-    width, heads, kv_heads = term.width, term.heads, term.kv_heads or term.heads
-    size, hidden = term.head_dim or width // heads, round(width * term.expansion)
-    attention, mlp = f"{theirs}.self_attn", f"{theirs}.mlp"
+def _map_linear(
+    name: str,
+    hf_layers: list[str],
+    inputs: tuple[int, ...],
+    outputs: tuple[int, ...],
+    has_bias: bool = True,
+    is_transposed: bool = True,
+) -> Iterator[_Param]:
+    """Maps a linear layer to one Hugging Face layer, or to several that it fuses."""
+    # Fused layers are stacked just before the output dims.
+    kernel_dim, bias_dim = (len(inputs), 0) if len(hf_layers) > 1 else (None, None)
+    weights = tuple(f"{layer}.weight" for layer in hf_layers)
+    shape, fan_in = (*inputs, *outputs), math.prod(inputs)
+    yield _Param(f"{name}.kernel", weights, shape, fan_in, kernel_dim, is_transposed)
+    if has_bias:
+        biases = tuple(f"{layer}.bias" for layer in hf_layers)
+        yield _Param(f"{name}.bias", biases, outputs, dim=bias_dim)
 
-    def linear(
-        name: str,
-        parts: str,
-        rows: int,
-        shape: tuple[int, ...],
-        has_bias: bool,
-        dim: int | None = None,
-    ) -> Iterator[_Row]:
-        """Yields a linear map and its bias; `shape` is that of the outputs."""
-        inputs = (heads, size) if name == "attention.out" else (rows,)
-        weights = tuple(f"{part}.weight" for part in parts.split())
-        yield _Row(f"{ours}.{name}.kernel", weights, (*inputs, *shape), rows, dim, True)
-        if has_bias:
-            biases = tuple(f"{part}.bias" for part in parts.split())
-            dim = None if dim is None else 0
-            yield _Row(f"{ours}.{name}.bias", biases, shape, None, dim)
 
-    q, k, v = (f"{attention}.{name}_proj" for name in "qkv")
-    has_bias, has_all = term.bias != "none", term.bias == "all"
+def _map_llama_block(term: Transformer, block: str, hf: str) -> Iterator[_Param]:
+    head_dim = term.head_dim or term.width // term.heads
+    embed, hidden = (term.width,), (round(term.width * term.expansion),)
+    heads, kv_heads = (term.heads, head_dim), (term.kv_heads or term.heads, head_dim)
+    has_qkv_bias, has_bias = term.bias != "none", term.bias == "all"
+    attn = f"{block}.attention"
+    q, k, v, out = (f"{hf}.self_attn.{name}_proj" for name in "qkvo")
+    gate, up, down = (f"{hf}.mlp.{name}_proj" for name in ("gate", "up", "down"))
     if kv_heads == heads:
-        shape = (heads, size)
-        yield from linear("attention.qkv", f"{q} {k} {v}", width, shape, has_bias, 1)
-    else:
-        yield from linear("attention.q", q, width, (heads, size), has_bias)
-        shape = (kv_heads, size)
-        yield from linear("attention.kv", f"{k} {v}", width, shape, has_bias, 1)
-    out = f"{attention}.o_proj"
-    yield from linear("attention.out", out, heads * size, (width,), has_all)
+        yield from _map_linear(f"{attn}.qkv", [q, k, v], embed, heads, has_qkv_bias)
+    else:  # in grouped-query attention, q has more heads and cannot be stacked
+        yield from _map_linear(f"{attn}.q", [q], embed, heads, has_qkv_bias)
+        yield from _map_linear(f"{attn}.kv", [k, v], embed, kv_heads, has_qkv_bias)
+    yield from _map_linear(f"{attn}.out", [out], heads, embed, has_bias)
     if term.qk_norm:
-        yield from _norm(f"{ours}.attention.q_norm", f"{attention}.q_norm", size)
-        yield from _norm(f"{ours}.attention.k_norm", f"{attention}.k_norm", size)
-    yield from _norm(f"{ours}.attention_norm", f"{theirs}.input_layernorm", width)
-    yield from _norm(f"{ours}.mlp_norm", f"{theirs}.post_attention_layernorm", width)
-    up = f"{mlp}.gate_proj {mlp}.up_proj"
-    yield from linear("mlp.up", up, width, (hidden,), has_all, 1)
-    yield from linear("mlp.down", f"{mlp}.down_proj", hidden, (width,), has_all)
+        yield from _map_norm(f"{attn}.q_norm", f"{hf}.self_attn.q_norm", head_dim)
+        yield from _map_norm(f"{attn}.k_norm", f"{hf}.self_attn.k_norm", head_dim)
+    yield from _map_norm(f"{block}.attention_norm", f"{hf}.input_layernorm", *embed)
+    yield from _map_norm(f"{block}.mlp_norm", f"{hf}.post_attention_layernorm", *embed)
+    yield from _map_linear(f"{block}.mlp.up", [gate, up], embed, hidden, has_bias)
+    yield from _map_linear(f"{block}.mlp.down", [down], hidden, embed, has_bias)
 
 
-def _list_gpt2_block(term: Transformer, ours: str, theirs: str) -> Iterator[_Row]:
-    width, heads, hidden = term.width, term.heads, round(term.width * term.expansion)
-    size = width // heads
-    maps = (
-        ("attention.qkv", "attn.c_attn", (width,), (3, heads, size)),
-        ("attention.out", "attn.c_proj", (heads, size), (width,)),
-        ("mlp.up", "mlp.c_fc", (width,), (hidden,)),
-        ("mlp.down", "mlp.c_proj", (hidden,), (width,)),
-    )
-    for name, part, inputs, outputs in maps:
-        weight, bias = (f"{theirs}.{part}.{kind}" for kind in ("weight", "bias"))
-        rows = math.prod(inputs)
-        yield _Row(f"{ours}.{name}.kernel", (weight,), (*inputs, *outputs), rows)
-        yield _Row(f"{ours}.{name}.bias", (bias,), outputs)
-    yield from _norm(f"{ours}.attention_norm", f"{theirs}.ln_1", width, has_bias=True)
-    yield from _norm(f"{ours}.mlp_norm", f"{theirs}.ln_2", width, has_bias=True)
+def _map_gpt2_block(term: Transformer, block: str, hf: str) -> Iterator[_Param]:
+    width, hidden = term.width, round(term.width * term.expansion)
+    heads = (term.heads, width // term.heads)
+    for name, hf_name, inputs, outputs in (
+        (f"{block}.attention.qkv", f"{hf}.attn.c_attn", (width,), (3, *heads)),
+        (f"{block}.attention.out", f"{hf}.attn.c_proj", heads, (width,)),
+        (f"{block}.mlp.up", f"{hf}.mlp.c_fc", (width,), (hidden,)),
+        (f"{block}.mlp.down", f"{hf}.mlp.c_proj", (hidden,), (width,)),
+    ):
+        yield from _map_linear(name, [hf_name], inputs, outputs, is_transposed=False)
+    yield from _map_norm(f"{block}.attention_norm", f"{hf}.ln_1", width, has_bias=True)
+    yield from _map_norm(f"{block}.mlp_norm", f"{hf}.ln_2", width, has_bias=True)

@@ -1,4 +1,10 @@
-"""Tensors in files that are put together from others, and read where they are used."""
+"""Array-like objects that read their data only when they are sliced.
+
+When pretrained weights are loaded, each device should read only its shard of a
+memory-mapped file. Some parameters are stacks of several stored tensors, such as fused
+q, k and v projections. `np.stack` would read those in full, so `LazyStack` defers the
+stacking until the slice is known.
+"""
 
 from collections.abc import Sequence
 from typing import Any, Protocol
@@ -7,34 +13,39 @@ import numpy as np
 from numpy.typing import NDArray
 
 
-class Tensor(Protocol):
-    """What a NumPy array has that is mapped into memory, and so does a `Stack`."""
+class LazyTensor(Protocol):
+    """The interface that memory-mapped arrays and `LazyStack` have in common."""
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Its shape."""
+        """Shape of the full tensor."""
 
     def __getitem__(self, index: Any, /) -> Any:
-        """Reads a part of it, for one slice a dim."""
+        """Reads the region selected by a tuple of slices."""
 
 
-class Stack:
-    """Tensors of equal shapes along a new dim.
+class LazyStack:
+    """A lazy equivalent of `np.stack(parts, dim)`.
+
+    Args:
+        parts: One or more tensors of equal shape, which may themselves be lazy stacks.
+        dim: Non-negative position of the new dim in the result.
 
     Example:
-        >>> stack = Stack([np.zeros((2, 3)), np.ones((2, 3))], dim=1)
+        >>> stack = LazyStack([np.zeros((2, 3)), np.ones((2, 3))], dim=1)
         >>> stack.shape, stack[:1, 1:, :2].tolist()
         ((2, 2, 3), [[[1.0, 1.0]]])
     """
 
-    def __init__(self, parts: Sequence[Tensor], dim: int) -> None:
+    def __init__(self, parts: Sequence[LazyTensor], dim: int) -> None:
         self.parts, self.dim = parts, dim
-        first = parts[0].shape
-        self.shape = (*first[:dim], len(parts), *first[dim:])
+        part_shape = parts[0].shape
+        self.shape = (*part_shape[:dim], len(parts), *part_shape[dim:])
 
     def __getitem__(self, index: tuple[slice, ...]) -> NDArray[Any]:
-        """Reads a part, for one slice a dim; dims without one are whole."""
+        """Reads a region. Trailing dims without a slice are read in full."""
         slices = (*index, *[slice(None)] * (len(self.shape) - len(index)))
-        inner = slices[: self.dim] + slices[self.dim + 1 :]
-        parts = [part[inner] for part in self.parts[slices[self.dim]]]
+        # The slice of the stacked dim selects parts, and the others apply within each.
+        part_index = slices[: self.dim] + slices[self.dim + 1 :]
+        parts = [part[part_index] for part in self.parts[slices[self.dim]]]
         return np.stack([np.asarray(part) for part in parts], self.dim)

@@ -1,7 +1,9 @@
-"""What lies beside the weights of a folder of transformers, kept for `export`.
+"""Preserves the config and tokenizer files of a pretrained Hugging Face model.
 
-Training changes none of it, and the folder may be gone by then: a run keeps these files
-in its `inputs.json`, as base64.
+An exported fine-tuned model should ship with the same tokenizer, chat template and
+generation settings as its base model. The base model's directory may no longer exist at
+export time, so these files are saved in the run's `inputs.json`, as base64, when
+training starts.
 """
 
 import base64
@@ -17,8 +19,9 @@ from diamond.runtime.weights.start import TOKENIZER
 
 TOKENIZER_CONFIG = "tokenizer_config.json"
 GENERATION_CONFIG = "generation_config.json"
-# All that is kept, and all that is written: no weights, and no code.
-NAMES = (
+# The only files that are ever saved or restored. This excludes weights and code, and
+# stops a tampered run directory from making the export write to other paths.
+ALLOWED_FILES = (
     CONFIG,
     GENERATION_CONFIG,
     TOKENIZER,
@@ -35,15 +38,19 @@ NAMES = (
 
 
 def encode_files(scheme: Scheme, root: Path, tokenizer: str | None) -> dict[str, str]:
-    """Returns the files beside the weights that a scheme starts from, as base64.
+    """Reads the auxiliary files of the model in `scheme.train.pretrained`.
 
     Args:
-        scheme: The scheme.
-        root: The folder that paths in the scheme are relative to.
-        tokenizer: The `tokenizer.json` of the data, which the run keeps anyway.
+        scheme: Training configuration.
+        root: Directory that the scheme's paths are relative to.
+        tokenizer: Contents of the training data's `tokenizer.json`, if it has one.
+
+    Returns:
+        Base64 contents by file name. Empty if the run does not start from a Hugging
+        Face directory, or uses a different tokenizer.
 
     Raises:
-        DataError: If one cannot be read.
+        DataError: If a file is unreadable.
     """
     name = scheme.train.pretrained
     if name is None or not isinstance(scheme.model, Transformer):
@@ -51,27 +58,24 @@ def encode_files(scheme: Scheme, root: Path, tokenizer: str | None) -> dict[str,
     folder = root / name
     if not (folder / CONFIG).is_file():
         return {}
+    paths = [folder / name for name in ALLOWED_FILES]
     try:
-        files = {
-            name: (folder / name).read_bytes()
-            for name in NAMES
-            if (folder / name).is_file()
-        }
+        files = {path.name: path.read_bytes() for path in paths if path.is_file()}
     except OSError as error:
         raise DataError(f"{folder} cannot be read: {format_reason(error)}") from error
-    if tokenizer is not None and files.pop(TOKENIZER, None) not in (
-        None,
-        tokenizer.encode(),
-    ):
-        return {}  # the model learns other tokens: theirs would have wrong numbers
+    if tokenizer is not None and TOKENIZER in files:
+        # With a different tokenizer, the token IDs in these files would be wrong.
+        if files[TOKENIZER] != tokenizer.encode():
+            return {}
+        del files[TOKENIZER]  # already saved with the run
     return {name: base64.b64encode(data).decode() for name, data in files.items()}
 
 
 def decode_files(encoded: Mapping[str, Any]) -> dict[str, bytes]:
-    """Returns the files that `encode_files` has encoded, and no others.
+    """Decodes the result of `encode_files`, ignoring names that are not allowed.
 
     Raises:
-        ValueError: If they are damaged.
+        ValueError: If an entry is not valid base64.
 
     Example:
         >>> decode_files({"merges.txt": "YSBi", "../../.bashrc": "YSBi"})
@@ -80,7 +84,7 @@ def decode_files(encoded: Mapping[str, Any]) -> dict[str, bytes]:
     try:
         return {
             name: base64.b64decode(encoded[name], validate=True)
-            for name in NAMES
+            for name in ALLOWED_FILES
             if name in encoded
         }
     except (TypeError, ValueError) as error:

@@ -1,9 +1,10 @@
-"""Reads and writes files of safetensors.
+"""A minimal reader and writer for the safetensors format.
 
-The file is mapped into memory, so that a device's part of a tensor is all that is read
-of it. (The package `safetensors` reads slices only of types that NumPy has, so not of
-bfloat16.) The format is: the size of the header, 8 bytes; the header, JSON with type,
-shape and place of each tensor; the tensors, row-major and little-endian.
+Files are memory-mapped, so each device reads only its shard of a tensor. The official
+`safetensors` package is not used because it cannot slice bfloat16 tensors into NumPy.
+
+A file consists of an 8-byte header length, a JSON header with each tensor's dtype,
+shape and byte range, and the raw data in row-major, little-endian order.
 """
 
 import json
@@ -22,10 +23,10 @@ from diamond.runtime.files import PARTIAL, check_type, parse_json
 Tensors = dict[str, NDArray[Any]]
 SUFFIX = ".safetensors"
 INDEX = "model.safetensors.index.json"
-SINGLE = "model.safetensors"
-MAX_HEADER = 100 * 2**20  # as in the format's own library
+SINGLE_FILE = "model.safetensors"
+MAX_HEADER_BYTES = 100 * 2**20  # same limit as the reference implementation
 METADATA = "__metadata__"
-TYPES: dict[str, Any] = {
+DTYPES: dict[str, Any] = {
     "F64": np.float64,
     "F32": np.float32,
     "F16": np.float16,
@@ -42,20 +43,18 @@ TYPES: dict[str, Any] = {
     "U8": np.uint8,
     "BOOL": np.bool_,
 }
-NAMES = {np.dtype(kind): name for name, kind in TYPES.items()}
+DTYPE_NAMES = {np.dtype(dtype): name for name, dtype in DTYPES.items()}
 
 
 def read_tensors(path: Path) -> Tensors:
-    """Returns the tensors of a file, or of all files of a folder, by their names.
-
-    They are read from the disk when they are used.
+    """Returns the tensors of a checkpoint by name, as read-only memory-mapped arrays.
 
     Args:
-        path: A .safetensors file; or a folder with `model.safetensors`, or with the
-            index of several files.
+        path: A `.safetensors` file, or a directory that contains either
+            `model.safetensors` or the index of a multi-file checkpoint.
 
     Raises:
-        DataError: If a file is missing, damaged, or has a type that NumPy cannot hold.
+        DataError: If a file is missing or corrupt, or uses an unsupported dtype.
 
     Example:
         >>> import tempfile
@@ -67,12 +66,13 @@ def read_tensors(path: Path) -> Tensors:
     if not path.is_dir():
         return _read_file(path)
     if not (path / INDEX).exists():
-        return _read_file(path / SINGLE)
+        return _read_file(path / SINGLE_FILE)
     try:
         files = parse_json((path / INDEX).read_bytes())["weight_map"]
         names = sorted({check_type(str, name) for name in files.values()})
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise DataError(f"{path / INDEX} is damaged: {format_reason(error)}") from error
+    # A downloaded index is untrusted, so allow only plain file names.
     if any(Path(name).name != name for name in names):
         raise DataError(f"{path / INDEX} names files outside of its folder")
     tensors: Tensors = {}
@@ -87,12 +87,12 @@ def _read_file(path: Path) -> Tensors:
     try:
         data = np.memmap(path, np.uint8, mode="r")
         size = int.from_bytes(data[:8].tobytes(), "little")
-        if size > min(MAX_HEADER, len(data) - 8):
+        if size > min(MAX_HEADER_BYTES, len(data) - 8):
             raise ValueError("its header is longer than the file")
         header = parse_json(data[8 : 8 + size].tobytes())
         header.pop(METADATA, None)
         body = data[8 + size :]
-        return {name: _view(body, entry) for name, entry in header.items()}
+        return {name: _view_tensor(body, entry) for name, entry in header.items()}
     except FileNotFoundError:
         raise DataError(f"there is no file {path.absolute()}") from None
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
@@ -100,42 +100,44 @@ def _read_file(path: Path) -> Tensors:
         raise DataError(f"{path} is no file of safetensors: {reason}") from error
 
 
-def _view(body: NDArray[Any], entry: dict[str, Any]) -> NDArray[Any]:
-    if entry["dtype"] not in TYPES:
+def _view_tensor(body: NDArray[Any], entry: dict[str, Any]) -> NDArray[Any]:
+    """Validates a header entry and returns its tensor as a view of the file body."""
+    if entry["dtype"] not in DTYPES:
         raise ValueError(f"tensors of type {entry['dtype']} are not supported")
-    dtype, shape = np.dtype(TYPES[entry["dtype"]]), tuple(entry["shape"])
-    first, end = entry["data_offsets"]
-    if not 0 <= first <= end <= len(body):
+    dtype, shape = np.dtype(DTYPES[entry["dtype"]]), tuple(entry["shape"])
+    start, end = entry["data_offsets"]
+    if not 0 <= start <= end <= len(body):
         raise ValueError("it ends before its tensors do")
-    if end - first != math.prod(shape) * dtype.itemsize:
+    if end - start != math.prod(shape) * dtype.itemsize:
         raise ValueError("a tensor has another size than its shape")
-    # Not `view`: a tensor may begin anywhere, also where its type is not aligned.
-    return np.ndarray(shape, dtype, body, first)
+    # The format does not guarantee aligned offsets, which this constructor tolerates.
+    return np.ndarray(shape, dtype, body, start)
 
 
 def write_tensors(
     path: Path, tensors: Mapping[str, Any], metadata: Mapping[str, str] | None = None
 ) -> None:
-    """Writes arrays to a file of safetensors, whole or not at all.
+    """Writes arrays to a safetensors file atomically.
 
     Args:
-        path: The file, which is replaced if it exists.
-        tensors: The arrays by their names.
-        metadata: Texts for the header.
+        path: Output file, replaced if it exists.
+        tensors: Arrays by name.
+        metadata: Optional strings to store in the header.
     """
     header: dict[str, Any] = {METADATA: dict(metadata)} if metadata else {}
     end = 0
-    # The largest types first, so that all tensors are aligned.
+    # Ordering by decreasing item size aligns every tensor without padding.
     names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
     for name in names:
-        array, first = tensors[name], end
+        array, start = tensors[name], end
         end += array.size * array.dtype.itemsize
         header[name] = {
-            "dtype": NAMES[np.dtype(array.dtype)],
+            "dtype": DTYPE_NAMES[np.dtype(array.dtype)],
             "shape": list(array.shape),
-            "data_offsets": [first, end],
+            "data_offsets": [start, end],
         }
     text = json.dumps(header, separators=(",", ":")).encode()
+    # Pad the header so that the data starts on an 8-byte boundary.
     text += b" " * (-len(text) % 8)
     partial = path.with_name(path.name + PARTIAL)
     with partial.open("wb") as file:

@@ -1,4 +1,10 @@
-"""Starts a training from weights in files, each device reading its own part of them."""
+"""Initializes a model from pretrained weights instead of random values.
+
+Loading has two steps, so that no device needs to hold the full model. The task's jitted
+`init` first creates correctly sharded placeholders. Its `start` hook, which runs
+outside `jit`, then replaces each placeholder, with every device reading only its shard
+from the memory-mapped file. (A `Task` bundles a model's pure functions.)
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -11,7 +17,6 @@ import numpy as np
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from numpy.typing import NDArray
 
-from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.task import Params, Task
 from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.vocabulary.data import Text
@@ -20,17 +25,24 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.failures import DataError, InvalidSchemeError
 from diamond.runtime.models.adapters import is_adapter_param
-from diamond.runtime.weights.hugging_face import to_diamond
-from diamond.runtime.weights.lazy import Stack, Tensor
+from diamond.runtime.tasks.tracing import trace_model_state
+from diamond.runtime.weights.hugging_face import from_hugging_face
+from diamond.runtime.weights.lazy import LazyStack, LazyTensor
 from diamond.runtime.weights.safetensors import read_tensors
 
-MOST_SHOWN = 8
+MAX_LISTED_MISMATCHES = 8
 TOKENIZER = "tokenizer.json"
 
 
 @dataclass(frozen=True, slots=True)
 class _Slot:
-    """A place in a tree of parameters; those of stacked blocks have an index, too."""
+    """The destination of one stored tensor in the parameter tree.
+
+    Attributes:
+        path: Keys that lead to the leaf.
+        shape: Expected shape of the tensor.
+        block: Index along the leading dim if the leaf stacks the blocks of a pipeline.
+    """
 
     path: tuple[str, ...]
     shape: tuple[int, ...]
@@ -41,31 +53,34 @@ class _Slot:
 
 
 def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
-    """Returns a task that starts from the weights that its scheme names, if any.
+    """Makes a task start from `scheme.train.pretrained`, if that is set.
+
+    The weights are either a Hugging Face directory for the built-in transformer, or
+    safetensors that are named by their dotted path in the model.
 
     Args:
-        task: The task.
-        scheme: Its scheme.
-        root: The folder that paths in the scheme are relative to.
+        task: Task with random initialization.
+        scheme: Training configuration that the task was built from.
+        root: Directory that the scheme's paths are relative to.
 
     Raises:
-        DataError: If the files cannot be read.
-        InvalidSchemeError: If their tensors are not those of the model.
+        DataError: If the files are unreadable.
+        InvalidSchemeError: If the weights do not match the model.
     """
     name = scheme.train.pretrained
     if name is None:
         return task
-    reason = find_path_problem(name)
-    if reason:
+    if reason := find_path_problem(name):
         raise DataError(f"`{name}` {reason}")
     tensors = read_tensors(root / name)
     if not isinstance(scheme.model, Transformer) or not (root / name / CONFIG).exists():
+        # Hugging Face tensor names without a config suggest an incomplete download.
         if (root / name).is_dir() and "model.embed_tokens.weight" in tensors:
             raise DataError(
                 f"`{name}` has no `{CONFIG}`, which says what its tensors are: copy or "
                 "download the whole folder"
             )
-        return replace_drawn(task, tensors, name)
+        return _replace_initial_values(task, tensors, name)
     data = scheme.data
     has_bytes = isinstance(data, Text) and data.tokenizer is None
     if has_bytes and (root / name / TOKENIZER).exists():
@@ -74,64 +89,60 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
             f'"{name}/{TOKENIZER}"` in `data text`'
         )
     try:
-        renamed = to_diamond(scheme.model, root / name, tensors)
+        converted = from_hugging_face(scheme.model, root / name, tensors)
     except ValueError as error:
         raise InvalidSchemeError(f"`{name}`: {error}") from error
-    return replace_drawn(task, renamed, name)
+    return _replace_initial_values(task, converted, name)
 
 
-def replace_drawn(task: Task, tensors: Mapping[str, Tensor], name: str) -> Task:
-    """Returns a task that starts from some tensors instead of drawn parameters.
+def _replace_initial_values(
+    task: Task, tensors: Mapping[str, LazyTensor], name: str
+) -> Task:
+    """Returns a task whose `init` and `start` load the given tensors.
 
     Args:
-        task: The task.
-        tensors: A tensor for each parameter, and for each other variable such as batch
-            statistics, by the path in the module with dots.
-        name: Where they come from, for messages.
+        task: Task with random initialization.
+        tensors: Parameters and batch statistics, by dotted path in the module.
+        name: Source of the tensors, for error messages.
     """
-    key = jax.eval_shape(lambda: jax.random.key(0))
-    shapes = jax.eval_shape(task.init, key)
-    if task.variables is not None:
-        variables = jax.eval_shape(task.variables.init, key)
-        shapes = join_trees(shapes, variables)
     slots = {
         path: slot
-        for path, slot in _name_slots(task, shapes).items()
-        if path in tensors or not is_adapter_param(path)  # which begin anew
+        for path, slot in _find_slots(task, trace_model_state(task)).items()
+        # LoRA adapters are optional, and keep their initial values if absent.
+        if path in tensors or not is_adapter_param(path)
     }
     _check_tensors(slots, tensors, name)
 
-    replaced = {slot.path for path, slot in slots.items() if path in tensors}
+    replaced = {slot.path for slot in slots.values()}
 
     def init(key: jax.Array) -> Params:
-        # What is drawn for nothing is left out by XLA: a large model took minutes.
-        drawn = flatten_mapping(task.init(key)).items()
-        return unflatten_mapping(
-            {p: jnp.zeros_like(x) if p in replaced else x for p, x in drawn}
-        )
+        # Returning zeros lets XLA eliminate the random initialization of replaced
+        # parameters, which takes minutes for a large model.
+        flat = flatten_mapping(task.init(key))
+        zeros = {
+            path: jnp.zeros_like(x) for path, x in flat.items() if path in replaced
+        }
+        return unflatten_mapping(flat | zeros)
 
-    def start(drawn: Params) -> Params:
-        parts: dict[tuple[str, ...], dict[int | None, Tensor]] = {}
-        for name, slot in _name_slots(task, drawn).items():
+    def start(initial: Params) -> Params:
+        parts: dict[tuple[str, ...], dict[int | None, LazyTensor]] = {}
+        for name, slot in _find_slots(task, initial).items():
             if name in tensors:
                 parts.setdefault(slot.path, {})[slot.block] = tensors[name]
-        flat = flatten_mapping(drawn)
+        flat = flatten_mapping(initial)
         for path, blocks in parts.items():
-            is_stacked = None not in blocks
-            whole = (
-                Stack([blocks[i] for i in range(len(blocks))], 0)
-                if is_stacked
-                else blocks[None]
-            )
-            # Each drawn array is freed before the next tensor is read.
-            flat[path] = _put(whole, flat.pop(path))
-        return unflatten_mapping({path: flat[path] for path in flatten_mapping(drawn)})
+            if None in blocks:  # an ordinary, unstacked array
+                tensor = blocks[None]
+            else:
+                tensor = LazyStack([blocks[i] for i in range(len(blocks))], dim=0)
+            flat[path] = _load_sharded(tensor, like=flat[path])
+        return unflatten_mapping(flat)
 
     return task._replace(init=init, start=start)
 
 
-def _put(tensor: Tensor, like: Any) -> jax.Array:
-    """Puts a tensor where a drawn array lies; each device reads its part."""
+def _load_sharded(tensor: LazyTensor, like: Any) -> jax.Array:
+    """Loads a tensor with the dtype and sharding of `like`, one shard at a time."""
 
     def read(index: tuple[slice, ...] | None) -> NDArray[Any]:
         return np.asarray(tensor[index or ()], like.dtype)
@@ -139,30 +150,35 @@ def _put(tensor: Tensor, like: Any) -> jax.Array:
     return jax.make_array_from_callback(like.shape, like.sharding, read)
 
 
-def _name_slots(task: Task, params: Params) -> dict[str, _Slot]:
-    """Returns the place of each array by its path in the module, with dots."""
+def _find_slots(task: Task, params: Params) -> dict[str, _Slot]:
+    """Maps each tensor name, such as `blocks.0.mlp.up.kernel`, to its destination."""
     slots = {
         path: _Slot(path, leaf.shape)
         for path, leaf in flatten_mapping(params).items()
-        if jax.numpy.issubdtype(leaf.dtype, np.floating)  # else counts and the like
+        if jnp.issubdtype(leaf.dtype, np.floating)  # skips RNG keys and counters
     }
+    # `export` unstacks pipeline blocks by indexing the leaves. Passing slots instead of
+    # arrays records which index ends up under which name.
     exported = flatten_mapping(task.export(unflatten_mapping(slots)))
     return {".".join(map(str, path)): slot for path, slot in exported.items()}
 
 
 def _check_tensors(
-    slots: Mapping[str, _Slot], tensors: Mapping[str, Tensor], name: str
+    slots: Mapping[str, _Slot], tensors: Mapping[str, LazyTensor], name: str
 ) -> None:
-    wanted = {path: str(list(slot.shape)) for path, slot in slots.items()}
-    stored = {path: str(list(tensor.shape)) for path, tensor in tensors.items()}
+    """Raises an error that lists missing, unexpected and misshapen tensors, if any."""
+    expected = {path: str(list(slot.shape)) for path, slot in slots.items()}
+    actual = {path: str(list(tensor.shape)) for path, tensor in tensors.items()}
     lines = [
-        f"  {path}: the model has {wanted.get(path, 'nothing')}, the file "
-        f"{stored.get(path, 'nothing')}"
-        for path in dict.fromkeys([*wanted, *stored])
-        if wanted.get(path) != stored.get(path)
+        f"  {path}: the model has {expected.get(path, 'nothing')}, the file "
+        f"{actual.get(path, 'nothing')}"
+        for path in dict.fromkeys([*expected, *actual])
+        if expected.get(path) != actual.get(path)
     ]
-    if len(lines) > MOST_SHOWN:
-        lines[MOST_SHOWN:] = [f"  and {len(lines) - MOST_SHOWN} more"]
+    if len(lines) > MAX_LISTED_MISMATCHES:
+        lines[MAX_LISTED_MISMATCHES:] = [
+            f"  and {len(lines) - MAX_LISTED_MISMATCHES} more"
+        ]
     if lines:
         title = f"the weights in `{name}` are those of another model:"
         raise InvalidSchemeError("\n".join([title, *lines]))

@@ -75,6 +75,7 @@ def test_a_transformer_is_sampled_and_exported(tmp_path) -> None:
     sample = ("sample", tmp_path / "run", "--prompt", "x = ", "--tokens", 20)
     text = call(*sample)
     assert text.startswith("x = ")
+    assert diamond.sample(tmp_path / "run", "x", tokens=0) == "x"
     assert text == call(*sample) != call(*sample, "--seed", 1)
     for options, name, header in [
         ((), "float32", b'"F32"'),
