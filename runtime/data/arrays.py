@@ -53,11 +53,7 @@ READ_ERRORS = (
 
 
 def open_arrays(
-    term: Arrays,
-    root: Path,
-    seed: int,
-    loss: Loss = DEFAULT_LOSS,
-    log: LogFn = no_log,
+    term: Arrays, root: Path, seed: int, loss: Loss = DEFAULT_LOSS, log: LogFn = no_log
 ) -> ArrayDataset:
     """Opens two arrays of an `.npz` archive, or a pair of `.npy` files.
 
@@ -311,7 +307,7 @@ def _count_classes(
     ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
     lowest, highest = map(int, _find_range(rows, ignore))
     if not are_integers and not 0 <= lowest <= highest < len(rows):
-        # These are whole numbers but not classes: targets of the caller's own loss.
+        # Implausible as classes, so presumably targets of a user-defined loss.
         return None
     if are_tokens:
         # The vocabulary must also cover tokens that occur only in the inputs.

@@ -84,8 +84,8 @@ class BlockChecksums:
         np.maximum(checksums, self.checksums, out=self.checksums)
 
     def describe_block(self, block: int) -> str:
-        """Describes a block's location for error messages."""
-        return f"block {block:,}"
+        """Locates a block for error messages, by default as a block of table rows."""
+        return f"block {block:,} of its rows"
 
     def _make_change_error(self, block: int) -> DataError:
         return DataError(

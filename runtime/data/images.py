@@ -17,7 +17,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import BinaryIO
 
-import jax
 import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
@@ -44,7 +43,7 @@ from diamond.runtime.data.paths import (
     make_cache_key,
     stat_file,
 )
-from diamond.runtime.data.sampling import random_bits, split_held_out
+from diamond.runtime.data.sampling import Integers, random_bits, split_held_out
 from diamond.runtime.failures import DataError, format_reason
 
 CHANNELS = 3
@@ -73,8 +72,9 @@ class ImageDataset(ArrayDataset):
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the augmented slice `rows` of the batch for a zero-based step."""
-        batch = ArrayDataset.batch_at(self, step, rows)  # slots break `super()`
-        images = normalize_pixels(batch["x"])
+        # A bare `super()` does not work in a dataclass with `slots=True`.
+        batch = ArrayDataset.batch_at(self, step, rows)
+        images = np.asarray(batch["x"], np.float32)
         # Sample bits for the global batch and then slice them, so that the result does
         # not depend on how rows are split among processes.
         shape = (self.batch, len(self.augment), 2)
@@ -85,15 +85,9 @@ class ImageDataset(ArrayDataset):
             images = augment_images(images, term, bits[rows, i])
         return {**batch, "x": images}
 
-    def held_out(self) -> Batch:
-        """Returns all held-out examples, without augmentation."""
-        batch = ArrayDataset.held_out(self)
+    def _read(self, rows: Integers) -> Batch:
+        batch = ArrayDataset._read(self, rows)
         return {**batch, "x": normalize_pixels(batch["x"])}
-
-    def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes and dtypes of a batch."""
-        shapes = ArrayDataset.example_shapes(self)
-        return {**shapes, "x": jax.ShapeDtypeStruct(shapes["x"].shape, np.float32)}
 
 
 def open_images(

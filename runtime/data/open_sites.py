@@ -28,17 +28,9 @@ from diamond.runtime.data.dataset import (
     LogFn,
     no_log,
 )
-from diamond.runtime.data.open import (
-    explain_missing_library,
-    open_data,
-    scan_data,
-)
+from diamond.runtime.data.open import explain_missing_library, open_data, scan_data
 from diamond.runtime.data.partition import partition_dataset
-from diamond.runtime.data.sites import (
-    SiteCounts,
-    SiteDataset,
-    count_site,
-)
+from diamond.runtime.data.sites import SiteCounts, SiteDataset, count_site
 from diamond.runtime.failures import DataError
 
 T = TypeVar("T")

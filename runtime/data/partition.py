@@ -41,11 +41,7 @@ from diamond.dsl.vocabulary.partition import (
 )
 from diamond.dsl.vocabulary.tables import check_implementations, term_name
 from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.sampling import (
-    Integers,
-    make_permutation,
-    random_bits,
-)
+from diamond.runtime.data.sampling import Integers, make_permutation, random_bits
 from diamond.runtime.data.sites import SiteDataset, count_examples, read_classes
 from diamond.runtime.failures import DataError
 

@@ -176,7 +176,7 @@ def open_text(
 
 
 def read_standard_library() -> Bytes:
-    """Returns the source of Python's standard library, the first 8 MiB by file name."""
+    """Returns the first 8 MiB of Python's standard library source, in path order."""
     return _read_sources(Path(sysconfig.get_path("stdlib")))
 
 

@@ -84,12 +84,7 @@ class CachedAttention:
 
 
 def sample_text(
-    folder: Path,
-    prompt: str,
-    count: int,
-    *,
-    temperature: float = 1.0,
-    seed: int = 0,
+    folder: Path, prompt: str, count: int, *, temperature: float = 1.0, seed: int = 0
 ) -> Iterator[str]:
     """Yields the prompt, followed by pieces of generated text as they are sampled.
 

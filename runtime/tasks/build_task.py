@@ -173,11 +173,9 @@ def _build_with_scheme_loss(
 
 
 def _build_with_user_loss(
-    model: FunctionalModule,
-    user_loss: LossFn,
-    optimizer: optax.GradientTransformation,
+    model: FunctionalModule, user_loss: LossFn, optimizer: optax.GradientTransformation
 ) -> Task:
-    def loss(params: Params, batch: Batch) -> jax.Array:
+    def loss(params: Params, batch: Batch) -> Any:
         return user_loss(model.merge(params), batch)
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:

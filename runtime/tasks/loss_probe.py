@@ -9,7 +9,6 @@ as the model. `find_model_call` aborts the loss at the call and captures the arg
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
-import jax
 from jax.extend.core import get_opaque_trace_state
 
 from diamond.compiler.step.task import Batch
@@ -43,7 +42,7 @@ class _ModelCalled(Exception):
 class ModelProbe:
     """A fake model that permits one call and no access to public attributes."""
 
-    __slots__ = ("_answer", "_num_calls")
+    __slots__ = ("_num_calls", "_on_call")
 
     def __init__(self, on_call: Callable[[ModelCall], Any]) -> None:
         self._on_call, self._num_calls = on_call, 0
@@ -91,7 +90,7 @@ def find_model_call(loss: LossFn, batch: Batch) -> ModelCall:
     raise UnsupportedLossError("does not call the model")
 
 
-def compute_loss_from_outputs(loss: LossFn, outputs: Any, batch: Batch) -> jax.Array:
+def compute_loss_from_outputs(loss: LossFn, outputs: Any, batch: Batch) -> Any:
     """Evaluates a loss as if its call of the model had returned `outputs`.
 
     Raises:

@@ -15,10 +15,7 @@ import jax.numpy as jnp
 import optax
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.precision import (
-    round_to_bf16,
-    widen_to_fp32,
-)
+from diamond.compiler.parallelism.layers.precision import round_to_bf16, widen_to_fp32
 from diamond.compiler.step.task import Batch, Mean
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Huber, Loss
 from diamond.dsl.vocabulary.training import Train

@@ -19,10 +19,7 @@ import numpy as np
 from flax import nnx
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED
-from diamond.compiler.parallelism.stages.stacked_blocks import (
-    BLOCKS,
-    PipelineParts,
-)
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.step.task import Batch, BatchShapes, Mean, Params, Task
 from diamond.dsl.legality.finding import Finding, LegalityError
 from diamond.dsl.legality.parallelism.pipeline import (
@@ -32,13 +29,8 @@ from diamond.dsl.legality.parallelism.pipeline import (
     report_unsupported_loss,
 )
 from diamond.dsl.vocabulary.scheme import Axis
-from diamond.runtime.models.functional import (
-    ModuleFactory,
-)
-from diamond.runtime.tasks.loss_probe import (
-    UnsupportedLossError,
-    find_model_call,
-)
+from diamond.runtime.models.functional import ModuleFactory
+from diamond.runtime.tasks.loss_probe import UnsupportedLossError, find_model_call
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.tracing import inspect_module, trace_init
 from diamond.runtime.tasks.user_pipeline import EmbedAndHead, SplitModule, drop_blocks

@@ -22,7 +22,8 @@ from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.legality.parallelism.pipeline import check_module_parts
 from diamond.dsl.legality.timeline import active_strategies
 from diamond.dsl.vocabulary.parallelism import Pipeline
-from diamond.dsl.vocabulary.scheme import Axis, Scheme, Train
+from diamond.dsl.vocabulary.scheme import Axis, Scheme
+from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.models import ModuleFactory, functionalize
@@ -37,10 +38,7 @@ from diamond.runtime.tasks.pipeline_checks import (
 )
 from diamond.runtime.tasks.precision import make_precision_casts
 from diamond.runtime.tasks.targets import balance_classes
-from diamond.runtime.tasks.user_pipeline import (
-    make_stage_parts,
-    split_module,
-)
+from diamond.runtime.tasks.user_pipeline import make_stage_parts, split_module
 
 
 def make_task(
@@ -70,8 +68,8 @@ def make_task(
         ValueError: If the model, data and loss are incompatible.
 
     Example:
-        >>> from diamond.dsl.vocabulary import Digits
-        >>> from diamond.dsl.vocabulary import Mlp
+        >>> import jax
+        >>> from diamond.dsl.vocabulary import Digits, Mlp
         >>> task = make_task(Scheme("tiny", Mlp(width=8, layers=1), Digits(batch=4)))
         >>> sorted(task.init(jax.random.key(0)))
         ['head', 'hidden']

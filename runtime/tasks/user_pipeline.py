@@ -103,6 +103,7 @@ def make_stage_parts(
     def run(
         part: FunctionalModule, params: Params, variables: Params, batch: Batch, fn: Any
     ) -> tuple[Any, Params]:
+        """Returns `fn(part)` in training mode, and the updated variables."""
         params = casts.params(params)
         return call_in_training(part, params, variables, batch, statistics_axes, fn)
 

@@ -157,7 +157,7 @@ def parse_without_code(data: bytes) -> dict[str, Any]:
     settings = parse_json(data)
     if not isinstance(settings, dict):
         raise ValueError("it is no JSON object")
-    # `attn_implementation` and its like may name a repository of kernels.
+    # Keys such as `attn_implementation` can name a remote repository of kernels.
     return {
         name: value
         for name, value in settings.items()

@@ -143,7 +143,7 @@ class ExampleReader:
         for block in blocks:
             self._positions.append(counts[block.file.path])
             counts[block.file.path] += 1
-        self._checksums = {path: _RowChecksums(path, n) for path, n in counts.items()}
+        self._checksums = {path: BlockChecksums(path, n) for path, n in counts.items()}
         self.fingerprint = Fingerprint(
             {digest_key(path, root): digest_ends(path) for path in counts},
             files={digest_key(p, root): c for p, c in self._checksums.items()},
@@ -223,10 +223,3 @@ class ExampleReader:
             # Ignored targets keep their value, so that the loss recognizes them.
             return np.where(numbers == self._ignored, numbers, classes).astype(np.int32)
         return numbers.astype(np.int32) if self.classes.num_classes else numbers
-
-
-class _RowChecksums(BlockChecksums):
-    """Checksums whose error messages refer to blocks of rows instead of bytes."""
-
-    def describe_block(self, block: int) -> str:
-        return f"block {block:,} of its rows"

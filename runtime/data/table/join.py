@@ -53,8 +53,7 @@ from diamond.runtime.data.table.source import (
 from diamond.runtime.failures import DataError, format_reason
 from diamond.runtime.files import write_atomic
 
-# Bytes per key hash. Among a million keys, a collision has a probability of about
-# 1e-17.
+# Bytes per key hash. A million keys collide with a probability of about 1e-17.
 DIGEST_SIZE = 12
 MAX_LISTED_KEYS = 5  # skipped keys listed in the log
 
@@ -265,13 +264,13 @@ def _describe_row(blocks: Sequence[RowBlock], row: int) -> str:
 def _find_owners(term: Table, names: Sequence[Sequence[str]]) -> dict[str, int]:
     """Maps each shared column to its only owner, given each party's column names."""
     owners = {}
-    for use, name in list_shared_columns(term).items():
-        match_columns([name], _union_columns(names), use)
+    for role, name in list_shared_columns(term).items():
+        match_columns([name], _union_columns(names), role)
         holders = [party for party, columns in enumerate(names) if name in columns]
         if len(holders) > 1:
             raise DataError(
                 f"parties {' and '.join(map(str, holders))} have a column "
-                f"`{name}`, and `{use}` needs one of them: rename the others"
+                f"`{name}`, and `{role}` needs one of them: rename the others"
             )
         owners[name] = holders[0]
     return owners
@@ -323,10 +322,9 @@ def _select_party_columns(
     inputs, categories = match_local("inputs"), match_local("categories")
     # Test `term.inputs`, not `inputs`: if the patterns match only other parties'
     # columns, this party must not fall back to using all of its columns.
-    selection = {*inputs, *categories} if term.inputs else names[party]
-    columns = [
-        n for n in names[party] if n in selection and n not in {term.key, *shared}
-    ]
+    selection = {*inputs, *categories} if term.inputs else set(names[party])
+    selection = selection - {term.key, *shared}
+    columns = [name for name in names[party] if name in selection]
     if not columns:
         raise DataError("it has no column for the inputs, and each party needs one")
     return dataclasses.replace(term, inputs=inputs, categories=categories), columns

@@ -93,5 +93,5 @@ def test_a_mask_is_made_by_a_function_of_the_parameters() -> None:
 
     compiled(matrices)
     ready = matrices(nnx.to_pure_dict(nnx.state(Ladder(nnx.Rngs(0), blocks=2))))
-    with pytest.raises(ValueError, match="give optax a function that makes it"):
+    with pytest.raises(ValueError, match="give optax a function that builds the mask"):
         compiled(ready)

@@ -280,7 +280,7 @@ def test_a_weight_of_the_model_is_refused() -> None:
         outputs = model(batch["x"])
         return diamond.Mean(jnp.sum(outputs), jnp.sum(outputs**2))
 
-    with pytest.raises(ValueError, match="make it of the batch alone"):
+    with pytest.raises(ValueError, match="compute it from the batch alone"):
         compiled("one", loss)
 
 
