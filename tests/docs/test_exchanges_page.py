@@ -27,6 +27,6 @@ def test_the_numbers_of_combinations() -> None:
     text = " ".join(PAGE.split())
     one, two = products.one_axis(), products.two_axes()
     num, refused = len(one.accepted), one.refused
-    assert f"checker accepts {num} and refuses {refused.total()}" in text
+    assert f"checker accepts {num} and rejects {refused.total()}" in text
     assert all(f"{code} {count}" in text for code, count in refused.items())
     assert f"it accepts {len(two.accepted)}:" in text
