@@ -31,16 +31,16 @@ from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Array, Vector
 
 
-class Outbox(NamedTuple):
+class Backlog(NamedTuple):
     """One member's gradients that the other members have not received yet."""
 
     pending: Vector  # p_i, shape [num_params].
     wait: Array  # w_i, the steps until the next send, as an int32 scalar.
 
 
-def init(rule: StaleSynchronous, x: Vector) -> Outbox:
-    """Returns an empty outbox for parameters `x`, which sends at the first step."""
-    return Outbox(0 * x, np.zeros((), np.int32))
+def init(rule: StaleSynchronous, x: Vector) -> Backlog:
+    """Returns an empty backlog for parameters `x`, which sends at the first step."""
+    return Backlog(0 * x, np.zeros((), np.int32))
 
 
 def exchange_gradients(
@@ -50,7 +50,7 @@ def exchange_gradients(
 
     Args:
         axis: Replica axis to exchange over.
-        state: Engine state at the current step, which holds the outboxes.
+        state: Engine state at the current step, which holds the backlogs.
         grads: One `[num_params]` gradient for every member of the mesh.
 
     Returns:
@@ -59,17 +59,19 @@ def exchange_gradients(
     agreement = axis.agreement_at(state.step)
     rule = agreement.consistency
     waits = sample_delays(rule.delays, rule.bound, axis, agreement.age(state.step))
-    messages, outboxes = [], []
-    for outbox, g, next_wait in zip(state.rule_states(axis), grads, waits, strict=True):
-        pending = outbox.pending + g
-        if outbox.wait == 0:
+    messages, backlogs = [], []
+    for backlog, g, next_wait in zip(
+        state.rule_states(axis), grads, waits, strict=True
+    ):
+        pending = backlog.pending + g
+        if backlog.wait == 0:
             messages.append(pending)
-            outboxes.append(Outbox(0 * pending, np.asarray(next_wait, np.int32)))
+            backlogs.append(Backlog(0 * pending, np.asarray(next_wait, np.int32)))
         else:
             # A waiting member still takes part in the mean, with zeros.
             messages.append(0 * pending)
-            outboxes.append(Outbox(pending, np.asarray(outbox.wait - 1, np.int32)))
-    state = state.with_rule_states(axis, outboxes)
+            backlogs.append(Backlog(pending, np.asarray(backlog.wait - 1, np.int32)))
+    state = state.with_rule_states(axis, backlogs)
     means, state = exchange.average_over(axis, state, messages)
     # A member applies its gradients as it computes them, so it must not count them
     # again in its message r.
