@@ -1,15 +1,15 @@
 """ADROIT: an anomaly detector that uses relationships over image traces.
 
-Somebody hides what happens before a camera: for a second, a place in its picture shows
-another moment. What is shown there is real, but it does not fit what moves around it.
-Four cameras learn to tell. Each keeps its film; every 20 steps they average their
-detectors, in 8-bit integers.
+An attacker hides an event from a camera by replacing a patch of the video with one
+second of footage from another time. The replayed patch is real, but inconsistent with
+the motion around it. Four cameras learn to detect this without sharing their footage,
+by averaging their detectors in 8-bit integers every 20 steps.
 
-Run it with `python examples/adroit.py FOLDER`, where the folder has the frames of a
-film from a fixed camera, ten a second, as `ffmpeg -i film.avi FOLDER/%04d.png` writes
-them. The film is cut into four views, one for each camera. The detectors are tested
-with replays in its last quarter, and `runs/adroit/find.png` shows where they find one.
-Images need Pillow: `pip install 'diamondc[data]'`.
+Run `python examples/adroit.py FOLDER`, where FOLDER contains frames from a fixed camera
+at ten per second, as written by `ffmpeg -i film.avi FOLDER/%04d.png`. The video is
+split into four views, one per camera. The detectors are tested on its last quarter, and
+`runs/adroit/find.png` shows one detection. Requires Pillow:
+`pip install 'diamondc[data]'`.
 """
 
 import sys
@@ -24,9 +24,9 @@ from sklearn.metrics import roc_auc_score
 
 import diamond
 
-HEIGHT, WIDTH = 72, 96  # pixels of a view
-SIDE, RING = 12, 6  # pixels of a place, and of what is seen around it
-SECOND = 10  # frames
+HEIGHT, WIDTH = 72, 96  # size of one camera's view, in pixels
+SIDE, RING = 12, 6  # side of a patch and width of its context border, in pixels
+SECOND = 10  # frames per second
 CAMERAS = 4
 SCHEME = diamond.Scheme(
     "adroit",
@@ -47,7 +47,7 @@ SCHEME = diamond.Scheme(
 
 
 class Replay(NamedTuple):
-    """A place that shows the second from `source` on, and not that from `start` on."""
+    """A patch whose one-second clip at frame `start` is replaced from `source`."""
 
     start: int
     source: int
@@ -56,7 +56,7 @@ class Replay(NamedTuple):
 
 
 def read_views(paths: list[Path]) -> np.ndarray:
-    """Reads frames as `[CAMERAS, frames, HEIGHT, WIDTH]`, less what never moves."""
+    """Reads frames as `[CAMERAS, frames, HEIGHT, WIDTH]`, minus the background."""
     size = 2 * WIDTH, 2 * HEIGHT
     frames = [np.asarray(Image.open(path).convert("L").resize(size)) for path in paths]
     film = np.stack(frames).astype(np.float32) / 255
@@ -66,7 +66,7 @@ def read_views(paths: list[Path]) -> np.ndarray:
 
 
 def make_replay(film: np.ndarray, replay: Replay) -> np.ndarray:
-    """Returns the second of a film in which a replay is shown."""
+    """Returns the one-second clip at `replay.start`, with the patch replaced."""
     start, source, row, column = replay
     place = np.s_[:, row : row + SIDE, column : column + SIDE]
     second = film[start : start + SECOND].copy()
@@ -75,7 +75,7 @@ def make_replay(film: np.ndarray, replay: Replay) -> np.ndarray:
 
 
 def draw_replays(film: np.ndarray, count: int, seed: int) -> list[Replay]:
-    """Draws replays that hide something."""
+    """Samples `count` replays that visibly change their patch."""
     random = np.random.default_rng(seed)
     last, edge = len(film) - SECOND, SIDE + RING
     low, high = (0, 0, RING, RING), (last, last, HEIGHT - edge, WIDTH - edge)
@@ -91,14 +91,14 @@ def draw_replays(film: np.ndarray, count: int, seed: int) -> list[Replay]:
 
 
 def look_at(second: np.ndarray, row: int, column: int) -> np.ndarray:
-    """Returns a place and what surrounds it, with every other frame as a channel."""
+    """Crops a patch with its border, using every other frame as a channel."""
     rows = slice(row - RING, row + SIDE + RING)
     columns = slice(column - RING, column + SIDE + RING)
     return second[::2, rows, columns].transpose(1, 2, 0)
 
 
 def make_examples(film: np.ndarray, count: int, seed: int) -> dict[str, np.ndarray]:
-    """Returns places as they were, in class 0, and with replays, in class 1."""
+    """Returns `count` pairs of an original patch (class 0) and a replay (class 1)."""
     x = [
         look_at(second, replay.row, replay.column)
         for replay in draw_replays(film, count, seed)
@@ -108,7 +108,7 @@ def make_examples(film: np.ndarray, count: int, seed: int) -> dict[str, np.ndarr
 
 
 def find_replay(detector: nnx.Module, second: np.ndarray) -> tuple[int, int]:
-    """Returns the row and the column of the place that fits its surroundings least."""
+    """Returns the row and column of the patch most likely to be a replay."""
     rows = range(RING, HEIGHT - SIDE - RING + 1, 3)
     places = [(i, j) for i in rows for j in range(RING, WIDTH - SIDE - RING + 1, 3)]
     scores = score(detector, np.stack([look_at(second, *place) for place in places]))
@@ -116,13 +116,13 @@ def find_replay(detector: nnx.Module, second: np.ndarray) -> tuple[int, int]:
 
 
 def score(detector: nnx.Module, x: np.ndarray) -> np.ndarray:
-    """Returns the log-odds that places show a replay."""
+    """Returns the log-odds that each patch in `x` is a replay."""
     logits = np.asarray(detector(x))
     return logits[:, 1] - logits[:, 0]
 
 
 def draw_find(paths: list[Path], replay: Replay, found: tuple[int, int]) -> Image.Image:
-    """Draws the first view with a replay, and a frame around the place found."""
+    """Renders the first view with a replay, and outlines the detected patch."""
     shown, hidden = (
         Image.open(paths[time]).convert("RGB").resize((8 * WIDTH, 8 * HEIGHT))
         for time in (replay.source, replay.start)
@@ -140,7 +140,7 @@ def draw_find(paths: list[Path], replay: Replay, found: tuple[int, int]) -> Imag
 def main(
     folder: Path, out: Path = Path("runs/adroit"), steps: int = 1000, count: int = 4000
 ) -> dict[str, list[float]]:
-    """Returns the AUROC of each detector in the view of each camera."""
+    """Trains shared and per-camera detectors, and returns their AUROC on each view."""
     paths = sorted(folder.iterdir())
     views = read_views(paths)
     cut = len(paths) * 3 // 4

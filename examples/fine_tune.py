@@ -1,11 +1,11 @@
-"""Fine-tunes a model of Hugging Face's transformers with LoRA, over two sites.
+"""Fine-tunes a Hugging Face model with LoRA across two sites.
 
-The sites train for ten steps alone, and then average their adapters in 4-bit integers:
-the model itself never crosses the wire. `transformers` loads the result.
+The sites average their adapters in 4-bit integers after every ten local steps. The base
+model is never sent. The result can be loaded by `transformers`.
 
-Run it with `python examples/fine_tune.py FOLDER`, where `FOLDER/model` has a Llama,
-Mistral, Qwen or GPT-2 with its tokenizer, as `transformers` saves them, and
-`FOLDER/texts` has text files. It needs `pip install 'diamondc[data]'`.
+Run `python examples/fine_tune.py FOLDER`. `FOLDER/model` must contain a Llama, Mistral,
+Qwen or GPT-2 model and its tokenizer, as saved by `transformers`, and `FOLDER/texts`
+must contain text files. Requires `pip install 'diamondc[data]'`.
 """
 
 import sys
@@ -15,7 +15,7 @@ import diamond
 
 
 def main(folder: Path, steps: int = 100) -> str:
-    """Trains, writes the model to `folder / "tuned"`, and returns some text of it."""
+    """Trains, exports the model to `folder / "tuned"`, and returns a text sample."""
     scheme = diamond.Scheme(
         "fine_tune",
         diamond.read_transformer(folder / "model", context=64),

@@ -1,13 +1,13 @@
-"""Four hospitals train one model, and the records of patients stay where they are.
+"""Federated learning: four hospitals train one model without sharing patient records.
 
-Each hospital has a file of its own. It takes 20 steps alone, then the hospitals average
-their parameters. They see different patients: the first has the smallest tumours, the
-last the largest. A policy says what may leave a hospital, and a scheme that sends more
-is refused before it trains.
+Each hospital reads a separate file, and parameters are averaged after every 20 local
+steps. The data is non-IID: the first hospital has the smallest tumours and the last has
+the largest. A policy limits what a hospital may send, and a scheme that exceeds it is
+rejected before training.
 
-Run it with `python examples/hospitals.py`. It compares the model with those that each
-hospital trains alone, and with one trained on all records in one place. A second
-study predicts how diabetes progresses, at hospitals that differ in body mass index.
+Run `python examples/hospitals.py` to compare the federated model with single-hospital
+models and with centralized training. A second study predicts diabetes progression, with
+patients assigned to hospitals by body mass index.
 """
 
 from dataclasses import replace
@@ -45,12 +45,12 @@ REGRESSION = replace(
 
 
 def write_records(folder: Path, disease: str) -> tuple[np.ndarray, np.ndarray]:
-    """Writes a file for each hospital, and returns the records to test with."""
+    """Writes one training file per hospital, and returns test inputs and targets."""
     data, size = load_breast_cancer(), "mean radius"
     if disease == "diabetes":
         data, size = load_diabetes(), "bmi"
         data.target = data.target / 100
-    # The range of each measurement counts as public.
+    # The range of each feature is assumed to be public.
     low, high = data.data.min(0), data.data.max(0)
     x, y = (data.data - low) / (high - low), data.target
     is_test = np.arange(len(x)) % 4 == 0
@@ -64,7 +64,7 @@ def write_records(folder: Path, disease: str) -> tuple[np.ndarray, np.ndarray]:
 
 
 def main(out: Path, disease: str = "cancer") -> dict[str, float]:
-    """Returns each model's accuracy, or R2 for diabetes, at all hospitals."""
+    """Returns each model's accuracy (R2 for diabetes) on the pooled test set."""
     x, y = write_records(out / "records", disease)
     study = replace(STUDY, train=REGRESSION) if disease == "diabetes" else STUDY
 
@@ -78,7 +78,7 @@ def main(out: Path, disease: str = "cancer") -> dict[str, float]:
     scores = {"together": train("together", study)}
     one_place = replace(study, mesh=(), replicas=(), policy=None)
     for name in ("all", *(f"hospital{site}" for site in range(HOSPITALS))):
-        batch = 128 if name == "all" else 32  # as many of a hospital as in the study
+        batch = 128 if name == "all" else 32  # the study's batch size per hospital
         data = diamond.Arrays(f"{name}.npz", batch, held_out=0.0)
         scores[name] = train(name, replace(one_place, data=data))
     return scores

@@ -1,9 +1,9 @@
-"""A model of your own in the stages of a pipeline.
+"""Pipeline parallelism for a user-defined model.
 
-`pipeline` takes a module apart that has `embed`, a list `blocks` of equal modules and
-`head`. Here each of two sites holds a copy in four stages, a block in each, and sends
-its parameters to the other in 8-bit integers every ten steps. Beside it, the same model
-is trained without stages: the losses are the same up to rounding.
+`pipeline` splits a module that consists of `embed`, a list `blocks` of identically
+structured modules, and `head`. Here two sites each hold one replica in four stages,
+with one block per stage, and synchronize in 8-bit integers every ten steps. The same
+model is also trained in a single stage, and the losses agree up to rounding.
 
 Run it with `python examples/own_pipeline.py`.
 """
@@ -25,7 +25,7 @@ VOCAB, WIDTH, HEADS, BLOCKS = 16, 16, 2, 4
 
 
 class Block(nnx.Module):
-    """Attention and a perceptron, each beside what it gets."""
+    """A pre-norm transformer block: causal attention and an MLP, with residuals."""
 
     def __init__(self, rngs: nnx.Rngs) -> None:
         self.attend_norm = nnx.LayerNorm(WIDTH, rngs=rngs)
@@ -44,7 +44,7 @@ class Block(nnx.Module):
 
 
 class Embed(nnx.Module):
-    """Vectors of tokens and of their places."""
+    """Token embeddings plus learned position embeddings."""
 
     def __init__(self, rngs: nnx.Rngs) -> None:
         self.tokens = nnx.Embed(VOCAB, WIDTH, rngs=rngs)
@@ -72,7 +72,7 @@ class Language(nnx.Module):
 
 
 def loss(model: Language, batch: dict[str, jax.Array]) -> jax.Array:
-    """Returns the mean cross entropy of the tokens that follow."""
+    """Returns the mean next-token cross entropy."""
     tokens = batch["tokens"]
     logits = model(tokens[:, :-1])
     each = optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:])
@@ -80,7 +80,7 @@ def loss(model: Language, batch: dict[str, jax.Array]) -> jax.Array:
 
 
 def batch_at(step: int) -> dict[str, np.ndarray]:
-    """Returns the batch of a step: rows that count on by one or by three."""
+    """Returns a batch of sequences that count up by one or three, modulo `VOCAB`."""
     draw = np.random.default_rng(step)
     start, by = draw.integers(0, VOCAB, BATCH), draw.choice((1, 3), BATCH)
     rows = start[:, None] + by[:, None] * np.arange(TOKENS)
@@ -88,7 +88,7 @@ def batch_at(step: int) -> dict[str, np.ndarray]:
 
 
 def compiled(stages: int) -> diamond.Program:
-    """Compiles the model for two sites of some stages."""
+    """Compiles the model for two sites with `stages` pipeline stages each."""
     scheme = diamond.Scheme(
         "own",
         train=diamond.Train(steps=STEPS),
@@ -110,7 +110,7 @@ def compiled(stages: int) -> diamond.Program:
 
 
 def trained(program: diamond.Program) -> float:
-    """Trains, and returns the loss of the batch after the last."""
+    """Trains the model and returns its loss on a fresh batch."""
     state = program.init(jax.random.key(0))
     for step in range(STEPS):
         state, _ = program.step(state, batch_at(step))
@@ -118,7 +118,7 @@ def trained(program: diamond.Program) -> float:
 
 
 def main() -> dict[str, float]:
-    """Trains with stages and without, and returns both losses."""
+    """Trains with and without pipelining, and returns both losses."""
     program = compiled(stages=4)
     print(program.explain())
     print(program.certify())

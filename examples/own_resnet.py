@@ -1,11 +1,11 @@
-"""A residual network of your own on a folder of photos, from files to predictions.
+"""Trains a user-defined ResNet on a directory of photos, and classifies new ones.
 
-Four devices train as one: they normalize over all of their photos. Rare classes count
-as much as frequent ones. The run keeps the model with the best F1 score, draws its
-curves in TensorBoard, writes its weights, and says what new photos show.
+Training is data-parallel over four devices, with synchronized batch normalization and
+balanced class weights. The run keeps the checkpoint with the best F1 score, logs to
+TensorBoard and exports the weights.
 
-Run it with `python examples/own_resnet.py PHOTOS NEW`, where PHOTOS has a folder for
-each class. It needs `pip install 'diamondc[data,tensorboard]'`.
+Run `python examples/own_resnet.py PHOTOS NEW`, where PHOTOS has one subdirectory per
+class. Requires `pip install 'diamondc[data,tensorboard]'`.
 """
 
 import sys
@@ -35,7 +35,7 @@ class Block(nnx.Module):
 
 
 class ResidualNet(nnx.Module):
-    """A convolution, residual blocks, and a linear layer on the mean over pixels."""
+    """A convolutional stem, residual blocks, average pooling and a linear head."""
 
     def __init__(
         self, colours: int = 3, channels: int = 16, depth: int = 2, *, rngs: nnx.Rngs
@@ -54,7 +54,7 @@ class ResidualNet(nnx.Module):
 
 
 def main(photos: Path, new: Path, out: Path, steps: int = 300) -> dict[str, str]:
-    """Trains in the folder `out`, and returns the class of each new photo."""
+    """Trains in the run directory `out`, and returns the class of each new photo."""
     scheme = diamond.Scheme(
         "photos",
         data=diamond.Images(photos.name, batch=64, augment=(diamond.Crop(),)),

@@ -1,9 +1,9 @@
-"""A model of your own, cut up over devices that hold one copy between them.
+"""Tensor parallelism for a user-defined model.
 
-`tensor` knows the layers of the language's own models. Of yours it needs to know what
-the dims of parameters mean: rules `shard` say so, or the module itself, as flax's
-modules do. XLA's partitioner then cuts the layers, and the two sites that hold a copy
-each exchange their cuts in 8-bit integers, as they would exchange whole parameters.
+Unlike a built-in model, a user-defined one needs logical names for the dims of its
+parameters, from either `shard` rules or flax annotations. XLA's partitioner then shards
+the layers. Two sites each hold one replica, and exchange corresponding shards in 8-bit
+integers, just as they would exchange unsharded parameters.
 
 Run it with `python examples/own_tensor.py`.
 """
@@ -26,7 +26,7 @@ STEPS, BATCH = 200, 64
 
 
 class Plain(nnx.Module):
-    """A small perceptron; nothing in it says what a dim means."""
+    """A small MLP without sharding annotations."""
 
     def __init__(self, rngs: nnx.Rngs) -> None:
         self.up = nnx.Linear(2, 32, rngs=rngs)
@@ -38,7 +38,7 @@ class Plain(nnx.Module):
 
 
 class Named(Plain):
-    """The same, with names where parameters are made."""
+    """The same MLP, with dims named by `nnx.with_partitioning`."""
 
     def __init__(self, rngs: nnx.Rngs) -> None:
         init, named = nnx.initializers.lecun_normal(), nnx.with_partitioning
@@ -66,7 +66,7 @@ def loss(model: Plain, batch: dict[str, jax.Array]) -> jax.Array:
 
 
 def batch_at(step: int) -> dict[str, np.ndarray]:
-    """Returns the batch of a step: points, and the product of their coordinates."""
+    """Returns a batch of 2D points, with the product of the coordinates as target."""
     x = np.random.default_rng(step).uniform(-1, 1, (BATCH, 2)).astype(np.float32)
     return {"x": x, "y": x[:, :1] * x[:, 1:]}
 
@@ -95,7 +95,7 @@ def compiled(
 
 
 def trained(program: diamond.Program) -> float:
-    """Trains, and returns the loss of the last batch."""
+    """Trains the model and returns its loss on a fresh batch."""
     state = program.init(jax.random.key(0))
     for step in range(STEPS):
         state, _ = program.step(state, batch_at(step))
@@ -103,7 +103,7 @@ def trained(program: diamond.Program) -> float:
 
 
 def main() -> dict[str, float]:
-    """Trains by rules and by names, and returns both losses."""
+    """Trains with `shard` rules and with annotations, and returns both losses."""
     program = compiled(Plain, RULES)
     print(program.explain())
     print(program.certify())

@@ -1,10 +1,10 @@
-"""A transformer of your own over two sites: by a scheme, and in your own loop.
+"""Trains a user-defined transformer on two sites, by a scheme and in a custom loop.
 
-It reads the bytes of a text. Weights decay, biases and norms do not, and the learning
-rate warms up and falls. The devices of a site average their gradients; every ten steps,
-the sites average their models in 8-bit integers.
+The byte-level model uses AdamW with warmup and cosine decay, and no weight decay on
+one-dimensional parameters such as biases and norm scales. The devices of a site average
+their gradients, and the sites average their models in 8-bit integers every ten steps.
 
-Run it with `python examples/own_transformer.py FILE`, where FILE is a text.
+Run `python examples/own_transformer.py FILE`, where FILE is a text file.
 """
 
 import os
@@ -27,7 +27,7 @@ import diamond
 
 
 class Block(nnx.Module):
-    """Attention to earlier tokens and a perceptron, each beside what it gets."""
+    """A pre-norm transformer block: causal attention and an MLP, with residuals."""
 
     def __init__(self, width: int, heads: int, *, rngs: nnx.Rngs) -> None:
         self.norms = nnx.List(nnx.LayerNorm(width, rngs=rngs) for _ in range(2))
@@ -69,20 +69,20 @@ Batch = dict[str, jax.Array]
 
 
 def loss(model: Language, batch: Batch) -> tuple[jax.Array, dict[str, jax.Array]]:
-    """Returns the cross entropy of the tokens, and the share that is guessed."""
+    """Returns the next-token cross entropy, and the accuracy as `guessed`."""
     logits, targets = model(batch["text"][:, :-1]), batch["text"][:, 1:]
     each = optax.softmax_cross_entropy_with_integer_labels(logits, targets)
     return each.mean(), {"guessed": jnp.mean(logits.argmax(-1) == targets)}
 
 
 def batch_at(text: np.ndarray, step: int) -> dict[str, np.ndarray]:
-    """Returns the batch of a step: windows from anywhere in a text."""
+    """Returns a batch of windows at random offsets in `text`."""
     starts = np.random.default_rng(step).integers(len(text) - WINDOW, size=(BATCH, 1))
     return {"text": text[starts + np.arange(WINDOW + 1)].astype(np.int32)}
 
 
 def train_by_scheme(batches: Callable[[int], Batch], out: Path) -> dict[str, float]:
-    """Trains with checkpoints, metrics and evaluation in a run folder."""
+    """Trains with `diamond.run`, which adds checkpoints, metrics and evaluation."""
     scheme = diamond.Scheme(
         "own_transformer",
         train=diamond.Train(steps=STEPS),
@@ -100,7 +100,7 @@ def train_by_scheme(batches: Callable[[int], Batch], out: Path) -> dict[str, flo
 
 
 def train_in_own_loop(batches: Callable[[int], Batch]) -> dict[str, float]:
-    """Trains in a `shard_map` of one's own, with the same exchanges as optax pieces."""
+    """Trains in a custom `shard_map`, using the exchanges as optax transformations."""
     mesh = jax.make_mesh((2, 4), ("site", "chip"), axis_types=(AxisType.Auto,) * 2)
     graph, start = nnx.split(Language(rngs=nnx.Rngs(0)))
     inside = diamond.exchange.synchronous("chip")
