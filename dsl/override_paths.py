@@ -95,7 +95,7 @@ def takes_string(file: tree.File, path: NamePath) -> bool:
     if field is None or field.spec.choices:
         return False
     # A setting that also takes numbers needs quotes, or `0.1` would become a string.
-    return str in field.plain_types and float not in field.plain_types
+    return str in field.scalar_types and float not in field.scalar_types
 
 
 def suggest_path(file: tree.File, word: str) -> str | None:

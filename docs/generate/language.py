@@ -24,7 +24,7 @@ from diamond.dsl.vocabulary.optax.signatures import (
 )
 from diamond.dsl.vocabulary.scheme import Axis, Link
 from diamond.dsl.vocabulary.tables import BLOCKS, FAMILIES, BlockForm, TermEntry
-from diamond.dsl.vocabulary.units import MEASURES, format_quantity, list_unit_names
+from diamond.dsl.vocabulary.units import QUANTITIES, format_quantity, list_unit_names
 
 # A family -> its heading, and where its members stand.
 PLACES = {
@@ -138,7 +138,7 @@ def _default(field: Field) -> str:
     if field.default is None:
         return ""
     unit = field.spec.unit
-    if unit is not None and not MEASURES[unit].is_optional:
+    if unit is not None and not QUANTITIES[unit].allows_bare_number:
         return f"`{format_quantity(field.default, unit)}`"
     text = f"`{format_node(build_node(field.default, field))}`"
     return text if field.spec.is_implemented else f"{text}; this release has no other"
@@ -149,9 +149,9 @@ def _units() -> str:
         (
             measure.noun,
             list_unit_names(unit).replace(" or ", ", "),
-            "no" if measure.is_optional else "yes",
+            "no" if measure.allows_bare_number else "yes",
         )
-        for unit, measure in MEASURES.items()
+        for unit, measure in QUANTITIES.items()
     ]
     return f"## Units\n\n{table(('measures', 'units', 'needed'), rows)}"
 

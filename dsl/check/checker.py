@@ -146,7 +146,7 @@ def _iter_referenced_names(file: tree.File) -> Iterator[str]:
                 pending += values
             case tree.ScheduleNode(phases=phases):
                 pending += [part for phase in phases for part in phase]
-            case tree.StrategySetting(strategy=child) | tree.Measured(name=child):
+            case tree.StrategySetting(strategy=child) | tree.NameWithUnit(name=child):
                 pending.append(child)
             case tree.Let(value=value) | tree.Setting(value=value):
                 pending.append(value)

@@ -67,7 +67,7 @@ def load_preset(name: str) -> tree.Block | None:
 
 
 # Maps `(family, name in the literature or other frameworks)` to the equivalent term.
-RECIPES = {
+EQUIVALENT_TERMS = {
     ("consistency", "allreduce"): "synchronous",
     ("consistency", "average"): "local(every = 50)",
     ("consistency", "bsp"): "synchronous",
@@ -82,7 +82,9 @@ RECIPES = {
     ("outer", "sgd"): "average",
 }
 # Takes precedence if the user passed arguments: `average` could not accept an `lr`.
-RECIPES_WITH_ARGUMENTS = {("outer", "sgd"): "nesterov(lr = 1.0, momentum = 0.0)"}
+EQUIVALENT_TERMS_WITH_ARGUMENTS = {
+    ("outer", "sgd"): "nesterov(lr = 1.0, momentum = 0.0)"
+}
 NUMERIC_ARGUMENT = re.compile(r"(?<== )[0-9.]+")
 
 
@@ -98,7 +100,9 @@ def suggest_term(
         'write `local(every = 500, outer = nesterov)`, or `include diloco` first in ...'
     """
     key = (family, word.lower())
-    text = (arguments and RECIPES_WITH_ARGUMENTS.get(key)) or RECIPES.get(key)
+    text = (
+        arguments and EQUIVALENT_TERMS_WITH_ARGUMENTS.get(key)
+    ) or EQUIVALENT_TERMS.get(key)
     if text is None:
         return None
     alternative = ""

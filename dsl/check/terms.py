@@ -29,7 +29,7 @@ from diamond.dsl.check.messages import (
     suggest_without_quotes,
 )
 from diamond.dsl.check.values import (
-    read_optimizer,
+    read_optax_call,
     read_scalar,
     report_not_a_list,
     report_wrong_unit,
@@ -82,11 +82,11 @@ def read_value(node: tree.Value, field: Field, target: Target, ctx: Context) -> 
     if isinstance(node, tree.ScheduleNode):
         return _read_schedule(node, field, target, ctx)
     if field.spec.family == "optimizer":
-        return read_optimizer(node, target, ctx)
+        return read_optax_call(node, target, ctx)
     if field.spec.family is not None and field.item is None:
         return read_term(node, field.spec.family, target, ctx)
     # Some fields take a list or a scalar, e.g. `weights = [1, 2]` or `balanced`.
-    is_list = isinstance(node, tree.ListNode) or not field.plain_types
+    is_list = isinstance(node, tree.ListNode) or not field.scalar_types
     if field.item is not None and is_list:
         value = _read_list(node, field, field.item, target, ctx)
     else:
@@ -167,7 +167,7 @@ def _read_phase_length(node: tree.Length | None, target: Target, ctx: Context) -
     assert node is not None, "only the last phase of a schedule has no length"
     description = f"the length of a phase of `{target.path[-1]}`"
     target = target.child(f"for {node.span.start}", description)
-    if isinstance(node, tree.Measured):
+    if isinstance(node, tree.NameWithUnit):
         # A constant with a unit, as in `for n steps`. Check the unit separately.
         mismatch = units.to_base_unit(1, node.unit.text, "steps")
         if isinstance(mismatch, units.UnitMismatch):

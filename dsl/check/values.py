@@ -53,9 +53,9 @@ def read_scalar(
     node: tree.Value, field: Field, target: Target, ctx: Context
 ) -> Scalar | Invalid:
     """Evaluates a number, boolean, bare name or string, and rejects other nodes."""
-    if isinstance(node, tree.Number) and {int, float} & set(field.plain_types):
+    if isinstance(node, tree.Number) and {int, float} & set(field.scalar_types):
         return _read_number(node, field, target, ctx)
-    if isinstance(node, tree.Boolean) and bool in field.plain_types:
+    if isinstance(node, tree.Boolean) and bool in field.scalar_types:
         return node.value
     if isinstance(node, tree.Name | tree.AutoWord | tree.String):
         return _read_text(node, field, target, ctx)
@@ -67,7 +67,7 @@ def _read_number(
 ) -> Scalar | Invalid:
     """Converts a number to the field's base unit and type, and checks its range."""
     # Epochs cannot be converted to steps until the size of the dataset is known.
-    if field.spec.in_epochs and node.unit in units.UNITS["epochs"]:
+    if field.spec.allows_epochs and node.unit in units.UNITS["epochs"]:
         if node.value != int(node.value):
             return _report_wrong_type(node, field, target, ctx)
         error = check_value(Epochs(node.value), field, str(target))
@@ -76,13 +76,13 @@ def _read_number(
     if isinstance(value, units.UnitMismatch):
         return report_wrong_unit(value, node.span, target, ctx)
     # Integer fields accept integral floats, such as `1e4`.
-    if float not in field.plain_types and isinstance(value, float):
+    if float not in field.scalar_types and isinstance(value, float):
         if not value.is_integer():
             return _report_wrong_type(node, field, target, ctx)
         value = int(value)
     if error := check_value(value, field, str(target)):
         return ctx.add(error, node.span)
-    return float(value) if float in field.plain_types else value
+    return float(value) if float in field.scalar_types else value
 
 
 def report_wrong_unit(
@@ -106,12 +106,12 @@ def _read_text(
 ) -> Scalar | Invalid:
     """Evaluates a bare name or a quoted string to a `str`."""
     is_unquoted = field.spec.is_unquoted
-    if isinstance(node, tree.Name) and field.spec.may_be_word:
+    if isinstance(node, tree.Name) and field.spec.quotes_optional:
         return node.text
     if isinstance(node, tree.Name) and not is_unquoted:
         return _report_unknown_constant(node, field, target, ctx)
     # Choices and identifiers must be bare, and all other strings must be quoted.
-    if str not in field.plain_types or isinstance(node, tree.String) == is_unquoted:
+    if str not in field.scalar_types or isinstance(node, tree.String) == is_unquoted:
         return _report_wrong_type(node, field, target, ctx)
     text = node.value if isinstance(node, tree.String) else format_node(node)
     if error := check_value(text, field, str(target)):
@@ -134,11 +134,11 @@ def _report_unknown_constant(
     if node.text in ctx.constants:
         return report_early_use(node, ctx)
     lower = node.text.lower()
-    if bool in field.plain_types and lower in (*BOOLEAN_SYNONYMS, "true", "false"):
+    if bool in field.scalar_types and lower in (*BOOLEAN_SYNONYMS, "true", "false"):
         help_text: str | None = f"write `{BOOLEAN_SYNONYMS.get(lower, lower)}`"
     elif lower in {"none", "null"} and not field.is_required:
         help_text = f"leave `{field.name}` out"
-    elif str in field.plain_types:
+    elif str in field.scalar_types:
         help_text = f'put it in quotes: "{node.text}"'
     else:
         help_text = did_you_mean(node.text, ctx.defined_constants)
@@ -155,10 +155,10 @@ def _report_wrong_type(
     node: tree.Value, field: Field, target: Target, ctx: Context
 ) -> Invalid:
     """Reports a scalar of the wrong type, with a fix for `"3"` or a boolean `1`."""
-    is_numeric = bool({int, float} & set(field.plain_types))
+    is_numeric = bool({int, float} & set(field.scalar_types))
     words = (*field.spec.choices, "true", "false")
     help_text = suggest_without_quotes(node, words, is_numeric)
-    if isinstance(node, tree.Number) and bool in field.plain_types:
+    if isinstance(node, tree.Number) and bool in field.scalar_types:
         help_text = f"write `{'true' if node.value else 'false'}`"
     return report_type_mismatch(node, target, describe_expected(field), help_text, ctx)
 
@@ -175,7 +175,7 @@ def report_not_a_list(
     return report_type_mismatch(node, target, describe_expected(field), help_text, ctx)
 
 
-def read_optimizer(
+def read_optax_call(
     node: tree.Value,
     target: Target,
     ctx: Context,
@@ -258,5 +258,5 @@ def _read_parameter(
     if isinstance(node, tree.AutoWord):
         return report_auto(node.span, target, None, parameter.is_required, ctx)
     if parameter.kind == "schedule" and not isinstance(node, tree.Number):
-        return read_optimizer(node, target, ctx, SCHEDULES)
+        return read_optax_call(node, target, ctx, SCHEDULES)
     return read_scalar(node, parameter.field, target, ctx)

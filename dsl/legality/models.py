@@ -92,7 +92,7 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
     auxiliary losses of mixtures of experts and of distillation.
     """
     loss = scheme.train.loss
-    if not isinstance(loss, CrossEntropy) or not loss.has_weight:
+    if not isinstance(loss, CrossEntropy) or not loss.is_weighted:
         return
     setting = "weights" if loss.weights is not None else "ignore"
     path = ("train", "loss", setting)

@@ -31,7 +31,7 @@ MAX_TOKENS = 100_000
 MAX_DEPTH = 64
 MAX_ERRORS = 100
 
-FORBIDDEN = re.compile(
+FORBIDDEN_CHARACTERS = re.compile(
     "[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f"  # control characters
     "\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"  # bidirectional controls
     "\u2028\u2029\ud800-\udfff]"  # Unicode line separators, lone surrogates
@@ -39,7 +39,7 @@ FORBIDDEN = re.compile(
 )
 # A line break after these does not end a statement.
 CONTINUATION_TOKENS = frozenset({"COMMA", "LPAR", "LSQB", "NEWLINE"})
-CLOSERS = {"RPAR": "LPAR", "RSQB": "LSQB", "RBRACE": "LBRACE"}
+OPENER_OF = {"RPAR": "LPAR", "RSQB": "LSQB", "RBRACE": "LBRACE"}
 
 
 @record
@@ -72,7 +72,7 @@ def lex(source: Source) -> list[Token]:
     check_size(len(source.text.encode("utf-8", "surrogatepass")))
     # Replace forbidden characters and a byte order mark with spaces, which preserves
     # offsets. `find_forbidden_characters` reports the former.
-    text = FORBIDDEN.sub(" ", source.text)
+    text = FORBIDDEN_CHARACTERS.sub(" ", source.text)
     if text.startswith("\ufeff"):
         text = " " + text[1:]
     tokens = list(islice(iter_raw_tokens(text), MAX_TOKENS + 1))
@@ -105,7 +105,7 @@ def find_forbidden_characters(source: Source) -> list[Diagnostic]:
             Span(*match.span()),
             help="remove it",
         )
-        for match in islice(FORBIDDEN.finditer(source.text), MAX_ERRORS + 1)
+        for match in islice(FORBIDDEN_CHARACTERS.finditer(source.text), MAX_ERRORS + 1)
     ]
 
 
@@ -266,12 +266,12 @@ def pair_brackets(tokens: list[Token]) -> dict[int, int]:
     open_brackets: list[int] = []
     partners = {}
     for index, token in enumerate(tokens):
-        if token.type in CLOSERS.values():
+        if token.type in OPENER_OF.values():
             open_brackets.append(index)
             if len(open_brackets) > MAX_DEPTH:
                 message = f"brackets nested more than {MAX_DEPTH} deep"
                 raise SchemeError((Diagnostic("D016", message, span_of(token)),))
-        elif opener := CLOSERS.get(token.type):
+        elif opener := OPENER_OF.get(token.type):
             # Search outwards for the partner. `)` and `]` cannot match across a `{`.
             ends = (opener, "LBRACE")
             candidates = [i for i in open_brackets if tokens[i].type in ends]

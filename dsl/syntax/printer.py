@@ -15,7 +15,7 @@ from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Call
-from diamond.dsl.vocabulary.units import MEASURES, format_quantity
+from diamond.dsl.vocabulary.units import QUANTITIES, format_quantity
 
 # The span of nodes without source text.
 NO_SPAN = Span(0, 0)
@@ -70,7 +70,7 @@ def build_node(
         case int() | float():
             measure = field.spec.unit if field else None
             # Times, sizes and bandwidths only parse back if they have a unit.
-            if measure and not MEASURES[measure].is_optional:
+            if measure and not QUANTITIES[measure].allows_bare_number:
                 text, _, unit = format_quantity(value, measure).partition(" ")
                 number = int(text) if text.isdigit() else float(text)
                 return tree.Number(number, unit, text, span)
@@ -137,7 +137,7 @@ def format_node(value: tree.Value | tree.Length) -> str:
             return value.text
         case tree.Number():
             return f"{value.text} {value.unit}" if value.unit else value.text
-        case tree.Measured():
+        case tree.NameWithUnit():
             return f"{value.name.text} {value.unit.text}"
         case tree.String():
             return f'"{value.value}"'

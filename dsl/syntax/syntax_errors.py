@@ -11,7 +11,7 @@ from lark import Token
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean, shorten
-from diamond.dsl.syntax.lexer import CLOSERS, describe_character
+from diamond.dsl.syntax.lexer import OPENER_OF, describe_character
 from diamond.dsl.syntax.recovery import (
     ErrorState,
     find_token_fix,
@@ -85,7 +85,7 @@ def _explain_unclosed_bracket(state: ErrorState) -> Diagnostic | None:
     open_brackets = [
         token
         for index, token in enumerate(state.preceding, state.statement_start)
-        if token.type in {CLOSERS[closer] for closer in expected_closers}
+        if token.type in {OPENER_OF[closer] for closer in expected_closers}
         and index not in state.tokens.closing_brackets
     ]
     if not open_brackets:
@@ -107,7 +107,7 @@ def _unclosed_error(bracket: Token, expected_at: Span) -> Diagnostic:
 def _explain_unopened_bracket(state: ErrorState) -> Diagnostic | None:
     """Recognizes a closing bracket without a partner."""
     partners = state.tokens.closing_brackets
-    if state.token.type not in CLOSERS or state.index in partners.values():
+    if state.token.type not in OPENER_OF or state.index in partners.values():
         return None
     message = f"`{state.token}` closes nothing"
     return Diagnostic("D012", message, span_of(state.token), help="remove it")

@@ -94,7 +94,7 @@ class ListNode:
 
 
 @record
-class Measured:
+class NameWithUnit:
     """A constant with a unit, `n steps`, as the length of a phase."""
 
     name: Name
@@ -102,7 +102,7 @@ class Measured:
     span: Span
 
 
-Length = Number | Name | Measured
+Length = Number | Name | NameWithUnit
 
 
 @record

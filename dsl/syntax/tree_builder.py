@@ -109,9 +109,9 @@ class TreeBuilder(Transformer[Token, tree.File]):
         """`X for N steps, then`."""
         return children[0], children[2]
 
-    def measured(self, children: list[Child]) -> tree.Measured:
+    def measured(self, children: list[Child]) -> tree.NameWithUnit:
         """`NAME unit`."""
-        return tree.Measured(
+        return tree.NameWithUnit(
             _to_name(children[0]), _to_name(children[1]), _span_all(children)
         )
 

@@ -16,16 +16,16 @@ from typing import Any, Literal
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.phases import Scheduled
 from diamond.dsl.vocabulary.type_hints import (
-    PLAIN_TYPES,
+    SCALAR_TYPES,
     classes_of,
     item_type_of,
     matches_hint,
 )
 
-Unit = Literal["steps", "epochs", "bytes", "bits_per_second", "seconds", "ratio"]
+Quantity = Literal["steps", "epochs", "bytes", "bits_per_second", "seconds", "ratio"]
 MAX_INT64 = 2**63 - 1
 # Words that start a statement, which cannot be names.
-RESERVED = frozenset({"let", "include", "link"})
+RESERVED_WORDS = frozenset({"let", "include", "link"})
 
 
 @record
@@ -49,15 +49,15 @@ class ArgumentSpec:
         schedulable: Whether `X for N steps, then Y` is allowed.
         is_implemented: Whether the compiler supports non-default values.
         identifier: Whether the value must be a valid name, written without quotes.
-        in_epochs: Whether a number of steps may also be given in epochs.
+        allows_epochs: Whether a number of steps may also be given in epochs.
         length: Required length of a list. None allows any.
-        may_be_word: Whether quotes are optional for a string that is a valid name.
+        quotes_optional: Whether quotes are optional for a string that is a valid name.
         cites: `(value, BibTeX key)` pairs, cited if the argument has that value. `...`
             matches every non-default value.
     """
 
     doc: str = ""
-    unit: Unit | None = None
+    unit: Quantity | None = None
     minimum: float | None = None
     maximum: float | None = None
     exclusive_minimum: float | None = None
@@ -69,9 +69,9 @@ class ArgumentSpec:
     schedulable: bool = False
     is_implemented: bool = True
     identifier: bool = False
-    in_epochs: bool = False
+    allows_epochs: bool = False
     length: int | None = None
-    may_be_word: bool = False
+    quotes_optional: bool = False
     cites: tuple[tuple[object, str], ...] = ()
 
     @property
@@ -123,10 +123,10 @@ class Field:
         return self.default is MISSING
 
     @property
-    def plain_types(self) -> tuple[type, ...]:
+    def scalar_types(self) -> tuple[type, ...]:
         """The scalar types (int, float, bool, str) that the annotation allows."""
         members = classes_of(self.hint)
-        return tuple(member for member in members if member in PLAIN_TYPES)
+        return tuple(member for member in members if member in SCALAR_TYPES)
 
     @property
     def item(self) -> "Field | None":
@@ -135,7 +135,7 @@ class Field:
         if hint is None:
             return None
         spec = self.spec
-        if self.plain_types:  # The choices are alternatives to a list, not items.
+        if self.scalar_types:  # The choices are alternatives to a list, not items.
             spec = dataclasses.replace(spec, choices=())
         return dataclasses.replace(self, spec=spec, hint=hint, default=MISSING)
 
@@ -240,7 +240,7 @@ def find_name_violation(text: str) -> str | None:
     """
     if not (text.isascii() and text.isidentifier()):
         return f"must be a name with letters, digits and underscores, not `{text}`"
-    if text in RESERVED:
+    if text in RESERVED_WORDS:
         return f"cannot be `{text}`, which is a reserved word"
     return None
 

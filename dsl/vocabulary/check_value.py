@@ -69,9 +69,9 @@ def describe_expected(field: Field) -> str:
     # `field.item` is set if the argument takes a list.
     if field.item and spec.family:
         return f"a list of {spec.family}s, such as {LIST_EXAMPLES[spec.family]}"
-    if field.item and field.plain_types:
+    if field.item and field.scalar_types:
         return f"{join_words(spec.choices)}, or a list of numbers, such as `[1, 2.5]`"
-    if field.item and int in field.item.plain_types:
+    if field.item and int in field.item.scalar_types:
         return "a list of whole numbers, such as `[32, 32]`"
     if field.item:
         return 'a list of strings, such as `["*norm*", "head/*"]`'
@@ -81,20 +81,20 @@ def describe_expected(field: Field) -> str:
         return join_words(spec.choices)
     if spec.identifier:
         return "a name, without quotes"
-    if bool in field.plain_types:
+    if bool in field.scalar_types:
         return "`true` or `false`"
     text = "a string in quotes"
-    if field.spec.may_be_word:
+    if field.spec.quotes_optional:
         text = f"a name, or {text}"
-    if field.plain_types == (str,):
+    if field.scalar_types == (str,):
         return text
     # All remaining arguments are numeric, though a few also accept a string.
-    noun = "a number" if float in field.plain_types else "a whole number"
+    noun = "a number" if float in field.scalar_types else "a whole number"
     if spec.unit == "steps":
-        noun += " of steps or epochs" if spec.in_epochs else " of steps"
+        noun += " of steps or epochs" if spec.allows_epochs else " of steps"
     elif spec.unit is not None:
-        noun = units.MEASURES[spec.unit].description
-    if str in field.plain_types:
+        noun = units.QUANTITIES[spec.unit].description
+    if str in field.scalar_types:
         return ", ".join([noun, *_describe_limits(spec), f"or {text}"])
     return ", ".join([noun, *_describe_limits(spec)])
 

@@ -25,7 +25,7 @@ def _held_out(default: float, alternative: str = "") -> Any:
 
 def _column(contents: str) -> Any:
     """Declares an optional argument that names a table column."""
-    return arg(f"column of {contents}", default=None, may_be_word=True)
+    return arg(f"column of {contents}", default=None, quotes_optional=True)
 
 
 def _partition() -> Any:
@@ -97,18 +97,18 @@ class Table(Term):
     """
 
     files: str = arg("file pattern or directory, relative to the scheme")
-    target: str = arg("target column", may_be_word=True)
+    target: str = arg("target column", quotes_optional=True)
     batch: int = arg("global batch size", default=256, minimum=1)
     inputs: tuple[str, ...] = arg(
         "input columns, with `*` as a wildcard; defaults to all otherwise unused "
         "columns",
         default=(),
-        may_be_word=True,
+        quotes_optional=True,
     )
     categories: tuple[str, ...] = arg(
         "additional input columns to one-hot encode",
         default=(),
-        may_be_word=True,
+        quotes_optional=True,
     )
     weight: str | None = _column("per-example loss weights")
     scale: str = arg(

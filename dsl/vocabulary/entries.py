@@ -63,9 +63,9 @@ class RuleEntry(TermEntry):
     Attributes:
         exchanges: The quantity that replicas send to each other.
         is_loose: Replicas may hold different parameters after a step.
-        has_versions: Gradients are computed at stale parameters from earlier steps.
+        reads_stale_params: Gradients are computed at parameters from earlier steps.
     """
 
     exchanges: Literal["gradients", "parameters"] = "gradients"
     is_loose: bool = False
-    has_versions: bool = False
+    reads_stale_params: bool = False

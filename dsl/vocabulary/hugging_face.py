@@ -21,7 +21,7 @@ Config = Mapping[str, Any]
 TRAINING_SETTINGS = frozenset({"context", "dropout"})
 # For each supported `model_type`, the allowed values of options that `Transformer`
 # cannot vary. An absent option is assumed to have the first value.
-REQUIRED: dict[str, dict[str, tuple[Any, ...]]] = {
+FIXED_OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
     "llama": {"hidden_act": ("silu",)},
     "mistral": {"hidden_act": ("silu",)},
     "qwen2": {"hidden_act": ("silu",), "use_sliding_window": (False,)},
@@ -53,7 +53,7 @@ def read_transformer(folder: str | Path, **settings: Any) -> Transformer:
     Example:
         >>> import tempfile
         >>> folder = Path(tempfile.mkdtemp())
-        >>> config = write_config(Transformer(layers=2, vocabulary=256))
+        >>> config = build_config(Transformer(layers=2, vocabulary=256))
         >>> _ = (folder / "config.json").write_text(json.dumps(config))
         >>> read_transformer(folder, context=64).context
         64
@@ -92,16 +92,16 @@ def parse_settings(config: Config, name: str = CONFIG) -> dict[str, Any]:
         ValueError: If the config is incomplete, malformed or unsupported.
 
     Example:
-        >>> config = write_config(Transformer(layers=2, vocabulary=256))
+        >>> config = build_config(Transformer(layers=2, vocabulary=256))
         >>> parse_settings(config)["layers"]
         2
     """
     arch = config.get("model_type")
-    if not isinstance(arch, str) or arch not in REQUIRED:
+    if not isinstance(arch, str) or arch not in FIXED_OPTIONS:
         raise ValueError(
-            f"`model_type = {arch}` is not supported, only {', '.join(REQUIRED)}"
+            f"`model_type = {arch}` is not supported, only {', '.join(FIXED_OPTIONS)}"
         )
-    for setting, values in REQUIRED[arch].items():
+    for setting, values in FIXED_OPTIONS[arch].items():
         if config.get(setting, values[0]) not in values:
             raise ValueError(
                 f"`{setting} = {config[setting]}` of {arch} is not supported, only "
@@ -188,7 +188,7 @@ def _read_gpt2(config: Config) -> dict[str, Any]:
     }
 
 
-def write_config(model: Transformer) -> dict[str, Any]:
+def build_config(model: Transformer) -> dict[str, Any]:
     """Returns the contents of a `config.json` that describes `model`.
 
     Args:
@@ -198,7 +198,7 @@ def write_config(model: Transformer) -> dict[str, Any]:
         ValueError: If no supported architecture has this combination of settings.
 
     Example:
-        >>> write_config(Transformer(vocabulary=256, window=16))["architectures"]
+        >>> build_config(Transformer(vocabulary=256, window=16))["architectures"]
         ['MistralForCausalLM']
     """
     config = _write_gpt2(model) if model.positions == "learned" else _write_llama(model)

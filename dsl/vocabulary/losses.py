@@ -39,7 +39,7 @@ class CrossEntropy(Term):
     )
 
     @property
-    def has_weight(self) -> bool:
+    def is_weighted(self) -> bool:
         """Whether the loss is divided by a sum of weights, not by the batch size."""
         return self.weights is not None or self.ignore is not None
 

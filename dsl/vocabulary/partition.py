@@ -36,7 +36,7 @@ class Files(Partition):
 class ByColumn(Partition):
     """Assigns the rows of a table to sites by the value in one column."""
 
-    name: str = arg("column with one distinct value per site", may_be_word=True)
+    name: str = arg("column with one distinct value per site", quotes_optional=True)
 
 
 @record

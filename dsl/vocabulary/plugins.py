@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Literal
 
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.type_hints import (
-    PLAIN_TYPES,
+    SCALAR_TYPES,
     classes_of,
     item_type_of,
 )
@@ -102,7 +102,7 @@ def make_term(function: Callable[..., Any], base: type[PluginTerm]) -> type[Plug
         if typing.get_origin(hint) is Literal:
             hint, choices = str, typing.get_args(hint)
         types = {*classes_of(item_type_of(hint) or hint)} - {type(None)}
-        if types and types <= {*PLAIN_TYPES}:
+        if types and types <= {*SCALAR_TYPES}:
             doc = f"`{name}` of `{function.__name__}`"
             fields.append((name, hint, arg(doc, default=default, choices=choices)))
         elif is_required:

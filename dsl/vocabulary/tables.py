@@ -90,10 +90,13 @@ CONSISTENCY = (
         "asynchronous",
         consistency.Asynchronous,
         cites=("dean2012large",),
-        has_versions=True,
+        reads_stale_params=True,
     ),
     RuleEntry(
-        "hogwild", consistency.Hogwild, cites=("niu2011hogwild",), has_versions=True
+        "hogwild",
+        consistency.Hogwild,
+        cites=("niu2011hogwild",),
+        reads_stale_params=True,
     ),
     RuleEntry(
         "local",

@@ -70,7 +70,7 @@ class Train(Term):
     )
     loss: Loss = arg("training loss", default=CrossEntropy(), family="loss")
     steps: int = arg(
-        "optimizer steps", default=1000, unit="steps", in_epochs=True, minimum=1
+        "optimizer steps", default=1000, unit="steps", allows_epochs=True, minimum=1
     )
     seed: int = arg(
         "seed for initialization, data order and noise", default=0, minimum=0
@@ -134,14 +134,14 @@ class Train(Term):
         "steps between evaluations; by default, only at the end",
         default=None,
         unit="steps",
-        in_epochs=True,
+        allows_epochs=True,
         minimum=1,
     )
     checkpoint: int | None = arg(
         "steps between checkpoints; by default, only at the end",
         default=None,
         unit="steps",
-        in_epochs=True,
+        allows_epochs=True,
         minimum=1,
     )
     keep: Best | None = arg(
@@ -171,7 +171,7 @@ class Distill(Term):
         "student's training steps",
         default=1000,
         unit="steps",
-        in_epochs=True,
+        allows_epochs=True,
         minimum=1,
     )
     temperature: float = arg(

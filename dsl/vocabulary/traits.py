@@ -23,7 +23,7 @@ GRADIENT_RULES: Terms = tuple(
     row.term for row in CONSISTENCY if row.exchanges == "gradients"
 )
 LOOSE_RULES: Terms = tuple(row.term for row in CONSISTENCY if row.is_loose)
-VERSIONED_RULES: Terms = tuple(r.term for r in CONSISTENCY if r.has_versions)
+VERSIONED_RULES: Terms = tuple(r.term for r in CONSISTENCY if r.reads_stale_params)
 # Loose rules whose replicas never become identical again, unlike with `Local`.
 DIVERGING_RULES: Terms = tuple(rule for rule in LOOSE_RULES if rule is not Local)
 

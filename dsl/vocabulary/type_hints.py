@@ -10,7 +10,7 @@ import typing
 
 from diamond.dsl.vocabulary.phases import Scheduled
 
-PLAIN_TYPES = (int, float, bool, str)
+SCALAR_TYPES = (int, float, bool, str)
 
 
 def classes_of(hint: object) -> tuple[type, ...]:

@@ -1,7 +1,7 @@
 """Converts numbers with units, such as `30 ms` or `1 Gbit/s`, to and from base units.
 
 Each numeric argument declares the quantity it measures by naming its base unit (a
-`Unit`, e.g. `"seconds"`). The checker stores values in that unit, and the printer
+`Quantity`, e.g. `"seconds"`). The checker stores values in that unit, and the printer
 converts them back. Conversions use exact fractions, so `30 ms` and `0.03 s` give the
 same float and printed values parse back unchanged.
 """
@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import MAX_INT64, Unit
+from diamond.dsl.vocabulary.arguments import MAX_INT64, Quantity
 
 _DECIMAL = {"": 1, "k": 1000, "M": 1000**2, "G": 1000**3, "T": 1000**4}
 _BINARY = {"Ki": 1024, "Mi": 1024**2, "Gi": 1024**3, "Ti": 1024**4}
 _BYTES = {f"{p}B": Fraction(f) for p, f in (_DECIMAL | _BINARY).items()}
 
 # For each quantity, the accepted unit names and their size in the base unit.
-UNITS: dict[Unit, dict[str, Fraction]] = {
+UNITS: dict[Quantity, dict[str, Fraction]] = {
     "steps": {"steps": Fraction(1), "step": Fraction(1)},
     "epochs": {"epochs": Fraction(1), "epoch": Fraction(1)},
     "ratio": {"%": Fraction(1, 100)},
@@ -39,18 +39,18 @@ UNITS: dict[Unit, dict[str, Fraction]] = {
 }
 
 
-class Measure(NamedTuple):
+class QuantityInfo(NamedTuple):
     """Describes a quantity in diagnostics and in the language reference.
 
     Attributes:
         noun: The quantity with its article, e.g. "a time".
         example: Sample values, in backticks.
-        is_optional: Whether a bare number without a unit is accepted.
+        allows_bare_number: Whether a bare number without a unit is accepted.
     """
 
     noun: str
     example: str
-    is_optional: bool
+    allows_bare_number: bool
 
     @property
     def description(self) -> str:
@@ -58,13 +58,13 @@ class Measure(NamedTuple):
         return f"{self.noun}, such as {self.example}"
 
 
-MEASURES: dict[Unit, Measure] = {
-    "steps": Measure("a number of steps", "`50` or `50 steps`", True),
-    "epochs": Measure("a number of epochs", "`10 epochs`", False),
-    "ratio": Measure("a fraction", "`0.01` or `1 %`", True),
-    "seconds": Measure("a time", "`30 ms`, `5 min` or `6 h`", False),
-    "bits_per_second": Measure("a bandwidth", "`1 Gbit/s` or `400 Gbit/s`", False),
-    "bytes": Measure("a size", "`4 GiB` or `512 MB`", False),
+QUANTITIES: dict[Quantity, QuantityInfo] = {
+    "steps": QuantityInfo("a number of steps", "`50` or `50 steps`", True),
+    "epochs": QuantityInfo("a number of epochs", "`10 epochs`", False),
+    "ratio": QuantityInfo("a fraction", "`0.01` or `1 %`", True),
+    "seconds": QuantityInfo("a time", "`30 ms`, `5 min` or `6 h`", False),
+    "bits_per_second": QuantityInfo("a bandwidth", "`1 Gbit/s` or `400 Gbit/s`", False),
+    "bytes": QuantityInfo("a size", "`4 GiB` or `512 MB`", False),
 }
 
 
@@ -84,7 +84,7 @@ class UnitMismatch:
 
 
 def to_base_unit(
-    value: int | float, unit: str | None, quantity: Unit | None
+    value: int | float, unit: str | None, quantity: Quantity | None
 ) -> int | float | UnitMismatch:
     """Converts a number to the base unit of `quantity`.
 
@@ -107,9 +107,9 @@ def to_base_unit(
         'takes a number of steps, not a time'
     """
     if unit is None:
-        if quantity is None or MEASURES[quantity].is_optional:
+        if quantity is None or QUANTITIES[quantity].allows_bare_number:
             return value
-        return UnitMismatch("needs a unit", MEASURES[quantity].description)
+        return UnitMismatch("needs a unit", QUANTITIES[quantity].description)
     factor = UNITS[quantity].get(unit) if quantity else None
     if factor is None:
         return _explain_mismatch(unit, quantity)
@@ -134,9 +134,9 @@ def _to_float(exact: Fraction) -> float:
         return math.inf
 
 
-def _explain_mismatch(unit: str, quantity: Unit | None) -> UnitMismatch:
+def _explain_mismatch(unit: str, quantity: Quantity | None) -> UnitMismatch:
     """Explains whether `unit` is unknown or measures a different quantity."""
-    measure = MEASURES[quantity] if quantity else None
+    measure = QUANTITIES[quantity] if quantity else None
     expected = measure.description if measure else "a number without a unit"
     actual = next((other for other, names in UNITS.items() if unit in names), None)
     if actual is None:
@@ -151,7 +151,7 @@ def _explain_mismatch(unit: str, quantity: Unit | None) -> UnitMismatch:
             did_you_mean(canonical_unit(unit), names),
         )
     noun = measure.noun if measure else expected
-    return UnitMismatch(f"takes {noun}, not {MEASURES[actual].noun}", expected)
+    return UnitMismatch(f"takes {noun}, not {QUANTITIES[actual].noun}", expected)
 
 
 # Common spellings, used for suggestions only. An exact match takes precedence over a
@@ -190,7 +190,7 @@ def canonical_unit(unit: str) -> str:
     return UNIT_SYNONYMS.get(unit) or UNIT_SYNONYMS.get(unit.lower(), unit)
 
 
-def list_unit_names(unit: Unit) -> str:
+def list_unit_names(unit: Quantity) -> str:
     """Lists the names of a unit, for messages and the reference page.
 
     Example:
@@ -200,7 +200,7 @@ def list_unit_names(unit: Unit) -> str:
     return join_words(UNITS[unit])
 
 
-def format_quantity(value: int | float, unit: Unit) -> str:
+def format_quantity(value: int | float, unit: Quantity) -> str:
     """Formats a value in base units as the shortest text that parses back exactly.
 
     Example:

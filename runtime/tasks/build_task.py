@@ -99,7 +99,7 @@ def build_task(
         task = compute_in_bf16(task) if train.precision == "bf16" else task
     task = compute_in_fp64(task) if train.precision == "fp64" else task
     if loss is None:
-        if isinstance(train.loss, CrossEntropy) and train.loss.has_weight:
+        if isinstance(train.loss, CrossEntropy) and train.loss.is_weighted:
             task = divide_by_weight(task)
         task = add_metrics(task, train)
     task = add_model_variables(task, train, model, loss, make_shard)

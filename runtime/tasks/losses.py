@@ -62,7 +62,7 @@ def make_example_losses(
         shards = group if is_sharded else None
         num_classes = logits.shape[-1] * (shards.size if shards else 1)
         classes = to_classes(targets, (*logits.shape[:-1], num_classes), term.ignore)
-        if not term.has_weight:
+        if not term.is_weighted:
             return cross_entropy(logits, classes, shards, term.smoothing)
         per_target = _class_losses(logits, classes, shards, term.smoothing)
         weights = _class_weights(term, classes, num_classes).astype(per_target.dtype)

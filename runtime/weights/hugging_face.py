@@ -22,10 +22,10 @@ from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.hugging_face import (
     CONFIG,
+    build_config,
     find_differences,
     parse_settings,
     read_settings,
-    write_config,
 )
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -130,7 +130,7 @@ def write_hugging_face(
             describes a different model.
     """
     term = replace(term, vocabulary=len(tensors["embed"]))
-    config = write_config(term)
+    config = build_config(term)
     if original is not None:
         config = _restore_config(term, original, config)
     else:
@@ -194,7 +194,7 @@ def write_adapter(scheme: Scheme, tensors: Tensors, folder: Path) -> None:
     term, adapter = scheme.model, scheme.train.adapt
     assert isinstance(term, Transformer) and adapter is not None
     term = replace(term, vocabulary=len(tensors["embed"]))
-    write_config(term)  # raises if `transformers` has no such architecture
+    build_config(term)  # raises if `transformers` has no such architecture
     hf_tensors: Tensors = {}
     modules = set()
     for param in _map_params(term):

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 import diamond
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.syntax.formatter import format_text
-from diamond.dsl.vocabulary.hugging_face import REQUIRED
+from diamond.dsl.vocabulary.hugging_face import FIXED_OPTIONS
 from diamond.runtime.cli.command import diamondc
 
 PAGE = Path("docs/hugging_face.md").read_text(encoding="utf-8")
@@ -55,7 +55,7 @@ def test_the_commands(tmp_path, monkeypatch) -> None:
 
 def test_the_architectures() -> None:
     _, *names = re.findall(r"^\| `(\w+)` \| [^|]* \|$", PAGE, re.M)
-    assert names == list(REQUIRED)
+    assert names == list(FIXED_OPTIONS)
 
 
 @pytest.mark.slow

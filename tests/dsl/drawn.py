@@ -53,16 +53,16 @@ def values(field: Field) -> st.SearchStrategy[Any]:
         sizes = (0, 3) if spec.length is None else (spec.length, spec.length)
         items = values(field.item)
         return st.lists(items, min_size=sizes[0], max_size=sizes[1]).map(tuple)
-    if bool in field.plain_types:
+    if bool in field.scalar_types:
         return st.booleans()
-    if str in field.plain_types:
+    if str in field.scalar_types:
         return TEXTS.map(lambda text: text.replace('"', ""))
     if spec.numbers:
         return st.sampled_from(spec.numbers)
     low, high = spec.minimum, spec.maximum
     if spec.multiple is not None:
         return st.integers(1, 2**20).map(lambda times: times * spec.multiple)
-    if float in field.plain_types:
+    if float in field.scalar_types:
         above = spec.exclusive_minimum is not None
         low = spec.exclusive_minimum if above else low
         below = spec.exclusive_maximum is not None

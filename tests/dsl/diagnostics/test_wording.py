@@ -3,7 +3,7 @@
 import pytest
 
 from diamond.dsl.check.messages import list_term_names
-from diamond.dsl.check.presets import RECIPES, RECIPES_WITH_ARGUMENTS
+from diamond.dsl.check.presets import EQUIVALENT_TERMS, EQUIVALENT_TERMS_WITH_ARGUMENTS
 from diamond.dsl.diagnostics.wording import (
     SYNONYMS,
     did_you_mean,
@@ -59,12 +59,12 @@ def test_every_other_word_leads_to_a_word_of_the_language() -> None:
     assert set(SYNONYMS.values()) <= words
 
 
-@pytest.mark.parametrize(("family", "word"), RECIPES)
+@pytest.mark.parametrize(("family", "word"), EQUIVALENT_TERMS)
 def test_every_recipe_can_be_written(family: str, word: str) -> None:
     assert word not in list_term_names(family)
-    assert parse_term(family, RECIPES[family, word])
+    assert parse_term(family, EQUIVALENT_TERMS[family, word])
 
 
-@pytest.mark.parametrize(("family", "word"), RECIPES_WITH_ARGUMENTS)
+@pytest.mark.parametrize(("family", "word"), EQUIVALENT_TERMS_WITH_ARGUMENTS)
 def test_every_recipe_with_arguments_can_be_written(family: str, word: str) -> None:
-    assert parse_term(family, RECIPES_WITH_ARGUMENTS[family, word])
+    assert parse_term(family, EQUIVALENT_TERMS_WITH_ARGUMENTS[family, word])

@@ -19,8 +19,8 @@ from diamond.dsl.syntax.tree import (
     Let,
     LinkSetting,
     ListNode,
-    Measured,
     Name,
+    NameWithUnit,
     Number,
     ScheduleNode,
     Setting,
@@ -99,7 +99,7 @@ def test_reads_the_whole_language():
         (
             (name("synchronous"), number(500, "steps", "500")),
             (local, name("n")),
-            (name("none"), Measured(name("n"), name("steps"), NOWHERE)),
+            (name("none"), NameWithUnit(name("n"), name("steps"), NOWHERE)),
             (name("none"), None),
         ),
         NOWHERE,

@@ -22,8 +22,8 @@ from diamond.dsl.syntax.tree import (
     Let,
     LinkSetting,
     ListNode,
-    Measured,
     Name,
+    NameWithUnit,
     Number,
     ScheduleNode,
     Setting,
@@ -32,8 +32,8 @@ from diamond.dsl.syntax.tree import (
 )
 
 NOWHERE = Span(0, 0)
-RESERVED = {"true", "false", "auto", "let", "scheme", "include", "link"}
-RESERVED |= {"over", "for", "then"}
+RESERVED_WORDS = {"true", "false", "auto", "let", "scheme", "include", "link"}
+RESERVED_WORDS |= {"over", "for", "then"}
 
 
 def shape(node: Any) -> Any:
@@ -46,7 +46,9 @@ def shape(node: Any) -> Any:
 
 
 words = st.from_regex(r"[A-Za-z_][A-Za-z0-9_]{0,9}", fullmatch=True)
-names = st.builds(Name, words.filter(lambda w: w not in RESERVED), st.just(NOWHERE))
+names = st.builds(
+    Name, words.filter(lambda w: w not in RESERVED_WORDS), st.just(NOWHERE)
+)
 units = st.sampled_from(["ms", "steps", "Gbit/s", "GiB", "%"])
 literals = st.one_of(
     st.integers(-(2**63), 2**63 - 1).map(str),
@@ -71,7 +73,7 @@ strings = st.text(
 booleans = st.booleans().map(lambda value: Boolean(value, NOWHERE))
 
 
-measured = st.builds(Measured, names, names, st.just(NOWHERE))
+measured = st.builds(NameWithUnit, names, names, st.just(NOWHERE))
 lengths = st.one_of(numbers(), names, measured)
 
 

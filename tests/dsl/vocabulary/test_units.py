@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from diamond.dsl.vocabulary.arguments import Unit
+from diamond.dsl.vocabulary.arguments import Quantity
 from diamond.dsl.vocabulary.units import (
     UNITS,
     UnitMismatch,
@@ -12,7 +12,7 @@ from diamond.dsl.vocabulary.units import (
     to_base_unit,
 )
 
-MEASURED: list[Unit] = ["seconds", "bits_per_second", "bytes"]
+MEASURED: list[Quantity] = ["seconds", "bits_per_second", "bytes"]
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ MEASURED: list[Unit] = ["seconds", "bits_per_second", "bytes"]
         (7, None, None, 7),
     ],
 )
-def test_conversion(value: float, unit: str, wanted: Unit, base: float) -> None:
+def test_conversion(value: float, unit: str, wanted: Quantity, base: float) -> None:
     assert to_base_unit(value, unit, wanted) == base
 
 
@@ -48,7 +48,7 @@ def test_conversion(value: float, unit: str, wanted: Unit, base: float) -> None:
         ("parsec", "seconds", "exist, `parsec`", None),
     ],
 )
-def test_misfits(unit: str, wanted: Unit, message: str, help: str | None) -> None:
+def test_misfits(unit: str, wanted: Quantity, message: str, help: str | None) -> None:
     misfit = to_base_unit(1, unit, wanted)
     assert isinstance(misfit, UnitMismatch)
     assert misfit.message.endswith(message)
@@ -56,7 +56,7 @@ def test_misfits(unit: str, wanted: Unit, message: str, help: str | None) -> Non
 
 
 @given(st.floats(0, 1e300) | st.integers(0, 2**63 - 1), st.sampled_from(MEASURED))
-def test_written_values_read_back(value: float, unit: Unit) -> None:
+def test_written_values_read_back(value: float, unit: Quantity) -> None:
     number, _, name = format_quantity(value, unit).partition(" ")
     count = float(number) if set(number) & set(".e") else int(number)
     assert to_base_unit(count, name, unit) == value

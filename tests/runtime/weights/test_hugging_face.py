@@ -11,7 +11,7 @@ import pytest
 
 import diamond
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.dsl.vocabulary.hugging_face import read_settings, write_config
+from diamond.dsl.vocabulary.hugging_face import build_config, read_settings
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.weights.safetensors import read_tensors
 
@@ -147,7 +147,7 @@ def write(folder, **changed):
     """Writes the configuration of a model of two layers, with some settings changed."""
     folder.mkdir(exist_ok=True)
     term = diamond.Transformer(layers=2, width=32, vocabulary=256)
-    (folder / "config.json").write_text(json.dumps({**write_config(term), **changed}))
+    (folder / "config.json").write_text(json.dumps({**build_config(term), **changed}))
     return folder
 
 
@@ -197,7 +197,7 @@ def test_older_folders_say_the_same_otherwise(tmp_path) -> None:
 )
 def test_a_model_that_transformers_does_not_have(settings) -> None:
     with pytest.raises(ValueError, match="no architecture of transformers has"):
-        write_config(diamond.Transformer(vocabulary=256, **settings))
+        build_config(diamond.Transformer(vocabulary=256, **settings))
 
 
 def test_a_model_from_scratch_is_written_and_read(tmp_path) -> None:

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 import diamond
-from diamond.dsl.vocabulary.hugging_face import write_config
+from diamond.dsl.vocabulary.hugging_face import build_config
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
 from diamond.runtime.weights import start
@@ -145,7 +145,7 @@ def test_a_device_reads_its_own_part_alone(tmp_path, monkeypatch) -> None:
 def test_bytes_are_refused_for_a_model_of_tokens(tmp_path) -> None:
     model = diamond.Transformer(layers=1, width=8, heads=2, context=8)
     (tmp_path / "llama").mkdir()
-    config = write_config(replace(model, vocabulary=256))
+    config = build_config(replace(model, vocabulary=256))
     (tmp_path / "llama/config.json").write_text(json.dumps(config))
     write_tensors(tmp_path / "llama/model.safetensors", {"w": np.ones(1)})
     (tmp_path / "llama/tokenizer.json").write_text("{}")
