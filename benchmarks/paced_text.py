@@ -10,7 +10,7 @@ import numpy as np
 
 import diamond
 from diamond.runtime.data.text import read_standard_library
-from diamond.runtime.devices import LOCAL_DEVICES
+from diamond.runtime.devices import LOCAL_DEVICES_ENV
 
 CONTEXT = 16
 
@@ -22,7 +22,7 @@ def paced(batch: int = 32, milliseconds: float = 50.0, slowdown: float = 1.0):
     rows = text[: len(text) - len(text) % (CONTEXT + 1)].reshape(-1, CONTEXT + 1)
     rows = np.random.default_rng(0).permutation(rows)
     held_out, rows = rows[:4096], rows[4096:]
-    is_slow = os.environ.get(LOCAL_DEVICES) == "0"
+    is_slow = os.environ.get(LOCAL_DEVICES_ENV) == "0"
 
     def read_batch(step: int) -> dict[str, np.ndarray]:
         time.sleep(milliseconds / 1000 * (slowdown if is_slow else 1.0))

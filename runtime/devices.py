@@ -17,17 +17,17 @@ from diamond.runtime.failures import PeerLostError, SetupError
 if TYPE_CHECKING:
     import jax
 
-FLAG = "--xla_force_host_platform_device_count"
+DEVICE_COUNT_FLAG = "--xla_force_host_platform_device_count"
 # JAX environment variable listing the local GPUs that a process may use.
-LOCAL_DEVICES = "JAX_LOCAL_DEVICE_IDS"
+LOCAL_DEVICES_ENV = "JAX_LOCAL_DEVICE_IDS"
 
 
 def prepare_devices(
     num_devices: int,
     *,
     precision: str = "fp32",
-    are_virtual: bool = False,
-    processes: int = 1,
+    force_virtual: bool = False,
+    num_processes: int = 1,
     with_twins: bool = False,
 ) -> "list[jax.Device]":
     """Initializes the JAX backend and returns the devices for a mesh.
@@ -37,9 +37,9 @@ def prepare_devices(
     Args:
         num_devices: Size of the mesh, summed over all processes.
         precision: Training precision. `"fp64"` enables JAX's 64-bit mode.
-        are_virtual: Whether to force virtual CPU devices even if GPUs are present, for
+        force_virtual: Whether to use virtual CPU devices even if GPUs are present, for
             a program that is only compiled.
-        processes: Number of processes connected through `jax.distributed`.
+        num_processes: Number of processes connected through `jax.distributed`.
         with_twins: Whether to add a second CPU device per mesh device, which runs
             collectives concurrently with later steps. Ignored on accelerators.
 
@@ -55,22 +55,22 @@ def prepare_devices(
         >>> len(prepare_devices(1))
         1
     """
-    num_local = num_devices // processes
+    num_local = num_devices // num_processes
     num_virtual = 2 * num_local if with_twins else num_local
     # The flag only affects the CPU backend. A count set by the user takes precedence
     # unless virtual devices are forced.
     flags = os.environ.get("XLA_FLAGS", "")
-    if are_virtual:
-        flags = re.sub(rf"{FLAG}=\d+", "", flags)
-    if FLAG not in flags and num_virtual > 1:
-        os.environ["XLA_FLAGS"] = f"{flags} {FLAG}={num_virtual}".strip()
+    if force_virtual:
+        flags = re.sub(rf"{DEVICE_COUNT_FLAG}=\d+", "", flags)
+    if DEVICE_COUNT_FLAG not in flags and num_virtual > 1:
+        os.environ["XLA_FLAGS"] = f"{flags} {DEVICE_COUNT_FLAG}={num_virtual}".strip()
     keep_memory()
     import jax
 
-    if are_virtual:
+    if force_virtual:
         jax.config.update("jax_platforms", "cpu")
-    local_devices = os.environ.get(LOCAL_DEVICES)
-    if local_devices and processes == 1:
+    local_devices = os.environ.get(LOCAL_DEVICES_ENV)
+    if local_devices and num_processes == 1:
         # With several processes, `jax.distributed.initialize` does this.
         for platform in ("cuda", "rocm"):
             jax.config.update(f"jax_{platform}_visible_devices", local_devices)
@@ -86,36 +86,39 @@ def prepare_devices(
     platform = devices[0].platform
     num_local *= 2 if with_twins and platform == "cpu" else 1
     devices_by_rank = [
-        [d for d in devices if d.process_index == i] for i in range(processes)
+        [d for d in devices if d.process_index == i] for i in range(num_processes)
     ]
     fewest = min(map(len, devices_by_rank))
     # Healthy processes report a lost peer, so that the supervisor blames the host that
     # is actually short of devices.
     if len(devices_by_rank[jax.process_index()]) >= num_local > fewest:
-        rank = min(range(processes), key=lambda i: len(devices_by_rank[i]))
+        rank = min(range(num_processes), key=lambda i: len(devices_by_rank[i]))
         raise PeerLostError(
             f"process {rank} has {fewest} devices, and needs {num_local}"
         )
     if fewest < num_local:
-        raise SetupError(_describe_shortage(num_local, fewest, platform, processes))
+        raise SetupError(_describe_shortage(num_local, fewest, platform, num_processes))
     return [device for local in devices_by_rank for device in local[:num_local]]
 
 
 def _describe_shortage(
-    needed: int, available: int, platform: str, processes: int = 1
+    needed: int, available: int, platform: str, num_processes: int = 1
 ) -> str:
     """Returns an error message for too few devices, with the likely cause or fix."""
     text = f"the mesh needs {needed} devices, this machine has {available} ({platform})"
-    if processes > 1:
+    if num_processes > 1:
         text = (
             f"the mesh needs {needed} devices in each process, one has {available} "
             f"({platform})"
         )
     if platform != "cpu":
         return f"{text}; JAX_PLATFORMS=cpu trains on virtual CPU devices instead"
-    flag = re.search(rf"{FLAG}=(\d+)", os.environ.get("XLA_FLAGS", ""))
+    flag = re.search(rf"{DEVICE_COUNT_FLAG}=(\d+)", os.environ.get("XLA_FLAGS", ""))
     if flag and int(flag[1]) < needed:
-        return f"{text}, as XLA_FLAGS asks for; set {FLAG}={needed} or leave it out"
+        return (
+            f"{text}, as XLA_FLAGS asks for; set {DEVICE_COUNT_FLAG}={needed} "
+            "or leave it out"
+        )
     return f"{text}: JAX was in use before the devices were made"
 
 

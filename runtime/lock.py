@@ -27,7 +27,7 @@ from diamond.runtime.files import open_regular, parse_json, write_atomic
 RUN_LOCK = "run.lock"
 # Held by `diamondc launch` from its first restart onwards, so that `diamondc status`
 # can tell a restarting run from a stopped one.
-RESTARTS = "restarts.lock"
+RESTART_LOCK = "restarts.lock"
 MAX_BYTES = 4096
 REFRESH_SECONDS = 15.0
 LEASE_SECONDS = 2 * REFRESH_SECONDS

@@ -352,7 +352,7 @@ from diamond.runtime.processes.cluster import Cluster
 from diamond.runtime.processes.join import join_cluster
 from diamond.runtime.training.session import open_session
 cluster = Cluster("options", sys.argv[2], 2, int(sys.argv[3]))
-peers = join_cluster(cluster, heartbeat=30, interface="lo")
+peers = join_cluster(cluster, heartbeat_timeout=30, interface="lo")
 scheme, _ = load_scheme(sys.argv[1])
 session = open_session(scheme, Path(sys.argv[1]).parent, peers=peers)
 print(session.certify())

@@ -61,7 +61,7 @@ def _joined() -> Peers:
     rank, hosts = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
     cluster = Cluster("options", address, hosts, rank)
-    return join_cluster(cluster, heartbeat=HEARTBEAT, interface=None)
+    return join_cluster(cluster, heartbeat_timeout=HEARTBEAT, interface=None)
 
 
 def _arguments() -> argparse.Namespace:

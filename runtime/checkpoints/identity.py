@@ -29,7 +29,7 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
 from diamond.dsl.vocabulary.scheme import student_of
-from diamond.runtime.checkpoints.layout import MESH, drop_layout, has_other_layout
+from diamond.runtime.checkpoints.layout import MESH, drop_layout, layouts_differ
 from diamond.runtime.data.dataset import CONTENTS, Fingerprint
 from diamond.runtime.failures import SetupError
 
@@ -170,7 +170,7 @@ def find_resized_axis(saved: Meta, current: Meta) -> str | None:
 def is_resharded(saved: Meta, current: Meta) -> bool:
     """Returns whether the device layout changed, other than by `find_resized_axis`."""
     before, after = (_read_strings(meta, "fields") for meta in (saved, current))
-    return has_other_layout(before, after) and find_resized_axis(saved, current) is None
+    return layouts_differ(before, after) and find_resized_axis(saved, current) is None
 
 
 def check_identity(

@@ -22,7 +22,7 @@ PLAIN_DATA_PARALLEL = {
 }
 
 
-def has_other_layout(before: Mapping[str, str], after: Mapping[str, str]) -> bool:
+def layouts_differ(before: Mapping[str, str], after: Mapping[str, str]) -> bool:
     """Returns whether the mesh or any per-axis setting differs between two runs."""
     return any(
         before.get(name) != after.get(name)

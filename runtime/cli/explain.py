@@ -82,7 +82,7 @@ def explain(
         Path(file).parent,
         engine="mesh" if certify else None,
         num_devices=devices,
-        are_virtual=devices is not None,
+        force_virtual=devices is not None,
         user_data=local_data,
     )
     with source_map.locate_errors():

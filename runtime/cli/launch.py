@@ -277,9 +277,9 @@ def _supervise(
         devices_per_host=devices_per_host,
         folder=folder,
         interface=interface,
-        heartbeat=args.heartbeat,
-        patience=args.patience,
+        heartbeat_timeout=args.heartbeat,
+        stall_timeout=args.patience,
         restarts=args.restarts,
-        membership=ElasticConfig(elastic_mesh, rejoin) if elastic_mesh else None,
+        elastic=ElasticConfig(elastic_mesh, rejoin) if elastic_mesh else None,
     )
     supervise(config)

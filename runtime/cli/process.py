@@ -96,7 +96,7 @@ class ProcessOptions:
         try:
             return join_cluster(
                 cluster,
-                heartbeat=self.heartbeat,
+                heartbeat_timeout=self.heartbeat,
                 interface=self.interface,
                 run=run_id,
                 start_timeout=self.start_timeout,

@@ -124,7 +124,7 @@ def run(
             if policy is not None and site_policy is not None and engine == "mesh":
                 # Byte budgets can span runs, so usage is logged next to the policy
                 # file.
-                limits = session.enforce(site_policy, Path(f"{policy}.sent"))
+                limits = session.enforce_policy(site_policy, Path(f"{policy}.sent"))
             result = run_session(
                 session, folder, engine, progress, resize, change, log, limits
             )

@@ -37,7 +37,7 @@ from diamond.runtime.models.adapters import merge_adapters
 from diamond.runtime.models.functional import FunctionalModule
 from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.training.evaluations import find_best
-from diamond.runtime.training.metrics import list_evaluations, read_records
+from diamond.runtime.training.metrics import extract_evaluations, read_records
 from diamond.runtime.training.run_folder import INPUTS, RunFolder
 from diamond.runtime.weights.safetensors import Tensors
 
@@ -111,7 +111,7 @@ def read_run(folder: Path) -> TrainedRun:
             f"{folder} has a scheme that cannot be read: {error}; name its --plugin"
         ) from error
     if scheme.train.keep is not None:
-        evaluations = list_evaluations(read_records(run.metrics))
+        evaluations = extract_evaluations(read_records(run.metrics))
         step = find_best(evaluations, scheme.train.keep, reader.all_steps()) or step
     prefix = "params/" if scheme.train.average is None else "average/"
     tensors: Tensors = {}

@@ -65,7 +65,7 @@ def launch_islands(
     # Opening the session here reports problems with data, model or checkpoint once,
     # before any member starts. It stays on the CPU to leave the GPUs to the members.
     session = open_session(
-        scheme, root, engine=None, are_virtual=True, note=progress.note
+        scheme, root, engine=None, force_virtual=True, note=progress.note
     )
     scheme, num_members = session.scheme, session.plan.axes[0].size + spares
     with contextlib.ExitStack() as stack:

@@ -32,7 +32,7 @@ LEAVE_TIMEOUT_MS = 5000
 def join_cluster(
     cluster: Cluster,
     *,
-    heartbeat: int,
+    heartbeat_timeout: int,
     interface: str | None,
     run: str = "",
     start_timeout: int = 300,
@@ -44,7 +44,7 @@ def join_cluster(
 
     Args:
         cluster: Coordinator address and ranks, from `find_cluster`.
-        heartbeat: Seconds of silence from one process after which JAX aborts all.
+        heartbeat_timeout: Seconds of silence from one process before JAX aborts all.
         interface: Network interface for CPU collectives, or None for the one that the
             host name resolves to.
         run: Identifier that must match across processes. It keeps two runs that use the
@@ -88,7 +88,7 @@ def join_cluster(
             num_processes,
             rank,
             initialization_timeout=60,  # All processes are known to be up by now.
-            heartbeat_timeout_seconds=heartbeat,
+            heartbeat_timeout_seconds=heartbeat_timeout,
         )
     except (RuntimeError, ValueError) as error:
         reason = str(error).strip().splitlines()[0]
@@ -102,7 +102,7 @@ def join_cluster(
 
 
 @functools.cache
-def find_peers(heartbeat: int) -> Peers:
+def find_peers(heartbeat_timeout: int) -> Peers:
     """Returns the process group of a user's script, joining it if necessary.
 
     Reuses the connection if the script has called `jax.distributed.initialize`, and
@@ -110,7 +110,7 @@ def find_peers(heartbeat: int) -> Peers:
     messages, and a second instance would reuse their keys.
 
     Args:
-        heartbeat: Timeout in seconds, passed to `join_cluster`.
+        heartbeat_timeout: Timeout in seconds, passed to `join_cluster`.
 
     Raises:
         SetupError: If the connection fails.
@@ -125,7 +125,9 @@ def find_peers(heartbeat: int) -> Peers:
         if cluster is None:
             return ALONE
         program = Path(sys.argv[0]).name
-        return join_cluster(cluster, heartbeat=heartbeat, interface=None, run=program)
+        return join_cluster(
+            cluster, heartbeat_timeout=heartbeat_timeout, interface=None, run=program
+        )
     rank, num_processes = compat.process_index_and_count()
     if num_processes == 1:
         return ALONE

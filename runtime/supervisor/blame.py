@@ -87,12 +87,14 @@ class Cause:
         return self.hosts_changed and self.code == SetupError.exit_code
 
 
-def find_cause(statuses: Sequence[WorkerStatus], heartbeat: float) -> Cause | None:
+def find_cause(
+    statuses: Sequence[WorkerStatus], heartbeat_timeout: float
+) -> Cause | None:
     """Returns the root cause if any worker has failed or frozen, otherwise None.
 
     Args:
         statuses: A snapshot of each worker.
-        heartbeat: Seconds of silence after which a worker counts as frozen.
+        heartbeat_timeout: Seconds of silence after which a worker counts as frozen.
 
     Example:
         >>> running = WorkerStatus(0, None, 0.3, 12)
@@ -102,7 +104,7 @@ def find_cause(statuses: Sequence[WorkerStatus], heartbeat: float) -> Cause | No
     failed = [status for status in statuses if status.exit_code]
     # JAX uses the same timeout and may abort the healthy workers just before ours
     # expires. Halve the limit after a failure so that the frozen worker is still found.
-    limit = heartbeat / 2 if failed else heartbeat
+    limit = heartbeat_timeout / 2 if failed else heartbeat_timeout
     startup_limit = max(limit, STARTUP_TIMEOUT)
     frozen = [
         status

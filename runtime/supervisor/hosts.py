@@ -17,12 +17,12 @@ class ElasticConfig:
     """Settings that allow a run to continue on fewer hosts.
 
     Attributes:
-        elastic: The supported host counts and the mesh size for each.
-        rejoin: Seconds to run on a reduced set before trying all hosts again.
+        mesh: The supported host counts and the mesh size for each.
+        rejoin_after: Seconds to run on a reduced set before trying all hosts again.
     """
 
-    elastic: ElasticMesh
-    rejoin: float
+    mesh: ElasticMesh
+    rejoin_after: float
 
 
 class ActiveHosts:
@@ -61,7 +61,7 @@ class ActiveHosts:
         """Indices of the active hosts. Rank `i` runs on `hosts[i]`."""
         if self._config is None:
             return self._all_hosts
-        size = self._config.elastic.largest_within(len(self._available))
+        size = self._config.mesh.largest_within(len(self._available))
         # Not every host count is supported, so some available hosts may stay idle.
         return self._available[:size]
 
@@ -75,11 +75,11 @@ class ActiveHosts:
         """Extra `diamondc run` arguments that resize the mesh to the active hosts."""
         if self._config is None:
             return ()
-        elastic = self._config.elastic
-        size = elastic.axis_sizes[len(self.hosts)]
+        mesh = self._config.mesh
+        size = mesh.axis_sizes[len(self.hosts)]
         # `--resize` is needed even at full size, since the checkpoint may come from a
         # reduced run.
-        return "--set", f"mesh.{elastic.axis}={size}", "--resize"
+        return "--set", f"mesh.{mesh.axis}={size}", "--resize"
 
     def drop_host_of(self, rank: int) -> None:
         """Marks the host of `rank` as lost, or readmits all if too few would remain."""
@@ -87,7 +87,7 @@ class ActiveHosts:
             return
         lost_host = self.hosts[rank]
         survivors = tuple(host for host in self._available if host != lost_host)
-        are_enough = self._config.elastic.largest_within(len(survivors)) is not None
+        are_enough = self._config.mesh.largest_within(len(survivors)) is not None
         self._available = survivors if are_enough else self._all_hosts
         self.has_changed = True
 
@@ -99,6 +99,6 @@ class ActiveHosts:
     def __str__(self) -> str:
         if self._config is None:
             return "all"
-        elastic, num_hosts = self._config.elastic, len(self.hosts)
-        size = f"{elastic.axis} = {elastic.axis_sizes[num_hosts]}"
+        mesh, num_hosts = self._config.mesh, len(self.hosts)
+        size = f"{mesh.axis} = {mesh.axis_sizes[num_hosts]}"
         return f"{num_hosts} of {len(self._all_hosts)} hosts ({size})"

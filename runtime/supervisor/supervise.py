@@ -17,14 +17,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from diamond.runtime.devices import LOCAL_DEVICES
+from diamond.runtime.devices import LOCAL_DEVICES_ENV
 from diamond.runtime.failures import (
     ChildExitError,
     RunError,
     RunInterruptedError,
     SetupError,
 )
-from diamond.runtime.lock import RESTARTS, hold_lock
+from diamond.runtime.lock import RESTART_LOCK, hold_lock
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import PAUSED, Cause
 from diamond.runtime.supervisor.hosts import ActiveHosts, ElasticConfig
@@ -46,11 +46,11 @@ class LaunchConfig:
         devices_per_host: Number of devices that each worker uses.
         folder: The run directory.
         interface: Network interface for CPU collectives.
-        heartbeat: Seconds without a heartbeat after which a worker counts as frozen.
-        patience: Seconds without a step after which the run counts as stuck, or None
+        heartbeat_timeout: Seconds of silence after which a worker counts as frozen.
+        stall_timeout: Seconds without a step before the run counts as stuck, or None
             for no limit.
         restarts: Maximum number of restarts after failures.
-        membership: Settings for continuing on fewer hosts, or None to require all.
+        elastic: Settings for continuing on fewer hosts, or None to require all.
     """
 
     command: Sequence[str]
@@ -58,10 +58,10 @@ class LaunchConfig:
     devices_per_host: int
     folder: Path
     interface: str
-    heartbeat: int
-    patience: float | None
+    heartbeat_timeout: int
+    stall_timeout: float | None
     restarts: int
-    membership: ElasticConfig | None = None
+    elastic: ElasticConfig | None = None
 
 
 def supervise(config: LaunchConfig) -> None:
@@ -76,7 +76,7 @@ def supervise(config: LaunchConfig) -> None:
         ChildExitError: If a worker exits for a reason that a restart would not fix.
             Carries the worker's exit code.
     """
-    active = ActiveHosts(config.num_hosts, config.membership)
+    active = ActiveHosts(config.num_hosts, config.elastic)
     backoff, num_restarts = Backoff(), 0
     with SignalCounter().listen() as signals, contextlib.ExitStack() as stack:
         for attempt in itertools.count():
@@ -109,11 +109,11 @@ def supervise(config: LaunchConfig) -> None:
                 # This lock only lets `diamondc status` show "restarting", so it is
                 # optional.
                 with contextlib.suppress(OSError, SetupError):
-                    stack.enter_context(hold_lock(config.folder, RESTARTS))
+                    stack.enter_context(hold_lock(config.folder, RESTART_LOCK))
             active.drop_host_of(cause.rank)
             if active.hosts != old_hosts:
                 report.write_host_change(config.folder, old_hosts, active.hosts, cause)
-            delay = backoff.seconds_after(cause.step)
+            delay = backoff.record_failure(cause.step)
             origin = "the beginning, since there is no checkpoint"
             if any(config.folder.glob(MANIFEST_GLOB)):
                 origin = "the last checkpoint"
@@ -143,9 +143,9 @@ def _run_attempt(
     config: LaunchConfig, active: ActiveHosts, signals: SignalCounter, *, can_grow: bool
 ) -> Cause | None:
     """Runs one set of workers. Returns why they ended, or None if all succeeded."""
-    pause = None
-    if config.membership is not None and active.is_reduced and can_grow:
-        pause = config.membership.rejoin
+    pause_after = None
+    if config.elastic is not None and active.is_reduced and can_grow:
+        pause_after = config.elastic.rejoin_after
     num_processes = len(active.hosts)
     command = [*config.command, *active.options, "--num-processes", str(num_processes)]
     if num_processes > 1:
@@ -155,7 +155,7 @@ def _run_attempt(
             port = listener.getsockname()[1]
         command += ["--coordinator", f"127.0.0.1:{port}"]
         command += ["--interface", config.interface]
-        command += ["--heartbeat", str(config.heartbeat)]
+        command += ["--heartbeat", str(config.heartbeat_timeout)]
     workers: list[Worker] = []
     with tempfile.TemporaryDirectory(prefix="diamondc-") as folder:
         try:
@@ -165,13 +165,19 @@ def _run_attempt(
                 # accelerators.
                 first_id = host * config.devices_per_host
                 ids = range(first_id, first_id + config.devices_per_host)
-                environment = {**os.environ, LOCAL_DEVICES: ",".join(map(str, ids))}
+                environment = {**os.environ, LOCAL_DEVICES_ENV: ",".join(map(str, ids))}
                 heartbeat_file = Path(folder, f"rank-{rank}.json")
                 worker = start_worker(
                     rank, [*command, *options], environment, heartbeat_file
                 )
                 workers.append(worker)
-            return watch(workers, signals, config.heartbeat, config.patience, pause)
+            return watch(
+                workers,
+                signals,
+                config.heartbeat_timeout,
+                config.stall_timeout,
+                pause_after,
+            )
         finally:
             kill_all(workers)
 
@@ -181,7 +187,7 @@ class Backoff:
 
     Example:
         >>> backoff = Backoff()
-        >>> [backoff.seconds_after(step) for step in (None, None, 40, 40, 30, 50)]
+        >>> [backoff.record_failure(step) for step in (None, None, 40, 40, 30, 50)]
         [1.0, 2.0, 1.0, 2.0, 4.0, 1.0]
     """
 
@@ -189,7 +195,7 @@ class Backoff:
         self._furthest_step = 0
         self._num_failures = 0  # since that step was reached
 
-    def seconds_after(self, step: int | None) -> float:
+    def record_failure(self, step: int | None) -> float:
         """Records a failure at `step` (None during startup) and returns the delay."""
         if step is not None and step > self._furthest_step:
             self._furthest_step, self._num_failures = step, 0

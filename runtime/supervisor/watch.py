@@ -103,28 +103,28 @@ class StallDetector:
 def watch(
     workers: Sequence[Worker],
     signals: SignalCounter,
-    heartbeat: float,
-    patience: float | None = None,
-    pause: float | None = None,
+    heartbeat_timeout: float,
+    stall_timeout: float | None = None,
+    pause_after: float | None = None,
 ) -> Cause | None:
     """Blocks until the workers have finished or the attempt has to be abandoned.
 
     Args:
         workers: The running workers.
         signals: Signals received by the supervisor, to forward to the workers.
-        heartbeat: Seconds of silence after which a worker counts as frozen. Also the
-            time that the others get to exit once one worker has stopped.
-        patience: Seconds without a step after which the run counts as stuck, or None
+        heartbeat_timeout: Seconds of silence after which a worker counts as frozen.
+            Also the time that the others get to exit once one worker has stopped.
+        stall_timeout: Seconds without a step before the run counts as stuck, or None
             for no limit.
-        pause: Seconds after which to request a pause, or None for never. Workers then
-            get `max(pause, heartbeat)` seconds to save and exit.
+        pause_after: Seconds after which to request a pause, or None for never.
+            Workers then get `max(pause_after, heartbeat_timeout)` seconds to exit.
 
     Returns:
         None if every worker succeeded, otherwise the root cause. Workers may still be
         running in that case, and the caller must kill them.
     """
-    pause_timer = None if pause is None else PauseTimer(pause)
-    stalls = StallDetector(patience)
+    pause_timer = None if pause_after is None else PauseTimer(pause_after)
+    stalls = StallDetector(stall_timeout)
     while True:
         statuses = _read_statuses(workers)
         if all(status.exit_code == 0 for status in statuses):
@@ -132,24 +132,24 @@ def watch(
         # A signal sent directly to one worker makes all of them stop.
         has_stopped = any(status.exit_code in STOPPED_CODES for status in statuses)
         if has_stopped or signals.signal_number is not None:
-            _wait_for_exit(workers, signals, heartbeat, stalls)
-            return _find_exit_cause(workers, heartbeat)
-        if pause is not None and pause_timer and pause_timer.is_due(statuses):
+            _wait_for_exit(workers, signals, heartbeat_timeout, stalls)
+            return _find_exit_cause(workers, heartbeat_timeout)
+        if pause_after is not None and pause_timer and pause_timer.is_due(statuses):
             # Explain first, or the workers' SIGTERM messages would look like a user's
             # stop.
             report.print_note("saving and stopping, to try the lost hosts again")
             _signal_all(workers, signal.SIGTERM)
-            limit = max(heartbeat, pause)
-            cause = _wait_for_exit(workers, signals, heartbeat, stalls, limit)
-            cause = cause or _find_exit_cause(workers, heartbeat)
+            limit = max(heartbeat_timeout, pause_after)
+            cause = _wait_for_exit(workers, signals, heartbeat_timeout, stalls, limit)
+            cause = cause or _find_exit_cause(workers, heartbeat_timeout)
             if cause and cause.code in STOPPED_CODES and signals.signal_number is None:
                 # It stopped for the pause: the run continues with other hosts.
                 return Cause(cause.rank, cause.step, PAUSED, None, "was stopped")
             return cause
-        if find_cause(statuses, heartbeat):
+        if find_cause(statuses, heartbeat_timeout):
             # A secondary failure can show up just before its cause, so look again.
             time.sleep(POLL_SECONDS)
-            if cause := find_cause(_read_statuses(workers), heartbeat):
+            if cause := find_cause(_read_statuses(workers), heartbeat_timeout):
                 return cause
         if cause := stalls.find_cause(statuses):
             return cause
@@ -159,7 +159,7 @@ def watch(
 def _wait_for_exit(
     workers: Sequence[Worker],
     signals: SignalCounter,
-    heartbeat: float,
+    heartbeat_timeout: float,
     stalls: StallDetector,
     pause_timeout: float | None = None,
 ) -> Cause | None:
@@ -187,23 +187,29 @@ def _wait_for_exit(
         # Saving may take long, so the grace period only starts when one worker exits.
         if len(running) == len(workers):
             all_alive_at = now
-        if cause := find_cause(running, heartbeat) or stalls.find_cause(running):
+        if cause := find_cause(running, heartbeat_timeout) or stalls.find_cause(
+            running
+        ):
             return cause
-        if now - all_alive_at > heartbeat:
-            return blame_stuck(running, f"did not stop within {heartbeat:.0f} s")
+        if now - all_alive_at > heartbeat_timeout:
+            return blame_stuck(
+                running, f"did not stop within {heartbeat_timeout:.0f} s"
+            )
         if pause_timeout is not None and now - started > pause_timeout:
             return blame_stuck(running, f"did not stop within {pause_timeout:.0f} s")
         time.sleep(POLL_SECONDS)
     return None
 
 
-def _find_exit_cause(workers: Sequence[Worker], heartbeat: float) -> Cause | None:
+def _find_exit_cause(
+    workers: Sequence[Worker], heartbeat_timeout: float
+) -> Cause | None:
     """Returns the cause after a stop request, or None if training completed anyway."""
     statuses = _read_statuses(workers)
     if all(status.exit_code == 0 for status in statuses):
         return None
-    text = f"did not stop within {heartbeat:.0f} s"
-    return find_cause(statuses, heartbeat) or blame_stuck(statuses, text)
+    text = f"did not stop within {heartbeat_timeout:.0f} s"
+    return find_cause(statuses, heartbeat_timeout) or blame_stuck(statuses, text)
 
 
 def _signal_all(workers: Sequence[Worker], number: int) -> None:

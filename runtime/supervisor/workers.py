@@ -30,13 +30,13 @@ class Worker:
     Attributes:
         rank: Index of the worker within the run.
         process: The child process, which leads its own process group.
-        heartbeat: File that the worker periodically rewrites with its current step.
+        heartbeat_file: File that the worker periodically rewrites with its step.
         started: `time.monotonic()` at launch.
     """
 
     rank: int
     process: "subprocess.Popen[str]"
-    heartbeat: Path
+    heartbeat_file: Path
     started: float
 
     def read_status(self) -> WorkerStatus:
@@ -47,18 +47,18 @@ class Worker:
             # Signal N arrived before the worker installed its handlers. Report 128 + N,
             # as the handlers would, so that this counts as a stop rather than a crash.
             code = 128 - code
-        step, reason = read_heartbeat(self.heartbeat)
+        step, reason = read_heartbeat(self.heartbeat_file)
         seconds = time.monotonic() - self.started
         with contextlib.suppress(FileNotFoundError):
             # An mtime is wall-clock time, which can jump backwards.
-            seconds = max(time.time() - self.heartbeat.stat().st_mtime, 0.0)
+            seconds = max(time.time() - self.heartbeat_file.stat().st_mtime, 0.0)
         return WorkerStatus(
             rank=self.rank,
             exit_code=code,
             seconds_silent=seconds,
             step=step,
             reason=reason,
-            has_heartbeat=self.heartbeat.exists(),
+            has_heartbeat=self.heartbeat_file.exists(),
         )
 
     def send(self, signal_number: int) -> None:
@@ -68,16 +68,19 @@ class Worker:
 
 
 def start_worker(
-    rank: int, command: Sequence[str], environment: Mapping[str, str], heartbeat: Path
+    rank: int,
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    heartbeat_file: Path,
 ) -> Worker:
-    """Starts a training process that reports to the file `heartbeat`.
+    """Starts a training process that reports to `heartbeat_file`.
 
     Rank 0 inherits stdout and stderr. Output from other ranks is relayed to stderr with
     a `[rank N]` prefix. See `start_process` for `command` and `environment`.
     """
-    command = [*command, "--heartbeat-file", str(heartbeat)]
+    command = [*command, "--heartbeat-file", str(heartbeat_file)]
     process = start_process(command, environment, f"rank {rank}" if rank else None)
-    return Worker(rank, process, heartbeat, time.monotonic())
+    return Worker(rank, process, heartbeat_file, time.monotonic())
 
 
 def start_process(

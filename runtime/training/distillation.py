@@ -46,12 +46,12 @@ class Student:
     Attributes:
         engine: Trains with the distillation loss, on batches that include z.
         evaluator: Evaluates against the true labels, on batches without z.
-        label: Computes z, of shape `[examples, ..., classes]`, for a batch.
+        teacher_logits: Computes z, of shape `[examples, ..., classes]`, for a batch.
     """
 
     engine: Engine
     evaluator: Engine
-    label: Callable[[Mapping[str, Any]], Any]
+    teacher_logits: Callable[[Mapping[str, Any]], Any]
 
     def init(self, key: jax.Array) -> Any:
         """Returns the student's initial state."""
@@ -61,7 +61,9 @@ class Student:
         self, state: Any, batch: Mapping[str, Any]
     ) -> tuple[Any, Mapping[str, Any]]:
         """Labels `batch` with the ensemble, then takes one training step."""
-        return self.engine.step(state, {**batch, TEACHER_LOGITS: self.label(batch)})
+        return self.engine.step(
+            state, {**batch, TEACHER_LOGITS: self.teacher_logits(batch)}
+        )
 
     def evaluate(self, state: Any, data: Mapping[str, Any]) -> dict[str, float]:
         """Returns the student's metrics against the true labels of `data`."""
@@ -98,14 +100,14 @@ def compile_student(
     task, predictions = make_task(student_scheme, data), teacher_task.predictions
     assert predictions is not None and scheme.distill is not None
 
-    def label(member_params: Params, batch: Batch) -> jax.Array:
+    def teacher(member_params: Params, batch: Batch) -> jax.Array:
         outputs = jax.vmap(predictions.predict, (0, None))(member_params, batch)
         return average_predictions(outputs, True)
 
-    label_shapes = {TEACHER_LOGITS: jax.eval_shape(label, member_params, shapes)}
+    logit_shapes = {TEACHER_LOGITS: jax.eval_shape(teacher, member_params, shapes)}
     distillation = make_distillation_task(task, scheme.distill)
     trainer = build_program(
-        student_scheme, distillation, shapes | label_shapes, devices
+        student_scheme, distillation, shapes | logit_shapes, devices
     )
     # Held-out batches have no z, so evaluation needs a program with other input shapes.
     evaluator = build_program(student_scheme, task, shapes, devices)
@@ -116,11 +118,11 @@ def compile_student(
     # Produce z in the sharding that the step expects, so that it never leaves its
     # device.
     sharding = trainer.executables.batch_shardings[TEACHER_LOGITS]
-    compiled_label = jax.jit(label, out_shardings=sharding)
+    compiled_teacher = jax.jit(teacher, out_shardings=sharding)
     return Student(
         trainer,
         evaluator,
-        lambda batch: compiled_label(member_params, dict(evaluator.shard(batch))),
+        lambda batch: compiled_teacher(member_params, dict(evaluator.shard(batch))),
     )
 
 

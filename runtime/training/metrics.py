@@ -42,7 +42,7 @@ class MetricsLog:
         path: The file. Created if it does not exist.
         after: The step from which training resumes. Later records are dropped, because
             their steps will be repeated.
-        count_sent: Maps a zero-based step to the bytes sent per device, by mesh axis.
+        count_bytes: Maps a zero-based step to the bytes sent per device, by mesh axis.
             If None, `sent_bytes` is not added to the records.
         log: Optional callback that receives the numbers of each record.
 
@@ -67,11 +67,11 @@ class MetricsLog:
         self,
         path: Path,
         after: int,
-        count_sent: Callable[[int], Mapping[str, int]] | None = None,
+        count_bytes: Callable[[int], Mapping[str, int]] | None = None,
         log: Log | None = None,
     ) -> None:
         self._path = path
-        self._count_sent = count_sent
+        self._count_sent = count_bytes
         self._callback = log
         # Backdate the clock, so that `seconds` continues from the previous start.
         self._start = time.monotonic() - self._open(after)
@@ -101,7 +101,7 @@ class MetricsLog:
                 self._counted_steps, self.sent_bytes = record["step"], Counter(sent)
         losses = [record["loss"] for record in records if "loss" in record]
         self.last_loss: float | None = losses[-1] if losses else None
-        self.evaluations = list_evaluations(records)
+        self.evaluations = extract_evaluations(records)
         seconds = (record.get("seconds") for record in records)
         return max(filter(is_number, seconds), default=0.0)
 
@@ -210,11 +210,15 @@ def _parse_lines(path: Path) -> dict[bytes, Record]:
     return records
 
 
-def list_evaluations(records: Iterable[Record]) -> dict[int, dict[str, float | None]]:
+def extract_evaluations(
+    records: Iterable[Record],
+) -> dict[int, dict[str, float | None]]:
     """Extracts the held-out metrics from log records, keyed by step.
 
     Example:
-        >>> list_evaluations([{"step": 9, "evaluation": {"loss": 0.5}}, {"step": 10}])
+        >>> extract_evaluations(
+        ...     [{"step": 9, "evaluation": {"loss": 0.5}}, {"step": 10}]
+        ... )
         {9: {'loss': 0.5}}
     """
     return {

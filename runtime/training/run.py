@@ -42,7 +42,7 @@ from diamond.runtime.training.run_folder import SENT, RunFolder, open_run
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.sent_bytes import make_byte_counter
 from diamond.runtime.training.session import Session, mesh_size, wrap_value_errors
-from diamond.runtime.training.site_metrics import make_evaluation
+from diamond.runtime.training.site_metrics import make_evaluate_fn
 
 
 def run_session(
@@ -79,7 +79,7 @@ def run_session(
     if may_resize:
         check_partition(scheme)
     if scheme.policy is not None and engine == "mesh":
-        limits = [*limits, *session.enforce(scheme.policy, out / SENT)]
+        limits = [*limits, *session.enforce_policy(scheme.policy, out / SENT)]
     explain_memory = failures.explain_out_of_memory(lambda: session.plan)
     steps, stop = scheme.train.steps, scheme.train.stop
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
@@ -95,7 +95,7 @@ def run_session(
             axes = join_words(trainer.executables.overlapped, "and")
             progress.note(f"exchanges over {axes} cross beside the next steps")
         # The reference engine only simulates communication, so it logs no traffic.
-        count_sent = make_byte_counter(session.plan) if engine == "mesh" else None
+        count_bytes = make_byte_counter(session.plan) if engine == "mesh" else None
         result = train(
             trainer,
             _select_local_data(session, trainer),
@@ -107,8 +107,8 @@ def run_session(
             peers=peers,
             may_resize=may_resize,
             may_change=may_change,
-            evaluate=make_evaluation(trainer, session.data, session.task, peers),
-            open_log=partial(MetricsLog, count_sent=count_sent, log=log),
+            evaluate=make_evaluate_fn(trainer, session.data, session.task, peers),
+            open_log=partial(MetricsLog, count_bytes=count_bytes, log=log),
         )
         if scheme.distill is None:
             return result
@@ -136,7 +136,7 @@ def _distill(
             student = make_reference_student(*student_args)
         else:
             mesh_devices = devices.prepare_devices(
-                mesh_size(scheme), processes=peers.num_processes
+                mesh_size(scheme), num_processes=peers.num_processes
             )
             student = compile_student(*student_args, mesh_devices)
     meta = describe_student(scheme, meta, session.data.fingerprint.digests)

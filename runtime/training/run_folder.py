@@ -141,7 +141,7 @@ def _claim_folder(path: Path, info: dict[str, Any], stack: contextlib.ExitStack)
         # interrupted start may have created these few before `run.json` was written.
         if RUN_INFO not in names and names - {
             lock.RUN_LOCK,
-            lock.RESTARTS,
+            lock.RESTART_LOCK,
             CRASH,
             EVENTS,
         }:

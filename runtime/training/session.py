@@ -134,7 +134,9 @@ class Session:
         """The compiled program, on the devices of all processes."""
         num_devices = mesh_size(self.scheme)
         mesh_devices = devices.prepare_devices(
-            num_devices, processes=self.peers.num_processes, with_twins=self.has_twins
+            num_devices,
+            num_processes=self.peers.num_processes,
+            with_twins=self.has_twins,
         )
         with wrap_value_errors():
             # Twins are requested before planning and only granted on CPU. Discard them
@@ -163,7 +165,7 @@ class Session:
         except CertificateError as error:
             raise UncertifiedError(str(error)) from error
 
-    def enforce(self, policy: Policy, ledger: Path) -> list[DailyLimit]:
+    def enforce_policy(self, policy: Policy, ledger: Path) -> list[DailyLimit]:
         """Checks a site's traffic limits before training.
 
         Args:
@@ -198,7 +200,7 @@ def open_session(
     *,
     engine: str | None = "mesh",
     num_devices: int | None = None,
-    are_virtual: bool = False,
+    force_virtual: bool = False,
     peers: Peers = ALONE,
     overlap: bool | None = None,
     user_parts: UserParts = NO_USER_PARTS,
@@ -215,7 +217,7 @@ def open_session(
         engine: `"mesh"` to set up all devices of the mesh. `"reference"` needs only one
             device, as does None, for a session that is only planned.
         num_devices: Mesh size that the caller expects, or None to accept any.
-        are_virtual: Whether to force virtual CPU devices, to compile without running.
+        force_virtual: Whether to force virtual CPU devices, to compile without running.
         peers: The connected process group.
         overlap: Whether collectives whose results are applied with a delay run
             concurrently with later steps. None enables this for multi-process runs if
@@ -270,8 +272,8 @@ def open_session(
         devices.prepare_devices,
         mesh_size(scheme) if engine == "mesh" else 1,
         precision=scheme.train.precision,
-        are_virtual=are_virtual,
-        processes=num_processes,
+        force_virtual=force_virtual,
+        num_processes=num_processes,
     )
     try:
         prepare_devices(with_twins=has_twins)

@@ -29,7 +29,7 @@ from diamond.runtime.training.metrics import Metrics, format_metrics
 EvaluateFn = Callable[[Any, Batch], list[Metrics]]
 
 
-def make_evaluation(
+def make_evaluate_fn(
     engine: Engine, data: Dataset, task: Task, peers: Peers
 ) -> EvaluateFn | None:
     """Builds the per-site evaluation function for the training loop.

@@ -16,12 +16,12 @@ from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime import files
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.lock import RESTARTS, find_owner
+from diamond.runtime.lock import RESTART_LOCK, find_owner
 from diamond.runtime.training.evaluations import should_stop_early
 from diamond.runtime.training.metrics import (
     Record,
+    extract_evaluations,
     is_number,
-    list_evaluations,
     read_records,
 )
 from diamond.runtime.training.run_folder import RUN_INFO, RunFolder
@@ -80,11 +80,11 @@ def read_status(folder: Path) -> RunStatus:
     """
     run, info = RunFolder(folder), read_run_info(folder)
     with wrap_os_errors(f"{folder} cannot be read"):
-        owner, supervisor = find_owner(folder), find_owner(folder, RESTARTS)
+        owner, supervisor = find_owner(folder), find_owner(folder, RESTART_LOCK)
         records = read_records(run.metrics)
     losses = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
     last_loss = losses[-1] if losses else {}
-    evaluations = list_evaluations(records)
+    evaluations = extract_evaluations(records)
     evaluated_step = max(evaluations, default=None)
     saved_steps, steps = run.saved_steps(), info.get("steps")
     step = max([0, *saved_steps, *(record["step"] for record in records)])

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from diamond.dsl.vocabulary.evaluation import Patience
-from diamond.runtime.lock import RESTARTS, hold_lock
+from diamond.runtime.lock import RESTART_LOCK, hold_lock
 from diamond.runtime.training.run_folder import open_run
 from tests.cli.test_commands import HEAVY, IMPORTED
 
@@ -69,7 +69,7 @@ def test_runs_that_do_not_train(call, folder):
 
 
 def test_a_run_whose_processes_are_started_again(call, folder):
-    with hold_lock(folder, RESTARTS):
+    with hold_lock(folder, RESTART_LOCK):
         assert read(call, folder)[0]["state"] == "restarting"
         with open_run(folder, "digits", steps=100):
             assert read(call, folder)[0]["state"] == "training"

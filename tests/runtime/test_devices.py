@@ -42,9 +42,9 @@ def test_virtual_devices_are_made_and_fp64_is_switched_on():
 
 
 def test_a_number_that_the_user_has_set_stays():
-    message, dtype = prepared(4, flags=f"{devices.FLAG}=2")
+    message, dtype = prepared(4, flags=f"{devices.DEVICE_COUNT_FLAG}=2")
     assert message.startswith("the mesh needs 4 devices, this machine has 2 (cpu)")
-    assert f"set {devices.FLAG}=4" in message
+    assert f"set {devices.DEVICE_COUNT_FLAG}=4" in message
     assert dtype == "float32"
 
 
@@ -84,7 +84,7 @@ def test_the_process_that_has_too_few_is_the_one_to_blame(monkeypatch, mine, fai
     monkeypatch.setattr(jax, "devices", lambda: found)
     monkeypatch.setattr(jax, "process_index", lambda: mine)
     with pytest.raises(failure, match="needs 2"):
-        devices.prepare_devices(4, processes=2)
+        devices.prepare_devices(4, num_processes=2)
 
 
 def test_a_machine_with_too_few_gpus_is_told_of_virtual_devices():

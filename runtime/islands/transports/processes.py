@@ -17,7 +17,7 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 
-from diamond.runtime.devices import LOCAL_DEVICES
+from diamond.runtime.devices import LOCAL_DEVICES_ENV
 from diamond.runtime.islands import messages
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Inbox, ListenerTransport
@@ -189,7 +189,7 @@ class ProcessTransport(ListenerTransport):
         size = self._devices_per_member
         first = next(i for i in itertools.count(0, size) if i not in in_use)
         devices = ",".join(map(str, range(first, first + size)))
-        environment = {**self._environment, LOCAL_DEVICES: devices}
+        environment = {**self._environment, LOCAL_DEVICES_ENV: devices}
         listener = _ProcessListener(
             member, self._command, environment, self._heartbeat, self._inbox
         )

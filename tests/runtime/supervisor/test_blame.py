@@ -19,7 +19,7 @@ def seen(*each):
     "all_well", [[(None, 0.5), (None, 29)], [(0, 50), (None, 1)], [(0, 1), (0, 1)]]
 )
 def test_no_cause(all_well):
-    assert find_cause(seen(*all_well), heartbeat=30) is None
+    assert find_cause(seen(*all_well), heartbeat_timeout=30) is None
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_no_cause(all_well):
     ],
 )
 def test_the_one_that_did_not_follow_is_named(ranks, rank, kind, code):
-    cause = find_cause(seen(*ranks), heartbeat=30)
+    cause = find_cause(seen(*ranks), heartbeat_timeout=30)
     assert (cause.rank, cause.kind, cause.code) == (rank, kind, code)
     assert cause.step == 10 + rank
 
@@ -48,13 +48,13 @@ def test_the_one_that_did_not_follow_is_named(ranks, rank, kind, code):
 def test_a_process_has_time_to_begin():
     one = WorkerStatus(0, None, 60.0, None, has_heartbeat=False)
     late = WorkerStatus(0, None, 200.0, None, has_heartbeat=False)
-    assert find_cause([one], heartbeat=30) is None
-    assert find_cause([late], heartbeat=30).kind == "frozen"
+    assert find_cause([one], heartbeat_timeout=30) is None
+    assert find_cause([late], heartbeat_timeout=30).kind == "frozen"
 
 
 @pytest.mark.parametrize("code", [1, 2, 3])
 def test_what_is_refused_is_not_tried_again(code):
-    cause = find_cause(seen((code, 1)), heartbeat=30)
+    cause = find_cause(seen((code, 1)), heartbeat_timeout=30)
     assert cause.is_final
     assert cause.is_crash == (code == 3)
 

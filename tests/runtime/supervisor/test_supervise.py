@@ -15,7 +15,7 @@ import pytest
 
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import ChildExitError, RunError, RunInterruptedError
-from diamond.runtime.lock import RESTARTS, find_owner
+from diamond.runtime.lock import RESTART_LOCK, find_owner
 from diamond.runtime.processes.elastic import ElasticMesh
 from diamond.runtime.supervisor import ElasticConfig, LaunchConfig, supervise
 from diamond.runtime.supervisor.supervise import Backoff
@@ -47,13 +47,11 @@ def starts(tmp_path, monkeypatch):
 
 
 def launched(
-    tmp_path, *, restarts=3, heartbeat=30, patience=None, hosts=2, membership=None
+    tmp_path, *, restarts=3, heartbeat=30, patience=None, hosts=2, elastic=None
 ):
     run = tmp_path / "run"
     supervise(
-        LaunchConfig(
-            STUB, hosts, 1, run, "lo", heartbeat, patience, restarts, membership
-        )
+        LaunchConfig(STUB, hosts, 1, run, "lo", heartbeat, patience, restarts, elastic)
     )
 
 
@@ -91,13 +89,13 @@ def test_one_is_killed_and_all_start_again(tmp_path, starts, monkeypatch, capfd)
     owners = []
 
     def wait(*_):
-        owners.append(find_owner(tmp_path / "run", RESTARTS))
+        owners.append(find_owner(tmp_path / "run", RESTART_LOCK))
         return 1.0
 
-    monkeypatch.setattr(Backoff, "seconds_after", wait)
+    monkeypatch.setattr(Backoff, "record_failure", wait)
     launched(tmp_path)
     assert [owner["pid"] for owner in owners] == [os.getpid()]
-    assert find_owner(tmp_path / "run", RESTARTS) is None
+    assert find_owner(tmp_path / "run", RESTART_LOCK) is None
     none_is_left(starts, 4)
     crash = crash_of(tmp_path)
     assert crash["cause"] == "rank 1 was killed by SIGKILL after step 1"
@@ -127,8 +125,8 @@ def test_fewer_go_on_and_the_lost_one_is_taken_back(
     tmp_path, starts, monkeypatch, capfd
 ):
     monkeypatch.setenv("STUB", "paced SIGKILL")
-    elastic = ElasticMesh("host", {1: 2, 2: 4})
-    launched(tmp_path, membership=ElasticConfig(elastic, rejoin=0.5))
+    mesh = ElasticMesh("host", {1: 2, 2: 4})
+    launched(tmp_path, elastic=ElasticConfig(mesh, rejoin_after=0.5))
     none_is_left(starts, 5)
     assert events_of(tmp_path) == [([0, 1], [0]), ([0], [0, 1])]
     told = capfd.readouterr().err
@@ -140,17 +138,17 @@ def test_fewer_go_on_and_the_lost_one_is_taken_back(
 
 def test_a_host_that_comes_back_broken_is_lost_again(tmp_path, starts, monkeypatch):
     monkeypatch.setenv("STUB", "paced back2")
-    monkeypatch.setattr(Backoff, "seconds_after", lambda *_: 0.0)
-    membership = ElasticConfig(ElasticMesh("host", {1: 1, 2: 2}), rejoin=0.5)
-    launched(tmp_path, membership=membership)
+    monkeypatch.setattr(Backoff, "record_failure", lambda *_: 0.0)
+    elastic = ElasticConfig(ElasticMesh("host", {1: 1, 2: 2}), rejoin_after=0.5)
+    launched(tmp_path, elastic=elastic)
     assert events_of(tmp_path) == [([0, 1], [0]), ([0], [0, 1]), ([0, 1], [0])]
     assert crash_of(tmp_path)["cause"].startswith("rank 1 ended with exit code 2")
 
 
 def test_none_is_taken_back_whose_loss_would_end_the_run(tmp_path, starts, monkeypatch):
     monkeypatch.setenv("STUB", "SIGKILL well")
-    elastic = ElasticMesh("host", {1: 1, 2: 2})
-    launched(tmp_path, restarts=1, membership=ElasticConfig(elastic, rejoin=0.01))
+    mesh = ElasticMesh("host", {1: 1, 2: 2})
+    launched(tmp_path, restarts=1, elastic=ElasticConfig(mesh, rejoin_after=0.01))
     none_is_left(starts, 3)
     assert events_of(tmp_path) == [([0, 1], [1])]
     assert (tmp_path / "accelerators-0-1").read_text() == "1"  # those of host 1

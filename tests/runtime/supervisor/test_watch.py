@@ -50,7 +50,7 @@ class Fake:
 )
 def test_a_pause_that_does_not_end_has_one_to_blame(silent, heartbeat, patience, text):
     process = Fake(silent=silent)
-    cause = watch([process], SignalCounter(), heartbeat, patience, pause=0.01)
+    cause = watch([process], SignalCounter(), heartbeat, patience, pause_after=0.01)
     assert process.got == [signal.SIGTERM]
     assert cause.text == text
     assert not cause.is_final
@@ -65,7 +65,7 @@ def test_the_first_signal_in_a_pause_does_not_interrupt_what_saves(times, capsys
             signals._handle(signal.SIGINT, None)
 
     process = Fake(looks=2, on_asked=interrupt)
-    cause = watch([process], signals, heartbeat=30, pause=0.01)
+    cause = watch([process], signals, heartbeat_timeout=30, pause_after=0.01)
     assert process.got == [signal.SIGTERM, signal.SIGINT][: max(times, 1)]
     assert (cause.kind == PAUSED) == (times == 0)
     assert ("repeat the signal to exit immediately" in capsys.readouterr().err) == (

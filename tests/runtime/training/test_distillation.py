@@ -67,9 +67,9 @@ def test_ten_steps_are_those_of_the_equations() -> None:
         assert {row.elements for row in rows} == {mesh.engine.plan.num_parameters}
         batches = [images_at(step) for step in range(10)]
         pair = Pair(mesh.engine, reference.engine)
-        labels = [reference.label(batch) for batch in batches]
+        labels = [reference.teacher_logits(batch) for batch in batches]
         for batch, label in zip(batches, labels, strict=True):
-            np.testing.assert_allclose(mesh.label(batch), label, rtol=1e-12)
+            np.testing.assert_allclose(mesh.teacher_logits(batch), label, rtol=1e-12)
         steps = [{**b, TEACHER_LOGITS: z} for b, z in zip(batches, labels, strict=True)]
         follow_copies(pair, steps.__getitem__, steps=10, tolerance=1e-10)
 
@@ -98,7 +98,7 @@ def test_labels_are_logarithms_of_mean_probabilities() -> None:
     student = compile_student(scheme, task, members, _Held())
     batch = images_at(0)
     expected = np.log(_mean_softmax(task, members, batch))
-    np.testing.assert_allclose(student.label(batch), expected, rtol=1e-4)
+    np.testing.assert_allclose(student.teacher_logits(batch), expected, rtol=1e-4)
 
 
 @pytest.mark.parametrize("weight", [0.0, 0.25, 1.0])
@@ -161,7 +161,7 @@ def test_tokens_are_distilled_one_by_one() -> None:
     student = compile_student(scheme, task, _members(task), Rows())
     state = student.init(jax.random.key(0))
     state, _ = student.step(state, tokens_at(0))
-    assert student.label(tokens_at(0)).shape == (16, 8, 16)
+    assert student.teacher_logits(tokens_at(0)).shape == (16, 8, 16)
     assert set(student.evaluate(state, tokens_at(1))) == {"loss", "perplexity"}
 
 

@@ -55,11 +55,11 @@ def test_bytes_and_seconds_count_on_over_starts(
     path = tmp_path / "metrics.jsonl"
     clock = iter([100.0, 130.0, 140.0, 500.0, 501.0])
     monkeypatch.setattr("time.monotonic", lambda: next(clock))
-    with MetricsLog(path, 0, count_sent=lambda step: {"site": step}) as log:
+    with MetricsLog(path, 0, count_bytes=lambda step: {"site": step}) as log:
         log.write({"step": 3, "loss": 1.0})
         log.write({"step": 5, "loss": 1.0})
     # The second start goes on from step 3, and sends twice as much.
-    with MetricsLog(path, 3, count_sent=lambda step: {"site": 2 * step}) as log:
+    with MetricsLog(path, 3, count_bytes=lambda step: {"site": 2 * step}) as log:
         log.write({"step": 5, "loss": 1.0})
     first, second = map(json.loads, path.read_text().splitlines())
     assert first["sent_bytes"] == {"site": 0 + 1 + 2}

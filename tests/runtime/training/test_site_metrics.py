@@ -9,7 +9,7 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import ALONE
-from diamond.runtime.training.site_metrics import make_evaluation
+from diamond.runtime.training.site_metrics import make_evaluate_fn
 
 TEXT = """
 model mlp { width = 8; layers = 1 }
@@ -45,14 +45,14 @@ def test_sites_evaluated_apart():
     scheme, _ = load_text(TEXT)
     program, data = diamond.compile(scheme), diamond.open_data(scheme)
     state, peers = program.init(jax.random.key(0)), Peers()
-    whole = make_evaluation(program, data, program.task, ALONE)
+    whole = make_evaluate_fn(program, data, program.task, ALONE)
     expected = whole(state, data.held_out())
     assert len(expected) == 5
     first, second = of_process(data, (0, 1)), of_process(data, (2, 3))
     with pytest.raises(Captured):
-        evaluate = make_evaluation(program, second, program.task, peers)
+        evaluate = make_evaluate_fn(program, second, program.task, peers)
         evaluate(state, second.held_out())
-    evaluate = make_evaluation(program, first, program.task, peers)
+    evaluate = make_evaluate_fn(program, first, program.task, peers)
     found = evaluate(state, first.held_out())
     for one, other in zip(found, expected, strict=True):
         assert one == pytest.approx(other, rel=1e-5)
@@ -62,4 +62,4 @@ def test_metrics_that_need_all_examples_in_one_place():
     scheme, _ = load_text(TEXT.replace("mesh", "train { metrics = [f1] }\nmesh"))
     program, data = diamond.compile(scheme), diamond.open_data(scheme)
     with pytest.raises(InvalidSchemeError, match="`metrics` needs them"):
-        make_evaluation(program, of_process(data, (0,)), program.task, ALONE)
+        make_evaluate_fn(program, of_process(data, (0,)), program.task, ALONE)

@@ -6,7 +6,7 @@ import socket
 import numpy as np
 import pytest
 
-from diamond.runtime.devices import LOCAL_DEVICES
+from diamond.runtime.devices import LOCAL_DEVICES_ENV
 from diamond.runtime.islands import messages
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports import processes
@@ -47,5 +47,7 @@ def test_a_successor_has_the_devices_that_became_free():
         transport.send(0, Message({"kind": "end"}))
         wait_for_loss(transport)
         start(transport, 2)
-        said = [ask(transport, m, kind="look up", name=LOCAL_DEVICES) for m in (1, 2)]
+        said = [
+            ask(transport, m, kind="look up", name=LOCAL_DEVICES_ENV) for m in (1, 2)
+        ]
     assert said == [{"value": "2,3"}, {"value": "0,1"}]
