@@ -161,7 +161,7 @@ class Island:
         mixers = dict(state.mixers)
         for bound in self._halves.context.exchanges:
             if count := bound.exchange.num_due(step) - bound.exchange.num_due(start):
-                mixers[bound.mixer_key] = _advance_use_counters(
+                mixers[bound.mixer_key] = _advance_round_counters(
                     mixers[bound.mixer_key], count
                 )
         state = state._replace(step=np.asarray(step, np.int32), mixers=mixers)
@@ -331,10 +331,11 @@ class Island:
         return arrays._replace(mixers=arrays.mixers | folded)
 
 
-def _advance_use_counters(state: Any, count: int) -> Any:
-    """Adds `count` to every `uses` field in a pytree of codec state."""
+def _advance_round_counters(state: Any, count: int) -> Any:
+    """Adds `count` to every `num_rounds` field in a pytree of codec state."""
     return jax.tree.map_with_path(
-        lambda path, leaf: leaf + count if str(path[-1]) == ".uses" else leaf, state
+        lambda path, leaf: leaf + count if str(path[-1]) == ".num_rounds" else leaf,
+        state,
     )
 
 

@@ -45,17 +45,17 @@ _NO_GRADIENT = "not used by the optimizer"
 
 
 class ZeroCodecState(NamedTuple):
-    """Per-device compression state. The field names are checkpoint keys.
+    """Per-device compression state.
 
     Attributes:
         worker: Error-feedback residual of each bucket, as a flat vector with N padded
             shards. The entries are None without error feedback.
-        uses: Step counter that seeds stochastic rounding, `uint32[]`. None for
+        num_rounds: Step counter that seeds stochastic rounding, `uint32[]`. None for
             deterministic codecs.
     """
 
     worker: tuple[jax.Array | None, ...]
-    uses: jax.Array | None
+    num_rounds: jax.Array | None
 
 
 class TensorBucket(NamedTuple):
@@ -126,7 +126,9 @@ class CompressedReduceScatter(NamedTuple):
             zip(self.buckets, state.worker, strict=True)
         ):
             # Offset by N per bucket, so that each (bucket, rank) gets different noise.
-            key = rounding_key(state.uses, self.wire, bucket_index * self.wire.size)
+            key = rounding_key(
+                state.num_rounds, self.wire, bucket_index * self.wire.size
+            )
             with jax.named_scope(self.zero.scope):
                 local_shards, residual = self._average_bucket(
                     gradients, bucket, residual, key
@@ -134,7 +136,9 @@ class CompressedReduceScatter(NamedTuple):
             residuals.append(residual)
             for index, shard in zip(bucket.indices, local_shards, strict=True):
                 shards[index] = shard
-        return shards, ZeroCodecState(tuple(residuals), increment_count(state.uses))
+        return shards, ZeroCodecState(
+            tuple(residuals), increment_count(state.num_rounds)
+        )
 
     def _average_bucket(
         self,

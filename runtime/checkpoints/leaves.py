@@ -6,7 +6,7 @@ data, Python scalars become NumPy arrays, and empty arrays, which it rejects, ar
 omitted.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -14,14 +14,18 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.runtime.checkpoints.manifest import LeafRecord
+from diamond.runtime.checkpoints.saved_names import SAVED_FIELD_NAMES
 
 Arrays = dict[str, Any]
+_KeyPath = tuple[Any, ...]
 
 
 def name_leaves(
-    state: Any, is_leaf: Callable[[Any], bool] | None = None
+    state: Any, is_leaf: Callable[[Any], bool] = lambda node: False
 ) -> dict[str, Any]:
     """Returns the leaves of a pytree in flattening order, keyed by `/`-joined path.
+
+    Fields listed in `SAVED_FIELD_NAMES` appear under their name on disk.
 
     Args:
         state: Any pytree.
@@ -31,10 +35,28 @@ def name_leaves(
         >>> list(name_leaves({"b": 1, "a": (2, 3)}))
         ['a/0', 'a/1', 'b']
     """
-    paths, _ = jax.tree_util.tree_flatten_with_path(state, is_leaf=is_leaf)
+
+    def has_renamed_fields(node: Any) -> bool:
+        return type(node) in SAVED_FIELD_NAMES
+
+    def walk(tree: Any, prefix: _KeyPath) -> Iterator[tuple[_KeyPath, Any]]:
+        # A key path does not record the class of a field, so stop at the classes with
+        # renamed fields and descend into them by hand.
+        nodes = jax.tree.leaves_with_path(
+            tree, is_leaf=lambda node: is_leaf(node) or has_renamed_fields(node)
+        )
+        for path, node in nodes:
+            if is_leaf(node) or not has_renamed_fields(node):
+                yield (*prefix, *path), node
+                continue
+            saved_names = SAVED_FIELD_NAMES[type(node)]
+            for field, child in node._asdict().items():
+                key = jax.tree_util.GetAttrKey(saved_names.get(field, field))
+                yield from walk(child, (*prefix, *path, key))
+
     return {
         jax.tree_util.keystr(path, simple=True, separator="/"): leaf
-        for path, leaf in paths
+        for path, leaf in walk(state, ())
     }
 
 

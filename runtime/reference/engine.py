@@ -137,7 +137,7 @@ class ReferenceEngine:
             optimizer = map(compute.cached_jit(self.task.optimizer.init), trees)
         fields = phases.init_exchange_states(self.axes, trees)
         if self.reduce_scatter is not None:
-            fields["scattered"] = tuple(map(self.reduce_scatter.init, trees))
+            fields["zero_residuals"] = tuple(map(self.reduce_scatter.init, trees))
         if self.task.variables is not None:
             init = compute.cached_jit(self.task.variables.init)
             keys = keys or [jax.random.key(0)] * self.num_members
@@ -301,13 +301,13 @@ class ReferenceEngine:
         part_grads = [[grad for _, grad in row] for row in results]
         if self.reduce_scatter is None:
             return losses, list(map(compute.mean, part_grads)), state
-        grads, residuals, layout = [], list(state.scattered), get_layout(trees[0])
+        grads, residuals, layout = [], list(state.zero_residuals), get_layout(trees[0])
         for i in range(self.num_members):
             grad, residuals[i] = self.reduce_scatter.mean(
                 part_grads[i], residuals[i], layout, step=state.step, member=i
             )
             grads.append(grad)
-        return losses, grads, state._replace(scattered=tuple(residuals))
+        return losses, grads, state._replace(zero_residuals=tuple(residuals))
 
     def _differentiate(
         self, params: Tree, part: Batch, scale: float

@@ -32,12 +32,11 @@ class ReferenceState(NamedTuple):
             use the slot of the first one.
         push_sums: Gossip's push-sum states, indexed `[axis][agreement][member]`. The
             entries are None without push-sum.
-        scattered: Each member's residuals of ZeRO's compressed reduce-scatter.
+        zero_residuals: Each member's residuals of ZeRO's compressed reduce-scatter.
         variables: Each member's non-parameter variables, such as batch statistics.
         averages: Each member's exponential moving average of its parameters.
     """
 
-    # The field names are checkpoint keys, so renaming them breaks saved runs.
     step: int
     params: tuple[Tree, ...]
     optimizer: PerMember
@@ -45,7 +44,7 @@ class ReferenceState(NamedTuple):
     codecs: tuple[tuple[tuple[PerMember, ...], ...], ...]
     push_sums: tuple[tuple[PerMember, ...], ...]
     # These three are empty unless the scheme or the model needs them.
-    scattered: PerMember = ()
+    zero_residuals: PerMember = ()
     variables: tuple[Tree, ...] = ()
     averages: tuple[Tree, ...] = ()
 

@@ -115,15 +115,17 @@ def _lost(pair: Pair, reference: ReferenceState) -> dict[str, Any]:
     def of_devices(*residuals: Any) -> np.ndarray:
         return np.stack([each.worker for each in residuals])
 
-    of_members = [[of_devices(*lost) for lost in cut] for [cut] in reference.scattered]
+    of_members = [
+        [of_devices(*lost) for lost in cut] for [cut] in reference.zero_residuals
+    ]
     stacked = [np.stack(each) for each in zip(*of_members, strict=True)]
     sizes = tuple(axis.size for axis in plan.axes)
     worker = tuple(
         None if like is None else each.reshape(*sizes, -1)
         for each, like in zip(stacked, fresh.worker, strict=True)
     )
-    uses = fresh.uses and np.full(sizes, reference.step, np.uint32)
-    return {key: type(fresh)(worker, uses)}
+    num_rounds = fresh.num_rounds and np.full(sizes, reference.step, np.uint32)
+    return {key: type(fresh)(worker, num_rounds)}
 
 
 def _stacked(program: Program, trees: list[Any], axes: tuple[str, ...]) -> Any:

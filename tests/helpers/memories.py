@@ -65,7 +65,7 @@ class Place(NamedTuple):
         return max(0, until - self.clause.rule_start)
 
     @property
-    def uses(self) -> int:
+    def num_rounds(self) -> int:
         """Exchanges so far since the memory began."""
         until = min([self.step, *self.memory_ends])
         if until <= self.clause.codec_state_start:
@@ -86,7 +86,7 @@ def _local(kept: Any, place: Place) -> LocalState:
 
 
 def _streaming(kept: Any, place: Place) -> StreamingState:
-    moved = None if place.fresh.moved is None else place.cut(kept.sent)
+    moved = None if place.fresh.pending_mean is None else place.cut(kept.pending_mean)
     outer = _outer(place.fresh.outer, kept, place)
     return StreamingState(place.cut(kept.anchor), moved, outer)
 
@@ -121,9 +121,9 @@ def _versions(kept: Any, place: Place) -> Versions:
 
 
 def _elastic(kept: Any, place: Place) -> ElasticState:
-    fresh = place.fresh.is_left
+    fresh = place.fresh.is_stale
     return ElasticState(
-        place.cut(kept.centre), None if fresh is None else np.asarray(kept.is_old)
+        place.cut(kept.centre), None if fresh is None else np.asarray(kept.is_stale)
     )
 
 
@@ -132,7 +132,7 @@ def _feedback(kept: Any, place: Place) -> FeedbackState:
     return FeedbackState(
         worker=None if fresh.worker is None else _fitted(kept.worker, fresh.worker),
         server=None if fresh.server is None else _fitted(kept.server, fresh.server),
-        uses=None if fresh.uses is None else np.uint32(place.uses),
+        num_rounds=None if fresh.num_rounds is None else np.uint32(place.num_rounds),
     )
 
 
@@ -144,38 +144,38 @@ def _fitted(vector: Any, like: Any) -> Any:
 def _server(kept: Any, place: Place) -> ServerState:
     fresh = place.fresh
     held = [None if w is None else _fitted(kept.worker, w) for w in fresh.worker]
-    uses = None if fresh.uses is None else np.uint32(place.uses)
-    return ServerState(tuple(held), uses)
+    num_rounds = None if fresh.num_rounds is None else np.uint32(place.num_rounds)
+    return ServerState(tuple(held), num_rounds)
 
 
 def _gossip(kept: Any, place: Place) -> GossipState:
     fresh, pushed = place.fresh, place.pushed
-    uses = None if fresh.uses is None else np.uint32(place.uses)
-    if fresh.push is None:
-        return GossipState(uses, None)
+    num_rounds = None if fresh.num_rounds is None else np.uint32(place.num_rounds)
+    if fresh.push_sum is None:
+        return GossipState(num_rounds, None)
     numerators = place.cut(pushed.numerator)
-    return GossipState(uses, PushSum(numerators, np.asarray(pushed.weight)))
+    return GossipState(num_rounds, PushSum(numerators, np.asarray(pushed.weight)))
 
 
 def _errors(kept: Any, fresh: Any) -> Any:
     if fresh is None:
         return None
-    return [None if each is None else each.error for each in kept]
+    return [None if each is None else each.residual for each in kept]
 
 
 def _topk(kept: Any, place: Place) -> TopKState:
-    return TopKState(_errors(kept, place.fresh.lost))
+    return TopKState(_errors(kept, place.fresh.residual))
 
 
 def _randomk(kept: Any, place: Place) -> RandomKState:
-    lost = _errors(kept, place.fresh.lost)
-    return RandomKState(lost, np.uint32(place.uses))
+    lost = _errors(kept, place.fresh.residual)
+    return RandomKState(lost, np.uint32(place.num_rounds))
 
 
 def _dgc(kept: Any, place: Place) -> DgcState:
     like = place.fresh.momentum
     coded = [
-        (None, None) if leaf is None else (each.momentum, each.total)
+        (None, None) if leaf is None else (each.momentum, each.residual)
         for each, leaf in zip(kept, like, strict=True)
     ]
     return DgcState(*map(list, zip(*coded, strict=True)))
@@ -183,31 +183,31 @@ def _dgc(kept: Any, place: Place) -> DgcState:
 
 def _speeds(kept: Any, place: Place) -> DenseMomentum:
     fresh = place.fresh
-    pairs = zip(kept, fresh.dense, strict=True)
+    pairs = zip(kept, fresh.momentum, strict=True)
     dense = [None if leaf is None else each.momentum for each, leaf in pairs]
-    inner = place._replace(fresh=fresh.coded)
-    return DenseMomentum(dense, CODECS[type(fresh.coded)](kept, inner))
+    inner = place._replace(fresh=fresh.inner_state)
+    return DenseMomentum(dense, CODECS[type(fresh.inner_state)](kept, inner))
 
 
 def _powersgd(kept: Any, place: Place) -> PowerSgdState:
     right = [None if each is None else each.q for each in kept]
-    return PowerSgdState(right, _errors(kept, place.fresh.lost))
+    return PowerSgdState(right, _errors(kept, place.fresh.residual))
 
 
 def _gradiveq(kept: Any, place: Place) -> GradiveqState:
     bases = [None if each is None else Basis(each.basis, each.mean) for each in kept]
-    return GradiveqState(bases, _errors(kept, place.fresh.lost))
+    return GradiveqState(bases, _errors(kept, place.fresh.residual))
 
 
 def _ternary(kept: Any, place: Place) -> TernaryState:
     del kept
-    return TernaryState(np.uint32(place.uses))
+    return TernaryState(np.uint32(place.num_rounds))
 
 
 def _onebit(kept: Any, place: Place) -> OneBitState:
     fresh, coded = place.fresh, iter(kept.momentum)
     momentum = [None if leaf is None else next(coded) for leaf in fresh.momentum]
-    lost = _feedback(kept.residual, place._replace(fresh=fresh.lost))
+    lost = _feedback(kept.residual, place._replace(fresh=fresh.residual))
     return OneBitState(momentum, lost)
 
 

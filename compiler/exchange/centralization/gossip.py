@@ -86,12 +86,12 @@ class GossipState(NamedTuple):
     """Per-member gossip state.
 
     Attributes:
-        uses: `uint32[]`, number of rounds so far. None unless the codec is stochastic.
-        push: Push-sum state, or None if push-sum is disabled.
+        num_rounds: `uint32[]`, seeds a stochastic codec. None for other codecs.
+        push_sum: Push-sum state, or None if push-sum is disabled.
     """
 
-    uses: jax.Array | None
-    push: PushSum | None
+    num_rounds: jax.Array | None
+    push_sum: PushSum | None
 
 
 def gossip(
@@ -125,24 +125,24 @@ def gossip(
     rounds = make_mixings(topology, wire.size)
 
     def init(values: Leaves) -> GossipState:
-        uses = jnp.uint32(0) if codec.is_random else None
-        return begin(values, GossipState(uses, None))
+        num_rounds = jnp.uint32(0) if codec.is_random else None
+        return begin(values, GossipState(num_rounds, None))
 
     def begin(values: Leaves, state: GossipState) -> GossipState:
         if not push_sum:
             return state
         dtype = jax.tree.leaves(values)[0].dtype
         push = PushSum(jax.tree.map(jnp.copy, values), jnp.ones((), dtype))
-        return GossipState(state.uses, push)
+        return GossipState(state.num_rounds, push)
 
     def on_outer_move(values: Leaves, state: GossipState) -> GossipState:
-        if state.push is None:
+        if state.push_sum is None:
             return state
-        weight = state.push.weight
+        weight = state.push_sum.weight
         numerators = jax.tree.map(lambda x: x * weight, values)
-        return GossipState(state.uses, PushSum(numerators, weight))
+        return GossipState(state.num_rounds, PushSum(numerators, weight))
 
-    def mix(values: Leaves, uses: jax.Array | None, mixing: Mixing) -> Leaves:
+    def mix(values: Leaves, num_rounds: jax.Array | None, mixing: Mixing) -> Leaves:
         def mix_plain(vector: jax.Array) -> jax.Array:
             return apply_mixing(vector, mixing, wire)
 
@@ -151,7 +151,7 @@ def gossip(
 
         if codec.is_exact:
             return _map_as_vector(mix_plain, values, block=1)
-        key = rounding_key(uses, wire)
+        key = rounding_key(num_rounds, wire)
         compressed = frozenset(range(len(values))) - uncompressed
         return merge_leaves(
             _map_as_vector(mix_encoded, select_leaves(values, compressed), codec.block),
@@ -161,22 +161,24 @@ def gossip(
     def mean(
         values: Leaves, state: GossipState, pattern: int
     ) -> tuple[Leaves, GossipState]:
-        uses = increment_count(state.uses)
+        num_rounds = increment_count(state.num_rounds)
         if wire.size == 1:
-            return values, state._replace(uses=uses)
-        if state.push is None:
-            return mix(values, state.uses, rounds[pattern]), GossipState(uses, None)
+            return values, state._replace(num_rounds=num_rounds)
+        if state.push_sum is None:
+            return mix(values, state.num_rounds, rounds[pattern]), GossipState(
+                num_rounds, None
+            )
         # Fold the optimizer updates since the last round, x - y / o, into the
         # numerators.
-        inverse = 1 / state.push.weight
+        inverse = 1 / state.push_sum.weight
         numerators = jax.tree.map(
-            lambda y, x: y + (x - y * inverse), state.push.numerators, values
+            lambda y, x: y + (x - y * inverse), state.push_sum.numerators, values
         )
-        numerators = mix(numerators, state.uses, rounds[pattern])
+        numerators = mix(numerators, state.num_rounds, rounds[pattern])
         # The weight is a single scalar and is never compressed.
-        weight = apply_mixing(state.push.weight, rounds[pattern], wire)
+        weight = apply_mixing(state.push_sum.weight, rounds[pattern], wire)
         params = map_leaves(lambda y: y * (1 / weight), numerators)
-        return params, GossipState(uses, PushSum(numerators, weight))
+        return params, GossipState(num_rounds, PushSum(numerators, weight))
 
     return Mixer(
         init=init,

@@ -72,11 +72,11 @@ class ServerState(NamedTuple):
 
     Attributes:
         worker: One flat residual per `LeafGroup`, or None without error feedback.
-        uses: `uint32[]`, number of pushes so far. None if nothing is sampled.
+        num_rounds: `uint32[]`, number of pushes so far. None if nothing is sampled.
     """
 
     worker: tuple[jax.Array | None, ...]
-    uses: jax.Array | None
+    num_rounds: jax.Array | None
 
 
 class LeafGroup(NamedTuple):
@@ -160,11 +160,13 @@ def parameter_server(
         values: Leaves, state: ServerState, pattern: int
     ) -> tuple[Leaves, ServerState]:
         del pattern
-        key = rounding_key(state.uses, wire)
+        key = rounding_key(state.num_rounds, wire)
         if backup:
-            assert state.uses is not None
+            assert state.num_rounds is not None
             seed = wire.seed_for(Stream.LATENESS)
-            is_late = sample_late_members(state.uses, backup, seed, size)[wire.rank()]
+            is_late = sample_late_members(state.num_rounds, backup, seed, size)[
+                wire.rank()
+            ]
             # Rescale, so that the mean over N members averages the N - b on time.
             scale = size * (1 / (size - backup))
             values = jax.tree.map(lambda v: jnp.where(is_late, 0, v * scale), values)
@@ -189,7 +191,7 @@ def parameter_server(
             shard_parts.append(average_payloads(payloads, size, decoder, vector.dtype))
             residuals.append(residual)
         shard = _zero_unless_owner(jnp.concatenate(shard_parts), shards, wire)
-        return [shard], ServerState(tuple(residuals), increment_count(state.uses))
+        return [shard], ServerState(tuple(residuals), increment_count(state.num_rounds))
 
     def local_shard(values: Leaves) -> jax.Array:
         rows = [_pack_rows(values, group, shards) for group in groups]
@@ -244,9 +246,11 @@ def _encode_by_leaf(
     A leaf's rounding must not depend on its offset in the packed vector, because that
     offset varies with the other codecs scheduled in the run.
     """
-    assert state.uses is not None
+    assert state.num_rounds is not None
     seed, rank = wire.seed_for(Stream.ROUNDING), wire.rank()
-    keys = [make_key(fold_in(seed, leaf), state.uses, rank) for leaf in group.leaves]
+    keys = [
+        make_key(fold_in(seed, leaf), state.num_rounds, rank) for leaf in group.leaves
+    ]
     sizes = [round_up(values[leaf].size, group.block) for leaf in group.leaves]
 
     def encode(vector: jax.Array, key: jax.Array) -> Payload:

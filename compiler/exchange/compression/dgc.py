@@ -49,10 +49,10 @@ from diamond.compiler.exchange.wire import Wire
 
 
 class DgcState(NamedTuple):
-    """Per-member DGC state, shaped like the gradients. Names are checkpoint keys."""
+    """Per-member DGC state, shaped like the gradients."""
 
     momentum: Leaves  # u
-    waiting: Leaves  # w, the residual: accumulated momentum that was not sent
+    residual: Leaves  # w, the residual: accumulated momentum that was not sent
 
 
 def dgc(*, density: float = 0.001, momentum: float = 0.9) -> Compressor:
@@ -75,7 +75,7 @@ def dgc(*, density: float = 0.001, momentum: float = 0.9) -> Compressor:
     ) -> tuple[Leaves, DgcState]:
         del pattern
         momenta = jax.tree.map(lambda u, v: momentum * u + v, state.momentum, values)
-        accumulated = add_residual(momenta, state.waiting)
+        accumulated = add_residual(momenta, state.residual)
         indices = largest_indices(accumulated, density)
         residual = zero_at(accumulated, indices)
         means = sparse_mean(accumulated, indices, wire)

@@ -58,27 +58,27 @@ FIT_BASIS, PROJECT = 0, 1
 
 
 class Basis(NamedTuple):
-    """The affine subspace for one tensor. The field names are checkpoint keys.
+    """The affine subspace for one tensor.
 
     Attributes:
         columns: Orthonormal directions U, `[slice, keep]`.
-        middle: Mean row mu, `[slice]`.
+        mean_row: Mean row mu, `[slice]`.
     """
 
     columns: jax.Array
-    middle: jax.Array
+    mean_row: jax.Array
 
 
 class GradiveqState(NamedTuple):
-    """Per-device GradiVeQ state. The field names are checkpoint keys.
+    """Per-device GradiVeQ state.
 
     Attributes:
         bases: One `Basis` per tensor, identical on all members.
-        lost: Residual e, shaped like the values, or None without feedback.
+        residual: Residual e, shaped like the values, or None without feedback.
     """
 
     bases: Leaves
-    lost: Leaves | None
+    residual: Leaves | None
 
 
 def gradiveq(
@@ -129,7 +129,7 @@ def gradiveq(
     def mean(
         values: Leaves, state: GradiveqState, wire: Wire, pattern: int
     ) -> tuple[Leaves, GradiveqState]:
-        compensated = add_residual(values, state.lost)
+        compensated = add_residual(values, state.residual)
         if pattern == FIT_BASIS:
             means = mean_in_one_message(compensated, wire)
             bases = jax.tree.map(
@@ -164,7 +164,7 @@ def _to_rows(leaf: jax.Array, width: int) -> jax.Array:
 
 def _update_basis(leaf: jax.Array, basis: Basis, initial: jax.Array) -> Basis:
     """Takes two steps of subspace iteration towards the rows' principal components."""
-    rows = _to_rows(leaf, basis.middle.size)
+    rows = _to_rows(leaf, basis.mean_row.size)
     mean_row = jnp.sum(rows, axis=0) * (1 / len(rows))
     centred = rows - mean_row
     # Normalize to a maximum of 1, because the squares of small gradients underflow.
@@ -180,12 +180,12 @@ def _update_basis(leaf: jax.Array, basis: Basis, initial: jax.Array) -> Basis:
 
 def _encode(leaf: jax.Array, basis: Basis) -> jax.Array:
     """Projects a tensor onto its basis, returning `[num_rows, keep]`."""
-    return matmul(_to_rows(leaf, basis.middle.size) - basis.middle, basis.columns)
+    return matmul(_to_rows(leaf, basis.mean_row.size) - basis.mean_row, basis.columns)
 
 
 def _decode(template: jax.Array, coefficients: jax.Array, basis: Basis) -> jax.Array:
     """Reconstructs a tensor shaped like `template` from its coefficients."""
-    rows = matmul(coefficients, basis.columns.T) + basis.middle
+    rows = matmul(coefficients, basis.columns.T) + basis.mean_row
     return rows.reshape(-1)[: template.size].reshape(template.shape)
 
 

@@ -69,15 +69,15 @@ BLOCK = 1024
 
 
 class OneBitState(NamedTuple):
-    """Per-device state of 1-bit Adam. The field names are checkpoint keys.
+    """Per-device state of 1-bit Adam.
 
     Attributes:
         momentum: u, shaped like the gradients and identical on all members.
-        lost: This member's error-feedback residuals, zero during the warm-up.
+        residual: This member's error-feedback residuals, zero during the warm-up.
     """
 
     momentum: Leaves
-    lost: FeedbackState
+    residual: FeedbackState
 
 
 def onebit(*, warm: bool, adam: AdamBetas | None, size: int) -> Compressor:
@@ -120,7 +120,7 @@ def _make_warmup_stage(init: Callable[[Leaves], OneBitState], b1: float) -> Comp
         del pattern
         means = mean_in_one_message(values, wire)
         momentum = _update_momentum(state.momentum, means, b1)
-        return means, OneBitState(momentum, state.lost)
+        return means, OneBitState(momentum, state.residual)
 
     return Compressor(
         init=init,
@@ -145,7 +145,10 @@ def _make_sign_stage(
     ) -> tuple[Leaves, OneBitState]:
         local_momentum = _update_momentum(state.momentum, values, b1)
         momentum, residual = signs.mean(
-            _mask_inactive(local_momentum, state.momentum), state.lost, wire, pattern
+            _mask_inactive(local_momentum, state.momentum),
+            state.residual,
+            wire,
+            pattern,
         )
         # Mask again, because the sign codec cannot represent an individual zero.
         momentum = _mask_inactive(momentum, state.momentum)

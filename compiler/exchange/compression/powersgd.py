@@ -44,15 +44,15 @@ from diamond.compiler.exchange.wire import Wire
 
 
 class PowerSgdState(NamedTuple):
-    """Per-device PowerSGD state. The field names are checkpoint keys.
+    """Per-device PowerSGD state.
 
     Attributes:
-        right: The factor Q, `[m, r]` per tensor, identical on all members.
-        lost: Residual e, shaped like the values, or None without feedback.
+        right_factors: The factor Q, `[m, r]` per tensor, identical on all members.
+        residual: Residual e, shaped like the values, or None without feedback.
     """
 
-    right: Leaves
-    lost: Leaves | None
+    right_factors: Leaves
+    residual: Leaves | None
 
 
 def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compressor:
@@ -91,10 +91,10 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
         del pattern
         matrices = jax.tree.map(
             lambda v: v.reshape(_matrix_shape(v.shape)),
-            add_residual(values, state.lost),
+            add_residual(values, state.residual),
         )
         # The first all-reduce yields P, `[n, r]`, and the second Q, `[m, r]`.
-        products = jax.tree.map(matmul, matrices, state.right)
+        products = jax.tree.map(matmul, matrices, state.right_factors)
         left = jax.tree.map(gram_schmidt, mean_in_one_message(products, wire))
         local_right = jax.tree.map(lambda m, p: matmul(m.T, p), matrices, left)
         # A zero column of P would zero the same column of Q for all later iterations,
@@ -103,7 +103,7 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
             lambda p, q, old_q: jnp.where(jnp.any(p != 0, axis=0), q, old_q),
             left,
             mean_in_one_message(local_right, wire),
-            state.right,
+            state.right_factors,
         )
         means = jax.tree.map(_reconstruct, left, right, values)
         if not feedback:

@@ -46,15 +46,15 @@ from diamond.compiler.random_bits import Stream, bits, fold_in, make_key
 
 
 class RandomKState(NamedTuple):
-    """Per-device random-k state. The field names are checkpoint keys.
+    """Per-device random-k state.
 
     Attributes:
-        lost: Residual e, shaped like the values, or None without feedback.
-        uses: `uint32[]`, number of exchanges so far, which seeds the indices.
+        residual: Residual e, shaped like the values, or None without feedback.
+        num_rounds: `uint32[]`, number of exchanges so far, which seeds the indices.
     """
 
-    lost: Leaves | None
-    uses: jax.Array
+    residual: Leaves | None
+    num_rounds: jax.Array
 
 
 def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
@@ -77,12 +77,12 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
         values: Leaves, state: RandomKState, wire: Wire, pattern: int
     ) -> tuple[Leaves, RandomKState]:
         del pattern
-        compensated = add_residual(values, state.lost)
+        compensated = add_residual(values, state.residual)
         seed = wire.seed_for(Stream.INDICES)
 
         def sample_indices(leaf_index: int, leaf: jax.Array) -> jax.Array:
             # All members use the same key, so the indices need not be sent.
-            key = make_key(fold_in(seed, leaf_index), state.uses, member=0)
+            key = make_key(fold_in(seed, leaf_index), state.num_rounds, member=0)
             return random_indices(key, count_selected(density, leaf.size), leaf.size)
 
         indices = [
@@ -99,7 +99,7 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
             scatter, mean_in_one_message(selected, wire), indices, compensated
         )
         residual = zero_at(compensated, indices) if feedback else None
-        return means, RandomKState(residual, state.uses + 1)
+        return means, RandomKState(residual, state.num_rounds + 1)
 
     return Compressor(
         init=init,

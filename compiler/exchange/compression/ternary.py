@@ -44,7 +44,7 @@ _BITS, _CODES_PER_BYTE = 2, 4
 class TernaryState(NamedTuple):
     """Holds the number of exchanges so far, `uint32[]`, which seeds the sampling."""
 
-    uses: jax.Array
+    num_rounds: jax.Array
 
 
 def ternary(*, clip: float = 2.5, size: int) -> Compressor:
@@ -65,7 +65,7 @@ def ternary(*, clip: float = 2.5, size: int) -> Compressor:
     ) -> tuple[Leaves, TernaryState]:
         del pattern
         scales = _shared_scales(values, clip, wire)
-        codes = _sample_codes(values, scales, state.uses, wire)
+        codes = _sample_codes(values, scales, state.num_rounds, wire)
         chunks = 1 if route == "gather" else wire.size
         # Pad so that every chunk fills a whole number of bytes.
         vector, unravel = ravel(codes, chunks=_CODES_PER_BYTE * chunks)
@@ -75,7 +75,7 @@ def ternary(*, clip: float = 2.5, size: int) -> Compressor:
             unravel(total),
             scales,
         )
-        return means, TernaryState(state.uses + 1)
+        return means, TernaryState(state.num_rounds + 1)
 
     return Compressor(
         init=lambda values: TernaryState(jnp.uint32(0)),
@@ -112,13 +112,13 @@ def _clipped_max(leaf: jax.Array, clip: float) -> jax.Array:
 
 
 def _sample_codes(
-    values: Leaves, scales: Leaves, uses: jax.Array, wire: Wire
+    values: Leaves, scales: Leaves, num_rounds: jax.Array, wire: Wire
 ) -> Leaves:
     """Samples an int8 code of -1, 0 or 1 for each value."""
     seed = wire.seed_for(Stream.TERNARIES)
 
     def sample(index: int, leaf: jax.Array, scale: jax.Array) -> jax.Array:
-        key = make_key(fold_in(seed, index), uses, wire.rank())
+        key = make_key(fold_in(seed, index), num_rounds, wire.rank())
         threshold = uniform(key, leaf.shape).astype(leaf.dtype)
         # Divide in two steps, because the reciprocal of a huge scale underflows to 0.
         unit = 1 / power_of_two_below(scale)

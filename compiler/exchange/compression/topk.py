@@ -39,7 +39,7 @@ GATHER_REASON = "each member sends other indices, so an all-reduce cannot sum th
 class TopKState(NamedTuple):
     """Holds the residual e, shaped like the values, or None without feedback."""
 
-    lost: Leaves | None  # The field name is a checkpoint key.
+    residual: Leaves | None
 
 
 def topk(*, density: float = 0.01, feedback: bool = True) -> Compressor:
@@ -61,7 +61,7 @@ def topk(*, density: float = 0.01, feedback: bool = True) -> Compressor:
         values: Leaves, state: TopKState, wire: Wire, pattern: int
     ) -> tuple[Leaves, TopKState]:
         del pattern
-        compensated = add_residual(values, state.lost)
+        compensated = add_residual(values, state.residual)
         # Select after adding the residual, so that small values eventually get sent.
         indices = largest_indices(compensated, density)
         residual = zero_at(compensated, indices) if feedback else None

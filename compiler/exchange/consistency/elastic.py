@@ -40,16 +40,16 @@ _RECENTRING = "c <- c + m, m <- 0 if an outer axis has moved x since the last pu
 
 
 class ElasticState(NamedTuple):
-    """Per-replica state of elastic averaging. The field names are checkpoint keys.
+    """Per-replica state of elastic averaging.
 
     Attributes:
         centre: The centre variable c, shaped like the parameters.
-        is_left: `bool[]`, whether the centre was left behind by an exchange over an
+        is_stale: `bool[]`, whether the centre was left behind by an exchange over an
             outer axis since the last pull. None if there is no outer axis.
     """
 
     centre: Leaves
-    is_left: jax.Array | None = None
+    is_stale: jax.Array | None = None
 
 
 def elastic(*, every: int = 10, rho: float = 0.9, wire: Wire) -> Rule:
@@ -64,7 +64,7 @@ def elastic(*, every: int = 10, rho: float = 0.9, wire: Wire) -> Rule:
         >>> from diamond.compiler.exchange.wire import mesh_wire
         >>> rule = elastic(every=5, rho=0.5, wire=mesh_wire("host", 2))
         >>> rule.apply_mean([4.0], [6.0], [0.0], ElasticState([0.0]))
-        ([3.0], ElasticState(centre=[3.0], is_left=None))
+        ([3.0], ElasticState(centre=[3.0], is_stale=None))
     """
     replica_rate = rho * (1 / wire.size)
     has_outer_axes = wire.outer_rank is not None
@@ -78,7 +78,7 @@ def elastic(*, every: int = 10, rho: float = 0.9, wire: Wire) -> Rule:
     def apply_mean(
         params: Leaves, mean: Leaves, x: Leaves, state: ElasticState
     ) -> tuple[Leaves, ElasticState]:
-        centre, is_stale = state.centre, state.is_left
+        centre, is_stale = state.centre, state.is_stale
         if is_stale is not None:
             # Move a stale centre to the replicas' mean, which makes the mean distance
             # zero. The flag is traced, hence `where` rather than `if`.
@@ -91,9 +91,9 @@ def elastic(*, every: int = 10, rho: float = 0.9, wire: Wire) -> Rule:
         return pulled, ElasticState(centre, cleared)
 
     def on_outer_move(state: ElasticState) -> ElasticState:
-        if state.is_left is None:
+        if state.is_stale is None:
             return state
-        return ElasticState(state.centre, jnp.ones_like(state.is_left))
+        return ElasticState(state.centre, jnp.ones_like(state.is_stale))
 
     return Rule(
         subject="parameters",

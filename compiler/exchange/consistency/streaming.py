@@ -45,20 +45,19 @@ from diamond.compiler.exchange.equations import format_sum
 
 
 class StreamingState(NamedTuple):
-    """Per-replica state of one fragment. The field names are checkpoint keys.
+    """Per-replica state of one fragment.
 
     Attributes:
         anchor: Global parameters a of the fragment.
-        moved: Pending mean displacement d, or None without a delay.
+        pending_mean: Pending mean displacement d, or None without a delay.
         outer: State of the outer optimizer.
-        sent: Snapshot p of the parameters at send time, or None unless local progress
-            is kept.
+        snapshot: Parameters p at send time, or None unless local progress is kept.
     """
 
     anchor: Leaves
-    moved: Leaves | None
+    pending_mean: Leaves | None
     outer: State
-    sent: Leaves | None = None
+    snapshot: Leaves | None = None
 
 
 def streaming(
@@ -82,8 +81,10 @@ def streaming(
     Example:
         >>> from diamond.compiler.exchange.outer.average import average
         >>> rule = streaming(every=4, outer=average(), merge=0.5)
-        >>> rule.apply_mean([1.0], [2.0], [], StreamingState([4.0], None, ()))
-        ([1.5], StreamingState(anchor=[2.0], moved=None, outer=(), sent=None))
+        >>> state = StreamingState(anchor=[4.0], pending_mean=None, outer=())
+        >>> params, state = rule.apply_mean([1.0], [2.0], [], state)
+        >>> params, state.anchor
+        ([1.5], [2.0])
     """
     keeps_progress = progress == "keep" and delay > 0
 
@@ -110,7 +111,7 @@ def streaming(
                 lambda x, a, sent: x + (1 - merge) * (a - sent),
                 params,
                 anchor,
-                state.sent,
+                state.snapshot,
             )
             return params, state
         if merge == 0:
@@ -119,7 +120,7 @@ def streaming(
         return params, state
 
     def on_send(params: Leaves, state: StreamingState) -> StreamingState:
-        return state._replace(sent=params) if keeps_progress else state
+        return state._replace(snapshot=params) if keeps_progress else state
 
     def apply_mean(
         params: Leaves, mean: Leaves, x: Leaves, state: StreamingState
@@ -127,16 +128,16 @@ def streaming(
         if delay:
             # Only store the mean. The training step calls `merge_mean` through
             # `pending_means` after `delay` steps.
-            return params, on_send(params, state)._replace(moved=mean)
+            return params, on_send(params, state)._replace(pending_mean=mean)
         return merge_mean(params, mean, state)
 
     def detach(state: StreamingState) -> tuple[tuple[Leaves, ...], StreamingState]:
-        assert state.moved is not None
-        return (state.moved,), state._replace(moved=None)
+        assert state.pending_mean is not None
+        return (state.pending_mean,), state._replace(pending_mean=None)
 
     pending_means = PendingMeans(
         detach=detach,
-        attach=lambda means, state: state._replace(moved=means[0]),
+        attach=lambda means, state: state._replace(pending_mean=means[0]),
         apply_oldest=merge_mean,
         on_send=on_send,
     )

@@ -58,12 +58,12 @@ class FeedbackState(NamedTuple):
     Attributes:
         worker: `[n]`, the residual e of this member's packed values.
         server: `[n / N]`, the residual s of the chunk that this member averages.
-        uses: `uint32[]`, number of exchanges so far, which seeds stochastic codecs.
+        num_rounds: `uint32[]`, exchanges so far, which seed stochastic codecs.
     """
 
     worker: jax.Array | None
     server: jax.Array | None
-    uses: jax.Array | None = None
+    num_rounds: jax.Array | None = None
 
 
 def compressed_mean(codec: Codec, size: int) -> Compressor:
@@ -89,15 +89,15 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
         return make_bucket(leaf_shapes(values), block=codec.block, chunks=chunks)
 
     def init(values: Leaves) -> FeedbackState:
-        uses = jnp.uint32(0) if codec.is_random else None
+        num_rounds = jnp.uint32(0) if codec.is_random else None
         if not codec.feedback:
-            return FeedbackState(None, None, uses)
+            return FeedbackState(None, None, num_rounds)
         bucket, dtype = make_layout(values), jax.tree.leaves(values)[0].dtype
         worker = jnp.zeros(bucket.elements, dtype)
         server = None
         if route == "two_phase":
             server = jnp.zeros(bucket.elements // size, dtype)
-        return FeedbackState(worker, server, uses)
+        return FeedbackState(worker, server, num_rounds)
 
     def mean(
         values: Leaves, state: FeedbackState, wire: Wire, pattern: int
@@ -106,7 +106,7 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
         bucket, dtype = make_layout(values), jax.tree.leaves(values)[0].dtype
         counts = block_counts(codec, bucket)
         vector_codec = with_block_counts(codec, counts)
-        vector, key = pack(values, bucket), rounding_key(state.uses, wire)
+        vector, key = pack(values, bucket), rounding_key(state.num_rounds, wire)
         payload, worker = encode_with_residual(vector, state.worker, vector_codec, key)
         if route == "gather":
             payloads = jax.tree.map(wire.all_gather, payload)
@@ -118,7 +118,7 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
             )
             # Offset the rank, so that the server's rounding noise is independent of
             # every worker's.
-            key = rounding_key(state.uses, wire, offset=size)
+            key = rounding_key(state.num_rounds, wire, offset=size)
             payload, server = encode_with_residual(
                 chunk, state.server, chunk_codec, key
             )
@@ -129,7 +129,7 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
                 lambda part: wire.all_gather(part).reshape(-1, *part.shape[1:]), payload
             )
             vector = codec.decode(payload, dtype)
-        state = FeedbackState(worker, server, increment_count(state.uses))
+        state = FeedbackState(worker, server, increment_count(state.num_rounds))
         return unpack(vector, bucket, values), state
 
     equations = _equations(codec, route)
@@ -150,9 +150,9 @@ def with_block_counts(codec: Codec, counts: jax.Array | None) -> Codec:
     return codec.with_counts(counts)
 
 
-def increment_count(uses: jax.Array | None) -> jax.Array | None:
+def increment_count(num_rounds: jax.Array | None) -> jax.Array | None:
     """Increments an optional counter, passing None through."""
-    return None if uses is None else uses + 1
+    return None if num_rounds is None else num_rounds + 1
 
 
 def encode_with_residual(
@@ -242,18 +242,20 @@ def _choose_route(codec: Codec, size: int) -> tuple[Route, str]:
     return "two_phase", reason
 
 
-def rounding_key(uses: jax.Array | None, wire: Wire, offset: int = 0) -> jax.Array:
+def rounding_key(
+    num_rounds: jax.Array | None, wire: Wire, offset: int = 0
+) -> jax.Array:
     """Returns this member's stochastic-rounding key for the current exchange.
 
     Args:
-        uses: Number of exchanges so far. None yields a dummy key, for deterministic
-            codecs.
+        num_rounds: Number of exchanges so far. None yields a dummy key, for
+            deterministic codecs.
         wire: The replica axis, which supplies the seed and the rank.
         offset: Added to the rank to get a second, independent key.
     """
-    if uses is None:
+    if num_rounds is None:
         return jnp.zeros((), jnp.uint32)
-    return make_key(wire.seed_for(Stream.ROUNDING), uses, wire.rank() + offset)
+    return make_key(wire.seed_for(Stream.ROUNDING), num_rounds, wire.rank() + offset)
 
 
 def _equations(codec: Codec, route: Route) -> tuple[str, ...]:

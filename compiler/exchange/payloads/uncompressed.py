@@ -28,15 +28,13 @@ from diamond.compiler.plan import TensorSpec
 class DenseMomentum(NamedTuple):
     """State of a wrapped compressor that applies momentum itself, such as DGC.
 
-    The field names are checkpoint keys.
-
     Attributes:
-        dense: Momentum of the uncompressed leaves, identical on all members.
-        coded: State of the wrapped compressor.
+        momentum: Momentum of the uncompressed leaves, identical on all members.
+        inner_state: State of the wrapped compressor.
     """
 
-    dense: Leaves
-    coded: State
+    momentum: Leaves
+    inner_state: State
 
 
 def uncompressed_mean(values: Leaves, wire: Wire) -> Leaves:
@@ -101,7 +99,7 @@ def leave_uncompressed(
     def mean(
         values: Leaves, state: State, wire: Wire, pattern: int
     ) -> tuple[Leaves, State]:
-        inner_state = state.coded if decay else state
+        inner_state = state.inner_state if decay else state
         exact_means = uncompressed_mean(select_leaves(values, uncompressed), wire)
         lossy_means = [None] * num_leaves
         if compressed:
@@ -112,7 +110,7 @@ def leave_uncompressed(
             return merge_leaves(lossy_means, exact_means), inner_state
         # The optimizer has no momentum in this case, so the exempt leaves would
         # otherwise take smaller steps than the compressed ones.
-        momentum = jax.tree.map(lambda u, y: decay * u + y, state.dense, exact_means)
+        momentum = jax.tree.map(lambda u, y: decay * u + y, state.momentum, exact_means)
         return merge_leaves(lossy_means, momentum), DenseMomentum(momentum, inner_state)
 
     notes = [describe_uncompressed(reasons, num_leaves)]

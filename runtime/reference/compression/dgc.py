@@ -38,7 +38,7 @@ class DgcState(NamedTuple):
     """One member's buffers for a compressed leaf, both shaped like the leaf."""
 
     momentum: Array  # u_i
-    total: Array  # w_i, the accumulated momentum that has not been sent yet.
+    residual: Array  # w_i, the accumulated momentum that has not been sent yet.
 
 
 class DenseMomentum(NamedTuple):
@@ -69,7 +69,7 @@ def exchange(
     decoded, new_states = [], []
     for v, state in zip(values, states, strict=True):
         u = term.momentum * state.momentum + v
-        w = state.total + u
+        w = state.residual + u
         is_sent = select_top_k(w, term.density)
         decoded.append(np.where(is_sent, w, 0))
         # Clearing u as well is the paper's "momentum factor masking". It stops stale

@@ -43,7 +43,7 @@ class GradiveqState(NamedTuple):
 
     basis: Array  # U, shape [K, d], identical on all members.
     mean: Array  # mu, shape [K], identical on all members.
-    error: Array | None  # e_i, shaped like the leaf. None without error feedback.
+    residual: Array | None  # e_i, shaped like the leaf. None without error feedback.
 
 
 def init(term: Gradiveq, leaf: Array, context: LeafContext) -> GradiveqState:
@@ -51,8 +51,8 @@ def init(term: Gradiveq, leaf: Array, context: LeafContext) -> GradiveqState:
     seed = context.derive_init_seed(Stream.BASES)
     u = noise.uniform(seed, 0, 0, term.slice * term.keep).astype(leaf.dtype)
     basis = gram_schmidt(2 * u.reshape(term.slice, term.keep) - 1)
-    error = np.zeros_like(leaf) if term.feedback else None
-    return GradiveqState(basis, np.zeros(term.slice, leaf.dtype), error)
+    residual = np.zeros_like(leaf) if term.feedback else None
+    return GradiveqState(basis, np.zeros(term.slice, leaf.dtype), residual)
 
 
 def exchange(
@@ -72,7 +72,7 @@ def exchange(
     Returns:
         The mean, shaped like the leaf, and the new states.
     """
-    inputs = add_residuals(values, [state.error for state in states])
+    inputs = add_residuals(values, [state.residual for state in states])
     basis, center = states[0].basis, states[0].mean
     if context.count % term.every == 0:
         mean = average(inputs)
@@ -80,7 +80,7 @@ def exchange(
         # Power iteration cannot revive a zero column, so restart those columns.
         basis = np.where(basis.any(axis=0), basis, initial.basis)
         basis, center = _fit_pca(_to_rows(mean, term.slice), basis)
-        return mean, [GradiveqState(basis, center, initial.error)] * len(values)
+        return mean, [GradiveqState(basis, center, initial.residual)] * len(values)
 
     def decode(coefficients: Array) -> Array:
         rows: Array = coefficients @ basis.T + center
@@ -88,8 +88,8 @@ def exchange(
 
     codes = [(_to_rows(p, term.slice) - center) @ basis for p in inputs]  # [rows, d]
     pairs = zip(inputs, codes, strict=True)
-    errors = [p - decode(y) if term.feedback else None for p, y in pairs]
-    return decode(average(codes)), [GradiveqState(basis, center, e) for e in errors]
+    residuals = [p - decode(y) if term.feedback else None for p, y in pairs]
+    return decode(average(codes)), [GradiveqState(basis, center, e) for e in residuals]
 
 
 def _fit_pca(rows: Array, basis: Array) -> tuple[Array, Array]:

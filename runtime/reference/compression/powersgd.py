@@ -36,7 +36,7 @@ class PowerSgdState(NamedTuple):
     """One member's warm-start factor and residual for one leaf."""
 
     q: Array  # Q, shape [m, r], identical on all members.
-    error: Array | None  # e_i, shaped like the leaf. None without error feedback.
+    residual: Array | None  # e_i, shaped like the leaf. None without error feedback.
 
 
 def init(term: PowerSgd, leaf: Array, context: LeafContext) -> PowerSgdState:
@@ -66,19 +66,19 @@ def exchange(
         The approximate mean, shaped like the leaf, and the new states.
     """
     shape = values[0].shape
-    inputs = add_residuals(values, [state.error for state in states])
+    inputs = add_residuals(values, [state.residual for state in states])
     matrices = [array.reshape(choose_matrix_shape(shape)) for array in inputs]
     p, local_qs = factorize(matrices, states[0].q)
     # P has zero columns if the mean has rank below r. Keep the old Q there, because a
     # zero column of Q would stay zero forever.
     q = np.where(p.any(axis=0), average(local_qs), states[0].q)
     mean = (p @ q.T).reshape(shape)
-    if states[0].error is None:
+    if states[0].residual is None:
         return mean, [PowerSgdState(q, None)] * len(values)
     # The paper subtracts the shared mean instead of the member's projection. The means
     # agree in exact arithmetic, but the paper's residuals drift apart without bound.
-    errors = [m - p @ q_i.T for m, q_i in zip(matrices, local_qs, strict=True)]
-    return mean, [PowerSgdState(q, error.reshape(shape)) for error in errors]
+    residuals = [m - p @ q_i.T for m, q_i in zip(matrices, local_qs, strict=True)]
+    return mean, [PowerSgdState(q, residual.reshape(shape)) for residual in residuals]
 
 
 def factorize(matrices: list[Array], q: Array) -> tuple[Array, list[Array]]:

@@ -42,7 +42,7 @@ def exchange(
     shape, size = values[0].shape, values[0].size
     k = count_selected(term.density, size)
     is_sent = np.isin(np.arange(size), sample_indices(context, k, size)).reshape(shape)
-    inputs = add_residuals(values, [state.error for state in states])
+    inputs = add_residuals(values, [state.residual for state in states])
     if term.feedback:
         states = [LeafResidual(np.where(is_sent, 0, p)) for p in inputs]
     else:

@@ -30,7 +30,7 @@ from diamond.runtime.reference.vectors import Array, add_residuals, average_deco
 class LeafResidual(NamedTuple):
     """The entries of one leaf that a member has not sent yet."""
 
-    error: Array | None  # e_i, shaped like the leaf. None without error feedback.
+    residual: Array | None  # e_i, shaped like the leaf. None without error feedback.
 
 
 def init(term: TopK | RandomK, leaf: Array, context: LeafContext) -> LeafResidual:
@@ -52,7 +52,7 @@ def exchange(
     Returns:
         The mean, as a dense array shaped like the leaf, and the new residuals.
     """
-    inputs = add_residuals(values, [state.error for state in states])
+    inputs = add_residuals(values, [state.residual for state in states])
     decoded = [np.where(select_top_k(p, term.density), p, 0) for p in inputs]
     if term.feedback:
         states = [LeafResidual(p - c) for p, c in zip(inputs, decoded, strict=True)]

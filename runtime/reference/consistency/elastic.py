@@ -25,15 +25,15 @@ from diamond.runtime.reference.vectors import Vector
 
 
 class ElasticState(NamedTuple):
-    """One member's view of the centre. The field names are checkpoint keys."""
+    """One member's view of the centre."""
 
     centre: Vector  # c, shape [num_params], identical along the axis.
-    is_old: bool  # Whether an outer axis changed x_i since the last elastic update.
+    is_stale: bool  # Whether an outer axis changed x_i since the last elastic update.
 
 
 def init(rule: Elastic, x: Vector) -> ElasticState:
     """Returns a state centred at the flat parameters `x`."""
-    return ElasticState(x, is_old=False)
+    return ElasticState(x, is_stale=False)
 
 
 def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
@@ -55,16 +55,16 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     mean_offsets, state = exchange.average_over(axis, state, offsets)
     for i, mean_offset in enumerate(mean_offsets):
         centre = rule_states[i].centre
-        if rule_states[i].is_old:
+        if rule_states[i].is_stale:
             # An outdated centre would undo the outer axis's update, so first move it to
             # the members' mean.
             centre, mean_offset = centre + mean_offset, 0 * mean_offset
         params[i] = params[i] - rho * (1 / axis.size) * (params[i] - centre)
-        rule_states[i] = ElasticState(centre + rho * mean_offset, is_old=False)
+        rule_states[i] = ElasticState(centre + rho * mean_offset, is_stale=False)
     return state.with_rule_states(axis, rule_states).with_flat_params(params)
 
 
 def on_outer_move(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
     """Marks the centre as outdated after an outer axis has changed the parameters."""
-    outdated = [s._replace(is_old=True) for s in state.rule_states(axis)]
+    outdated = [s._replace(is_stale=True) for s in state.rule_states(axis)]
     return state.with_rule_states(axis, outdated)

@@ -28,20 +28,20 @@ from diamond.runtime.reference.vectors import Vector
 class LocalState(NamedTuple):
     """One member's state under `local`, including the streaming variant.
 
-    All arrays have shape `[num_params]`. The field names are checkpoint keys.
+    All arrays have shape `[num_params]`.
 
     Attributes:
         anchor: a_i, the parameters after the last sync.
         momentum: Momentum buffer of the outer optimizer.
-        sent: Mean delta d that is still in flight. None without a `delay`.
-        left: x_i at the time d was sent. None unless `progress = keep`.
+        pending_mean: Mean delta d that is still in flight. None without a `delay`.
+        snapshot: x_i at the time d was sent. None unless `progress = keep`.
         drift: SCAFFOLD's per-step drift estimate. None without that correction.
     """
 
     anchor: Vector
     momentum: Vector
-    sent: Vector | None
-    left: Vector | None = None
+    pending_mean: Vector | None
+    snapshot: Vector | None = None
     drift: Vector | None = None
 
 
@@ -50,8 +50,8 @@ def init(rule: Local, x: Vector) -> LocalState:
     return LocalState(
         anchor=x,
         momentum=0 * x,
-        sent=0 * x if rule.delay else None,
-        left=x if rule.progress == "keep" else None,
+        pending_mean=0 * x if rule.delay else None,
+        snapshot=x if rule.progress == "keep" else None,
         drift=0 * x if isinstance(rule.correction, Scaffold) else None,
     )
 

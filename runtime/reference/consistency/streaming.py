@@ -57,7 +57,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
 def _send(
     axis: ReplicaAxis, state: ReferenceState, fragment: int, leaves: LeafIndices
 ) -> ReferenceState:
-    """Stores a fragment's d in `LocalState.sent`, and its s_i in `LocalState.left`."""
+    """Stores a fragment's d as `pending_mean`, and its s_i as `snapshot`."""
     indices = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaves)
     rule_states, params = state.rule_states(axis), state.flat_params
     deltas = [(s.anchor - x)[indices] for s, x in zip(rule_states, params, strict=True)]
@@ -65,10 +65,12 @@ def _send(
     new_states = []
     for old, delta, x in zip(rule_states, mean_deltas, params, strict=True):
         # Without a delay, the buffer only exists until `_merge` in the same step.
-        in_flight = 0 * old.anchor if old.sent is None else old.sent
+        in_flight = 0 * old.anchor if old.pending_mean is None else old.pending_mean
         in_flight = _set_at(in_flight, indices, delta)
-        snapshot = None if old.left is None else _set_at(old.left, indices, x[indices])
-        new_states.append(old._replace(sent=in_flight, left=snapshot))
+        snapshot = (
+            None if old.snapshot is None else _set_at(old.snapshot, indices, x[indices])
+        )
+        new_states.append(old._replace(pending_mean=in_flight, snapshot=snapshot))
     return state.with_rule_states(axis, new_states)
 
 
@@ -81,18 +83,18 @@ def _merge(
     rule_states, params = list(state.rule_states(axis)), state.flat_params
     for i, (old, x) in enumerate(zip(rule_states, params, strict=True)):
         anchor, momentum = old.anchor[indices], old.momentum[indices]
-        delta = old.sent[indices]
+        delta = old.pending_mean[indices]
         anchor, momentum = outer_step(rule.outer, axis.size, anchor, momentum, delta)
-        if old.left is None:
+        if old.snapshot is None:
             merged = rule.merge * x[indices] + (1 - rule.merge) * anchor
         else:
             # Preserve the local progress made while the message was in flight.
-            merged = x[indices] + (1 - rule.merge) * (anchor - old.left[indices])
+            merged = x[indices] + (1 - rule.merge) * (anchor - old.snapshot[indices])
         params[i] = _set_at(x, indices, merged)
         rule_states[i] = old._replace(
             anchor=_set_at(old.anchor, indices, anchor),
             momentum=_set_at(old.momentum, indices, momentum),
-            sent=old.sent if rule.delay else None,
+            pending_mean=old.pending_mean if rule.delay else None,
         )
     return state.with_rule_states(axis, rule_states).with_flat_params(params)
 

@@ -38,7 +38,7 @@ Ranks = tuple[int, ...]
 # Levels of nesting above the per-member tuples in a `ReferenceState` field, if not 0.
 _MEMBER_DEPTHS = {"rules": 2, "codecs": 3, "push_sums": 2}
 # State fields that a rank never adopts from another: SCAFFOLD's drift and residuals.
-_PRIVATE_FIELDS = {"drift", "error", "worker", "server"}
+_PRIVATE_FIELDS = {"drift", "residual", "worker", "server"}
 
 
 class RoundsReplay:
@@ -205,7 +205,9 @@ def _copy_fields(
 
     def choose(path: Any, value: Any, source_value: Any) -> Any:
         # Both of DGC's buffers hold unsent gradients, so they count as a residual.
-        name = "error" if isinstance(value, DgcState) else getattr(path[-1], "name", "")
+        name = (
+            "residual" if isinstance(value, DgcState) else getattr(path[-1], "name", "")
+        )
         return source_value if name in names else value
 
     rules, codecs = jax.tree.map_with_path(

@@ -209,17 +209,19 @@ def test_push_sum_follows_what_moves_the_copies_in_between() -> None:
         y = w @ (y + (flat(values) - y / o))
         o = w @ o
         np.testing.assert_allclose(flat(made), y / o, rtol=1e-5, atol=1e-5)
-    np.testing.assert_allclose(state.push.weight, o[:, 0], rtol=1e-5)
-    np.testing.assert_allclose(flat(state.push.numerators), y, rtol=1e-5, atol=1e-5)
+    np.testing.assert_allclose(state.push_sum.weight, o[:, 0], rtol=1e-5)
+    np.testing.assert_allclose(flat(state.push_sum.numerators), y, rtol=1e-5, atol=1e-5)
 
 
 def test_push_sum_begins_where_the_parameters_are() -> None:
     [values] = drawn(2, rounds=1, shapes=SHAPES)
     mixer = mixer_for(_who("chain"))(mesh_wire("host", 2))
     old = mixer.init([0 * leaf for leaf in values])
-    begun = mixer.begin(values, old._replace(push=old.push._replace(weight=7.0)))
-    assert begun.push.weight == 1
-    for leaf, kept in zip(values, begun.push.numerators, strict=True):
+    begun = mixer.begin(
+        values, old._replace(push_sum=old.push_sum._replace(weight=7.0))
+    )
+    assert begun.push_sum.weight == 1
+    for leaf, kept in zip(values, begun.push_sum.numerators, strict=True):
         np.testing.assert_array_equal(leaf, kept)
 
 

@@ -66,9 +66,9 @@ def test_gradiveq_is_numpy_s(members, feedback) -> None:
                 np.testing.assert_allclose(copy.ravel(), wanted, atol=2e-4)
         np.testing.assert_allclose(state.bases[leaf].columns[0], basis, atol=2e-4)
         if feedback:
-            kept = state.lost[leaf].reshape(lost.shape)
+            kept = state.residual[leaf].reshape(lost.shape)
             np.testing.assert_allclose(kept, lost, atol=2e-4)
-    assert feedback or state.lost is None
+    assert feedback or state.residual is None
 
 
 def test_turns_begin_with_a_dense_one() -> None:

@@ -57,11 +57,11 @@ def test_powersgd_is_numpy_s(members, feedback, rank) -> None:
                 np.testing.assert_allclose(
                     copy.reshape(wanted.shape), wanted, atol=1e-4
                 )
-        np.testing.assert_allclose(state.right[leaf][0], right, atol=1e-4)
+        np.testing.assert_allclose(state.right_factors[leaf][0], right, atol=1e-4)
         if feedback:
-            kept = state.lost[leaf].reshape(lost.shape)
+            kept = state.residual[leaf].reshape(lost.shape)
             np.testing.assert_allclose(kept, lost, atol=1e-4)
-    assert feedback or state.lost is None
+    assert feedback or state.residual is None
 
 
 @pytest.mark.parametrize("members", [1, 4])

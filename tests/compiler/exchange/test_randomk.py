@@ -44,9 +44,9 @@ def test_randomk_is_numpy_s(members, feedback) -> None:
             for copy in made[number][leaf]:
                 np.testing.assert_allclose(copy.ravel(), sent, rtol=1e-5, atol=1e-7)
         if feedback:
-            kept = state.lost[leaf].reshape(members, size)
+            kept = state.residual[leaf].reshape(members, size)
             np.testing.assert_array_equal(kept, lost)
-    assert state.uses.tolist() == [3] * members
+    assert state.num_rounds.tolist() == [3] * members
 
 
 @pytest.mark.parametrize(("num", "size"), [(1, 7), (3, 10), (10, 10), (7, 50)])

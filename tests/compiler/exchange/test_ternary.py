@@ -43,7 +43,7 @@ def test_ternary_is_numpy_s(members, clip) -> None:
             for copy in made[count][leaf]:
                 np.testing.assert_array_equal(np.rint(copy * members / unit), total)
                 np.testing.assert_allclose(copy, total * unit / members, rtol=1e-5)
-    assert state.uses.tolist() == [2] * members
+    assert state.num_rounds.tolist() == [2] * members
 
 
 @pytest.mark.parametrize("members", [2, 8])

@@ -51,8 +51,8 @@ def test_topk_is_numpy_s(members, feedback) -> None:
             for copy in made[number][place]:
                 np.testing.assert_array_equal(copy, wanted)
         if feedback:
-            np.testing.assert_array_equal(state.lost[place], lost)
-    assert feedback or state.lost is None
+            np.testing.assert_array_equal(state.residual[place], lost)
+    assert feedback or state.residual is None
 
 
 def test_what_is_sent_and_what_is_kept_add_up() -> None:
@@ -61,7 +61,7 @@ def test_what_is_sent_and_what_is_kept_add_up() -> None:
     for place in (0, 1):
         sent = sum(mean[place][0] for mean in made)
         total = sum(values[place][0] for values in rounds)
-        np.testing.assert_allclose(sent + state.lost[place][0], total, rtol=1e-5)
+        np.testing.assert_allclose(sent + state.residual[place][0], total, rtol=1e-5)
 
 
 @EACH_SIZE
@@ -111,7 +111,7 @@ def test_dgc_is_numpy_s(members) -> None:
             for copy in made[number][place]:
                 np.testing.assert_allclose(copy, wanted, rtol=1e-6)
         np.testing.assert_allclose(state.momentum[place], speed, rtol=1e-6)
-        np.testing.assert_allclose(state.waiting[place], waiting, rtol=1e-6)
+        np.testing.assert_allclose(state.residual[place], waiting, rtol=1e-6)
 
 
 def test_dgc_without_momentum_is_topk() -> None:

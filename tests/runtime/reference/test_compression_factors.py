@@ -60,7 +60,7 @@ def test_powersgd_keeps_what_it_did_not_send(dtype):
     for step in range(5):
         values = members(3, (12, 15), dtype=dtype, seed=step)
         given, wanted = given + exchange(values)[0], wanted + plain(values)[0]
-    kept = np.mean([memories[0].error for memories in exchange.states], axis=0)
+    kept = np.mean([memories[0].residual for memories in exchange.states], axis=0)
     assert np.abs(kept).max() > 0.1
     assert off(given + kept, wanted) < near(dtype)
 
@@ -71,7 +71,7 @@ def test_a_member_keeps_what_its_own_projection_misses():
     for step in range(3):
         (mean,) = exchange(members(3, (12, 15), seed=step))
         for memories in exchange.states:
-            assert np.abs(mean.T @ memories[0].error).max() < 1e-12
+            assert np.abs(mean.T @ memories[0].residual).max() < 1e-12
 
 
 def test_the_first_factor_is_drawn_for_the_leaf():
@@ -103,7 +103,7 @@ def test_a_whole_basis_is_exact(feedback, dtype):
         got = exchange(values)[0]
         assert got.dtype == dtype
         assert off(got, plain(values)[0]) < near(dtype)
-        assert feedback is (exchange.states[0][0].error is not None)
+        assert feedback is (exchange.states[0][0].residual is not None)
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -126,7 +126,7 @@ def test_gradiveq_keeps_what_it_did_not_send_and_then_sends_it():
     for step in range(7):
         values = members(3, (5, 7), seed=step)
         given, wanted = given + exchange(values)[0], wanted + plain(values)[0]
-        kept = np.mean([memories[0].error for memories in exchange.states], axis=0)
+        kept = np.mean([memories[0].residual for memories in exchange.states], axis=0)
         assert off(given + kept, wanted) < 1e-12
         assert (not kept.any()) is (step % 3 == 0)
 
@@ -156,7 +156,7 @@ def test_a_basis_by_hand():
         [5, 1],
         [0, 1],
     ]
-    assert exchange.states[0][0].error.tolist() == [[0, 3], [0, -1]]
+    assert exchange.states[0][0].residual.tolist() == [[0, 3], [0, -1]]
 
 
 def test_the_first_basis_is_drawn_and_orthonormal():

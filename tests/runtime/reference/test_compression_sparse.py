@@ -36,8 +36,8 @@ def test_topk_by_hand():
     first, second = np.array([[4.0, 1.0, -3.0, 0.0]]), np.array([[0.0, 5.0, 1.0, -2.0]])
     exchange = Exchange(TopK(density=0.5), [first], 2)
     assert exchange([[first], [second]])[0].tolist() == [[2, 2.5, -1.5, -1]]
-    assert exchange.states[0][0].error.tolist() == [[0, 1, 0, 0]]
-    assert exchange.states[1][0].error.tolist() == [[0, 0, 1, 0]]
+    assert exchange.states[0][0].residual.tolist() == [[0, 1, 0, 0]]
+    assert exchange.states[1][0].residual.tolist() == [[0, 0, 1, 0]]
     nothing = [[0 * first], [0 * first]]
     assert exchange(nothing)[0].tolist() == [[0, 0.5, 0.5, 0]]
 
@@ -51,7 +51,7 @@ def test_what_was_sent_and_what_is_kept_are_all_there_was(term, num, dtype):
     for step in range(8):
         values = members(num, (5, 4), dtype=dtype, seed=step)
         given, wanted = given + exchange(values)[0], wanted + plain(values)[0]
-    kept = np.mean([memories[0].error for memories in exchange.states], axis=0)
+    kept = np.mean([memories[0].residual for memories in exchange.states], axis=0)
     assert given.dtype == dtype
     assert np.abs(kept).max() > 0
     assert given + kept == pytest.approx(wanted, rel=1e-5, abs=1e-5)
@@ -124,7 +124,7 @@ def test_dgc_by_hand():
     # u = (6, 2), w = (10, 2)
     assert exchange([[g]])[0].tolist() == [[10, 0]]
     memory = exchange.states[0][0]
-    assert (memory.momentum.tolist(), memory.total.tolist()) == ([[0, 2]], [[0, 2]])
+    assert (memory.momentum.tolist(), memory.residual.tolist()) == ([[0, 2]], [[0, 2]])
 
 
 def test_dgc_without_momentum_is_topk():

@@ -172,7 +172,7 @@ def test_the_stages_of_dgc_share_what_it_remembers():
     after = trained(engine, 1, state)
     still = [m for m in after.codecs[0][0][0][0] if isinstance(m, DgcState)]
     kept = [
-        (old.total != 0) & (new.total != 0)
+        (old.residual != 0) & (new.residual != 0)
         for old, new in zip(sent, still, strict=True)
     ]
     assert all(k.any() for k in kept)
