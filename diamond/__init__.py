@@ -32,39 +32,16 @@ if TYPE_CHECKING:
     from diamond.dsl.plugins import data as data
     from diamond.dsl.plugins import loss as loss
     from diamond.dsl.plugins import model as model
-    from diamond.dsl.vocabulary import AUTO as AUTO
-    from diamond.dsl.vocabulary import Axis as Axis
-    from diamond.dsl.vocabulary import Distill as Distill
-    from diamond.dsl.vocabulary import Epochs as Epochs
-    from diamond.dsl.vocabulary import Hosts as Hosts
-    from diamond.dsl.vocabulary import Link as Link
-    from diamond.dsl.vocabulary import Parallel as Parallel
-    from diamond.dsl.vocabulary import Policy as Policy
-    from diamond.dsl.vocabulary import Replicas as Replicas
-    from diamond.dsl.vocabulary import Scheduled as Scheduled
-    from diamond.dsl.vocabulary import Scheme as Scheme
-    from diamond.dsl.vocabulary import Shard as Shard
-    from diamond.dsl.vocabulary import Train as Train
-    from diamond.dsl.vocabulary.centralization import *
-    from diamond.dsl.vocabulary.compression import *
-    from diamond.dsl.vocabulary.consistency import *
-    from diamond.dsl.vocabulary.data import *
-    from diamond.dsl.vocabulary.evaluation import *
+    from diamond.dsl.vocabulary import *
     from diamond.dsl.vocabulary.hugging_face import read_transformer as read_transformer
-    from diamond.dsl.vocabulary.losses import *
-    from diamond.dsl.vocabulary.metrics import *
-    from diamond.dsl.vocabulary.models import *
-    from diamond.dsl.vocabulary.parallelism import *
-    from diamond.dsl.vocabulary.partition import *
     from diamond.dsl.vocabulary.scheme import student_of as student_of
-    from diamond.dsl.vocabulary.training import *
     from diamond.runtime.data.user_data import dataset as dataset
     from diamond.runtime.training.tensorboard import tensorboard as tensorboard
     from diamond.trained import export as export
     from diamond.trained import predict as predict
     from diamond.trained import sample as sample
 
-# Public names by defining module. Terms are found through the vocabulary's tables.
+# Public names by defining module. `_load_terms` supplies the remaining classes.
 _EXPORTS = {
     "api": ["compile", "load", "open_data", "restore", "run"],
     "compiler.program.certify": ["Certificate", "CertificateError"],

@@ -132,14 +132,18 @@ def compile(
     _warn(verify_scheme(scheme))
     if batch is None and scheme.data is None:
         raise ValueError(
-            f"scheme `{scheme.name}` names no data: pass an example `batch`"
+            f"scheme `{scheme.name}` has no `data`: pass an example `batch`"
         )
-    data = open_data(scheme, root) if batch is None else None
+    if batch is None:
+        data = open_data(scheme, root)
+        shapes = data.example_shapes()
+    else:
+        data = None
+        shapes = infer_batch_shapes(batch)
     # Lengths in epochs can only be converted to steps once the dataset size is known.
     scheme = convert_epochs(scheme, data)
-    shapes = infer_batch_shapes(batch or {}) if data is None else data.example_shapes()
-    own = UserParts(model, loss, optimizer).with_plugins(scheme)
-    task = own.make_task(scheme, data, shapes, _make_batch_reader(batch, data))
+    user_parts = UserParts(model, loss, optimizer).with_plugins(scheme)
+    task = user_parts.make_task(scheme, data, shapes, _make_batch_reader(batch, data))
     task = start_from_weights(task, scheme, Path(root))
     return build_program(scheme, task, shapes, devices, overlap=overlap)
 
@@ -165,7 +169,7 @@ def open_data(scheme: Scheme, root: str | Path = ".") -> Dataset:
         (4, 8, 8, 1)
     """
     if scheme.data is None:
-        raise ValueError(f"scheme `{scheme.name}` names no data")
+        raise ValueError(f"scheme `{scheme.name}` has no `data` block")
     return open_scheme_data(scheme, Path(root))
 
 
@@ -219,7 +223,7 @@ def run(
     Raises:
         diamond.SchemeError: If the scheme combines incompatible settings.
         diamond.runtime.failures.Failure: If the run directory, data or devices do not
-        match the scheme, or training produces NaN or infinite values.
+            match the scheme, or training produces NaN or infinite values.
         KeyboardInterrupt: On Ctrl-C. The first one saves a checkpoint that the same
             call resumes from. A second one stops immediately.
 
@@ -262,13 +266,14 @@ def run(
         program = session.program if engine == "mesh" else None
         return dataclasses.replace(result, program=program)
     except RunInterruptedError as interruption:
+        # By shell convention, the exit code for a signal is 128 plus its number.
         if interruption.exit_code == 128 + signal.SIGINT:
             raise KeyboardInterrupt(str(interruption)) from None
         raise
     except Failure as failure:
         # The runtime's messages mention command-line flags. Name our arguments instead.
-        advice = str(failure).replace("--change", "`change=True`")
-        failure.args = (advice.replace("--out", "`out`"),)
+        message = str(failure).replace("--change", "`change=True`")
+        failure.args = (message.replace("--out", "`out`"),)
         raise
 
 
@@ -305,9 +310,9 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
     elif step in (steps := reader.all_steps()):
         state = reader.restore(step, program.abstract_state)
     else:
-        raise ValueError(f"{out} holds no checkpoint of step {step}, but of {steps}")
+        raise ValueError(f"no checkpoint for step {step} in {out}; available: {steps}")
     if state is None:
-        raise ValueError(f"{out} holds no complete checkpoint")
+        raise ValueError(f"no complete checkpoint found in {out}")
     return state
 
 
@@ -326,10 +331,9 @@ def _make_batch_reader(
     if data is not None:
         return lambda: data.batch_at(0)
     assert batch is not None
-    # A process cannot read the shards of an array that live on other processes.
-    is_readable = not any(
-        isinstance(array, jax.ShapeDtypeStruct)
-        or not getattr(array, "is_fully_addressable", True)
-        for array in batch.values()
-    )
-    return (lambda: batch) if is_readable else None
+    for array in batch.values():
+        # A process cannot read the shards of an array that live on other processes.
+        is_local = getattr(array, "is_fully_addressable", True)
+        if isinstance(array, jax.ShapeDtypeStruct) or not is_local:
+            return None
+    return lambda: batch

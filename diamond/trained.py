@@ -39,7 +39,7 @@ def export(
 
     Raises:
         diamond.runtime.failures.Failure: If `out` contains no run, or `to` cannot be
-        written.
+            written.
 
     Example:
         >>> import tempfile, diamond
@@ -77,7 +77,7 @@ def predict(
 
     Raises:
         diamond.runtime.failures.Failure: If `out` contains no run, or the examples do
-        not match the model.
+            not match the model.
 
     Example:
         >>> import tempfile, diamond, numpy

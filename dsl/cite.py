@@ -1,9 +1,9 @@
 """Collects BibTeX entries for the algorithms that a scheme uses (`diamondc cite`).
 
-A scheme is the user's training configuration, built from terms such as `gossip` or
-`int8(block = 64)`. Most citation keys are declared with the vocabulary, on a term's
-table entry or on one of its arguments. This module gathers those keys, adds the papers
-that describe a combination of terms, and looks all of them up in `references.bib`.
+Each algorithm, such as `gossip` or `int8`, is a term of the language, and declares
+citation keys on its table entry or on its arguments. This module gathers those keys,
+adds the papers that describe a combination of terms, and looks all of them up in
+`references.bib`.
 """
 
 import re
@@ -71,7 +71,8 @@ def citations(scheme: Scheme) -> dict[str, str]:
         keys += _cite_replicas(replicas)
     for parallel in scheme.parallelism:
         keys += _cite_term(parallel.strategy, "strategy")
-    keys += [DISTILLATION_PAPER] if scheme.distill else []
+    if scheme.distill is not None:
+        keys.append(DISTILLATION_PAPER)
     references = read_references()
     return {key: references[key] for key in keys}
 

@@ -6,9 +6,9 @@ passes it to the formatter. `parse_term` inverts `printer.format_term`, for term
 were stored as strings, e.g. in checkpoint metadata.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import MISSING
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any
 
 from diamond.dsl.check.context import Context, Target
@@ -21,7 +21,7 @@ from diamond.dsl.syntax.parser import parse_statement
 from diamond.dsl.syntax.printer import NO_SPAN, build_node, build_settings
 from diamond.dsl.vocabulary.arguments import ArgumentSpec, Field
 from diamond.dsl.vocabulary.hardware import Hardware
-from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.scheme import Link, Replicas, Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
 
@@ -48,54 +48,67 @@ def emit(scheme: Scheme, *, with_defaults: bool = False) -> str:
         }
         <BLANKLINE>
     """
-    blocks: list[tree.Block] = []
-    to_settings = partial(build_settings, with_defaults=with_defaults)
+    blocks = tuple(_build_blocks(scheme, with_defaults))
+    return format_tree(tree.File(_name(scheme.name), blocks, NO_SPAN))
 
-    def add_block(
-        word: str,
-        statements: Iterable[tree.Statement],
-        label: tree.Name | None = None,
-        over: tree.Name | None = None,
-    ) -> None:
-        blocks.append(tree.Block(_name(word), label, over, tuple(statements), NO_SPAN))
 
-    for word in ("model", "data"):
-        term = getattr(scheme, word)
+def _build_blocks(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Block]:
+    """Yields a syntax tree for each part of the scheme that is set."""
+
+    def settings_of(term: object) -> list[tree.Setting]:
+        settings = build_settings(term, with_defaults=with_defaults)
+        # These write their axis in the header: `link site`, `replicas over site`.
+        if isinstance(term, Link | Replicas):
+            return [setting for setting in settings if setting.name.text != "axis"]
+        return list(settings)
+
+    for word, term in (("model", scheme.model), ("data", scheme.data)):
         if term is not None:
-            add_block(word, to_settings(term), label=_name(term_name(term)))
+            yield _block(word, settings_of(term), label=_name(term_name(term)))
     if with_defaults or scheme.train != Train():
-        add_block("train", to_settings(scheme.train))
+        yield _block("train", settings_of(scheme.train))
     if scheme.hardware or scheme.interruptions:
         links = []
         for link in scheme.hardware:
             # A link's values are positional: `link site = 1 Gbit/s, 30 ms`.
-            values = [s.value for s in to_settings(link) if s.name.text != "axis"]
-            links.append(tree.LinkSetting(_name(link.axis), tuple(values), NO_SPAN))
-        add_block("hardware", [*links, *build_settings(Hardware(scheme.interruptions))])
+            values = tuple(setting.value for setting in settings_of(link))
+            links.append(tree.LinkSetting(_name(link.axis), values, NO_SPAN))
+        failure_model = build_settings(Hardware(scheme.interruptions))
+        yield _block("hardware", [*links, *failure_model])
     if scheme.mesh:
-        sizes = [(_name(axis.name), build_node(axis.size)) for axis in scheme.mesh]
-        add_block("mesh", [tree.Setting(*size, NO_SPAN) for size in sizes])
-    # Strategies and shard rules share the `parallelism` block.
-    strategies: list[tree.Statement] = []
+        axes = [
+            tree.Setting(_name(axis.name), build_node(axis.size), NO_SPAN)
+            for axis in scheme.mesh
+        ]
+        yield _block("mesh", axes)
+    if scheme.parallelism or scheme.shards:
+        yield _block("parallelism", _build_parallelism(scheme, with_defaults))
+    for replicas in scheme.replicas:
+        yield _block("replicas", settings_of(replicas), over=_name(replicas.axis))
+    if scheme.distill is not None:
+        yield _block("distill", settings_of(scheme.distill))
+    if scheme.policy is not None:
+        yield _block("policy", settings_of(scheme.policy))
+
+
+def _build_parallelism(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statement]:
+    """Yields the `strategy over axis` statements, followed by the `shard` rules."""
     for parallel in scheme.parallelism:
         strategy = build_node(parallel.strategy, with_defaults=with_defaults)
         assert isinstance(strategy, tree.Name | tree.CallNode)
-        axis = _name(parallel.axis)
-        strategies.append(tree.StrategySetting(strategy, axis, NO_SPAN))
+        yield tree.StrategySetting(strategy, _name(parallel.axis), NO_SPAN)
     for rule in scheme.shards:
-        pattern = tree.String(rule.pattern, NO_SPAN)
-        dims = tuple(map(_name, rule.dims))
-        strategies.append(tree.ShardRule(pattern, dims, NO_SPAN))
-    if strategies:
-        add_block("parallelism", strategies)
-    for replicas in scheme.replicas:
-        # The axis goes in the block's header: `replicas over site { ... }`.
-        clauses = [s for s in to_settings(replicas) if s.name.text != "axis"]
-        add_block("replicas", clauses, over=_name(replicas.axis))
-    for word, term in (("distill", scheme.distill), ("policy", scheme.policy)):
-        if term is not None:
-            add_block(word, to_settings(term))
-    return format_tree(tree.File(_name(scheme.name), tuple(blocks), NO_SPAN))
+        dims = tuple(_name(dim) for dim in rule.dims)
+        yield tree.ShardRule(tree.String(rule.pattern, NO_SPAN), dims, NO_SPAN)
+
+
+def _block(
+    word: str,
+    statements: Iterable[tree.Statement],
+    label: tree.Name | None = None,
+    over: tree.Name | None = None,
+) -> tree.Block:
+    return tree.Block(_name(word), label, over, tuple(statements), NO_SPAN)
 
 
 def _name(text: str) -> tree.Name:
@@ -121,7 +134,8 @@ def parse_term(family: str, text: str) -> Any:
         Int8(block=64, feedback=True, exclude=())
     """
     item, syntax_errors = parse_statement(text)
-    ctx, value = Context(diagnostics=list(syntax_errors)), None
+    ctx = Context(diagnostics=list(syntax_errors))
+    value = None
     if isinstance(item, tree.Let):
         # The checker reads every value against a declared argument, so synthesize one.
         spec = ArgumentSpec(family=family, schedulable=True)

@@ -8,6 +8,7 @@ Some rules can only run later, once the model is built. They produce findings, w
 identify a part of the scheme by path. A `SourceMap` maps findings back to the text.
 """
 
+import bisect
 import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,6 +28,8 @@ from diamond.dsl.vocabulary.scheme import Scheme
 
 SchemeAndWarnings: TypeAlias = tuple[Scheme, tuple[Diagnostic, ...]]
 OVERRIDE_FLAG = "--set"
+# Warnings about a schedule that outlasts the run, and about a setting without effect.
+RUN_LENGTH_CODES = ("D053", "D066")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,19 +57,20 @@ class SourceMap:
 
     def source_index(self, span: Span) -> int:
         """Returns 0 for a span in the file, 1 for the first override, and so on."""
-        return sum(span.start >= start for start in self.start_offsets()) - 1
+        return bisect.bisect_right(self.start_offsets(), span.start) - 1
 
-    def localize(self, diagnostic: Diagnostic) -> Diagnostic:
+    def to_local_spans(self, diagnostic: Diagnostic) -> Diagnostic:
         """Makes a diagnostic's global spans relative to the text that contains it."""
         if not self.overrides or diagnostic.span is None:
             return diagnostic
-        starts, index = self.start_offsets(), self.source_index(diagnostic.span)
+        index = self.source_index(diagnostic.span)
+        offset = self.start_offsets()[index]
         labels = []
         help_lines = [diagnostic.help] if diagnostic.help else []
         for label in diagnostic.labels:
             label_index = self.source_index(label.span)
             if label_index == index:
-                labels.append(shift_spans(label, -starts[index]))
+                labels.append(shift_spans(label, -offset))
                 continue
             # A diagnostic quotes only one text, so a label in another text is moved to
             # the help line.
@@ -77,15 +81,15 @@ class SourceMap:
             help_lines.append(f"{label.message}: {location}")
         return replace(
             diagnostic,
-            span=shift_spans(diagnostic.span, -starts[index]),
+            span=shift_spans(diagnostic.span, -offset),
             labels=tuple(labels),
             help="; ".join(dict.fromkeys(help_lines)) or None,
-            source=self.overrides[index - 1] if index else None,
+            source=self.overrides[index - 1] if index > 0 else None,
         )
 
     def locate(self, finding: Finding) -> Diagnostic:
         """Converts a finding to a diagnostic that points into the source text."""
-        return self.localize(locate(finding, self.spans))
+        return self.to_local_spans(locate(finding, self.spans))
 
     @contextlib.contextmanager
     def locate_errors(self) -> Iterator[None]:
@@ -122,7 +126,8 @@ def load_scheme(
     Example:
         >>> scheme, warnings = load_scheme("examples/digits.diamond")  # doctest: +SKIP
     """
-    return load_source(read_source(path), overrides)[:2]
+    scheme, warnings, _ = load_source(read_source(path), overrides)
+    return scheme, warnings
 
 
 def load_text(
@@ -136,7 +141,8 @@ def load_text(
         >>> scheme.mesh
         (Axis(name='host', size=4),)
     """
-    return load_source(Source(name, text), overrides)[:2]
+    scheme, warnings, _ = load_source(Source(name, text), overrides)
+    return scheme, warnings
 
 
 def load_source(
@@ -162,7 +168,8 @@ def diagnose(
         >>> diagnostics[0].message
         'the size of axis `host` must be at least 1, not 0'
     """
-    return _check_source(source, overrides)[:2]
+    scheme, diagnostics, _ = _check_source(source, overrides)
+    return scheme, diagnostics
 
 
 def _check_source(
@@ -186,7 +193,7 @@ def _check_source(
     source_map = replace(source_map, spans=spans)
     relevant = [d for d in diagnostics if not _is_due_to_shortened_run(d, source_map)]
     ordered = sorted([*errors, *relevant], key=lambda d: d.span or Span(0, 0))
-    diagnostics = tuple(map(source_map.localize, ordered))
+    diagnostics = tuple(map(source_map.to_local_spans, ordered))
     return (None if errors else scheme), diagnostics, source_map
 
 
@@ -196,10 +203,10 @@ def _is_due_to_shortened_run(warning: Diagnostic, source_map: SourceMap) -> bool
     `--set train.steps=2` is a smoke test. The user already knows that the file's
     checkpoint intervals and schedules are meant for a longer run.
     """
-    # These codes warn about phases that never start and settings without effect.
-    if warning.code not in ("D053", "D066") or not warning.labels or not warning.span:
+    if warning.code not in RUN_LENGTH_CODES or not warning.labels or not warning.span:
         return False
     is_in_file = source_map.source_index(warning.span) == 0
+    # The first label points at the setting that causes the warning.
     cause_is_override = source_map.source_index(warning.labels[0].span) > 0
     return is_in_file and cause_is_override
 

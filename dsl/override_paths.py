@@ -24,7 +24,7 @@ MAX_PATHS_SHOWN = 3
 
 def collect_constants(file: tree.File) -> dict[str, tree.Value]:
     """Returns the unevaluated value of each `let` constant, by name."""
-    return {i.name.text: i.value for i in file.items if isinstance(i, tree.Let)}
+    return {let.name.text: let.value for let in file.constants}
 
 
 def statement_key(statement: tree.Statement) -> str | None:
@@ -41,7 +41,9 @@ def find_preset_value(block: tree.Block, name: tree.Name) -> tree.Value | None:
     """Returns the value of a setting in the preset that a block includes, if any."""
     includes = block.select(tree.Include)
     preset = load_preset(includes[0].name.text) if includes else None
-    for setting in preset.select(tree.Setting) if preset else ():
+    if preset is None:
+        return None
+    for setting in preset.select(tree.Setting):
         if setting.name.text == name.text:
             # The preset's spans index another file, so point at the override instead.
             return with_span(setting.value, name.span)
@@ -85,10 +87,10 @@ def find_setting_field(block: tree.Block, name: str) -> Field | None:
 
 def takes_string(file: tree.File, path: NamePath) -> bool:
     """Whether a path leads to a setting or a constant that takes a string."""
-    word, *rest = path
+    root, *rest = path
     if not rest:
-        return isinstance(collect_constants(file).get(word.text), tree.String)
-    block = next((b for b in file.blocks if b.word.text == word.text), None)
+        return isinstance(collect_constants(file).get(root.text), tree.String)
+    block = file.find_block(root.text)
     if block is None or len(rest) > 1:
         return False
     field = find_setting_field(block, rest[0].text)
@@ -107,20 +109,23 @@ def suggest_path(file: tree.File, word: str) -> str | None:
         >>> suggest_path(parse(Source("a", "mesh { site = 2 }"))[0], "site")
         'did you mean `mesh.site`?'
     """
-    for name in (word, SYNONYMS.get(word.lower(), word)):
-        paths = []
-        for block in file.blocks:
-            form = find_block_form(block.word.text)
-            is_keyed_by_axis = form is not None and form.body != "settings"
-            axes = map(statement_key, block.statements) if is_keyed_by_axis else ()
-            if name in axes or find_setting_field(block, name):
-                over = f"{block.over.text}." if block.over else ""
-                paths.append(f"{block.word.text}.{over}{name}")
-        # The settings of `train` can be overridden even if the file omits the block.
-        if field_of(Train, name) and all(b.word.text != "train" for b in file.blocks):
-            paths.append(f"train.{name}")
-        if not paths and any(signature.parameter(name) for signature in OPTIMIZERS):
-            paths = [f"train.optimizer.{name}"]
-        if paths:
-            return f"did you mean {join_words(paths[:MAX_PATHS_SHOWN])}?"
-    return None
+    synonym = SYNONYMS.get(word.lower(), word)
+    paths = _find_paths(file, word) or _find_paths(file, synonym)
+    return f"did you mean {join_words(paths[:MAX_PATHS_SHOWN])}?" if paths else None
+
+
+def _find_paths(file: tree.File, name: str) -> list[str]:
+    """Returns the dotted paths of the settings and axes called `name`."""
+    paths = []
+    for block in file.blocks:
+        form = find_block_form(block.word.text)
+        is_keyed_by_axis = form is not None and form.body != "settings"
+        keys = [statement_key(statement) for statement in block.statements]
+        if find_setting_field(block, name) or (is_keyed_by_axis and name in keys):
+            paths.append(".".join([*block.path, name]))
+    # The settings of `train` can be overridden even if the file omits the block.
+    if field_of(Train, name) and file.find_block("train") is None:
+        paths.append(f"train.{name}")
+    if not paths and any(signature.parameter(name) for signature in OPTIMIZERS):
+        paths.append(f"train.optimizer.{name}")
+    return paths

@@ -98,17 +98,17 @@ def data(function: Function) -> Function:
     return function
 
 
-def _register_term(family: str, function: Any, base: type[PluginTerm]) -> None:
+def _register_term(
+    family: str, function: Callable[..., Any], base: type[PluginTerm]
+) -> None:
     """Derives a dataclass from `function` and adds it to the table of `family`."""
     name = function.__name__.lower()
-    problem = find_name_violation(name)
-    if problem is not None:
-        raise ValueError(f"the name of a {family} {problem}")
-    entry = find_term(name, family)
-    if entry is not None and not issubclass(entry.term, PluginTerm):
-        raise ValueError(
-            f"the language already has a {family} `{name}`: use another name"
-        )
+    violation = find_name_violation(name)
+    if violation is not None:
+        raise ValueError(f"the name of a {family} {violation}")
+    existing = find_term(name, family)
+    if existing is not None and not issubclass(existing.term, PluginTerm):
+        raise ValueError(f"`{name}` is the name of a built-in {family}: choose another")
     # Replace an earlier plugin of the same name, so that notebook cells can be rerun.
     other_entries = tuple(row for row in FAMILIES[family] if row.name != name)
     FAMILIES[family] = (*other_entries, TermEntry(name, make_term(function, base)))

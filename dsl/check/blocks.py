@@ -1,8 +1,8 @@
 """Checks the top-level blocks of a file and adds their contents to the scheme.
 
 The checker calls `read_block` once per block, such as `mesh { host = 4 }`, to build up
-the scheme (the checked training configuration). The grammar accepts any header and any
-statement in any block, so this module enforces each block's `BlockForm`.
+a `Scheme`. The grammar accepts any header and any statement in any block, so this
+module enforces the syntax that each block's `BlockForm` declares.
 
 Errors are added to the `Context` rather than raised. The affected part of the scheme is
 recorded in `ctx.invalid_paths`, which suppresses follow-on errors about it.
@@ -10,7 +10,7 @@ recorded in `ctx.invalid_paths`, which suppresses follow-on errors about it.
 
 from dataclasses import replace
 
-from diamond.dsl.check.context import INVALID, Context, Invalid, SchemePath, Target
+from diamond.dsl.check.context import INVALID, Context, Invalid, Target
 from diamond.dsl.check.include import fields_with_preset
 from diamond.dsl.check.messages import Owner, read_name, report_duplicate, suggest_owner
 from diamond.dsl.check.terms import read_arguments, read_term, read_value
@@ -19,8 +19,16 @@ from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import field_of, fields_of
 from diamond.dsl.vocabulary.hardware import Hardware
-from diamond.dsl.vocabulary.scheme import Axis, Link, Parallel, Replicas, Scheme, Shard
-from diamond.dsl.vocabulary.tables import BLOCKS, BlockForm, find_block_form
+from diamond.dsl.vocabulary.scheme import (
+    LINK_FIELDS,
+    Axis,
+    Link,
+    Parallel,
+    Replicas,
+    Scheme,
+    Shard,
+)
+from diamond.dsl.vocabulary.tables import BLOCK_NAMES, BlockForm, find_block_form
 
 # For each `BlockForm.body`: the allowed statement types, and their description in
 # errors.
@@ -47,13 +55,15 @@ def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
     if not _check_header(block, form, ctx):
         ctx.invalid_paths.add((form.word,))
         return scheme
-    path = block_path(block)
+    path = block.path
     first = ctx.blocks.setdefault(path, block)
     if first is not block:
         description = " over ".join(f"`{word}`" for word in path)
-        repeated, original = block.over or block.word, first.over or first.word
+        repeated = block.over or block.word
+        original = first.over or first.word
         report_duplicate(description, repeated, original, ctx)
         return scheme
+    # Errors about the entire block point at the last word of its header.
     ctx.spans[path] = (block.over or block.label or block.word).span
     _report_misplaced_statements(block, form, ctx)
     match form.body:
@@ -72,11 +82,12 @@ def _read_settings(
     block: tree.Block, form: BlockForm, scheme: Scheme, ctx: Context
 ) -> Scheme:
     """Returns `scheme` updated with a block's `name = value` statements."""
-    path, settings = block_path(block), block.select(tree.Setting)
+    path = block.path
+    settings = block.select(tree.Setting)
     if block.label is not None:
         # `model mlp { width = 8 }` is read like the call `mlp(width = 8)`.
         call = tree.CallNode(block.label, tuple(settings), block.span)
-        target = Target(form.word, form.word, path, f"`{form.word}`")
+        target = Target(form.word, form.word, path)
         term = read_term(call, form.word, target, ctx, is_block=True)
         if term is INVALID:
             ctx.invalid_paths.add(path)
@@ -84,7 +95,7 @@ def _read_settings(
         return replace(scheme, **{form.word: term})
     assert form.term is not None
     if form.body == "links":
-        settings = [s for s in settings if _is_hardware_setting(s)]
+        settings = [setting for setting in settings if _is_hardware_setting(setting)]
     fields = tuple(fields_of(form.term))
     if block.over is not None:
         fields = fields_with_preset(block, path, ctx)
@@ -106,41 +117,32 @@ def _find_form(block: tree.Block, ctx: Context) -> BlockForm | None:
     form = find_block_form(word)
     # An empty name comes from the parser's error recovery and is already reported.
     if form is None and word:
-        words = [known.word for known in BLOCKS]
         ctx.report(
             "D020",
-            f"there is no block `{shorten(word)}`",
+            f"unknown block `{shorten(word)}`",
             block.word.span,
-            expected=join_words(words),
-            help=did_you_mean(word, words) or suggest_owner(word),
+            expected=join_words(BLOCK_NAMES),
+            help=did_you_mean(word, BLOCK_NAMES) or suggest_owner(word),
         )
     return form
 
 
 def _check_header(block: tree.Block, form: BlockForm, ctx: Context) -> bool:
     """Validates the words before `{`. Reports an error and returns False if invalid."""
-    head_words = {"term": block.label, "axis": block.over}
-    extra = [name for head, name in head_words.items() if name and head != form.head]
-    is_missing = form.head != "nothing" and head_words[form.head] is None
-    if not extra and not is_missing:
+    if block.label is not None:
+        actual_head = "term"
+    else:
+        actual_head = "nothing" if block.over is None else "axis"
+    if actual_head == form.head:
         return True
-    expected_head = {
-        "term": f"the name of a {form.word}",
-        "axis": "`over` and the name of an axis",
-        "nothing": "nothing",
-    }[form.head]
-    message = f"`{form.word}` needs {expected_head} before its brace"
-    if extra:
-        message = f"`{form.word}` takes {expected_head} before its brace, not "
-        message += f"`{extra[0].text}`"
-    span = extra[0].span if extra else block.word.span
+    descriptions = {"term": "a name", "axis": "`over` and an axis", "nothing": "`{`"}
+    message = f"expected {descriptions[form.head]} after `{form.word}`"
+    span = block.word.span
+    if unexpected := block.label or block.over:
+        message += f", found `{unexpected.text}`"
+        span = unexpected.span
     ctx.report("D038", message, span, expected=f"a block such as `{form.example}`")
     return False
-
-
-def block_path(block: tree.Block) -> SchemePath:
-    """Returns a block's scheme path, e.g. `("mesh",)` or `("replicas", "site")`."""
-    return (block.word.text, *([block.over.text] if block.over else []))
 
 
 def _report_misplaced_statements(
@@ -159,7 +161,7 @@ def _report_misplaced_statements(
                 expected=expected,
                 help=_suggest_fix(statement, form),
             )
-            ctx.invalid_paths.add(block_path(block))
+            ctx.invalid_paths.add(block.path)
 
 
 def _is_hardware_setting(statement: tree.Statement) -> bool:
@@ -198,24 +200,24 @@ def _read_axes(block: tree.Block, ctx: Context) -> tuple[Axis, ...]:
     seen_names: dict[str, tree.Name] = {}
     _, size_field = fields_of(Axis)
     for statement in block.select(tree.Setting):
-        name, path = statement.name.text, ("mesh", statement.name.text)
+        name = statement.name.text
+        path = ("mesh", name)
         if name in seen_names:
             report_duplicate(f"axis `{name}`", statement.name, seen_names[name], ctx)
             continue
         seen_names[name] = statement.name
         target = Target("mesh", name, path, f"the size of axis `{name}`")
-        value = read_value(statement.value, size_field, target, ctx)
-        if value is INVALID:
+        size = read_value(statement.value, size_field, target, ctx)
+        if size is INVALID:
             ctx.invalid_paths.add(path)
             # Keep the axis declared, so that its uses are not reported as well.
-            value = 1
-        axes.append(Axis(read_name(statement.name, "an axis", path[:1], ctx), value))
+            size = 1
+        axes.append(Axis(read_name(statement.name, "an axis", path[:1], ctx), size))
     return tuple(axes)
 
 
 def _read_links(block: tree.Block, ctx: Context) -> tuple[Link, ...]:
     """Reads the `link axis = bandwidth, latency` statements of `hardware`."""
-    fields = [field for field in fields_of(Link) if field.name != "axis"]
     links: list[Link] = []
     seen_names: dict[str, tree.Name] = {}
     for statement in block.select(tree.LinkSetting):
@@ -226,16 +228,16 @@ def _read_links(block: tree.Block, ctx: Context) -> tuple[Link, ...]:
         seen_names[axis] = statement.axis
         path = ("hardware", axis)
         ctx.spans[path] = statement.axis.span
-        for extra in statement.values[len(fields) :]:
+        for extra in statement.values[len(LINK_FIELDS) :]:
             ctx.report(
                 "D039",
-                f"`link {axis}` takes a bandwidth and a latency only",
+                f"`link {axis}` takes only a bandwidth and a latency",
                 extra.span,
                 expected="a link such as `link site = 1 Gbit/s, 30 ms`",
             )
         values = {}
         # The values are positional, and the latency is optional.
-        for field, node in zip(fields, statement.values, strict=False):
+        for field, node in zip(LINK_FIELDS, statement.values, strict=False):
             target = Target(f"link {axis}", field.name, (*path, field.name))
             values[field.name] = read_value(node, field, target, ctx)
         if INVALID not in values.values():
@@ -257,28 +259,27 @@ def _read_strategies(block: tree.Block, ctx: Context) -> tuple[Parallel, ...]:
                 "D041",
                 f"axis `{axis}` has two strategies",
                 statement.axis.span,
-                help="give each strategy an axis of its own",
+                help="use a separate axis for each strategy",
                 labels=(Label(seen_names[axis].span, "the other strategy"),),
             )
-            read_term(
-                statement.strategy, "strategy", target, ctx
-            )  # Only for its errors.
+            # The duplicate is discarded, but errors in its arguments are reported.
+            read_term(statement.strategy, "strategy", target, ctx)
             continue
         seen_names[axis] = statement.axis
         ctx.spans[path] = statement.axis.span
-        value = read_term(statement.strategy, "strategy", target, ctx)
-        if value is INVALID:
+        strategy = read_term(statement.strategy, "strategy", target, ctx)
+        if strategy is INVALID:
             ctx.invalid_paths.add(path)
         else:
             name = read_name(statement.axis, "an axis", path[:1], ctx)
-            strategies.append(Parallel(value, name))
+            strategies.append(Parallel(strategy, name))
     return tuple(strategies)
 
 
 def _read_shard_rules(block: tree.Block, ctx: Context) -> tuple[Shard, ...]:
     """Reads the `shard "pattern" (dims)` statements of `parallelism`."""
     rules: list[Shard] = []
-    pattern, _ = fields_of(Shard)
+    pattern_field, _ = fields_of(Shard)
     for index, statement in enumerate(block.select(tree.ShardRule)):
         path = ("shards", str(index))
         ctx.spans[path] = statement.pattern.span
@@ -286,9 +287,10 @@ def _read_shard_rules(block: tree.Block, ctx: Context) -> tuple[Shard, ...]:
             ctx.spans[(*path, str(dim))] = name.span
         dims = tuple(name.text for name in statement.dims)
         target = Target("shard", "pattern", path)
-        text = read_value(statement.pattern, pattern, target, ctx)
-        if text is INVALID:
+        pattern = read_value(statement.pattern, pattern_field, target, ctx)
+        if pattern is INVALID:
             ctx.invalid_paths.add(path)
-        # Rules are identified by index, so an invalid one still needs a placeholder.
-        rules.append(Shard("*" if text is INVALID else text, dims))
+            # Rules are identified by index, so an invalid one needs a placeholder.
+            pattern = "*"
+        rules.append(Shard(pattern, dims))
     return tuple(rules)

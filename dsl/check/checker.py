@@ -15,7 +15,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from pathlib import PurePath
 
-from diamond.dsl.check.blocks import block_path, read_block
+from diamond.dsl.check.blocks import read_block
 from diamond.dsl.check.context import MAX_DIAGNOSTICS, Context, ErrorLimitError
 from diamond.dsl.check.messages import read_name, report_duplicate
 from diamond.dsl.check.pretrained import apply_pretrained_config
@@ -63,34 +63,35 @@ def check(
     """
     ctx = Context()
     name = file.name.text if file.name else PurePath(source.name).stem
-    scheme: Scheme | None = None
+    scheme: Scheme | None = None  # Stays None if the first pass hits the error limit.
     with contextlib.suppress(ErrorLimitError):
         declared = _read_file(file, Scheme(to_identifier(name)), ctx)
         scheme = apply_pretrained_config(declared, source, ctx)
     for span in error_spans:
         # A syntax error inside a block may have hidden any of its settings. Outside a
         # block it may have hidden a whole block, so invalidate the root path `()`.
-        enclosing = [b for b in file.blocks if b.span.start <= span.start < b.span.stop]
-        ctx.invalid_paths |= {block_path(block) for block in enclosing} or {()}
+        enclosing = [block for block in file.blocks if block.span.contains(span.start)]
+        ctx.invalid_paths.update(block.path for block in enclosing)
+        if not enclosing:
+            ctx.invalid_paths.add(())
     diagnostics = [d for d in ctx.diagnostics if not _overlaps(d, error_spans)]
     if error_spans:
         diagnostics = [d for d in diagnostics if d.code not in MISSING_OR_UNUSED_CODES]
-    for finding in iter_findings(scheme) if scheme else ():
-        is_dropped = finding.code in ALREADY_CHECKED_CODES
-        is_dropped |= finding.code == EMPTY_SCHEME_CODE and bool(file.blocks)
-        if not is_dropped and not _depends_on(finding, ctx.invalid_paths):
-            diagnostics.append(locate(finding, ctx.spans))
+    if scheme is not None:
+        for finding in iter_findings(scheme):
+            if _should_report(finding, file, ctx):
+                diagnostics.append(locate(finding, ctx.spans))
     diagnostics = _sort_unique(diagnostics)
     # Limit the size of the report. Errors take priority over warnings.
     errors = [d for d in diagnostics if d.severity == "error"]
     if scheme is None or len(errors) > MAX_DIAGNOSTICS:
-        shown = errors[:MAX_DIAGNOSTICS]
-        last = shown[-1].span if shown else None
-        too_many = Diagnostic("D017", "too many errors: fix these first", last)
-        return None, (*shown, too_many), ctx.spans
+        reported = errors[:MAX_DIAGNOSTICS]
+        last_span = reported[-1].span if reported else None
+        too_many = Diagnostic("D017", "too many errors: fix these first", last_span)
+        return None, (*reported, too_many), ctx.spans
     warnings = [d for d in diagnostics if d.severity == "warning"]
-    shown = _sort_unique(errors + warnings[: MAX_DIAGNOSTICS - len(errors)])
-    return (None if errors else scheme), tuple(shown), ctx.spans
+    reported = _sort_unique(errors + warnings[: MAX_DIAGNOSTICS - len(errors)])
+    return (None if errors else scheme), tuple(reported), ctx.spans
 
 
 def _read_file(file: tree.File, scheme: Scheme, ctx: Context) -> Scheme:
@@ -98,12 +99,10 @@ def _read_file(file: tree.File, scheme: Scheme, ctx: Context) -> Scheme:
     if file.name:
         read_name(file.name, "a scheme", ("scheme",), ctx)
     # Collect all constants first, to tell use before definition from an unknown name.
-    for item in file.items:
-        if isinstance(item, tree.Let):
-            first = ctx.constants.setdefault(item.name.text, item)
-            if first is not item:
-                description = f"constant `{item.name.text}`"
-                report_duplicate(description, item.name, first.name, ctx)
+    for let in file.constants:
+        first = ctx.constants.setdefault(let.name.text, let)
+        if first is not let:
+            report_duplicate(f"constant `{let.name.text}`", let.name, first.name, ctx)
     for item in file.items:
         if isinstance(item, tree.Let):
             ctx.defined_constants.add(item.name.text)
@@ -111,9 +110,9 @@ def _read_file(file: tree.File, scheme: Scheme, ctx: Context) -> Scheme:
             scheme = read_block(item, scheme, ctx)
     used_names = set(_iter_referenced_names(file))
     # An unknown word may be a misspelling of the unused constant.
-    has_unknown_words = any(d.code in UNKNOWN_NAME_CODES for d in ctx.diagnostics)
+    has_unknown_names = any(d.code in UNKNOWN_NAME_CODES for d in ctx.diagnostics)
     for name, let in ctx.constants.items():
-        if name not in used_names and not has_unknown_words:
+        if name not in used_names and not has_unknown_names:
             ctx.report(
                 "D060",
                 f"constant `{name}` is never used",
@@ -127,10 +126,9 @@ def _read_file(file: tree.File, scheme: Scheme, ctx: Context) -> Scheme:
 def _overlaps(diagnostic: Diagnostic, error_spans: tuple[Span, ...]) -> bool:
     """Whether a diagnostic or one of its labels overlaps a syntax error."""
     spans = [label.span for label in diagnostic.labels]
-    spans += [diagnostic.span] if diagnostic.span else []
-    return any(
-        a.start < b.stop and b.start < a.stop for a in spans for b in error_spans
-    )
+    if diagnostic.span is not None:
+        spans.append(diagnostic.span)
+    return any(span.overlaps(error) for span in spans for error in error_spans)
 
 
 def _iter_referenced_names(file: tree.File) -> Iterator[str]:
@@ -152,14 +150,15 @@ def _iter_referenced_names(file: tree.File) -> Iterator[str]:
                 pending.append(value)
 
 
-def _depends_on(finding: Finding, invalid_paths: set[SchemePath]) -> bool:
-    """Whether a finding involves an invalid path, or its ancestor or descendant."""
-    paths = (finding.path, *finding.depends_on, *(path for path, _ in finding.labels))
-    return any(
-        all(name == other for name, other in zip(path, invalid_path, strict=False))
-        for path in paths
-        for invalid_path in invalid_paths
-    )
+def _should_report(finding: Finding, file: tree.File, ctx: Context) -> bool:
+    """Whether a finding is neither redundant nor a consequence of an earlier error."""
+    if finding.code in ALREADY_CHECKED_CODES:
+        return False
+    if finding.code == EMPTY_SCHEME_CODE and file.blocks:
+        return False
+    label_paths = [path for path, _ in finding.labels]
+    paths = [finding.path, *finding.depends_on, *label_paths]
+    return not any(ctx.is_affected_by_error(path) for path in paths)
 
 
 def locate(finding: Finding, spans: Mapping[SchemePath, Span]) -> Diagnostic:

@@ -82,7 +82,7 @@ class Context:
             after an error. Later errors that depend on them are suppressed.
         blocks: The first block for each path, to detect duplicates.
         depth: Current nesting depth of constants and optax calls.
-        constant: The constant that is being expanded, if any.
+        current_constant: The constant that is being expanded, if any.
     """
 
     constants: dict[str, tree.Let] = field(default_factory=dict)
@@ -92,15 +92,22 @@ class Context:
     invalid_paths: set[SchemePath] = field(default_factory=set)
     blocks: dict[SchemePath, tree.Block] = field(default_factory=dict)
     depth: int = 0
-    constant: tree.Let | None = None
+    current_constant: tree.Let | None = None
 
     def is_constant(self, name: str) -> bool:
         """Whether `name` is a constant that is in scope."""
         if name not in self.defined_constants:
             return False
         # A constant may only refer to earlier constants, which also rules out cycles.
-        current = self.constant
+        current = self.current_constant
         return current is None or self.constants[name].span.start < current.span.start
+
+    def is_affected_by_error(self, path: SchemePath) -> bool:
+        """Whether `path` is invalid, or has an invalid ancestor or descendant."""
+        return any(
+            path[: len(invalid)] == invalid or invalid[: len(path)] == path
+            for invalid in self.invalid_paths
+        )
 
     def check_depth(self, span: Span) -> bool:
         """Reports an error and returns False if the nesting exceeds `MAX_DEPTH`.
@@ -112,7 +119,7 @@ class Context:
                 "D032",
                 "constants and calls are nested too deeply here",
                 span,
-                expected=f"at most {MAX_DEPTH} inside each other",
+                expected=f"at most {MAX_DEPTH} levels of nesting",
             )
         return self.depth <= MAX_DEPTH
 
@@ -149,14 +156,17 @@ class Context:
         Constants are untyped, so they are checked at each use. Errors point at the
         definition and get a "used here" label at `name`.
         """
-        outer_constant, num_before = self.constant, len(self.diagnostics)
-        self.depth, self.constant = self.depth + 1, self.constants[name.text]
-        yield self.constant.value
-        self.depth, self.constant = self.depth - 1, outer_constant
+        outer_constant = self.current_constant
+        first_new = len(self.diagnostics)
+        self.current_constant = self.constants[name.text]
+        self.depth += 1
+        yield self.current_constant.value
+        self.depth -= 1
+        self.current_constant = outer_constant
         # In a chain of constants, only label the outermost use.
         if outer_constant is None:
             label = Label(name.span, f"used here as {target}")
-            self.diagnostics[num_before:] = [
+            self.diagnostics[first_new:] = [
                 dataclasses.replace(diagnostic, labels=(*diagnostic.labels, label))
-                for diagnostic in self.diagnostics[num_before:]
+                for diagnostic in self.diagnostics[first_new:]
             ]

@@ -17,10 +17,8 @@ from diamond.dsl.check.terms import read_arguments
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.arguments import Field, fields_of
-from diamond.dsl.vocabulary.scheme import Replicas
-
-REPLICAS_FIELDS = tuple(f for f in fields_of(Replicas) if f.name != "axis")
+from diamond.dsl.vocabulary.arguments import Field
+from diamond.dsl.vocabulary.scheme import REPLICAS_FIELDS, Replicas
 
 
 def preset(name: str, axis: str) -> Replicas:
@@ -41,7 +39,7 @@ def preset(name: str, axis: str) -> Replicas:
     if values is None:
         all_presets = f"the presets are {join_words(PRESET_NAMES, 'and')}"
         help_text = did_you_mean(name, PRESET_NAMES) or all_presets
-        raise ValueError(f"there is no preset `{name}`: {help_text}")
+        raise ValueError(f"unknown preset `{name}`: {help_text}")
     return Replicas(axis, **values)
 
 
@@ -52,9 +50,8 @@ def _read_preset(name: str) -> dict[str, Any] | None:
         return None
     settings = block.select(tree.Setting)
     ctx = Context()
-    values = read_arguments(
-        settings, REPLICAS_FIELDS, Owner("replicas", (), Span(0, 0)), ctx
-    )
+    owner = Owner("replicas", path=(), span=Span(0, 0))
+    values = read_arguments(settings, REPLICAS_FIELDS, owner, ctx)
     # Presets ship with the package, so a diagnostic here is a bug in Diamond.
     assert not isinstance(values, Invalid) and not ctx.diagnostics, ctx.diagnostics
     return values
@@ -82,13 +79,13 @@ def fields_with_preset(
             f"`include {include.name.text}` is not the first statement of its block",
             include.span,
             expected="`include` before the settings that override it",
-            help="move it up",
+            help="move it to the top of the block",
         )
     values = _read_preset(include.name.text)
     if values is None:
         ctx.report(
             "D085",
-            f"there is no preset `{include.name.text}`",
+            f"unknown preset `{include.name.text}`",
             include.name.span,
             expected=join_words(PRESET_NAMES),
             help=did_you_mean(include.name.text, PRESET_NAMES),

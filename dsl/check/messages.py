@@ -27,20 +27,22 @@ from diamond.dsl.vocabulary.arguments import (
     to_identifier,
 )
 from diamond.dsl.vocabulary.check_value import describe_expected
+from diamond.dsl.vocabulary.optax.check_call import EXPECTED_OPTIMIZER
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
 from diamond.dsl.vocabulary.tables import BLOCKS, FAMILIES, find_term
 
 NUMBER_PATTERN = r"-?[0-9][0-9_]*(\.[0-9]+)?([eE][-+]?[0-9]+)?"
 # Display names for the families whose key would read badly in a message.
 FAMILY_NOUNS = {
-    "keep": "rule for keeping checkpoints",
-    "stop": "rule for stopping early",
-    "average": "average of parameters",
-    "outer": "outer step",
-    "redundancy": "code",
-    "interruptions": "kind of interruption",
-    "delays": "distribution of delays",
-    "rope_scaling": "scaling of rotary positions",
+    "data": "data source",
+    "keep": "checkpoint rule",
+    "stop": "early stopping rule",
+    "average": "parameter average",
+    "outer": "outer optimizer",
+    "redundancy": "redundancy method",
+    "interruptions": "failure model",
+    "delays": "delay distribution",
+    "rope_scaling": "RoPE scaling",
 }
 
 
@@ -66,24 +68,15 @@ class Owner:
         return "setting" if self.is_block else "argument"
 
 
-def split_term(
-    node: tree.Name | tree.CallNode,
-) -> tuple[tree.Name, tuple[tree.Setting, ...]]:
-    """Returns the name and the arguments of a term; a bare word has none."""
-    if isinstance(node, tree.Name):
-        return node, ()
-    return node.name, node.arguments
-
-
-def read_name(node: tree.Name, owner: str, path: SchemePath, ctx: Context) -> str:
+def read_name(node: tree.Name, subject: str, path: SchemePath, ctx: Context) -> str:
     """Validates a user-chosen name and returns an identifier that is safe to use.
 
-    An invalid name, such as a reserved word, is reported as "the name of {owner}" and
+    An invalid name, such as a reserved word, is reported as "the name of {subject}" and
     marks `path` as invalid.
     """
-    problem = find_name_violation(node.text)
-    if problem:
-        message = f"the name of {owner} {problem}"
+    violation = find_name_violation(node.text)
+    if violation:
+        message = f"the name of {subject} {violation}"
         ctx.report("D009", message, node.span, expected="another name")
         ctx.invalid_paths.add(path)
     return to_identifier(node.text)
@@ -95,43 +88,45 @@ def list_term_names(family: str) -> list[str]:
 
 
 def family_noun(family: str) -> str:
-    """Returns a family's display name, e.g. "outer step" for `outer`."""
+    """Returns a family's display name, e.g. "outer optimizer" for `outer`."""
     return FAMILY_NOUNS.get(family, family)
 
 
+def describe_allowed(field: Field) -> str:
+    """Describes the values of any field: a scalar, an optimizer or a term."""
+    if field.spec.family is None:
+        return describe_expected(field)
+    if field.spec.family == "optimizer":
+        return EXPECTED_OPTIMIZER
+    return join_words(list_term_names(field.spec.family))
+
+
 def report_unknown_term(
-    name: tree.Name,
-    family: str,
-    subject: str,
-    ctx: Context,
-    arguments: Sequence[tree.Setting] = (),
+    name: tree.Name, family: str, ctx: Context, arguments: Sequence[tree.Setting]
 ) -> Invalid:
     """Reports a name that is not a term of the expected family.
 
     Args:
         name: The unknown name.
         family: The key in `FAMILIES` of the valid terms.
-        subject: The setting being assigned, as worded in the message.
         ctx: The checker's state.
         arguments: The user's arguments, which are carried over into suggestions.
     """
     if name.text in ctx.constants:
         return report_early_use(name, ctx)
-    words = [entry.name for entry in FAMILIES[family]]
-    return ctx.report(
-        "D023",
-        f"{subject} cannot be `{name.text}`: there is no {family_noun(family)} with "
-        "this name",
-        name.span,
-        expected=join_words(list_term_names(family)) or None,
-        # Suggestions are ordered from most to least reliable.
-        help=suggest_term(name.text, family, arguments)
+    term_names = [entry.name for entry in FAMILIES[family]]
+    # Use the first suggestion that applies, from most to least reliable.
+    help_text = (
+        suggest_term(name.text, family, arguments)
         or _suggest_argument(name.text, family, arguments)
         or suggest_preset(name.text, family)
-        or did_you_mean(name.text, [*words, *ctx.defined_constants])
+        or did_you_mean(name.text, [*term_names, *ctx.defined_constants])
         or _suggest_other_family(name.text, family)
-        or suggest_preset(name.text, family, fuzzy=True),
+        or suggest_preset(name.text, family, fuzzy=True)
     )
+    message = f"unknown {family_noun(family)} `{name.text}`"
+    expected = join_words(list_term_names(family)) or None
+    return ctx.report("D023", message, name.span, expected=expected, help=help_text)
 
 
 def _suggest_argument(
@@ -155,8 +150,8 @@ def report_early_use(name: tree.Name, ctx: Context) -> Invalid:
     """Reports a constant that is used before or inside its definition."""
     let = ctx.constants[name.text]
     message = f"constant `{name.text}` is used before it is defined"
-    if let.span.start <= name.span.start < let.span.stop:
-        help_text = "a constant cannot be used in its own value"
+    if let.span.contains(name.span.start):
+        help_text = "a constant cannot refer to itself"
         return ctx.report("D030", message, name.span, help=help_text)
     help_text = f"move `let {name.text} = ...` above this line"
     labels = (Label(let.name.span, "defined here"),)
@@ -174,9 +169,7 @@ def suggest_owner(word: str) -> str | None:
             if any(field_of(term, name) for term in terms):
                 return f"`{name}` is a setting of `{form.word}`"
     if any(signature.parameter(word) for signature in OPTIMIZERS):
-        return (
-            f"`{word}` is an argument of an optimizer: `optimizer = adamw(lr = 3e-4)`"
-        )
+        return f"`{word}` is an optimizer argument: `optimizer = adamw(lr = 3e-4)`"
     return None
 
 
@@ -187,8 +180,7 @@ def _suggest_other_family(word: str, family: str) -> str | None:
             article = "an" if family_noun(other)[0] in "aeiou" else "a"
             return f"`{word}` is {article} {family_noun(other)}"
     if family in ("model", "data", "loss"):
-        noun = "data" if family == "data" else f"a {family}"
-        return f"{noun} of your own can be added with `--plugin FILE.py`, or in Python"
+        return f"to add your own {family}, use `--plugin FILE.py` or the Python API"
     return None
 
 
@@ -203,7 +195,7 @@ def report_type_mismatch(
 def report_unimplemented_term(name: tree.Name, family: str, ctx: Context) -> Invalid:
     """Reports a term that is part of the language, but not implemented yet."""
     implemented = list_term_names(family)
-    omit_hint = f"leave it out: no {family_noun(family)} is implemented yet"
+    omit_hint = f"remove it: no {family_noun(family)} is implemented yet"
     return ctx.report(
         "D035",
         f"`{name.text}` is part of the language, but this release does not "
@@ -215,27 +207,25 @@ def report_unimplemented_term(name: tree.Name, family: str, ctx: Context) -> Inv
 
 
 def report_unknown_argument(
-    name: tree.Name, names: Sequence[str], owner: Owner, ctx: Context
+    name: tree.Name, valid_names: Sequence[str], owner: Owner, ctx: Context
 ) -> None:
     """Reports an argument or a setting that its owner does not have."""
-    ctx.report(
-        "D022" if owner.is_block else "D021",
-        f"`{owner.word}` has no {owner.noun} `{shorten(name.text)}`",
-        name.span,
-        expected=join_words(names) or f"no {owner.noun}s",
-        help=did_you_mean(name.text, names)
-        or (suggest_owner(name.text) if owner.is_block else None),
-    )
+    help_text = did_you_mean(name.text, valid_names)
+    if help_text is None and owner.is_block:
+        help_text = suggest_owner(name.text)
+    code = "D022" if owner.is_block else "D021"
+    message = f"`{owner.word}` has no {owner.noun} `{shorten(name.text)}`"
+    expected = join_words(valid_names) if valid_names else f"no {owner.noun}s"
+    ctx.report(code, message, name.span, expected=expected, help=help_text)
 
 
 def report_missing(field: Field, owner: Owner, ctx: Context) -> Invalid:
     """Reports a missing required value."""
-    terms = field.spec.family and join_words(list_term_names(field.spec.family))
     return ctx.report(
         "D025",
-        f"`{owner.word}` needs its {owner.noun} `{field.name}`",
+        f"`{owner.word}` is missing the required {owner.noun} `{field.name}`",
         owner.span,
-        expected=f"`{field.name} = ...`: {terms or describe_expected(field)}",
+        expected=f"`{field.name} = ...`: {describe_allowed(field)}",
         help=f"`{field.name}`: {field.spec.doc}",
     )
 
@@ -243,13 +233,13 @@ def report_missing(field: Field, owner: Owner, ctx: Context) -> Invalid:
 def report_duplicate(
     description: str, duplicate: tree.Name, first: tree.Name, ctx: Context
 ) -> Invalid:
-    """Reports a duplicate name."""
+    """Reports the second occurrence of a name, with a label at the first."""
     return ctx.report(
         "D026",
-        f"{description} is given twice",
+        f"{description} is specified more than once",
         duplicate.span,
-        help="keep one of the two",
-        labels=(Label(first.span, "given here first"),),
+        help="remove one of them",
+        labels=(Label(first.span, "first specified here"),),
     )
 
 
@@ -257,13 +247,13 @@ def report_auto(
     span: Span, target: Target, expected: str | None, required: bool, ctx: Context
 ) -> Invalid:
     """Rejects the value `auto`, which is reserved for a future planner."""
-    help_text = "" if required else f", or leave `{target.name}` out for its default"
+    alternative = "" if required else f", or omit `{target.name}` to use its default"
     return ctx.report(
         "D034",
         f"{target} is `auto`, but this release has no planner to choose a value",
         span,
         expected=expected,
-        help=f"write a value{help_text}",
+        help=f"write a value{alternative}",
     )
 
 
@@ -272,7 +262,7 @@ def describe_value(node: tree.Value) -> str:
 
     Example:
         >>> describe_value(tree.Boolean(True, Span(0, 4)))
-        'the truth value `true`'
+        'the boolean `true`'
     """
     match node:
         case tree.Number():
@@ -280,11 +270,11 @@ def describe_value(node: tree.Value) -> str:
         case tree.String():
             return f'the string "{shorten(node.value)}"'
         case tree.Boolean():
-            return f"the truth value `{format_node(node)}`"
+            return f"the boolean `{format_node(node)}`"
         case tree.AutoWord():
             return "`auto`"
         case tree.Name():
-            return f"the word `{node.text}`"
+            return f"the name `{node.text}`"
         case tree.CallNode():
             return f"the call `{node.name.text}(...)`"
         case tree.ListNode():

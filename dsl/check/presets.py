@@ -100,9 +100,9 @@ def suggest_term(
         'write `local(every = 500, outer = nesterov)`, or `include diloco` first in ...'
     """
     key = (family, word.lower())
-    text = (
-        arguments and EQUIVALENT_TERMS_WITH_ARGUMENTS.get(key)
-    ) or EQUIVALENT_TERMS.get(key)
+    text = EQUIVALENT_TERMS.get(key)
+    if arguments:
+        text = EQUIVALENT_TERMS_WITH_ARGUMENTS.get(key, text)
     if text is None:
         return None
     alternative = ""
@@ -125,7 +125,8 @@ def suggest_preset(word: str, family: str, fuzzy: bool = False) -> str | None:
     """
     if field_of(Replicas, family) is None:
         return None
-    if (name := word.lower()) in PRESET_NAMES:
+    name = word.lower()
+    if name in PRESET_NAMES:
         return f"`{name}` is a preset: write `include {name}` first in the block"
     if fuzzy and (nearest := find_nearest(word, PRESET_NAMES)):
         return f"did you mean the preset `{nearest}`, written `include {nearest}`?"
@@ -142,10 +143,12 @@ def _add_arguments(text: str, family: str, arguments: Sequence[tree.Setting]) ->
         return text
     item, _ = parse_statement(text)
     assert isinstance(item, tree.Let)
-    value = item.value
-    entry = find_term(text.partition("(")[0], family)
-    accepts_all = entry and all(field_of(entry.term, a.name.text) for a in arguments)
-    if not (accepts_all and isinstance(value, tree.CallNode)):
+    assert isinstance(item.value, tree.Name | tree.CallNode)
+    name, suggested = tree.split_call(item.value)
+    entry = find_term(name.text, family)
+    assert entry is not None
+    if not all(field_of(entry.term, argument.name.text) for argument in arguments):
         return NUMERIC_ARGUMENT.sub("...", text)
-    merged = {a.name.text: a for a in (*value.arguments, *arguments)}
-    return format_node(tree.CallNode(value.name, tuple(merged.values()), value.span))
+    # The user's arguments come last, so they replace suggested ones of the same name.
+    merged = {argument.name.text: argument for argument in (*suggested, *arguments)}
+    return format_node(tree.CallNode(name, tuple(merged.values()), item.span))

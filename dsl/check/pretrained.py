@@ -1,8 +1,8 @@
 """Configures a `transformer` from the Hugging Face checkpoint it is initialized with.
 
-If `train.pretrained` is a directory with a `config.json`, the scheme (the user's
-training configuration) need not repeat the architecture. The checker fills it in here,
-before the legality rules run, so that those rules see the real model sizes.
+If `train.pretrained` is a directory with a `config.json`, the `model` block need not
+repeat the architecture. The checker fills it in here, before the legality rules run, so
+that rules such as "heads must divide the width" see the real model sizes.
 """
 
 from dataclasses import replace
@@ -26,20 +26,22 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
         source: The scheme's file, which `train.pretrained` is relative to.
         ctx: Receives errors about unsupported configs and conflicting settings.
     """
-    name, model, path = scheme.train.pretrained, scheme.model, ("train", "pretrained")
+    path = scheme.train.pretrained
+    model = scheme.model
     # Never read outside the scheme's directory. A legality rule reports such paths.
-    if name is None or not isinstance(model, Transformer) or find_path_problem(name):
+    if path is None or not isinstance(model, Transformer) or find_path_problem(path):
         return scheme
-    folder = Path(source.name).parent / name
+    directory = Path(source.name).parent / path
     # Not an error: the weights may be a Diamond export, or not be downloaded yet.
-    if not (folder / CONFIG).is_file():
+    if not (directory / CONFIG).is_file():
         return scheme
+    pretrained_span = ctx.spans["train", "pretrained"]
     try:
-        settings = read_settings(folder)
+        settings = read_settings(directory)
         pretrained_model = replace(model, **settings)
     except (ValueError, TypeError) as error:
-        message = f"`{name}` cannot be a `transformer`: {error}"
-        ctx.report("D150", message, ctx.spans[path])
+        message = f"cannot load `{path}` as a `transformer`: {error}"
+        ctx.report("D150", message, pretrained_span)
         return scheme
     # Only settings that the user wrote can conflict, and only those have a span.
     explicit_settings = {
@@ -48,14 +50,13 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
         if ("model", setting) in ctx.spans
     }
     declared_model = replace(pretrained_model, **explicit_settings)
-    for setting, value, expected in find_differences(
-        declared_model, pretrained_model, explicit_settings
-    ):
+    conflicts = find_differences(declared_model, pretrained_model, explicit_settings)
+    for setting, value, expected in conflicts:
         ctx.report(
             "D150",
-            f"`{setting}` is {value}, but `{name}` has {expected}",
+            f"`{setting}` is {value}, but `{path}` has {expected}",
             ctx.spans["model", setting],
-            help="leave it out",
-            labels=(Label(ctx.spans[path], "the weights"),),
+            help="remove this setting",
+            labels=(Label(pretrained_span, "the weights are loaded here"),),
         )
     return replace(scheme, model=pretrained_model)

@@ -17,6 +17,7 @@ from typing import Any
 from diamond.dsl.check.context import INVALID, Context, Invalid, Target
 from diamond.dsl.check.messages import (
     Owner,
+    describe_allowed,
     list_term_names,
     report_auto,
     report_duplicate,
@@ -25,7 +26,6 @@ from diamond.dsl.check.messages import (
     report_unimplemented_term,
     report_unknown_argument,
     report_unknown_term,
-    split_term,
     suggest_without_quotes,
 )
 from diamond.dsl.check.values import (
@@ -45,7 +45,6 @@ from diamond.dsl.vocabulary.arguments import (
     find_violation,
 )
 from diamond.dsl.vocabulary.check_value import describe_expected
-from diamond.dsl.vocabulary.optax.check_call import EXPECTED_OPTIMIZER
 from diamond.dsl.vocabulary.phases import Scheduled
 from diamond.dsl.vocabulary.tables import FAMILIES, find_term
 
@@ -73,11 +72,7 @@ def read_value(node: tree.Value, field: Field, target: Target, ctx: Context) -> 
         with ctx.expand_constant(node, target) as definition:
             return read_value(definition, field, target, ctx)
     if isinstance(node, tree.AutoWord) and "auto" not in field.spec.choices:
-        expected = EXPECTED_OPTIMIZER
-        if field.spec.family is None:
-            expected = describe_expected(field)
-        elif field.spec.family != "optimizer":
-            expected = join_words(list_term_names(field.spec.family))
+        expected = describe_allowed(field)
         return report_auto(node.span, target, expected, field.is_required, ctx)
     if isinstance(node, tree.ScheduleNode):
         return _read_schedule(node, field, target, ctx)
@@ -87,22 +82,20 @@ def read_value(node: tree.Value, field: Field, target: Target, ctx: Context) -> 
         return read_term(node, field.spec.family, target, ctx)
     # Some fields take a list or a scalar, e.g. `weights = [1, 2]` or `balanced`.
     is_list = isinstance(node, tree.ListNode) or not field.scalar_types
+    value: object
     if field.item is not None and is_list:
         value = _read_list(node, field, field.item, target, ctx)
     else:
         value = read_scalar(node, field, target, ctx)
-    if (
-        value is not INVALID
-        and not field.spec.is_implemented
-        and value != field.default
-    ):
+    is_customized = value is not INVALID and value != field.default
+    if is_customized and not field.spec.is_implemented:
         ctx.report(
             "D036",
             f"`{field.name} = {format_node(node)}` of `{target.owner}` is part of the "
             "language, but this release does not implement it",
             node.span,
             expected=f"`{field.default}`, the default",
-            help=f"leave `{field.name}` out",
+            help=f"remove `{field.name}`",
         )
     return value
 
@@ -119,16 +112,16 @@ def _is_constant(node: tree.Name, field: Field, ctx: Context) -> bool:
 
 
 def _read_list(
-    node: tree.Value, field: Field, item: Field, target: Target, ctx: Context
-) -> Any:
-    """Evaluates a list to a tuple, checking each element against `item`."""
+    node: tree.Value, field: Field, item_field: Field, target: Target, ctx: Context
+) -> tuple[Any, ...] | Invalid:
+    """Evaluates a list to a tuple, checking each element against `item_field`."""
     if not isinstance(node, tree.ListNode):
         return report_not_a_list(node, field, target, ctx)
-    values = [
-        read_value(element, item, target.child(str(index), f"an item of {target}"), ctx)
-        for index, element in enumerate(node.items)
-    ]
-    if field.spec.length not in (None, len(values)):
+    values = []
+    for index, item in enumerate(node.items):
+        item_target = target.child(str(index), f"an item of {target}")
+        values.append(read_value(item, item_field, item_target, ctx))
+    if field.spec.length is not None and len(values) != field.spec.length:
         message = f"{target} {find_violation(tuple(values), field.spec)}"
         return ctx.report("D028", message, node.span, expected=describe_expected(field))
     return INVALID if INVALID in values else tuple(values)
@@ -136,7 +129,7 @@ def _read_list(
 
 def _read_schedule(
     node: tree.ScheduleNode, field: Field, target: Target, ctx: Context
-) -> Any:
+) -> Scheduled[Any] | Invalid:
     """Evaluates `X for N steps, then Y` to a `Scheduled`."""
     if not field.spec.schedulable:
         return ctx.report(
@@ -144,8 +137,7 @@ def _read_schedule(
             f"{target} cannot be scheduled",
             node.span,
             expected="one value",
-            help="`X for N steps, then Y` is only possible for a whole clause of "
-            "`replicas`",
+            help="`X for N steps, then Y` only applies to an entire `replicas` clause",
         )
     # A phase could name a constant that is a schedule, and schedules must not nest.
     spec = dataclasses.replace(field.spec, schedulable=False)
@@ -166,12 +158,13 @@ def _read_phase_length(node: tree.Length | None, target: Target, ctx: Context) -
     """Evaluates the length of a phase, in steps."""
     assert node is not None, "only the last phase of a schedule has no length"
     description = f"the length of a phase of `{target.path[-1]}`"
+    # The source offset only serves to give each length a distinct path.
     target = target.child(f"for {node.span.start}", description)
     if isinstance(node, tree.NameWithUnit):
         # A constant with a unit, as in `for n steps`. Check the unit separately.
-        mismatch = units.to_base_unit(1, node.unit.text, "steps")
-        if isinstance(mismatch, units.UnitMismatch):
-            return report_wrong_unit(mismatch, node.span, target, ctx)
+        converted = units.to_base_unit(1, node.unit.text, "steps")
+        if isinstance(converted, units.UnitMismatch):
+            return report_wrong_unit(converted, node.span, target, ctx)
         node = node.name
     return read_value(node, _PHASE_LENGTH, target, ctx)
 
@@ -193,12 +186,13 @@ def read_term(
     """
     if not isinstance(node, tree.Name | tree.CallNode):
         expected = join_words(list_term_names(family))
-        help_text = suggest_without_quotes(node, [e.name for e in FAMILIES[family]])
+        term_names = [entry.name for entry in FAMILIES[family]]
+        help_text = suggest_without_quotes(node, term_names)
         return report_type_mismatch(node, target, expected, help_text, ctx)
-    name, arguments = split_term(node)
+    name, arguments = tree.split_call(node)
     entry = find_term(name.text, family)
     if entry is None:
-        return report_unknown_term(name, family, str(target), ctx, arguments)
+        return report_unknown_term(name, family, ctx, arguments)
     if not entry.is_implemented:
         report_unimplemented_term(name, family, ctx)
     owner = Owner(entry.name, target.path, name.span, is_block)
@@ -207,7 +201,10 @@ def read_term(
 
 
 def read_arguments(
-    items: Sequence[tree.Setting], fields: Sequence[Field], owner: Owner, ctx: Context
+    arguments: Sequence[tree.Setting],
+    fields: Sequence[Field],
+    owner: Owner,
+    ctx: Context,
 ) -> dict[str, Any] | Invalid:
     """Binds `name = value` pairs to fields, reporting unknown and missing names.
 
@@ -217,27 +214,28 @@ def read_arguments(
         `ctx.invalid_paths`.
     """
     field_names = [field.name for field in fields]
-    settings: dict[str, tree.Setting] = {}
-    misspelled = set()
-    for item in items:
-        name = item.name
-        if name.text in settings:
-            report_duplicate(f"`{name.text}`", name, settings[name.text].name, ctx)
+    by_name: dict[str, tree.Setting] = {}
+    misspelled_fields = set()
+    for argument in arguments:
+        name = argument.name
+        if name.text in by_name:
+            report_duplicate(f"`{name.text}`", name, by_name[name.text].name, ctx)
         elif name.text in field_names:
-            settings[name.text] = item
+            by_name[name.text] = argument
         else:
             report_unknown_argument(name, field_names, owner, ctx)
-            misspelled.add(find_nearest(name.text, field_names))
-    values = {f.name: INVALID if f.is_required else f.default for f in fields}
+            misspelled_fields.add(find_nearest(name.text, field_names))
+    values = {}
     for field in fields:
-        if field.name in settings:
+        values[field.name] = INVALID if field.is_required else field.default
+        if field.name in by_name:
             target = Target(owner.word, field.name, (*owner.path, field.name))
-            value = read_value(settings[field.name].value, field, target, ctx)
+            value = read_value(by_name[field.name].value, field, target, ctx)
             if value is not INVALID:
                 values[field.name] = value
             elif not field.is_required:
                 ctx.invalid_paths.add(target.path)
         # `local(evry = 5)` is one error, so do not also report `every` as missing.
-        elif field.is_required and field.name not in misspelled:
+        elif field.is_required and field.name not in misspelled_fields:
             report_missing(field, owner, ctx)
     return INVALID if INVALID in values.values() else values

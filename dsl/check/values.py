@@ -16,7 +16,6 @@ from diamond.dsl.check.messages import (
     report_duplicate,
     report_early_use,
     report_type_mismatch,
-    split_term,
     suggest_without_quotes,
 )
 from diamond.dsl.diagnostics.source import Span
@@ -53,7 +52,7 @@ def read_scalar(
     node: tree.Value, field: Field, target: Target, ctx: Context
 ) -> Scalar | Invalid:
     """Evaluates a number, boolean, bare name or string, and rejects other nodes."""
-    if isinstance(node, tree.Number) and {int, float} & set(field.scalar_types):
+    if isinstance(node, tree.Number) and field.is_numeric:
         return _read_number(node, field, target, ctx)
     if isinstance(node, tree.Boolean) and bool in field.scalar_types:
         return node.value
@@ -105,13 +104,14 @@ def _read_text(
     ctx: Context,
 ) -> Scalar | Invalid:
     """Evaluates a bare name or a quoted string to a `str`."""
-    is_unquoted = field.spec.is_unquoted
+    needs_quotes = not field.spec.is_unquoted
+    has_quotes = isinstance(node, tree.String)
     if isinstance(node, tree.Name) and field.spec.quotes_optional:
         return node.text
-    if isinstance(node, tree.Name) and not is_unquoted:
+    if isinstance(node, tree.Name) and needs_quotes:
         return _report_unknown_constant(node, field, target, ctx)
     # Choices and identifiers must be bare, and all other strings must be quoted.
-    if str not in field.scalar_types or isinstance(node, tree.String) == is_unquoted:
+    if str not in field.scalar_types or has_quotes != needs_quotes:
         return _report_wrong_type(node, field, target, ctx)
     text = node.value if isinstance(node, tree.String) else format_node(node)
     if error := check_value(text, field, str(target)):
@@ -122,9 +122,10 @@ def _read_text(
 
 def _suggest_clause(word: str) -> str | None:
     """Returns a help line if `word` is a valid value for a setting of `replicas`."""
-    families = (family for family in FAMILIES if find_term(word, family))
-    clause = next((family for family in families if field_of(Replicas, family)), None)
-    return f"`{word}` belongs to {clause}: `{clause} = {word}`" if clause else None
+    for family in FAMILIES:
+        if field_of(Replicas, family) and find_term(word, family):
+            return f"`{word}` belongs to {family}: `{family} = {word}`"
+    return None
 
 
 def _report_unknown_constant(
@@ -133,31 +134,26 @@ def _report_unknown_constant(
     """Reports a word that could only be a constant here, but is not one."""
     if node.text in ctx.constants:
         return report_early_use(node, ctx)
-    lower = node.text.lower()
-    if bool in field.scalar_types and lower in (*BOOLEAN_SYNONYMS, "true", "false"):
-        help_text: str | None = f"write `{BOOLEAN_SYNONYMS.get(lower, lower)}`"
-    elif lower in {"none", "null"} and not field.is_required:
-        help_text = f"leave `{field.name}` out"
+    lowercase = node.text.lower()
+    if bool in field.scalar_types and lowercase in (*BOOLEAN_SYNONYMS, "true", "false"):
+        help_text: str | None = f"write `{BOOLEAN_SYNONYMS.get(lowercase, lowercase)}`"
+    elif lowercase in {"none", "null"} and not field.is_required:
+        help_text = f"remove `{field.name}`"
     elif str in field.scalar_types:
         help_text = f'put it in quotes: "{node.text}"'
     else:
         help_text = did_you_mean(node.text, ctx.defined_constants)
-    return ctx.report(
-        "D031",
-        f"{target} cannot be `{node.text}`: there is no such constant",
-        node.span,
-        expected=describe_expected(field),
-        help=help_text,
-    )
+    message = f"unknown constant `{node.text}` for {target}"
+    expected = describe_expected(field)
+    return ctx.report("D031", message, node.span, expected=expected, help=help_text)
 
 
 def _report_wrong_type(
     node: tree.Value, field: Field, target: Target, ctx: Context
 ) -> Invalid:
     """Reports a scalar of the wrong type, with a fix for `"3"` or a boolean `1`."""
-    is_numeric = bool({int, float} & set(field.scalar_types))
     words = (*field.spec.choices, "true", "false")
-    help_text = suggest_without_quotes(node, words, is_numeric)
+    help_text = suggest_without_quotes(node, words, numeric=field.is_numeric)
     if isinstance(node, tree.Number) and bool in field.scalar_types:
         help_text = f"write `{'true' if node.value else 'false'}`"
     return report_type_mismatch(node, target, describe_expected(field), help_text, ctx)
@@ -190,7 +186,7 @@ def read_optax_call(
         names = [signature.name for signature in table]
         help_text = suggest_without_quotes(node, names, numeric=table is SCHEDULES)
         return report_type_mismatch(node, target, expected, help_text, ctx)
-    name, arguments = split_term(node)
+    name, arguments = tree.split_call(node)
     signature = find_signature(name.text, table)
     if signature is None:
         if name.text in ctx.constants:
@@ -208,31 +204,35 @@ def read_optax_call(
 def _read_call(
     signature: Signature,
     name: tree.Name,
-    items: Sequence[tree.Setting],
+    arguments: Sequence[tree.Setting],
     target: Target,
     ctx: Context,
 ) -> Call | Invalid:
     """Checks a call's arguments against the signature of an optax function."""
     # Reversed, so that the first of two duplicate arguments counts.
-    names = {item.name.text: item.name for item in reversed(items)}
+    names = {argument.name.text: argument.name for argument in reversed(arguments)}
     diagnostics = list(check_argument_names(signature, names))
     for argument_name, diagnostic in diagnostics:
         ctx.add(diagnostic, names[argument_name].span if argument_name else name.span)
     seen_names: dict[str, tree.Name] = {}
     values: dict[str, Any] = {}
-    for item in items:
-        parameter = signature.parameter(item.name.text)
+    for argument in arguments:
+        parameter = signature.parameter(argument.name.text)
         # Unknown names were reported above.
         if parameter is None:
             continue
         # Compare by optax's name, so that `lr` and `learning_rate` count as duplicates.
         if parameter.name in seen_names:
             first = seen_names[parameter.name]
-            report_duplicate(f"`{parameter.name}`", item.name, first, ctx)
+            report_duplicate(f"`{parameter.name}`", argument.name, first, ctx)
             continue
-        seen_names[parameter.name] = item.name
-        argument = Target(name.text, item.name.text, (*target.path, parameter.name))
-        values[parameter.name] = _read_parameter(item.value, parameter, argument, ctx)
+        seen_names[parameter.name] = argument.name
+        parameter_target = Target(
+            name.text, argument.name.text, (*target.path, parameter.name)
+        )
+        values[parameter.name] = _read_parameter(
+            argument.value, parameter, parameter_target, ctx
+        )
     if diagnostics or INVALID in values.values():
         return INVALID
     return Call(name.text, tuple(values.items()))
@@ -240,7 +240,7 @@ def _read_call(
 
 def _read_parameter(
     node: tree.Value, parameter: Parameter, target: Target, ctx: Context
-) -> Any:
+) -> Scalar | Call | Invalid:
     """Evaluates one optax argument to a scalar, a nested `Call` or `INVALID`."""
     ctx.spans.setdefault(target.path, node.span)
     if not ctx.check_depth(node.span):

@@ -1,4 +1,4 @@
-"""The data types for errors and warnings about a scheme (a training configuration).
+"""The data types for errors and warnings about a `.diamond` scheme.
 
 The parser and the checker collect `Diagnostic`s instead of stopping at the first error.
 The loader then raises all of them in one `SchemeError`. See `render` for the
@@ -68,10 +68,13 @@ class SchemeError(Exception):
 
     def __str__(self) -> str:
         """Returns the errors, one per line."""
-        errors = [d for d in self.diagnostics if d.severity == "error"]
-        return "\n".join(f"{self._locate(e)}{e.code} {e.message}" for e in errors)
+        return "\n".join(
+            f"{self._location_prefix(diagnostic)}{diagnostic.code} {diagnostic.message}"
+            for diagnostic in self.diagnostics
+            if diagnostic.severity == "error"
+        )
 
-    def _locate(self, error: Diagnostic) -> str:
+    def _location_prefix(self, error: Diagnostic) -> str:
         """Returns the location that starts an error's line, or "" if it is unknown."""
         if error.source:  # An override is short enough to quote in full.
             return f"{error.source.name} {error.source.text}: "

@@ -69,7 +69,8 @@ def render(
     title = _colorize(f"{severity}[{diagnostic.code}]", severity, color)
     title += _colorize(f": {_sanitize(diagnostic.message)}", "strong", color)
     notes = [f"expected {diagnostic.expected}"] if diagnostic.expected else []
-    notes += [f"help: {diagnostic.help}"] if diagnostic.help else []
+    if diagnostic.help:
+        notes.append(f"help: {diagnostic.help}")
     if source is None or diagnostic.span is None:
         lines = [f"--> {source.name}", *notes] if source else notes
         return "\n".join([title, *(f"  {_sanitize(line)}" for line in lines)])
@@ -95,8 +96,8 @@ def render_all(
         return ""
     reports = [render(diagnostic, source, color=color) for diagnostic in ordered]
     counts = Counter(diagnostic.severity for diagnostic in ordered)
-    total = ", ".join(format_count(n, name) for name, n in sorted(counts.items()))
-    return "\n\n".join([*reports, total])
+    summary = ", ".join(format_count(n, name) for name, n in sorted(counts.items()))
+    return "\n\n".join([*reports, summary])
 
 
 def to_json(diagnostic: Diagnostic, source: Source | None) -> dict[str, Any]:
@@ -126,8 +127,8 @@ def to_json(diagnostic: Diagnostic, source: Source | None) -> dict[str, Any]:
 
 def _sort_key(diagnostic: Diagnostic) -> tuple[str, Span, str]:
     """Orders the file's diagnostics before any override's, and then by position."""
-    name = diagnostic.source.text if diagnostic.source else ""
-    return name, diagnostic.span or Span(-1, -1), diagnostic.code
+    override_text = diagnostic.source.text if diagnostic.source else ""
+    return override_text, diagnostic.span or Span(-1, -1), diagnostic.code
 
 
 def _span_to_json(span: Span | None, source: Source | None) -> dict[str, int] | None:
@@ -152,7 +153,8 @@ def _draw_snippet(
     location = _sanitize(source.format_location(underlines[0].span.start))
     underlines = sorted(underlines, key=lambda underline: underline.span.start)
     # The gutter must fit the largest line number.
-    width = len(str(source.locate(underlines[-1].span.start)[0]))
+    last_line, _ = source.locate(underlines[-1].span.start)
+    width = len(str(last_line))
     gutter = _colorize(f" {'':>{width}} |", "gutter", color)
     yield _colorize(f"{'':>{width}} -->", "gutter", color) + f" {location}"
     previous_line = None
@@ -176,11 +178,13 @@ def _draw_snippet(
 def _split_line(text: str, start: int, length: int) -> tuple[str, str, str]:
     """Splits a line into the text before, inside and after a span, eliding overflow."""
     length = min(length, len(text) - start)
-    first = max(0, start - MAX_LINE_LENGTH // 2) if len(text) > MAX_LINE_LENGTH else 0
-    last = first + MAX_LINE_LENGTH
-    before = ("..." if first else "") + text[first:start]
-    marked = text[start : min(start + length, last)]
-    after = text[start + length : last] + ("..." if last < len(text) else "")
+    left = 0
+    if len(text) > MAX_LINE_LENGTH:  # Center the window on the start of the span.
+        left = max(0, start - MAX_LINE_LENGTH // 2)
+    right = left + MAX_LINE_LENGTH
+    before = ("..." if left else "") + text[left:start]
+    marked = text[start : min(start + length, right)]
+    after = text[start + length : right] + ("..." if right < len(text) else "")
     return _sanitize(before), _sanitize(marked), _sanitize(after)
 
 
@@ -203,7 +207,8 @@ def _display_width(text: str) -> int:
         # Combining marks and format characters have zero width. Wide (W) and fullwidth
         # (F) East Asian characters take two columns.
         if unicodedata.category(character) not in ("Mn", "Me", "Cf"):
-            columns += 2 if unicodedata.east_asian_width(character) in "WF" else 1
+            is_wide = unicodedata.east_asian_width(character) in ("W", "F")
+            columns += 2 if is_wide else 1
     return columns
 
 

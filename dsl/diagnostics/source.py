@@ -5,6 +5,7 @@ Syntax nodes and diagnostics store positions as a `Span` of character offsets. A
 """
 
 import bisect
+import re
 from dataclasses import dataclass, field
 
 
@@ -18,6 +19,14 @@ class Span:
     def to(self, other: "Span") -> "Span":
         """Returns the span from the start of `self` to the end of `other`."""
         return Span(self.start, other.stop)
+
+    def contains(self, offset: int) -> bool:
+        """Whether the character at `offset` is inside the span."""
+        return self.start <= offset < self.stop
+
+    def overlaps(self, other: "Span") -> bool:
+        """Whether each span starts before the other one ends."""
+        return self.start < other.stop and other.start < self.stop
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +47,7 @@ class Source:
     _line_starts: tuple[int, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        starts = [0] + [i + 1 for i, c in enumerate(self.text) if c == "\n"]
+        starts = [0] + [newline.end() for newline in re.finditer("\n", self.text)]
         # The dataclass is frozen, so a plain assignment would raise.
         object.__setattr__(self, "_line_starts", tuple(starts))
 

@@ -65,8 +65,9 @@ def find_nearest(word: str, words: Iterable[str]) -> str | None:
         'layers'
     """
     candidates = list(words)
-    if SYNONYMS.get(word.lower()) in candidates:
-        return SYNONYMS[word.lower()]
+    synonym = SYNONYMS.get(word.lower())
+    if synonym in candidates:
+        return synonym
     # Iterate in reverse so that the first candidate wins if two differ only in case.
     by_lower = {candidate.lower(): candidate for candidate in reversed(candidates)}
     # Matching is quadratic in the length, so truncate absurdly long input.
@@ -120,8 +121,9 @@ def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
         >>> format_table([["a", "10"], ["site", "2"]])
         ['a     10', 'site  2']
     """
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return [
-        "  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip()
-        for row in rows
-    ]
+    widths = [max(len(cell) for cell in column) for column in zip(*rows, strict=True)]
+    lines = []
+    for row in rows:
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        lines.append("  ".join(cells).rstrip())
+    return lines

@@ -1,6 +1,6 @@
 """The code formatter for `.diamond` files (`diamondc fmt`).
 
-A value stays on one line if it fits in `WIDTH` columns, and is otherwise split into one
+A value stays on one line if it fits in `LINE_WIDTH`, and is otherwise split into one
 element per line. The `=` signs of consecutive settings are aligned.
 
 The syntax tree has no comments or blank lines. To preserve them, the formatter lexes
@@ -26,7 +26,7 @@ from diamond.dsl.syntax.printer import (
 )
 from diamond.dsl.syntax.tree_builder import span_of
 
-WIDTH = 88
+LINE_WIDTH = 88
 INDENT = 2
 # Longer keys are not aligned, since they would push all values far to the right.
 MAX_ALIGNED_KEY = 32
@@ -84,14 +84,14 @@ class _Chunk:
     """The output for a node or a comment, with its original line numbers.
 
     Attributes:
-        first: First source line.
-        last: Last source line.
+        first_line: Source line on which the chunk starts.
+        last_line: Source line on which the chunk ends.
         lines: Indented output lines.
         may_trail: Whether this is a comment that can be appended to the previous line.
     """
 
-    first: int
-    last: int
+    first_line: int
+    last_line: int
     lines: list[str]
     may_trail: bool = False
 
@@ -104,14 +104,14 @@ class _Formatter:
 
     Attributes:
         source: The text that the nodes were parsed from.
-        offsets: Start offset of each comment, in ascending order.
+        comment_starts: Start offset of each comment, in ascending order.
         comments: Text of each comment.
     """
 
     def __init__(self, source: Source) -> None:
         self.source = source
         comments = [token for token in lex(source) if token.type == "COMMENT"]
-        self.offsets = [span_of(token).start for token in comments]
+        self.comment_starts = [span_of(token).start for token in comments]
         self.comments = [token.rstrip() for token in comments]
 
     def format_file(self, file: tree.File) -> list[str]:
@@ -129,11 +129,11 @@ class _Formatter:
         if isinstance(item, tree.Let):
             lines = self.format_value(f"let {item.name.text} = ", item.value, "", 0)
             return _FormattedNode(item.span, _bracket_spans(item.value), lines)
-        first, last = self.lines_of(item.span)
+        first, last = self.line_range(item.span)
         text = format_block(item)
         is_empty = not item.statements and not self.find_comments(item.span)
         # A non-empty block is only kept on one line if the user wrote it that way.
-        if is_empty or (first == last and len(text) <= WIDTH):
+        if is_empty or (first == last and len(text) <= LINE_WIDTH):
             return _FormattedNode(item.span, (item.span,), [text])
         return _FormattedNode(item.span, (item.span,), self.expand_block(item))
 
@@ -156,7 +156,7 @@ class _Formatter:
         return [*_join_chunks(head, self.line_at(block.span.start), chunks), "}"]
 
     def format_statement(self, statement: tree.Statement, width: int) -> _FormattedNode:
-        """Formats a statement of a block, with its key padded to a width."""
+        """Formats a statement of a block, with its key padded to `width` columns."""
         margin = " " * INDENT
         key = f"{margin}{format_key(statement):<{width}}"
         match statement:
@@ -167,17 +167,20 @@ class _Formatter:
                 over = f" over {axis.text}"
                 lines = self.format_value(margin, strategy, over, INDENT)
                 # The strategy is itself the key, and is only padded if it is one line.
-                lines = [key + over] if len(lines) == 1 else lines
+                if len(lines) == 1:
+                    lines = [key + over]
                 covered = _bracket_spans(strategy)
             case tree.LinkSetting(values=values):
                 lines = [f"{key} ="]
                 for value in values:
                     comma = "" if value is values[-1] else ","
+                    # Each value continues the last line of the previous one.
                     prefix = f"{lines.pop()} "
                     lines += self.format_value(prefix, value, comma, INDENT)
                 covered = _bracket_spans(*values)
             case _:
-                lines, covered = [f"{key} {format_after_key(statement)}".rstrip()], ()
+                lines = [f"{key} {format_after_key(statement)}".rstrip()]
+                covered = ()
         return _FormattedNode(statement.span, covered, lines)
 
     def format_value(
@@ -193,7 +196,7 @@ class _Formatter:
         """
         line = prefix + format_node(node) + suffix
         has_comments = any(self.find_comments(span) for span in _bracket_spans(node))
-        if not has_comments and len(line) <= WIDTH:
+        if not has_comments and len(line) <= LINE_WIDTH:
             return [line]
         match node:
             case tree.CallNode(arguments=()) | tree.ListNode(()) if not has_comments:
@@ -203,11 +206,13 @@ class _Formatter:
                 return [prefix + first, *middle, last + suffix]
             case tree.ScheduleNode(phases):
                 # Each phase after the first starts an indented `then` line.
-                lines, inner = [], indent + INDENT
+                lines = []
+                inner_indent = indent + INDENT
                 for value, length in phases:
                     ending = f" for {format_node(length)}," if length else suffix
                     lines += self.format_value(prefix, value, ending, indent)
-                    prefix, indent = " " * inner + "then ", inner
+                    indent = inner_indent
+                    prefix = " " * indent + "then "
                 return lines
         return [line]
 
@@ -215,18 +220,26 @@ class _Formatter:
         self, node: tree.CallNode | tree.ListNode, indent: int
     ) -> list[str]:
         """Formats a call or a list with one element per line and trailing commas."""
+        inner_indent = indent + INDENT
+
+        def format_element(key: str, value: tree.Value, span: Span) -> _FormattedNode:
+            lines = self.format_value(
+                " " * inner_indent + key, value, ",", inner_indent
+            )
+            return _FormattedNode(span, _bracket_spans(value), lines)
+
         if isinstance(node, tree.CallNode):
             opener, closer = f"{node.name.text}(", ")"
-            elements = [(f"{a.name.text} = ", a.value, a.span) for a in node.arguments]
+            children = [
+                format_element(
+                    f"{argument.name.text} = ", argument.value, argument.span
+                )
+                for argument in node.arguments
+            ]
         else:
             opener, closer = "[", "]"
-            elements = [("", item, item.span) for item in node.items]
-        inner = indent + INDENT
-        children = []
-        for key, value, span in elements:
-            lines = self.format_value(" " * inner + key, value, ",", inner)
-            children.append(_FormattedNode(span, _bracket_spans(value), lines))
-        chunks = self.interleave_comments(children, node.span, inner)
+            children = [format_element("", item, item.span) for item in node.items]
+        chunks = self.interleave_comments(children, node.span, inner_indent)
         lines = _join_chunks([opener], self.line_at(node.span.start), chunks)
         return [*lines, " " * indent + closer]
 
@@ -237,11 +250,12 @@ class _Formatter:
         offset = region.start
         for child in children:
             yield from self.format_comments(Span(offset, child.span.start), indent)
-            first, last = self.lines_of(child.span)
+            first, last = self.line_range(child.span)
             # Move comments that have no position in the node's lines above the node.
-            emitted = {i for span in child.covered for i in self.find_comments(span)}
-            for index in sorted(set(self.find_comments(child.span)) - emitted):
-                yield _Chunk(first, first, [" " * indent + self.comments[index]])
+            for index in self.find_comments(child.span):
+                position = self.comment_starts[index]
+                if not any(span.contains(position) for span in child.covered):
+                    yield _Chunk(first, first, [" " * indent + self.comments[index]])
             yield _Chunk(first, last, child.lines)
             offset = child.span.stop
         yield from self.format_comments(Span(offset, region.stop), indent)
@@ -249,27 +263,27 @@ class _Formatter:
     def format_comments(self, span: Span, indent: int) -> Iterator[_Chunk]:
         """Yields one chunk for each comment in `span`."""
         for index in self.find_comments(span):
-            line = self.line_at(self.offsets[index])
+            line = self.line_at(self.comment_starts[index])
             text = " " * indent + self.comments[index]
             yield _Chunk(line, line, [text], may_trail=True)
 
     def find_comments(self, span: Span) -> range:
         """Returns the indices of the comments that start in a span."""
-        first = bisect.bisect_left(self.offsets, span.start)
-        return range(first, bisect.bisect_left(self.offsets, span.stop))
+        first = bisect.bisect_left(self.comment_starts, span.start)
+        return range(first, bisect.bisect_left(self.comment_starts, span.stop))
 
     def has_blank_line(self, gap: Span) -> bool:
         """Whether the gap between two statements contains a blank line."""
-        first, last = self.lines_of(gap)
-        comment_lines = {self.line_at(self.offsets[i]) for i in self.find_comments(gap)}
-        # Every line strictly inside the gap is either a comment or blank.
-        return last - first - 1 > len(comment_lines - {first})
+        first, last = self.line_range(gap)
+        inner_lines = (self.source.line(number) for number in range(first + 1, last))
+        # Between statements, a line without a comment has only spaces and separators.
+        return any("#" not in line for line in inner_lines)
 
     def line_at(self, offset: int) -> int:
         """Returns the source line number of an offset."""
         return self.source.locate(offset)[0]
 
-    def lines_of(self, span: Span) -> tuple[int, int]:
+    def line_range(self, span: Span) -> tuple[int, int]:
         """Returns the numbers of the first and the last line of a span."""
         return self.line_at(span.start), self.line_at(span.stop)
 
@@ -285,22 +299,25 @@ def _bracket_spans(*values: tree.Value) -> tuple[Span, ...]:
     return tuple(spans)
 
 
-def _join_chunks(head: list[str], line: int, chunks: Iterator[_Chunk]) -> list[str]:
-    """Appends chunks to `head`, which ends on source line number `line`.
+def _join_chunks(
+    head: list[str], previous_line: int, chunks: Iterator[_Chunk]
+) -> list[str]:
+    """Appends chunks to `head`, which ends on source line `previous_line`.
 
     Trailing comments are reattached to their line. Runs of blank lines collapse to one,
     and blank lines directly after `head` are removed.
     """
-    lines, may_attach = head, bool(head)
+    lines = list(head)
+    may_attach = bool(head)
     for index, chunk in enumerate(chunks):
-        if may_attach and chunk.may_trail and chunk.first == line:
+        if may_attach and chunk.may_trail and chunk.first_line == previous_line:
             lines[-1] += f"  {chunk.lines[0].lstrip()}"
             may_attach = False
         else:
-            if index > 0 and chunk.first - line > 1:
+            if index > 0 and chunk.first_line - previous_line > 1:
                 lines.append("")
             lines += chunk.lines
             # Never append a comment to a line that is itself a comment.
             may_attach = not chunk.may_trail
-        line = chunk.last
+        previous_line = chunk.last_line
     return lines

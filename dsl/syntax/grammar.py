@@ -62,10 +62,7 @@ def load_parser() -> Lark:
         return build_parser()
     # Lark's standalone parsers load their tables this way. There is no public API.
     return Lark._load_from_dict(  # type: ignore[no-any-return, no-untyped-call]
-        tables.DATA,
-        tables.MEMO,
-        postlex=_KeepAllTokens(),
-        transformer=TreeBuilder(),
+        tables.DATA, tables.MEMO, postlex=_KeepAllTokens(), transformer=TreeBuilder()
     )
 
 
@@ -88,7 +85,7 @@ class IncrementalParser:
     Example:
         >>> parser = IncrementalParser()
         >>> parser.feed(Token("SCHEME", "scheme"))
-        >>> parser.accepts()
+        >>> parser.accepted_types()
         frozenset({'NAME'})
     """
 
@@ -123,7 +120,7 @@ class IncrementalParser:
             return False
         return True
 
-    def accepts(self) -> frozenset[str]:
+    def accepted_types(self) -> frozenset[str]:
         """Returns the types of tokens that would be accepted here."""
         return frozenset(self._parser.accepts())  # type: ignore[no-untyped-call]
 

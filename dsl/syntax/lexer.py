@@ -37,6 +37,11 @@ FORBIDDEN_CHARACTERS = re.compile(
     "\u2028\u2029\ud800-\udfff]"  # Unicode line separators, lone surrogates
     "|\r(?!\n)"
 )
+# Straight quotes, and the typographic ones that word processors substitute for them.
+SINGLE_QUOTES = "'\u2018\u2019"
+DOUBLE_QUOTES = '"\u201c\u201d\u201e'
+# Used to tell an unquoted file name from a dotted name such as `optax.adamw`.
+FILE_EXTENSIONS = {".csv", ".json", ".md", ".npy", ".npz", ".parquet", ".py", ".txt"}
 # A line break after these does not end a statement.
 CONTINUATION_TOKENS = frozenset({"COMMA", "LPAR", "LSQB", "NEWLINE"})
 OPENER_OF = {"RPAR": "LPAR", "RSQB": "LSQB", "RBRACE": "LBRACE"}
@@ -57,6 +62,10 @@ class TokenStream:
     items: tuple[Token, ...]
     closing_brackets: dict[int, int]
     unclosed_strings: frozenset[int]
+
+    def type_at(self, index: int) -> str:
+        """Returns the type of the token at `index`, or "" if it is out of range."""
+        return self.items[index].type if 0 <= index < len(self.items) else ""
 
 
 def lex(source: Source) -> list[Token]:
@@ -112,8 +121,8 @@ def find_forbidden_characters(source: Source) -> list[Diagnostic]:
 def describe_character(character: str) -> str:
     """Formats a character's code point and name, e.g. `U+00A0 (no-break space)`."""
     name = unicodedata.name(character, "").lower()
-    number = f"U+{ord(character):04X}"
-    return f"{number} ({name})" if name else number
+    code_point = f"U+{ord(character):04X}"
+    return f"{code_point} ({name})" if name else code_point
 
 
 def prepare_tokens(
@@ -134,11 +143,11 @@ def prepare_tokens(
     errors: list[Diagnostic] = []
     items: list[Token] = []
     unclosed_strings = set()
-    for token, following in zip_longest(raw, raw[1:]):
+    for token, next_token in zip_longest(raw, raw[1:]):
         if token.type == "COMMENT":
             continue
         is_value = bool(items) and items[-1].type in ("EQUAL", "LSQB")
-        is_call = following is not None and following.type == "LPAR"
+        is_call = next_token is not None and next_token.type == "LPAR"
         error = _diagnose_token(token, is_value and not is_call)
         items.append(_replace_bad_token(token) if error else token)
         if error:
@@ -147,10 +156,8 @@ def prepare_tokens(
             unclosed_strings.add(span_of(token).start)
     items = _drop_continuation_newlines(items)
     items.append(Token("$END", "", start_pos=end, end_pos=end))
-    tokens = TokenStream(
-        tuple(items), pair_brackets(items), frozenset(unclosed_strings)
-    )
-    return tokens, errors
+    brackets = pair_brackets(items)
+    return TokenStream(tuple(items), brackets, frozenset(unclosed_strings)), errors
 
 
 def _diagnose_token(token: Token, is_value: bool) -> Diagnostic | None:
@@ -177,36 +184,30 @@ def _diagnose_token(token: Token, is_value: bool) -> Diagnostic | None:
 def _explain_bad_number(token: Token) -> Diagnostic:
     message = f"`{shorten(token)}` is not a number"
     # Recognize two common mistakes: an attached unit (`30ms`), and `.5` or `5.`.
-    unit = re.fullmatch(r"(-?[0-9]+(?:\.[0-9]+)?)([A-Za-z]+(?:/s)?)", token[:40])
-    point = re.fullmatch(r"(-?)([0-9]*)\.([0-9]*)", token[:40])
-    help_text = "write digits, then a fraction or an exponent: `20_000`, `0.5`, `3e-4`"
-    if unit:
-        name = canonical_unit(unit[2])
-        help_text = f"put a space before a unit: `{unit[1]} {name}`"
-    elif point:
-        help_text = f"write `{point[1]}{point[2] or 0}.{point[3] or 0}`"
+    text = token[:40]  # Keeps the suggestion short.
+    help_text = "valid numbers look like `20_000`, `0.5` or `3e-4`"
+    if match := re.fullmatch(r"(-?[0-9]+(?:\.[0-9]+)?)([A-Za-z]+(?:/s)?)", text):
+        number, unit = match.groups()
+        help_text = f"put a space before the unit: `{number} {canonical_unit(unit)}`"
+    elif match := re.fullmatch(r"(-?)([0-9]+)?\.([0-9]+)?", text):
+        sign, integer, fraction = match.groups(default="0")
+        help_text = f"write `{sign}{integer}.{fraction}`"
     return Diagnostic("D007", message, span_of(token), help=help_text)
 
 
 def _explain_bad_string(token: Token) -> Diagnostic:
     if not _is_closed(token):
         help_text = 'close it with `"` on the same line'
-        return Diagnostic(
-            "D006", "the string has no end", span_of(token), help=help_text
-        )
+        return Diagnostic("D006", "unterminated string", span_of(token), help=help_text)
     quote_style = "single" if token[0] == "'" else "typographic"
     help_text = f'write `"{shorten(token[1:-1])}"`'
-    message = f"a string in {quote_style} quotes"
+    message = f"strings cannot use {quote_style} quotes"
     return Diagnostic("D006", message, span_of(token), '`"`', help_text)
-
-
-# Used to tell an unquoted file name from a dotted name such as `optax.adamw`.
-FILE_EXTENSIONS = {".csv", ".json", ".md", ".npy", ".npz", ".parquet", ".py", ".txt"}
 
 
 def _explain_bad_name(token: Token, is_value: bool) -> Diagnostic:
     if is_value and PurePath(token).suffix in FILE_EXTENSIONS:
-        message = f"`{shorten(token)}` is not a name, and a string needs quotes"
+        message = f"unquoted file name `{shorten(token)}`"
         help_text = f'put it in quotes: "{shorten(token)}"'
         return Diagnostic("D009", message, span_of(token), help=help_text)
     # Deleting the valid characters leaves the first offending one in front.
@@ -217,10 +218,10 @@ def _explain_bad_name(token: Token, is_value: bool) -> Diagnostic:
     name = re.sub(r"[-.]", "_", token)
     return Diagnostic(
         "D009",
-        f"a name cannot have {description} in it",
+        f"a name cannot contain {description}",
         span_of(token),
-        "letters a-z, digits and `_`",
-        f"write `{shorten(name)}`" if name.isascii() else None,
+        expected="letters a-z, digits and `_`",
+        help=f"write `{shorten(name)}`" if name.isascii() else None,
     )
 
 
@@ -236,23 +237,27 @@ def _replace_bad_token(token: Token) -> Token:
 
 def _is_closed(token: Token) -> bool:
     """Whether a `BAD_STRING` is terminated, and merely uses the wrong quotes."""
-    ends = "'\u2018\u2019" if token[0] in "'\u2018\u2019" else '"\u201c\u201d\u201e'
-    return len(token) > 1 and token[0] != '"' and token[-1] in ends
+    # A terminated string in straight double quotes would have been lexed as `STRING`.
+    if len(token) < 2 or token[0] == '"':
+        return False
+    quotes = SINGLE_QUOTES if token[0] in SINGLE_QUOTES else DOUBLE_QUOTES
+    return token[-1] in quotes
 
 
 def _drop_continuation_newlines(tokens: list[Token]) -> list[Token]:
     """Drops blank lines, and newlines inside `()` or `[]` or after a comma."""
-    closing = pair_brackets(tokens)
-    result: list[Token] = []
+    closing_brackets = pair_brackets(tokens)
+    significant: list[Token] = []
     bracket_end = 0
     for index, token in enumerate(tokens):
         if token.type in ("LPAR", "LSQB"):
             # An unmatched bracket is ignored, or it would swallow the rest of the file.
-            bracket_end = max(bracket_end, closing.get(index, 0))
-        is_continued = bool(result) and result[-1].type in CONTINUATION_TOKENS
-        if token.type != "NEWLINE" or not (index < bracket_end or is_continued):
-            result.append(token)
-    return result
+            bracket_end = max(bracket_end, closing_brackets.get(index, 0))
+        is_continued = bool(significant) and significant[-1].type in CONTINUATION_TOKENS
+        if token.type == "NEWLINE" and (index < bracket_end or is_continued):
+            continue
+        significant.append(token)
+    return significant
 
 
 def pair_brackets(tokens: list[Token]) -> dict[int, int]:
@@ -264,7 +269,7 @@ def pair_brackets(tokens: list[Token]) -> dict[int, int]:
         SchemeError: If brackets are nested more than `MAX_DEPTH` deep.
     """
     open_brackets: list[int] = []
-    partners = {}
+    closing_brackets = {}
     for index, token in enumerate(tokens):
         if token.type in OPENER_OF.values():
             open_brackets.append(index)
@@ -273,12 +278,12 @@ def pair_brackets(tokens: list[Token]) -> dict[int, int]:
                 raise SchemeError((Diagnostic("D016", message, span_of(token)),))
         elif opener := OPENER_OF.get(token.type):
             # Search outwards for the partner. `)` and `]` cannot match across a `{`.
-            ends = (opener, "LBRACE")
-            candidates = [i for i in open_brackets if tokens[i].type in ends]
+            stop_types = (opener, "LBRACE")
+            candidates = [i for i in open_brackets if tokens[i].type in stop_types]
             if candidates and tokens[candidates[-1]].type == opener:
-                partners[candidates[-1]] = index
+                closing_brackets[candidates[-1]] = index
                 del open_brackets[open_brackets.index(candidates[-1]) :]
             elif token.type == "RBRACE":
                 # Even a stray `}` ends the statement and abandons its open brackets.
                 open_brackets.clear()
-    return partners
+    return closing_brackets

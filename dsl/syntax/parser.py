@@ -3,7 +3,7 @@
 The parser reports all syntax errors in one run and returns a tree of the statements
 that did parse, so that the checker can report semantic errors too. It drives a Lark
 LALR parser token by token, which also allows keywords to double as ordinary names.
-`recovery` has the heuristics for repairs, and `syntax_errors` words the messages.
+`recovery` has the heuristics for repairs, and `syntax_errors` builds the messages.
 """
 
 import dataclasses
@@ -31,18 +31,18 @@ from diamond.dsl.syntax.tree_builder import span_of
 T = TypeVar("T")
 KEYWORDS = {"SCHEME", "LET", "INCLUDE", "LINK", "OVER", "FOR", "THEN", "SHARD"}
 # Lookaheads that mark a name as a value, rather than the start of a new statement.
-AFTER_VALUE_NAME = (["LPAR"], ["FOR"], ["NEWLINE"], ["SEMICOLON"], ["RBRACE"], ["$END"])
+AFTER_VALUE_NAME = {"LPAR", "FOR", "NEWLINE", "SEMICOLON", "RBRACE", "$END"}
 STATEMENT_ENDS = frozenset({"NEWLINE", "SEMICOLON", "$END"})
 
 
 def parse(
-    source: Source, *, noun: str = "file"
+    source: Source, *, source_kind: str = "file"
 ) -> tuple[tree.File | None, tuple[Diagnostic, ...]]:
     """Parses a source and collects all of its syntax errors.
 
     Args:
         source: The text to parse.
-        noun: The source's description in messages, as in "unexpected end of the file".
+        source_kind: The last word of the message "unexpected end of the file".
 
     Returns:
         A tuple `(tree, errors)`. The tree omits statements that could not be parsed. It
@@ -57,10 +57,10 @@ def parse(
         tokens, errors = prepare_tokens(lex(source), len(source.text.rstrip()))
     except SchemeError as error:
         return None, error.diagnostics
-    parser = RecoveringParser(tokens, noun)
+    parser = RecoveringParser(tokens, source_kind)
     parser.errors = find_forbidden_characters(source) + errors
     file = parser.parse_all()
-    errors = sorted(parser.errors, key=lambda p: p.span.start if p.span else 0)
+    errors = sorted(parser.errors, key=lambda d: d.span.start if d.span else 0)
     if len(errors) > MAX_ERRORS:
         message = "too many errors: the rest of the file is not parsed"
         too_many = Diagnostic("D017", message, errors[MAX_ERRORS - 1].span)
@@ -76,7 +76,7 @@ class RecoveringParser:
 
     Attributes:
         tokens: The input.
-        noun: The source's description in messages.
+        source_kind: The source's description in messages.
         parser: The underlying LALR parser.
         errors: Syntax errors found so far.
         index: Index of the next token.
@@ -87,9 +87,9 @@ class RecoveringParser:
         has_statement: Whether any token other than a separator has been accepted.
     """
 
-    def __init__(self, tokens: TokenStream, noun: str) -> None:
+    def __init__(self, tokens: TokenStream, source_kind: str) -> None:
         self.tokens = tokens
-        self.noun = noun
+        self.source_kind = source_kind
         self.parser = IncrementalParser()
         self.errors: list[Diagnostic] = []
         self.index = self.statement_start = 0
@@ -117,6 +117,10 @@ class RecoveringParser:
             self.advance(token)
         return None
 
+    def peek(self, distance: int = 0) -> str:
+        """Returns the token type at `index + distance`, or "" if out of range."""
+        return self.tokens.type_at(self.index + distance)
+
     def is_ordinary_name(self, keyword: str) -> bool:
         """Whether a keyword token should be treated as an identifier here.
 
@@ -124,7 +128,7 @@ class RecoveringParser:
         """
         accepts = self.parser.accepts_token
         # `shard` is only a keyword before a string.
-        if keyword == "SHARD" and self.tokens.items[self.index + 1].type != "STRING":
+        if keyword == "SHARD" and self.peek(1) != "STRING":
             return accepts("NAME")
         # In `for 5 then`, report the missing comma instead of taking `then` for a unit.
         if accepts(keyword) or (keyword == "THEN" and accepts("COMMA")):
@@ -133,20 +137,20 @@ class RecoveringParser:
 
     def is_break_after_then(self) -> bool:
         """Whether the next token is the line break between `, then` and a value."""
-        nearby = self.tokens.items[self.index - 2 : self.index + 3]
-        types = [token.type for token in nearby]
-        if types[:3] != ["COMMA", "THEN", "NEWLINE"]:
+        if (self.peek(-2), self.peek(-1), self.peek()) != ("COMMA", "THEN", "NEWLINE"):
             return False
-        return types[3] in ("NUMBER", "STRING", "LSQB") or types[4:] in AFTER_VALUE_NAME
+        is_literal = self.peek(1) in ("NUMBER", "STRING", "LSQB")
+        return is_literal or self.peek(2) in AFTER_VALUE_NAME
 
     def advance(self, token: Token) -> None:
         """Moves past an accepted token."""
         # An unterminated string may have swallowed the rest of its statement.
-        self.suppress_errors |= token.start_pos in self.tokens.unclosed_strings
+        if token.start_pos in self.tokens.unclosed_strings:
+            self.suppress_errors = True
         starts_statement = self.statement_start == self.index and not self.open_braces
         if token.type == "SCHEME" and self.has_statement and starts_statement:
             message = "`scheme` is not the first statement"
-            fix = "name the scheme once, at the beginning"
+            fix = "name the scheme once, at the top of the file"
             self.errors.append(Diagnostic("D014", message, span_of(token), help=fix))
         if token.type == "LBRACE":
             self.open_braces.append(self.index)
@@ -154,23 +158,23 @@ class RecoveringParser:
             self.open_braces.pop()
         self.index += 1
         if token.type in ("NEWLINE", "SEMICOLON", "LBRACE"):
-            self.statement_start, self.suppress_errors = self.index, False
-        self.has_statement |= token.type not in STATEMENT_ENDS
+            self.statement_start = self.index
+            self.suppress_errors = False
+        if token.type not in STATEMENT_ENDS:
+            self.has_statement = True
 
     def recover(self, token: Token) -> None:
         """Reports a token that was not accepted, and recovers from it."""
         if token.type == "UNKNOWN" and self.suppress_errors:
             self.index += 1
             return
-        open_brace = self.open_braces[-1] if self.open_braces else None
-        accepts = self.parser.accepts()
         state = ErrorState(
-            self.tokens,
-            self.index,
-            self.statement_start,
-            open_brace,
-            accepts,
-            self.noun,
+            tokens=self.tokens,
+            index=self.index,
+            statement_start=self.statement_start,
+            open_brace=self.open_braces[-1] if self.open_braces else None,
+            accepted_types=self.parser.accepted_types(),
+            source_kind=self.source_kind,
         )
         fix = None
         if not self.suppress_errors:
@@ -188,7 +192,7 @@ class RecoveringParser:
     def leave_statement(self, state: ErrorState) -> None:
         """Ends or drops the broken statement, and continues after it."""
         is_unclosed = is_block_unclosed(state)
-        if "NEWLINE" in state.accepts and not is_unclosed:
+        if state.accepts("NEWLINE") and not is_unclosed:
             # The tokens so far form a complete statement, so keep it.
             self.insert_token("NEWLINE", "\n")
         else:
@@ -220,14 +224,13 @@ class RecoveringParser:
         """Returns the index of the `{` that follows the broken header of a block."""
         if self.open_braces:
             return None
-        items, index = self.tokens.items, self.index
-        while items[index].type == "NEWLINE":  # The brace may be on the next line.
-            index += 1
-        if items[index].type != "LBRACE":
-            index = self.index
-            while items[index].type not in (*STATEMENT_ENDS, "LBRACE"):
-                index += 1
-        return index if items[index].type == "LBRACE" else None
+        # A header that ends here may have its brace on the next line.
+        if self.peek() == "NEWLINE" and self.peek(1) == "LBRACE":
+            return self.index + 1
+        distance = 0
+        while self.peek(distance) not in (*STATEMENT_ENDS, "LBRACE"):
+            distance += 1
+        return self.index + distance if self.peek(distance) == "LBRACE" else None
 
     def open_block(self, index: int) -> None:
         """Enters the block whose `{` is at `index`, despite its malformed header."""
@@ -243,25 +246,23 @@ class RecoveringParser:
     def skip_statement(self) -> None:
         """Skips to the end of the statement, and past all brackets that it opened."""
         closing = self.tokens.closing_brackets
-        opened = [closing.get(i, 0) for i in range(self.statement_start, self.index)]
-        self.index = max([self.index, *opened])
+        for index in range(self.statement_start, self.index):
+            self.index = max(self.index, closing.get(index, index))
         ends = STATEMENT_ENDS | {"RBRACE"} if self.open_braces else STATEMENT_ENDS
-        while (
-            self.tokens.items[self.index].type not in ends
-            or self.is_break_in_schedule()
-        ):
+        while self.peek() not in ends or self.is_break_in_schedule():
+            # Jump over a bracketed group, since it may contain statement ends.
             self.index = closing.get(self.index, self.index) + 1
 
     def is_break_in_schedule(self) -> bool:
         """Whether a schedule continues after the line that ends here."""
-        types = [token.type for token in self.tokens.items[self.index : self.index + 3]]
-        is_end = types[0] in ("NEWLINE", "SEMICOLON")
-        is_before_then = is_end and types[1:2] == ["THEN"] and types[2:] != ["EQUAL"]
+        is_end = self.peek() in ("NEWLINE", "SEMICOLON")
+        # `then = ...` would be a setting that happens to be called `then`.
+        is_before_then = is_end and self.peek(1) == "THEN" and self.peek(2) != "EQUAL"
         return is_before_then or self.is_break_after_then()
 
 
 def parse_statement(
-    text: str, prefix: str = "let it = ", start: int = 0, *, noun: str = "file"
+    text: str, prefix: str = "let it = ", start: int = 0, *, source_kind: str = "file"
 ) -> tuple[tree.Let | tree.Block | None, tuple[Diagnostic, ...]]:
     """Parses a fragment, such as a single value, by wrapping it in a statement.
 
@@ -269,7 +270,7 @@ def parse_statement(
         text: The fragment, followed by anything needed to close the statement.
         prefix: The beginning of the wrapper statement.
         start: Offset of the first character of `text` in the returned spans.
-        noun: The source's description in messages.
+        source_kind: The source's description in messages.
 
     Returns:
         A tuple `(item, errors)`. The item is None unless exactly one was parsed.
@@ -279,7 +280,7 @@ def parse_statement(
         >>> item.value.value, item.value.span
         (50, Span(start=7, stop=15))
     """
-    file, errors = parse(Source("", prefix + text), noun=noun)
+    file, errors = parse(Source("", prefix + text), source_kind=source_kind)
     offset = start - len(prefix)
     items = file.items if file is not None else ()
     item = shift_spans(items[0], offset) if len(items) == 1 else None

@@ -68,10 +68,10 @@ def build_node(
             unit = "epoch" if value == Epochs(1) else "epochs"
             return tree.Number(int(value), unit, str(int(value)), span)
         case int() | float():
-            measure = field.spec.unit if field else None
+            quantity = field.spec.unit if field else None
             # Times, sizes and bandwidths only parse back if they have a unit.
-            if measure and not QUANTITIES[measure].allows_bare_number:
-                text, _, unit = format_quantity(value, measure).partition(" ")
+            if quantity and not QUANTITIES[quantity].allows_bare_number:
+                text, _, unit = format_quantity(value, quantity).partition(" ")
                 number = int(text) if text.isdigit() else float(text)
                 return tree.Number(number, unit, text, span)
             return tree.Number(value, None, repr(value), span)
@@ -85,8 +85,10 @@ def build_node(
             return tree.AutoWord(span)
         case Scheduled(phases):
             nodes = []
-            for term, n in phases:
-                length = tree.Number(n, "steps", str(n), span) if n else None
+            for term, steps in phases:
+                length = (
+                    tree.Number(steps, "steps", str(steps), span) if steps else None
+                )
                 nodes.append((build_child(term), length))
             return tree.ScheduleNode(tuple(nodes), span)
     name = tree.Name(value.name if isinstance(value, Call) else term_name(value), span)
@@ -120,7 +122,8 @@ def build_settings(
     else:
         for field in fields_of(type(term)):
             value = getattr(term, field.name)
-            if value != (None if with_defaults else field.default):
+            omitted_value = None if with_defaults else field.default
+            if value != omitted_value:
                 add_setting(field.name, value, field)
     return tuple(settings)
 
@@ -160,7 +163,7 @@ def format_argument(argument: tree.Setting) -> str:
 
 
 def format_phase(value: tree.Value, length: tree.Length | None) -> str:
-    """Returns a phase of a schedule, without the `, then` after it."""
+    """Formats one phase of a schedule, without the `, then` after it."""
     return format_node(value) + (f" for {format_node(length)}" if length else "")
 
 
@@ -203,6 +206,8 @@ def format_header(block: tree.Block) -> str:
 
 def format_block(block: tree.Block) -> str:
     """Returns a block on one line."""
-    statements = [f"{format_key(s)} {format_after_key(s)}" for s in block.statements]
-    body = "; ".join(statement.rstrip() for statement in statements)
+    body = "; ".join(
+        f"{format_key(statement)} {format_after_key(statement)}".rstrip()
+        for statement in block.statements
+    )
     return format_header(block) + (f" {{ {body} }}" if body else " { }")

@@ -1,7 +1,7 @@
 """Heuristics that guess what the user meant when the parser rejects a token.
 
 The parser uses these guesses to decide how to continue, and `syntax_errors` uses them
-to word the message, so that the two always agree. Token types use Lark's names: `RPAR`
+to pick the message, so that the two always agree. Token types use Lark's names: `RPAR`
 is `)`, `RSQB` is `]` and `RBRACE` is `}`.
 """
 
@@ -21,16 +21,16 @@ class ErrorState:
         index: Index of the rejected token.
         statement_start: Index of the first token of the current statement.
         open_brace: Index of the enclosing block's `{`, or None at the top level.
-        accepts: Token types that the grammar would have accepted.
-        noun: The source's description in messages: "file" or "override".
+        accepted_types: Token types that the grammar would have accepted.
+        source_kind: The source's description in messages: "file" or "override".
     """
 
     tokens: TokenStream
     index: int
     statement_start: int
     open_brace: int | None
-    accepts: frozenset[str]
-    noun: str
+    accepted_types: frozenset[str]
+    source_kind: str
 
     @property
     def token(self) -> Token:
@@ -48,9 +48,12 @@ class ErrorState:
         return self.tokens.items[self.statement_start]
 
     def peek(self, distance: int = 1) -> str:
-        """Returns the type of a token after the rejected one; `$END` past the end."""
-        items = self.tokens.items
-        return items[min(self.index + distance, len(items) - 1)].type
+        """Returns the type of a token after the rejected one, or "" past `$END`."""
+        return self.tokens.type_at(self.index + distance)
+
+    def accepts(self, *token_types: str) -> bool:
+        """Whether the grammar would have accepted any of the token types."""
+        return any(token_type in self.accepted_types for token_type in token_types)
 
 
 def is_block_unclosed(state: ErrorState) -> bool:
@@ -64,10 +67,10 @@ def is_block_unclosed(state: ErrorState) -> bool:
         return False
     if state.token.type == "$END":
         # An unclosed `(` or `[` is the more specific error.
-        return not {"RPAR", "RSQB"} & state.accepts
+        return not state.accepts("RPAR", "RSQB")
     if state.first_token in ("let", "scheme"):
         return True
-    # `data digits {`: the parser stops at the name or at the brace of a block's head.
+    # `data digits {`: the parser stops at the name or at the brace of the header.
     token_types = [token.type for token in state.preceding]
     if state.token.type == "LBRACE":
         return token_types in (["NAME"], ["NAME", "NAME"], ["NAME", "OVER", "NAME"])
@@ -81,14 +84,14 @@ class TokenFix:
     """A substitution for a commonly mistyped token.
 
     Attributes:
-        token: Text of the mistyped token.
+        typo: Text of the mistyped token.
         replacement: Text of the intended token.
         token_type: Type of the intended token, which the grammar must accept here.
         help_text: The diagnostic's help line.
         closer: If set, the fix only applies if this closing bracket is accepted too.
     """
 
-    token: str
+    typo: str
     replacement: str
     token_type: str
     help_text: str
@@ -113,19 +116,19 @@ def find_token_fix(state: ErrorState) -> TokenFix | None:
     """Returns a substitution for the rejected token, or None if none is obvious."""
     # In these cases a comma is not a mistyped `;`, and a better message exists.
     if (
-        fix_thousands_separator(state)
+        respell_grouped_number(state)
         or lacks_phase_length(state)
         or has_second_value(state)
     ):
         return None
     for fix in TOKEN_FIXES:
-        in_context = fix.closer is None or fix.closer in state.accepts
-        if fix.token == state.token and fix.token_type in state.accepts and in_context:
+        in_context = fix.closer is None or state.accepts(fix.closer)
+        if fix.typo == state.token and state.accepts(fix.token_type) and in_context:
             return fix
     return None
 
 
-def fix_thousands_separator(state: ErrorState) -> str | None:
+def respell_grouped_number(state: ErrorState) -> str | None:
     """Returns `"20_000"` if the error is the comma in `20,000`, and None otherwise."""
     parts = state.tokens.items[state.index - 1 : state.index + 2]
     if [part.type for part in parts] != ["NUMBER", "COMMA", "NUMBER"]:
@@ -152,5 +155,5 @@ def has_second_value(state: ErrorState) -> bool:
 def _is_comma_after_value(state: ErrorState) -> bool:
     """Whether the rejected token is a comma after a complete `name = value`."""
     token_types = [token.type for token in state.preceding]
-    is_after_value = "SEMICOLON" in state.accepts and "EQUAL" in token_types
+    is_after_value = state.accepts("SEMICOLON") and "EQUAL" in token_types
     return is_after_value and state.token.type == "COMMA"

@@ -19,8 +19,8 @@ SPECIAL_FILES = {
     stat.S_IFBLK: "a device",
 }
 SCRIPT_HELP = (
-    "give a `.diamond` file, and models of your own with `--plugin`; "
-    "only `diamondc launch` takes scripts"
+    "pass a `.diamond` file, and load custom models with `--plugin`; "
+    "only `diamondc launch` runs scripts"
 )
 
 

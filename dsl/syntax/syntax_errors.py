@@ -15,10 +15,10 @@ from diamond.dsl.syntax.lexer import OPENER_OF, describe_character
 from diamond.dsl.syntax.recovery import (
     ErrorState,
     find_token_fix,
-    fix_thousands_separator,
     has_second_value,
     is_block_unclosed,
     lacks_phase_length,
+    respell_grouped_number,
 )
 from diamond.dsl.syntax.tree_builder import span_of
 from diamond.dsl.vocabulary.arguments import fields_of
@@ -48,10 +48,10 @@ EXPECTED = (
 
 CLOSING_BRACKET = {"{": "}", "(": ")", "[": "]"}
 VALUE_TOKENS = ("NAME", "NUMBER", "STRING")
-NEEDS_LENGTH = "give each phase except the last a length: `X for 500 steps, then Y`"
-NEEDS_LAST_VALUE = (
-    "a schedule ends with a value without a length: `X for 500 steps, then Y`"
+PHASE_LENGTH_HELP = (
+    "give each phase except the last a length: `X for 500 steps, then Y`"
 )
+LAST_PHASE_HELP = "the last phase must not have a length: `X for 500 steps, then Y`"
 
 
 def explain_error(state: ErrorState) -> Diagnostic:
@@ -78,19 +78,17 @@ def _explain_unclosed_block(state: ErrorState) -> Diagnostic | None:
 
 def _explain_unclosed_bracket(state: ErrorState) -> Diagnostic | None:
     """Recognizes a `(` or `[` that is still open at a line end or another closer."""
-    expected_closers = {"RPAR", "RSQB"} & state.accepts
-    ends = ("NEWLINE", "RPAR", "RSQB", "RBRACE", "$END")
-    if not expected_closers or state.token.type not in ends:
+    if state.token.type not in ("NEWLINE", "RPAR", "RSQB", "RBRACE", "$END"):
         return None
-    open_brackets = [
-        token
-        for index, token in enumerate(state.preceding, state.statement_start)
-        if token.type in {OPENER_OF[closer] for closer in expected_closers}
-        and index not in state.tokens.closing_brackets
+    openers = [
+        OPENER_OF[closer] for closer in ("RPAR", "RSQB") if state.accepts(closer)
     ]
-    if not open_brackets:
-        return None
-    return _unclosed_error(open_brackets[-1], span_of(state.token))
+    # Search backwards, to blame the innermost bracket.
+    for index in reversed(range(state.statement_start, state.index)):
+        token = state.tokens.items[index]
+        if token.type in openers and index not in state.tokens.closing_brackets:
+            return _unclosed_error(token, span_of(state.token))
+    return None
 
 
 def _unclosed_error(bracket: Token, expected_at: Span) -> Diagnostic:
@@ -109,39 +107,43 @@ def _explain_unopened_bracket(state: ErrorState) -> Diagnostic | None:
     partners = state.tokens.closing_brackets
     if state.token.type not in OPENER_OF or state.index in partners.values():
         return None
-    message = f"`{state.token}` closes nothing"
+    message = f"unmatched `{state.token}`"
     return Diagnostic("D012", message, span_of(state.token), help="remove it")
 
 
 def _explain_unnamed_argument(state: ErrorState) -> Diagnostic | None:
     """Recognizes a positional argument, e.g. `local(50)` for `local(every = 50)`."""
-    token_type, index = state.token.type, state.index
-    if state.accepts == {"EQUAL"} and token_type in ("COMMA", "RPAR", "LPAR", "OVER"):
-        index -= 1  # The value was a bare word, and got parsed as the argument's name.
-    elif state.accepts != {"NAME", "RPAR"} or token_type not in ("NUMBER", "STRING"):
+    token_type = state.token.type
+    expects_equal = state.accepted_types == {"EQUAL"}
+    expects_argument = state.accepted_types == {"NAME", "RPAR"}
+    if expects_equal and token_type in ("COMMA", "RPAR", "LPAR", "OVER"):
+        # The value was a bare word, and got parsed as the argument's name.
+        index = state.index - 1
+    elif expects_argument and token_type in ("NUMBER", "STRING"):
+        index = state.index
+    else:
         return None
     value = state.tokens.items[index]
-    text, name = shorten(value), None
+    name = "NAME"
     # The name can only be suggested for the first argument of a call.
     call = state.tokens.items[max(0, index - 2) : index]
     if [token.type for token in call] == ["NAME", "LPAR"]:
-        name = _first_argument(call[0])
-    return Diagnostic(
-        "D013",
-        f"argument `{text}` has no name",
-        span_of(value),
-        help=f"write `{name or 'NAME'} = {text}`",
-    )
+        name = _first_argument_name(call[0]) or name
+    message = f"argument `{shorten(value)}` must be passed by name"
+    help_text = f"write `{name} = {shorten(value)}`"
+    return Diagnostic("D013", message, span_of(value), help=help_text)
 
 
-def _first_argument(word: str) -> str | None:
+def _first_argument_name(word: str) -> str | None:
     """Returns the name of the first argument of the callable named `word`, if any."""
     signature = find_signature(word)
     if signature is not None:
         return next((parameter.short_name for parameter in signature.parameters), None)
-    entries = (find_term(word, family) for family in FAMILIES)
-    terms = (entry.term for entry in entries if entry)
-    return next((field.name for term in terms for field in fields_of(term)), None)
+    for family in FAMILIES:
+        if entry := find_term(word, family):
+            for field in fields_of(entry.term):
+                return field.name
+    return None
 
 
 def _explain_missing_length(state: ErrorState) -> Diagnostic | None:
@@ -153,7 +155,7 @@ def _explain_missing_length(state: ErrorState) -> Diagnostic | None:
         "a phase before `then` has no length",
         span_of(state.token),
         expected="`for` and a number of steps",
-        help=NEEDS_LENGTH,
+        help=PHASE_LENGTH_HELP,
     )
 
 
@@ -172,22 +174,24 @@ def _explain_missing_link(state: ErrorState) -> Diagnostic | None:
 
 def _explain_unexpected_token(state: ErrorState) -> Diagnostic:
     fix = find_token_fix(state)
-    descriptions = (text for types, text in EXPECTED if types <= state.accepts)
+    descriptions = (
+        text for types, text in EXPECTED if types.issubset(state.accepted_types)
+    )
     return Diagnostic(
         "D005" if state.token.type == "UNKNOWN" else "D010",
-        f"unexpected {_describe_token(state.token, state.noun)}",
+        f"unexpected {_describe_token(state.token, state.source_kind)}",
         span_of(state.token),
         expected=f"`{fix.replacement}`" if fix else next(descriptions, None),
         help=fix.help_text if fix else _suggest_fix(state),
     )
 
 
-def _describe_token(token: Token, noun: str) -> str:
+def _describe_token(token: Token, source_kind: str) -> str:
     match token.type:
         case "NEWLINE":
             return "end of the line"
         case "$END":
-            return f"end of the {noun}"
+            return f"end of the {source_kind}"
         case "UNKNOWN" if not token.isascii():
             return f"character {describe_character(token[0])}"
     return f"`{shorten(token)}`"
@@ -197,37 +201,40 @@ def _suggest_fix(state: ErrorState) -> str | None:
     """Returns a help line for an unexpected token, or None if the intent is unclear."""
     if state.token == "/" and state.tokens.items[state.index + 1] == "/":
         return "a comment starts with `#`"
-    if state.open_brace is None and "LBRACE" in state.accepts:
+    if state.open_brace is None and state.accepts("LBRACE"):
         return _suggest_header(state)
-    if number := fix_thousands_separator(state):
+    if number := respell_grouped_number(state):
         return f"write `{number}`"
     if has_second_value(state):
-        return "a setting has one value"
+        return "a setting takes only one value"
     previous = state.preceding[-1].type if state.preceding else None
     if state.token.type == "EQUAL" and previous == "INCLUDE":
         return "write `include NAME`, without `=`"
     # A comma is mandatory only after a phase's length, as part of `, then`.
-    in_schedule = {"COMMA", "RPAR", "RSQB", "NEWLINE"} & state.accepts == {"COMMA"}
-    if state.accepts == {"THEN"} or in_schedule:
-        return NEEDS_LAST_VALUE
+    may_end = state.accepts("RPAR", "RSQB", "NEWLINE")
+    needs_comma = state.accepts("COMMA") and not may_end
+    if needs_comma or state.accepted_types == {"THEN"}:
+        return LAST_PHASE_HELP
     if state.token.type == "LBRACE" and state.open_brace is not None:
-        return "a block cannot be inside another block"
-    if "EQUAL" in state.accepts and state.token.type in VALUE_TOKENS:
+        return "blocks cannot be nested"
+    if state.accepts("EQUAL") and state.token.type in VALUE_TOKENS:
         return _suggest_equal(state)
-    if state.token.type == "EQUAL" and "RPAR" in state.accepts:
+    if state.token.type == "EQUAL" and state.accepts("RPAR"):
         return f"put `,` before `{shorten(state.preceding[-1])}`"
-    if {"COMMA", "RSQB"} <= state.accepts and state.token.type in VALUE_TOKENS:
+    is_after_item = state.accepts("COMMA") and state.accepts("RSQB")
+    if is_after_item and state.token.type in VALUE_TOKENS:
         return f"put `,` before `{shorten(state.token)}`"
-    if "NEWLINE" in state.accepts and state.token.type in ("NAME", "EQUAL"):
-        return "put each statement on a line of its own, or `;` between them"
+    if state.accepts("NEWLINE") and state.token.type in ("NAME", "EQUAL"):
+        return "separate statements with a newline or `;`"
     return None
 
 
 def _suggest_equal(state: ErrorState) -> str | None:
     """Returns the help line for a missing `=` before a value."""
     if state.preceding[-1].type == "THEN":
-        return NEEDS_LENGTH
-    key, token = shorten(state.preceding[-1]), shorten(state.token)
+        return PHASE_LENGTH_HELP
+    key = shorten(state.preceding[-1])
+    token = shorten(state.token)
     if key == "shard" and state.token.type == "NAME":
         return f'write `shard "{token}" (...)`, with the pattern in quotes'
     # Three names in a row may be a misspelled `tensor over chip`.
@@ -239,15 +246,15 @@ def _suggest_header(state: ErrorState) -> str | None:
     """Returns the help line for an invalid header of a block."""
     word = shorten(state.first_token)
     if state.token.type == "NEWLINE" and state.peek() == "LBRACE":
-        return "put `{` on the line of the block's name"
+        return "put `{` on the same line as the block's name"
     if word == "include":
-        return "put `include` first in a block `replicas over`"
+        return "put `include` first in a `replicas over` block"
     if state.token.type != "EQUAL":
         return None
     if state.peek() == "LBRACE":
-        return "a block has no `=`"
+        return "remove the `=` before `{`"
     if len(state.preceding) == 1:
-        return f"put settings in a block, or name a constant: `let {word} = ...`"
+        return f"put settings in a block, or define a constant: `let {word} = ...`"
     if word == "link":
-        return "put `link` in the block `hardware`"
+        return "put `link` in the `hardware` block"
     return did_you_mean(word, ["let"])

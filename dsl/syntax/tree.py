@@ -161,7 +161,7 @@ class ShardRule:
 
 
 Statement = Setting | Include | LinkSetting | StrategySetting | ShardRule
-S = TypeVar("S", bound=Statement)
+StatementT = TypeVar("StatementT", bound=Statement)
 
 
 @record
@@ -181,7 +181,12 @@ class Block:
     statements: tuple[Statement, ...]
     span: Span
 
-    def select(self, cls: type[S]) -> list[S]:
+    @property
+    def path(self) -> tuple[str, ...]:
+        """The words that identify the block: `("mesh",)` or `("replicas", "site")`."""
+        return (self.word.text, self.over.text) if self.over else (self.word.text,)
+
+    def select(self, cls: type[StatementT]) -> list[StatementT]:
         """Returns the statements of one type, in source order."""
         return [node for node in self.statements if isinstance(node, cls)]
 
@@ -203,3 +208,19 @@ class File:
     def blocks(self) -> list[Block]:
         """The items that are blocks, in source order."""
         return [item for item in self.items if isinstance(item, Block)]
+
+    @property
+    def constants(self) -> list[Let]:
+        """The items that are `let` statements, in source order."""
+        return [item for item in self.items if isinstance(item, Let)]
+
+    def find_block(self, word: str) -> Block | None:
+        """Returns the first block that opens with `word`, or None."""
+        return next((block for block in self.blocks if block.word.text == word), None)
+
+
+def split_call(node: Name | CallNode) -> tuple[Name, tuple[Setting, ...]]:
+    """Returns a call's name and arguments. A bare `int8` is short for `int8()`."""
+    if isinstance(node, Name):
+        return node, ()
+    return node.name, node.arguments

@@ -28,8 +28,8 @@ def span_of(child: Child) -> Span:
     return child.span  # type: ignore[no-any-return]
 
 
-def _span_all(children: Sequence[Child]) -> Span:
-    """Returns the span from the first child to the last. An empty file has none."""
+def _total_span(children: Sequence[Child]) -> Span:
+    """Returns the span from the first child to the last, or an empty span."""
     if not children:
         return Span(0, 0)
     return span_of(children[0]).to(span_of(children[-1]))
@@ -51,7 +51,7 @@ class TreeBuilder(Transformer[Token, tree.File]):
         nodes = _drop_tokens(children)
         names = [node for node in nodes if isinstance(node, tree.Name)]
         items = tuple(node for node in nodes if not isinstance(node, tree.Name))
-        return tree.File(names[0] if names else None, items, _span_all(children))
+        return tree.File(names[0] if names else None, items, _total_span(children))
 
     def scheme(self, children: list[Child]) -> tree.Name:
         """`scheme NAME`."""
@@ -59,71 +59,71 @@ class TreeBuilder(Transformer[Token, tree.File]):
 
     def let(self, children: list[Child]) -> tree.Let:
         """`let NAME = value`."""
-        return tree.Let(_to_name(children[1]), children[3], _span_all(children))
+        _let, name, _equals, value = children
+        return tree.Let(_to_name(name), value, _total_span(children))
 
     def block(self, children: list[Child]) -> tree.Block:
         """`WORD [NAME | over NAME] { statements }`."""
-        types = [c.type if isinstance(c, Token) else "" for c in children]
         # The brace's position distinguishes `mesh {`, `model mlp {` and
         # `replicas over site {`.
-        brace = types.index("LBRACE")
+        brace = children.index("{")  # Lark tokens are strings.
         label = _to_name(children[1]) if brace == 2 else None
         over = _to_name(children[2]) if brace == 3 else None
         statements = _drop_tokens(children[brace:])
-        return tree.Block(
-            _to_name(children[0]), label, over, statements, _span_all(children)
-        )
+        word = _to_name(children[0])
+        return tree.Block(word, label, over, statements, _total_span(children))
 
     def setting(self, children: list[Child]) -> tree.Setting:
         """`NAME = value`."""
-        return tree.Setting(_to_name(children[0]), children[2], _span_all(children))
+        name, _equals, value = children
+        return tree.Setting(_to_name(name), value, _total_span(children))
 
     def include(self, children: list[Child]) -> tree.Include:
         """`include NAME`."""
-        return tree.Include(_to_name(children[1]), _span_all(children))
+        return tree.Include(_to_name(children[1]), _total_span(children))
 
     def link(self, children: list[Child]) -> tree.LinkSetting:
         """`link NAME = value, value`."""
-        return tree.LinkSetting(
-            _to_name(children[1]), _drop_tokens(children[3:]), _span_all(children)
-        )
+        axis = _to_name(children[1])
+        return tree.LinkSetting(axis, _drop_tokens(children), _total_span(children))
 
     def strategy(self, children: list[Child]) -> tree.StrategySetting:
         """`strategy over NAME`."""
-        return tree.StrategySetting(
-            children[0], _to_name(children[2]), _span_all(children)
-        )
+        strategy, _over, axis = children
+        return tree.StrategySetting(strategy, _to_name(axis), _total_span(children))
 
     def shard(self, children: list[Child]) -> tree.ShardRule:
         """`shard "pattern" (NAME, ...)`."""
-        tokens = [child for child in children[3:] if isinstance(child, Token)]
+        _shard, pattern, *tokens = children
         dims = tuple(_to_name(token) for token in tokens if token.type == "NAME")
-        return tree.ShardRule(children[1], dims, _span_all(children))
+        return tree.ShardRule(pattern, dims, _total_span(children))
 
     def schedule(self, children: list[Child]) -> tree.ScheduleNode:
         """`X for N steps, then Y`."""
-        phases = (*children[:-1], (children[-1], None))
-        return tree.ScheduleNode(phases, phases[0][0].span.to(children[-1].span))
+        *phases, last_value = children
+        first_value, _ = phases[0]
+        span = first_value.span.to(last_value.span)
+        return tree.ScheduleNode((*phases, (last_value, None)), span)
 
     def phase(self, children: list[Child]) -> tuple[tree.Value, tree.Length]:
         """`X for N steps, then`."""
-        return children[0], children[2]
+        value, _for, length, *_ = children
+        return value, length
 
     def measured(self, children: list[Child]) -> tree.NameWithUnit:
         """`NAME unit`."""
-        return tree.NameWithUnit(
-            _to_name(children[0]), _to_name(children[1]), _span_all(children)
-        )
+        name, unit = children
+        return tree.NameWithUnit(_to_name(name), _to_name(unit), _total_span(children))
 
     def number(self, children: list[Child]) -> tree.Number:
         """`NUMBER [unit]`, where a unit such as `Gbit/s` is several tokens."""
         text = str(children[0])
         unit = "".join(children[1:]) or None
-        return tree.Number(parse_number(text), unit, text, _span_all(children))
+        return tree.Number(parse_number(text), unit, text, _total_span(children))
 
     def string(self, children: list[Child]) -> tree.String:
         """A string, without escape sequences."""
-        return tree.String(str(children[0])[1:-1], _span_all(children))
+        return tree.String(str(children[0])[1:-1], _total_span(children))
 
     def name(self, children: list[Child]) -> tree.Name | tree.Boolean | tree.AutoWord:
         """`NAME`, including the literals `true`, `false` and `auto`."""
@@ -134,14 +134,14 @@ class TreeBuilder(Transformer[Token, tree.File]):
 
     def call(self, children: list[Child]) -> tree.CallNode:
         """`NAME(arguments)`."""
-        return tree.CallNode(
-            _to_name(children[0]), _drop_tokens(children), _span_all(children)
-        )
+        name = _to_name(children[0])
+        return tree.CallNode(name, _drop_tokens(children), _total_span(children))
 
     def items(self, children: list[Child]) -> tree.ListNode:
         """`[value, value]`."""
-        return tree.ListNode(_drop_tokens(children), _span_all(children))
+        return tree.ListNode(_drop_tokens(children), _total_span(children))
 
+    # An argument of a call has the same syntax and node type as a setting.
     argument = setting
 
 
@@ -165,7 +165,7 @@ def parse_number(text: str) -> int | float:
     if digits.lstrip("-").isdigit():
         integer = int(digits) * factor
         if not -(2**63) <= integer < 2**63:
-            raise ValueError("does not fit a 64-bit integer")
+            raise ValueError("does not fit in a 64-bit integer")
         return integer
     value = float(digits) * factor
     if not math.isfinite(value):

@@ -22,6 +22,7 @@ from diamond.dsl.vocabulary.type_hints import (
     matches_hint,
 )
 
+# The quantities that a number can measure, each named after its base unit.
 Quantity = Literal["steps", "epochs", "bytes", "bits_per_second", "seconds", "ratio"]
 MAX_INT64 = 2**63 - 1
 # Words that start a statement, which cannot be names.
@@ -125,8 +126,12 @@ class Field:
     @property
     def scalar_types(self) -> tuple[type, ...]:
         """The scalar types (int, float, bool, str) that the annotation allows."""
-        members = classes_of(self.hint)
-        return tuple(member for member in members if member in SCALAR_TYPES)
+        return tuple(cls for cls in classes_of(self.hint) if cls in SCALAR_TYPES)
+
+    @property
+    def is_numeric(self) -> bool:
+        """Whether the annotation allows an int or a float."""
+        return int in self.scalar_types or float in self.scalar_types
 
     @property
     def item(self) -> "Field | None":
@@ -172,7 +177,8 @@ def _explain_type(value: object, field: Field) -> str:
     """Describes the expected and the actual type, with a fix for common mistakes."""
     expected = format_type(field.hint)
     if isinstance(value, type):  # `outer=Nesterov` without the parentheses
-        name, is_allowed = value.__name__, issubclass(value, classes_of(field.hint))
+        name = value.__name__
+        is_allowed = issubclass(value, classes_of(field.hint))
         help_text = f": call it, `{name}(...)`" if is_allowed else ""
         return f"{expected}, not the class {name}{help_text}"
     if isinstance(value, tuple) and field.item is not None:
@@ -185,16 +191,16 @@ def _explain_type(value: object, field: Field) -> str:
     return text
 
 
-def fields_of(term: type) -> Iterator[Field]:
+def fields_of(cls: type) -> Iterator[Field]:
     """Yields the arguments of a term, in the order of their declaration."""
-    for field in dataclasses.fields(term):
+    for field in dataclasses.fields(cls):
         if "spec" in field.metadata:
             yield Field(field.name, field.metadata["spec"], field.type, field.default)
 
 
-def field_of(term: type, name: str) -> Field | None:
+def field_of(cls: type, name: str) -> Field | None:
     """Returns the declaration of the argument `name`, or None if there is none."""
-    return next((field for field in fields_of(term) if field.name == name), None)
+    return next((field for field in fields_of(cls) if field.name == name), None)
 
 
 def find_violation(value: object, spec: ArgumentSpec) -> str | None:
@@ -209,10 +215,10 @@ def find_violation(value: object, spec: ArgumentSpec) -> str | None:
             return "cannot be scheduled"
         return find_violation(tuple(item for item, _ in value.phases), spec)
     if isinstance(value, tuple):
-        if spec.length not in (None, len(value)):
+        if spec.length is not None and len(value) != spec.length:
             return f"must have {spec.length} items, not {len(value)}"
-        reasons = (find_violation(item, spec) for item in value)
-        return next((reason for reason in reasons if reason), None)
+        violations = (find_violation(item, spec) for item in value)
+        return next((violation for violation in violations if violation), None)
     if isinstance(value, str):
         return _find_text_violation(value, spec)
     if isinstance(value, bool) or not isinstance(value, (int, float)):
@@ -232,7 +238,7 @@ def _find_text_violation(value: str, spec: ArgumentSpec) -> str | None:
 
 
 def find_name_violation(text: str) -> str | None:
-    """Returns why a text cannot be a name in the language, or None if it can.
+    """Returns why `text` cannot be a name in the language, or None if it can.
 
     Example:
         >>> find_name_violation("host"), find_name_violation("link")
@@ -246,7 +252,7 @@ def find_name_violation(text: str) -> str | None:
 
 
 def to_identifier(text: str) -> str:
-    """Converts a text to a name, with `_` for every invalid character.
+    """Converts `text` to a valid name, replacing invalid characters with `_`.
 
     Example:
         >>> to_identifier("chi-p"), to_identifier("2nd run"), to_identifier("link")
@@ -261,20 +267,25 @@ def _find_number_violation(value: int | float, spec: ArgumentSpec) -> str | None
         return f"must fit in 64 bits: at most {MAX_INT64}"
     if not math.isfinite(value):
         return f"must be a finite number, not {value}"
-    text = format_number(value)
+    actual = format_number(value)
     if spec.minimum is not None and value < spec.minimum:
-        return f"must be at least {format_number(spec.minimum)}, not {text}"
+        return f"must be at least {format_number(spec.minimum)}, not {actual}"
     if spec.maximum is not None and value > spec.maximum:
-        return f"must be at most {format_number(spec.maximum)}, not {text}"
+        return f"must be at most {format_number(spec.maximum)}, not {actual}"
     if spec.exclusive_minimum is not None and value <= spec.exclusive_minimum:
-        return f"must be more than {format_number(spec.exclusive_minimum)}, not {text}"
+        return (
+            f"must be more than {format_number(spec.exclusive_minimum)}, not {actual}"
+        )
     if spec.exclusive_maximum is not None and value >= spec.exclusive_maximum:
-        return f"must be less than {format_number(spec.exclusive_maximum)}, not {text}"
+        return (
+            f"must be less than {format_number(spec.exclusive_maximum)}, not {actual}"
+        )
     if spec.multiple is not None and value % spec.multiple:
-        return f"must be a multiple of {spec.multiple}, not {text}"
+        return f"must be a multiple of {spec.multiple}, not {actual}"
     if spec.numbers and value not in spec.numbers:
         *others, last = map(str, spec.numbers)
-        return f"must be {', '.join(others)} or {last}, not {text}"
+        allowed = f"{', '.join(others)} or {last}" if others else last
+        return f"must be {allowed}, not {actual}"
     return None
 
 
@@ -297,17 +308,17 @@ def format_type(hint: object) -> str:
         >>> format_type(tuple[str, ...])
         'a tuple of str'
     """
-    names = [name for member in classes_of(hint) for name in _class_names(member)]
+    names = [name for cls in classes_of(hint) for name in _class_names(cls)]
     item = item_type_of(hint)
     if item is not None:
         names.insert(0, f"a tuple of {format_type(item)}")
     return " or ".join(names)
 
 
-def _class_names(member: type) -> Iterable[str]:
+def _class_names(cls: type) -> Iterable[str]:
     """Returns a class's name, or for a base class of terms, its subclasses' names."""
-    family = member.__subclasses__() if issubclass(member, Term) else []
+    if not (issubclass(cls, Term) and cls.__subclasses__()):
+        return ["None" if cls is type(None) else cls.__name__]
     # `dataclass(slots=True)` recreates a class, and the original remains a subclass
     # until it is garbage collected, so remove duplicates.
-    names = dict.fromkeys(term.__name__ for term in family)
-    return names or [member.__name__.replace("NoneType", "None")]
+    return dict.fromkeys(subclass.__name__ for subclass in cls.__subclasses__())

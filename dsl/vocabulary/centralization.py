@@ -5,8 +5,7 @@ with a `consistency` rule (when to synchronize) and a `compression` codec:
 
     replicas over host { centralization = gossip(topology = ring) }
 
-These classes only hold validated arguments, each documented by its `arg`. The
-algorithms are implemented in `compiler/exchange/centralization/`.
+The algorithms are implemented in `compiler/exchange/centralization/`.
 """
 
 from diamond.dsl.records import record

@@ -1,8 +1,8 @@
 """Turns an argument's declared constraints into diagnostics and descriptions.
 
 A `Field` declares an argument's types, range, unit and choices. The checker uses
-`check_value` to reject scalars that violate the declaration. `describe_expected` words
-the declaration for error messages and for the generated language reference.
+`check_value` to reject scalars that violate the declaration. `describe_expected`
+renders the declaration for error messages and the generated language reference.
 """
 
 from collections.abc import Iterator
@@ -73,6 +73,8 @@ def describe_expected(field: Field) -> str:
         return f"{join_words(spec.choices)}, or a list of numbers, such as `[1, 2.5]`"
     if field.item and int in field.item.scalar_types:
         return "a list of whole numbers, such as `[32, 32]`"
+    if field.item and float in field.item.scalar_types:
+        return "a list of numbers, such as `[1, 2.5]`"
     if field.item:
         return 'a list of strings, such as `["*norm*", "head/*"]`'
     if spec.numbers:
@@ -83,20 +85,21 @@ def describe_expected(field: Field) -> str:
         return "a name, without quotes"
     if bool in field.scalar_types:
         return "`true` or `false`"
-    text = "a string in quotes"
-    if field.spec.quotes_optional:
-        text = f"a name, or {text}"
+    string_phrase = "a string in quotes"
+    if spec.quotes_optional:
+        string_phrase = f"a name, or {string_phrase}"
     if field.scalar_types == (str,):
-        return text
+        return string_phrase
     # All remaining arguments are numeric, though a few also accept a string.
-    noun = "a number" if float in field.scalar_types else "a whole number"
+    number_phrase = "a number" if float in field.scalar_types else "a whole number"
     if spec.unit == "steps":
-        noun += " of steps or epochs" if spec.allows_epochs else " of steps"
+        number_phrase += " of steps or epochs" if spec.allows_epochs else " of steps"
     elif spec.unit is not None:
-        noun = units.QUANTITIES[spec.unit].description
+        number_phrase = units.QUANTITIES[spec.unit].description
+    phrases = [number_phrase, *_describe_limits(spec)]
     if str in field.scalar_types:
-        return ", ".join([noun, *_describe_limits(spec), f"or {text}"])
-    return ", ".join([noun, *_describe_limits(spec)])
+        phrases.append(f"or {string_phrase}")
+    return ", ".join(phrases)
 
 
 def _describe_limits(spec: ArgumentSpec) -> Iterator[str]:

@@ -5,8 +5,7 @@ axis, trading accuracy for bandwidth:
 
     replicas over site { compression = int8(block = 64, exclude = ["*norm*"]) }
 
-These classes only hold validated arguments, each documented by its `arg`. The codecs
-are implemented in `compiler/exchange/compression/`.
+The codecs are implemented in `compiler/exchange/compression/`.
 """
 
 from typing import Any
@@ -18,7 +17,7 @@ from diamond.dsl.vocabulary.arguments import Term, arg
 _FEEDBACK_PAPER = "zheng2019communication"
 
 
-def _feedback(default: bool = True, *papers: str) -> Any:
+def _feedback_arg(*, default: bool = True, papers: tuple[str, ...] = ()) -> Any:
     """Declares `feedback`. The BibTeX keys in `papers` are cited if it is enabled."""
     return arg(
         "error feedback: add the compression error to the next message",
@@ -27,21 +26,21 @@ def _feedback(default: bool = True, *papers: str) -> Any:
     )
 
 
-def _block(default: int, multiple: int = 1) -> Any:
-    """Declares `block`, which must fill whole bytes of `multiple` values each."""
+def _block_arg(default: int, values_per_byte: int = 1) -> Any:
+    """Declares `block`, a number of values that must pack into whole bytes."""
     return arg(
         "number of values that share one scale",
         default=default,
-        minimum=multiple,
-        multiple=multiple if multiple > 1 else None,
+        minimum=values_per_byte,
+        multiple=values_per_byte if values_per_byte > 1 else None,
     )
 
 
-def _exclude() -> Any:
+def _exclude_arg() -> Any:
     return arg("name patterns of tensors to send uncompressed", default=())
 
 
-def _density(default: float) -> Any:
+def _density_arg(default: float) -> Any:
     return arg(
         "fraction of the values that is sent",
         default=default,
@@ -77,8 +76,8 @@ class Cast(Compression):
             ("fp8_e5m2", "micikevicius2022fp8"),
         ),
     )
-    feedback: bool = _feedback(False, _FEEDBACK_PAPER)
-    exclude: tuple[str, ...] = _exclude()
+    feedback: bool = _feedback_arg(default=False, papers=(_FEEDBACK_PAPER,))
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -92,9 +91,9 @@ class Int8(Compression):
         Int8(block=64, feedback=True, exclude=('*norm*',))
     """
 
-    block: int = _block(256)
-    feedback: bool = _feedback(True, _FEEDBACK_PAPER)
-    exclude: tuple[str, ...] = _exclude()
+    block: int = _block_arg(256)
+    feedback: bool = _feedback_arg(papers=(_FEEDBACK_PAPER,))
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -104,9 +103,9 @@ class Int4(Compression):
     Costs half a byte per value, plus a 4-byte scale per block.
     """
 
-    block: int = _block(128, multiple=2)
-    feedback: bool = _feedback(True, _FEEDBACK_PAPER)
-    exclude: tuple[str, ...] = _exclude()
+    block: int = _block_arg(128, values_per_byte=2)
+    feedback: bool = _feedback_arg(papers=(_FEEDBACK_PAPER,))
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -118,7 +117,7 @@ class Qsgd(Compression):
 
     bits: int = arg("bits per value, including the sign", default=4, numbers=(2, 4, 8))
     bucket: int = arg("number of values that share one norm", default=512, minimum=1)
-    exclude: tuple[str, ...] = _exclude()
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -133,7 +132,7 @@ class Ternary(Compression):
         default=2.5,
         minimum=0.0,
     )
-    exclude: tuple[str, ...] = _exclude()
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -143,9 +142,9 @@ class Sign(Compression):
     With `feedback`, this is EF-signSGD (Karimireddy et al., 2019).
     """
 
-    block: int = _block(1024, multiple=8)
-    feedback: bool = _feedback(True, "karimireddy2019error", _FEEDBACK_PAPER)
-    exclude: tuple[str, ...] = _exclude()
+    block: int = _block_arg(1024, values_per_byte=8)
+    feedback: bool = _feedback_arg(papers=("karimireddy2019error", _FEEDBACK_PAPER))
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -159,7 +158,7 @@ class OneBit(Compression):
     start: int = arg(
         "initial steps of uncompressed Adam", default=250, unit="steps", minimum=0
     )
-    exclude: tuple[str, ...] = _exclude()
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -172,9 +171,9 @@ class TopK(Compression):
         >>> codec = TopK(density=0.001)
     """
 
-    density: float = _density(0.01)
-    feedback: bool = _feedback()
-    exclude: tuple[str, ...] = _exclude()
+    density: float = _density_arg(0.01)
+    feedback: bool = _feedback_arg()
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -184,9 +183,9 @@ class RandomK(Compression):
     All replicas sample the same indices, so the values can be all-reduced directly.
     """
 
-    density: float = _density(0.05)
-    feedback: bool = _feedback()
-    exclude: tuple[str, ...] = _exclude()
+    density: float = _density_arg(0.05)
+    feedback: bool = _feedback_arg()
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -196,7 +195,7 @@ class Dgc(Compression):
     The codec applies momentum itself, so use an optimizer without momentum.
     """
 
-    density: float = _density(0.001)
+    density: float = _density_arg(0.001)
     momentum: float = arg(
         "momentum coefficient", default=0.9, minimum=0.0, exclusive_maximum=1.0
     )
@@ -206,7 +205,7 @@ class Dgc(Compression):
         unit="steps",
         minimum=0,
     )
-    exclude: tuple[str, ...] = _exclude()
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -223,8 +222,8 @@ class PowerSgd(Compression):
     start: int = arg(
         "initial steps without compression", default=0, unit="steps", minimum=0
     )
-    feedback: bool = _feedback()
-    exclude: tuple[str, ...] = _exclude()
+    feedback: bool = _feedback_arg()
+    exclude: tuple[str, ...] = _exclude_arg()
 
 
 @record
@@ -237,5 +236,5 @@ class Gradiveq(Compression):
     slice: int = arg("number of values per slice", default=256, minimum=2)
     keep: int = arg("number of coefficients sent per slice", default=32, minimum=1)
     every: int = arg("exchanges between updates of the basis", default=20, minimum=1)
-    feedback: bool = _feedback(False)
-    exclude: tuple[str, ...] = _exclude()
+    feedback: bool = _feedback_arg(default=False)
+    exclude: tuple[str, ...] = _exclude_arg()

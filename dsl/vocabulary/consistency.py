@@ -6,15 +6,21 @@ as arguments, so those are defined here too:
 
     replicas over site { consistency = local(every = 500, outer = nesterov) }
 
-These classes only hold validated arguments, each documented by its `arg`. The
-algorithms are implemented in `compiler/exchange/`.
+The algorithms are implemented in `compiler/exchange/`.
 """
+
+from typing import Any
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
 # `...` cites the paper whenever the argument has a non-default value.
 _CITE_STREAMING_DILOCO = ((..., "douillard2025streaming"),)
+
+
+def _momentum_arg(doc: str, default: float | None) -> Any:
+    """Declares a momentum coefficient in `[0, 1)`."""
+    return arg(doc, default=default, minimum=0.0, exclusive_maximum=1.0)
 
 
 class Consistency(Term):
@@ -42,9 +48,7 @@ class Nesterov(Outer):
     """
 
     lr: float = arg("outer learning rate", default=0.7, minimum=0.0)
-    momentum: float = arg(
-        "outer momentum", default=0.9, minimum=0.0, exclusive_maximum=1.0
-    )
+    momentum: float = _momentum_arg("outer momentum", default=0.9)
 
 
 @record
@@ -52,9 +56,7 @@ class SlowMo(Outer):
     """Heavy-ball momentum on the pseudo-gradient (SlowMo; Wang et al., 2020)."""
 
     lr: float = arg("slow learning rate", default=1.0, minimum=0.0)
-    momentum: float = arg(
-        "slow momentum", default=0.5, minimum=0.0, exclusive_maximum=1.0
-    )
+    momentum: float = _momentum_arg("slow momentum", default=0.5)
 
 
 @record
@@ -65,11 +67,8 @@ class Bmuf(Outer):
     """
 
     lr: float = arg("block learning rate", default=1.0, minimum=0.0)
-    momentum: float | None = arg(
-        "block momentum; defaults to 1 - 1/N for N replicas",
-        default=None,
-        minimum=0.0,
-        exclusive_maximum=1.0,
+    momentum: float | None = _momentum_arg(
+        "block momentum; defaults to 1 - 1/N for N replicas", default=None
     )
     nesterov: bool = arg("use Nesterov block momentum", default=True)
 
@@ -224,9 +223,7 @@ class Local(Consistency):
         cites=(("keep", "shen2019cocod"),),
     )
     correction: Correction | None = arg(
-        "drift correction for non-IID data",
-        default=None,
-        family="correction",
+        "drift correction for non-IID data", default=None, family="correction"
     )
 
 

@@ -2,10 +2,9 @@
 
     data table { files = "sales/*.parquet"; target = price; batch = 512 }
 
-A scheme is the user's training configuration, and file paths must stay inside its
-directory. A site is one position along the outermost replica axis, e.g. a client in
-federated learning. These classes only hold validated arguments, each documented by its
-`arg`. The files are read by `runtime/data/`.
+File paths are relative to the `.diamond` file and must stay inside its directory. The
+files are only opened at run time, by `runtime/data/`. For federated learning, a
+`partition` splits the examples across sites: the replicas along the outermost axis.
 """
 
 from typing import Any
@@ -16,19 +15,20 @@ from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.plugins import PluginData
 
 
-def _held_out(default: float, alternative: str = "") -> Any:
+def _held_out_arg(default: float, alternative: str = "") -> Any:
     """Declares `held_out`. `alternative` describes the string it may take instead."""
     doc = "fraction held out for evaluation"
-    doc += f", or {alternative} with the evaluation set" if alternative else ""
+    if alternative:
+        doc += f", or {alternative} with the evaluation set"
     return arg(doc, default=default, unit="ratio", minimum=0.0, maximum=0.9)
 
 
-def _column(contents: str) -> Any:
+def _column_arg(contents: str) -> Any:
     """Declares an optional argument that names a table column."""
     return arg(f"column of {contents}", default=None, quotes_optional=True)
 
 
-def _partition() -> Any:
+def _partition_arg() -> Any:
     """Declares `partition`, for data that can be split across sites."""
     return arg(
         "split of the examples across sites; by default, all sites sample from all "
@@ -43,8 +43,8 @@ class Digits(Term):
     """The 1,797 handwritten digits of scikit-learn: 8 x 8 images in ten classes."""
 
     batch: int = arg("global batch size", default=256, minimum=1)
-    held_out: float = _held_out(0.2)
-    partition: Partition | None = _partition()
+    held_out: float = _held_out_arg(0.2)
+    partition: Partition | None = _partition_arg()
 
 
 @record
@@ -60,14 +60,13 @@ class Text(Term):
     batch: int = arg("global batch size, in sequences", default=32, minimum=1)
     files: str | None = arg("file pattern, relative to the scheme", default=None)
     tokenizer: str | None = arg(
-        "a Hugging Face `tokenizer.json`; by default, tokens are bytes",
-        default=None,
+        "a Hugging Face `tokenizer.json`; by default, tokens are bytes", default=None
     )
     separator: str | None = arg(
         "token appended to each file; setting it masks attention across files",
         default=None,
     )
-    held_out: float = _held_out(0.05)
+    held_out: float = _held_out_arg(0.05)
 
 
 @record
@@ -84,8 +83,8 @@ class Arrays(Term):
     targets: str = arg(
         "name of the targets in the .npz file, or a .npy file", default="y"
     )
-    held_out: float | str = _held_out(0.1, alternative="a .npz file")
-    partition: Partition | None = _partition()
+    held_out: float | str = _held_out_arg(0.1, alternative="a .npz file")
+    partition: Partition | None = _partition_arg()
 
 
 @record
@@ -106,11 +105,9 @@ class Table(Term):
         quotes_optional=True,
     )
     categories: tuple[str, ...] = arg(
-        "additional input columns to one-hot encode",
-        default=(),
-        quotes_optional=True,
+        "additional input columns to one-hot encode", default=(), quotes_optional=True
     )
-    weight: str | None = _column("per-example loss weights")
+    weight: str | None = _column_arg("per-example loss weights")
     scale: str = arg(
         "`standard` scales numeric columns to mean 0 and variance 1 on the training "
         "set",
@@ -122,11 +119,13 @@ class Table(Term):
         default="refuse",
         choices=("refuse", "mean"),
     )
-    held_out: float | str = _held_out(0.1, alternative="a file pattern")
-    group: str | None = _column("group IDs; each group is held out as a unit")
-    time: str | None = _column("timestamps; the latest rows are held out")
-    partition: Partition | None = _partition()
-    key: str | None = _column("example IDs, for joining the rows of several parties")
+    held_out: float | str = _held_out_arg(0.1, alternative="a file pattern")
+    group: str | None = _column_arg("group IDs; each group is held out as a unit")
+    time: str | None = _column_arg("timestamps; the latest rows are held out")
+    partition: Partition | None = _partition_arg()
+    key: str | None = _column_arg(
+        "example IDs, for joining the rows of several parties"
+    )
 
 
 @record
@@ -166,7 +165,7 @@ class Images(Term):
     augment: tuple[Augmentation, ...] = arg(
         "training-time augmentations", default=(), family="augmentation"
     )
-    held_out: float = _held_out(0.1)
+    held_out: float = _held_out_arg(0.1)
 
 
 Data = Digits | Text | Arrays | Table | Images | PluginData

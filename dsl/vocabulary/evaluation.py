@@ -13,21 +13,25 @@ from typing import Any
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 
-LOWER, HIGHER = "lower", "higher"
+# A user-defined loss can report metrics under any name, so the direction of improvement
+# is inferred from how the name ends.
+_ERROR_SUFFIXES = ("loss", "error", "error_rate", "perplexity", "cross_entropy")
+# Abbreviations must match the entire last word, so that `power` does not match `wer`.
+_ERROR_ABBREVIATIONS = ("mse", "rmse", "mae", "mape", "nll", "ppl", "wer", "cer")
 
 
-def _metric() -> Any:
+def _metric_arg() -> Any:
     """Declares the `metric` argument of `Best` and `Patience`."""
     return arg("name of an evaluation metric", default="loss", identifier=True)
 
 
-def _better() -> Any:
+def _better_arg() -> Any:
     """Declares the `better` argument of `Best` and `Patience`."""
     return arg(
         "direction of improvement; defaults to `lower` for losses, errors and "
         "perplexity, and `higher` otherwise",
         default=None,
-        choices=(LOWER, HIGHER),
+        choices=("lower", "higher"),
     )
 
 
@@ -35,8 +39,8 @@ def _better() -> Any:
 class Best(Term):
     """Keeps the checkpoint with the best held-out metric."""
 
-    metric: str = _metric()
-    better: str | None = _better()
+    metric: str = _metric_arg()
+    better: str | None = _better_arg()
 
 
 @record
@@ -48,8 +52,8 @@ class Patience(Term):
     """
 
     evaluations: int = arg("evaluations without improvement", default=5, minimum=1)
-    metric: str = _metric()
-    better: str | None = _better()
+    metric: str = _metric_arg()
+    better: str | None = _better_arg()
 
 
 @record
@@ -60,21 +64,25 @@ class Ema(Term):
     initial parameters do not dominate a short run.
     """
 
-    decay: float = arg(
-        "decay rate",
-        default=0.999,
-        minimum=0.0,
-        exclusive_maximum=1.0,
-    )
+    decay: float = arg("decay rate", default=0.999, minimum=0.0, exclusive_maximum=1.0)
 
 
-def is_lower_better(term: Best | Patience) -> bool:
+def is_lower_better(criterion: Best | Patience) -> bool:
     """Whether the monitored metric is minimized, judging by its name if unspecified.
+
+    Names that are not recognized as a loss or an error are maximized.
 
     Example:
         >>> is_lower_better(Best()), is_lower_better(Best(metric="accuracy"))
         (True, False)
+        >>> is_lower_better(Best(metric="val_mse"))
+        True
     """
-    if term.better is not None:
-        return term.better == LOWER
-    return term.metric.endswith(("loss", "error", "perplexity"))
+    if criterion.better is not None:
+        return criterion.better == "lower"
+    name = criterion.metric.lower()
+    if name.endswith(_ERROR_SUFFIXES):
+        return True
+    words = name.split("_")
+    is_negated = words[0] == "neg"  # E.g. `neg_mse`, which is a score.
+    return words[-1] in _ERROR_ABBREVIATIONS and not is_negated

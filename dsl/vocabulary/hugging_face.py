@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.arguments import fields_of
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
 
@@ -58,7 +59,7 @@ def read_transformer(folder: str | Path, **settings: Any) -> Transformer:
         >>> read_transformer(folder, context=64).context
         64
     """
-    return Transformer(**{**read_settings(Path(folder)), **settings})
+    return Transformer(**(read_settings(Path(folder)) | settings))
 
 
 def read_settings(folder: Path) -> dict[str, Any]:
@@ -73,11 +74,11 @@ def read_settings(folder: Path) -> dict[str, Any]:
             # An oversized file is truncated, and then rejected as invalid JSON.
             config = json.loads(file.read(MAX_BYTES))
         if not isinstance(config, dict):
-            raise ValueError("it is no JSON object")
+            raise ValueError("expected a JSON object")
     except OSError as error:
-        raise ValueError(f"{path} cannot be read: {error.strerror}") from error
+        raise ValueError(f"cannot read {path}: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"{path} is damaged: {error}") from error
+        raise ValueError(f"{path} is corrupt: {error}") from error
     return parse_settings(config, str(path))
 
 
@@ -98,32 +99,36 @@ def parse_settings(config: Config, name: str = CONFIG) -> dict[str, Any]:
     """
     arch = config.get("model_type")
     if not isinstance(arch, str) or arch not in FIXED_OPTIONS:
-        raise ValueError(
-            f"`model_type = {arch}` is not supported, only {', '.join(FIXED_OPTIONS)}"
-        )
-    for setting, values in FIXED_OPTIONS[arch].items():
-        if config.get(setting, values[0]) not in values:
-            raise ValueError(
-                f"`{setting} = {config[setting]}` of {arch} is not supported, only "
-                f"`{values[0]}`"
+        raise _unsupported_error(f"`model_type = {arch}`", FIXED_OPTIONS)
+    for option, allowed in FIXED_OPTIONS[arch].items():
+        if option in config and config[option] not in allowed:
+            raise _unsupported_error(
+                f"`{option} = {config[option]}` of {arch}", allowed
             )
     try:
-        return _read_gpt2(config) if arch == "gpt2" else _read_llama(arch, config)
+        return _parse_gpt2(config) if arch == "gpt2" else _parse_llama(arch, config)
     except KeyError as error:
-        raise ValueError(f"{name} has no {error}") from error
+        raise ValueError(f"{name} is missing the key {error}") from error
     except (TypeError, AttributeError, ArithmeticError) as error:
-        raise ValueError(f"{name} has a setting of a wrong kind: {error}") from error
+        raise ValueError(f"{name} has a setting of the wrong type: {error}") from error
 
 
-def _read_llama(arch: str, config: Config) -> dict[str, Any]:
+def _unsupported_error(subject: str, allowed: Iterable[object]) -> ValueError:
+    expected = join_words(str(choice) for choice in allowed)
+    return ValueError(f"{subject} is not supported: expected {expected}")
+
+
+def _parse_llama(arch: str, config: Config) -> dict[str, Any]:
     """Converts a Llama, Mistral or Qwen config. `arch` is its `model_type`."""
-    width, heads = config["hidden_size"], config["num_attention_heads"]
+    width = config["hidden_size"]
+    heads = config["num_attention_heads"]
     bias = "qkv" if arch == "qwen2" else "none"
     if arch == "llama":
-        biases = {bool(config.get(name)) for name in ("attention_bias", "mlp_bias")}
-        if len(biases) > 1:
+        has_bias = bool(config.get("attention_bias"))
+        if has_bias != bool(config.get("mlp_bias")):
             raise ValueError("`attention_bias` and `mlp_bias` of llama must be equal")
-        bias = "all" if biases == {True} else "none"
+        bias = "all" if has_bias else "none"
+    # Qwen3 defaults to a fixed head size instead of `width / heads`.
     head_dim = config.get("head_dim", 128 if arch == "qwen3" else None)
     kv_heads = config.get("num_key_value_heads")
     # Newer versions of `transformers` merge both RoPE options into `rope_parameters`.
@@ -146,15 +151,16 @@ def _read_llama(arch: str, config: Config) -> dict[str, Any]:
         "norm_eps": config.get("rms_norm_eps", 1e-6),
         "window": config.get("sliding_window") if arch == "mistral" else None,
         "rope_theta": float(rope.get("rope_theta", 1e4)),
-        "rope_scaling": _read_scaling(rope),
+        "rope_scaling": _parse_rope_scaling(rope),
     }
 
 
-def _read_scaling(rope: Config) -> LinearScaling | Llama3Scaling | None:
+def _parse_rope_scaling(rope: Config) -> LinearScaling | Llama3Scaling | None:
     """Converts RoPE parameters to a scaling method, or None for unscaled RoPE."""
     method = rope.get("rope_type", rope.get("type", "default"))
-    if rope.get("partial_rotary_factor", 1.0) != 1.0:
-        raise ValueError("`partial_rotary_factor` is not supported, only 1")
+    rotary_fraction = rope.get("partial_rotary_factor", 1.0)
+    if rotary_fraction != 1.0:
+        raise _unsupported_error(f"`partial_rotary_factor = {rotary_fraction}`", [1])
     if method == "default":
         return None
     if method == "linear":
@@ -166,10 +172,10 @@ def _read_scaling(rope: Config) -> LinearScaling | Llama3Scaling | None:
             high=float(rope["high_freq_factor"]),
             context=rope["original_max_position_embeddings"],
         )
-    raise ValueError(f"`rope_type = {method}` is not supported, only linear and llama3")
+    raise _unsupported_error(f"`rope_type = {method}`", ["linear", "llama3"])
 
 
-def _read_gpt2(config: Config) -> dict[str, Any]:
+def _parse_gpt2(config: Config) -> dict[str, Any]:
     width = config["n_embd"]
     return {
         "layers": config["n_layer"],
@@ -201,21 +207,20 @@ def build_config(model: Transformer) -> dict[str, Any]:
         >>> build_config(Transformer(vocabulary=256, window=16))["architectures"]
         ['MistralForCausalLM']
     """
-    config = _write_gpt2(model) if model.positions == "learned" else _write_llama(model)
+    config = (
+        _build_gpt2_config(model)
+        if model.positions == "learned"
+        else _build_llama_config(model)
+    )
     # Read the config back to detect settings that the architecture cannot express.
-    settings = parse_settings(config)
-    names = [
-        field.name
-        for field in fields_of(Transformer)
-        if field.name not in TRAINING_SETTINGS
-    ]
-    for name, expected, actual in find_differences(
-        model, Transformer(**settings), names
-    ):
-        raise ValueError(
-            f"no architecture of transformers has `{name} = {expected}` with the other "
-            f"settings: {config['model_type']} has {actual}"
-        )
+    reloaded = Transformer(**parse_settings(config))
+    names = [field.name for field in fields_of(Transformer)]
+    for name, expected, actual in find_differences(model, reloaded, names):
+        if name not in TRAINING_SETTINGS:
+            raise ValueError(
+                f"no Hugging Face architecture combines `{name} = {expected}` with the "
+                f"model's other settings: {config['model_type']} uses {actual}"
+            )
     return config
 
 
@@ -233,28 +238,30 @@ def find_differences(
         [('layers', 4, 2)]
     """
     for name in names:
-        values = _effective_value(first, name), _effective_value(second, name)
-        if values[0] != values[1]:
-            yield name, *values
+        first_value = _effective_value(first, name)
+        second_value = _effective_value(second, name)
+        if first_value != second_value:
+            yield name, first_value, second_value
 
 
 def _effective_value(model: Transformer, name: str) -> Any:
     """Returns a setting's value, with unset and relative sizes made absolute."""
-    return {
+    sizes = {
         "kv_heads": model.kv_heads or model.heads,
         "head_dim": model.head_dim or model.width // model.heads,
         "expansion": round(model.width * model.expansion),
-    }.get(name, getattr(model, name))
-
-
-def _write_llama(model: Transformer) -> dict[str, Any]:
-    # Each variant adds one feature to Llama. Pick the first that the model needs.
-    variants = {
-        "Qwen3": model.qk_norm,
-        "Qwen2": model.bias == "qkv",
-        "Mistral": model.window,
     }
-    name = next((name for name, is_needed in variants.items() if is_needed), "Llama")
+    return sizes.get(name, getattr(model, name))
+
+
+def _build_llama_config(model: Transformer) -> dict[str, Any]:
+    """Builds the config of Llama, or of the variant with the feature `model` needs."""
+    if model.qk_norm:
+        variant = "Qwen3"
+    elif model.bias == "qkv":
+        variant = "Qwen2"
+    else:
+        variant = "Mistral" if model.window else "Llama"
     rope: dict[str, Any] = {"rope_theta": model.rope_theta, "rope_type": "default"}
     match model.rope_scaling:
         case LinearScaling(factor=factor):
@@ -268,29 +275,30 @@ def _write_llama(model: Transformer) -> dict[str, Any]:
                 "original_max_position_embeddings": context,
             }
     config = {
-        "architectures": [f"{name}ForCausalLM"],
-        "model_type": name.lower(),
+        "architectures": [f"{variant}ForCausalLM"],
+        "model_type": variant.lower(),
         "vocab_size": model.vocabulary,
         "hidden_size": model.width,
         "intermediate_size": max(1, round(model.width * model.expansion)),
         "num_hidden_layers": model.layers,
         "num_attention_heads": model.heads,
-        "num_key_value_heads": model.kv_heads or model.heads,
-        "head_dim": model.head_dim or model.width // model.heads,
+        "num_key_value_heads": _effective_value(model, "kv_heads"),
+        "head_dim": _effective_value(model, "head_dim"),
         "hidden_act": "silu",
         "max_position_embeddings": model.context,
         "rms_norm_eps": model.norm_eps,
         "tie_word_embeddings": model.tied,
         "rope_parameters": rope,
     }
-    if name == "Llama":
-        config |= dict.fromkeys(("attention_bias", "mlp_bias"), model.bias == "all")
-    if name == "Mistral":
+    if variant == "Llama":
+        has_bias = model.bias == "all"
+        config |= {"attention_bias": has_bias, "mlp_bias": has_bias}
+    if variant == "Mistral":
         config["sliding_window"] = model.window
     return config
 
 
-def _write_gpt2(model: Transformer) -> dict[str, Any]:
+def _build_gpt2_config(model: Transformer) -> dict[str, Any]:
     return {
         "architectures": ["GPT2LMHeadModel"],
         "model_type": "gpt2",

@@ -2,8 +2,8 @@
 
     train { loss = cross_entropy(smoothing = 0.1) }
 
-These classes only hold validated arguments, each documented by its `arg`. The losses
-are implemented in `runtime/tasks/`. Use `@diamond.loss` to register a custom one.
+The losses are implemented in `runtime/tasks/`. Use `@diamond.loss` to register a custom
+one.
 """
 
 from diamond.dsl.records import record
@@ -62,9 +62,7 @@ class Huber(Term):
     """
 
     delta: float = arg(
-        "error above which the loss is linear",
-        default=1.0,
-        exclusive_minimum=0.0,
+        "error above which the loss is linear", default=1.0, exclusive_minimum=0.0
     )
 
 

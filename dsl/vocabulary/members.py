@@ -40,12 +40,13 @@ def needs_server(replicas: Replicas) -> bool:
         >>> needs_server(Replicas("site", consistency=Asynchronous()))
         True
     """
-    phases: Any = (
-        *phases_of(replicas.consistency),
-        *phases_of(replicas.centralization),
-    )
-    terms = [replicas.redundancy, *(phase.value for phase in phases)]
-    return any(isinstance(t, (*STALE_RULES, ParameterServer, Coded)) for t in terms)
+    if isinstance(replicas.redundancy, Coded):
+        return True
+    rule_phases = phases_of(replicas.consistency)
+    if any(isinstance(phase.value, STALE_RULES) for phase in rule_phases):
+        return True
+    topology_phases = phases_of(replicas.centralization)
+    return any(isinstance(phase.value, ParameterServer) for phase in topology_phases)
 
 
 def count_batch_shards(scheme: Scheme) -> int:
@@ -56,18 +57,20 @@ def count_batch_shards(scheme: Scheme) -> int:
     return scheme.mesh[0].size // group_size
 
 
-def resize_members(scheme: Scheme, size: int) -> Scheme:
-    """Resizes the outermost axis to `size`, keeping the per-member batch size.
+def resize_members(scheme: Scheme, num_members: int) -> Scheme:
+    """Resizes the outermost axis, keeping the per-member batch size.
 
-    The global batch size is rescaled, and a quorum is capped at `size`.
+    The global batch size is rescaled, and a quorum is capped at `num_members`.
     """
-    outermost, *inner = scheme.mesh
+    outermost, *inner_axes = scheme.mesh
     replicas = find_outer_replicas(scheme)
-    if isinstance(replicas.redundancy, Quorum) and replicas.redundancy.members > size:
-        quorum = replace(replicas.redundancy, members=size)
+    redundancy = replicas.redundancy
+    if isinstance(redundancy, Quorum) and redundancy.members > num_members:
+        quorum = replace(redundancy, members=num_members)
         scheme = replace_outer_replicas(scheme, replace(replicas, redundancy=quorum))
     # User-defined data may have no `batch` setting.
     data: Any = scheme.data
     if hasattr(data, "batch"):
-        data = replace(data, batch=data.batch // outermost.size * size)
-    return replace(scheme, mesh=(replace(outermost, size=size), *inner), data=data)
+        data = replace(data, batch=data.batch // outermost.size * num_members)
+    mesh = (replace(outermost, size=num_members), *inner_axes)
+    return replace(scheme, mesh=mesh, data=data)

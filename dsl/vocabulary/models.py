@@ -2,9 +2,8 @@
 
     model transformer { layers = 12; width = 768; heads = 12 }
 
-These classes only hold validated hyperparameters, each documented by its `arg`. Input
-and output sizes are inferred from the data. The nnx modules are in `runtime/models/`.
-Use `@diamond.model` to register a custom architecture.
+Input and output sizes are inferred from the data. The nnx modules are in
+`runtime/models/`. Use `@diamond.model` to register a custom architecture.
 """
 
 from typing import Any
@@ -14,7 +13,7 @@ from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.plugins import PluginModel
 
 
-def _dropout(location: str) -> Any:
+def _dropout_arg(location: str) -> Any:
     """Declares the `dropout` argument of a model."""
     doc = f"dropout rate for {location}"
     return arg(doc, default=0.0, unit="ratio", minimum=0.0, maximum=0.9)
@@ -39,7 +38,7 @@ class Mlp(Term):
         default="none",
         choices=("none", "batchnorm"),
     )
-    dropout: float = _dropout("each hidden layer's output")
+    dropout: float = _dropout_arg("each hidden layer's output")
 
 
 @record
@@ -56,7 +55,7 @@ class ConvNet(Term):
         default="none",
         choices=("none", "batchnorm"),
     )
-    dropout: float = _dropout("the dense layer's output")
+    dropout: float = _dropout_arg("the dense layer's output")
 
 
 @record
@@ -80,7 +79,7 @@ class ResNet(Term):
         default="batchnorm",
         choices=("batchnorm", "layernorm"),
     )
-    dropout: float = _dropout("the input of the head")
+    dropout: float = _dropout_arg("the input of the head")
 
 
 @record
@@ -146,9 +145,7 @@ class Transformer(Term):
         "width of a head; defaults to `width / heads`", default=None, minimum=1
     )
     vocabulary: int | None = arg(
-        "vocabulary size; by default, taken from the data",
-        default=None,
-        minimum=1,
+        "vocabulary size; by default, taken from the data", default=None, minimum=1
     )
     tied: bool = arg("tie the output head's weights to the embedding", default=False)
     bias: str = arg(
@@ -159,9 +156,7 @@ class Transformer(Term):
     )
     qk_norm: bool = arg("normalize queries and keys per head", default=False)
     norm_eps: float = arg(
-        "epsilon of normalization layers",
-        default=1e-6,
-        exclusive_minimum=0.0,
+        "epsilon of normalization layers", default=1e-6, exclusive_minimum=0.0
     )
     window: int | None = arg(
         "sliding attention window, including the current token; unlimited by default",
@@ -170,11 +165,9 @@ class Transformer(Term):
     )
     rope_theta: float = arg("base of the RoPE frequencies", default=1e4, minimum=1.0)
     rope_scaling: LinearScaling | Llama3Scaling | None = arg(
-        "RoPE scaling for context extension",
-        default=None,
-        family="rope_scaling",
+        "RoPE scaling for context extension", default=None, family="rope_scaling"
     )
-    dropout: float = _dropout("the embeddings and each residual branch")
+    dropout: float = _dropout_arg("the embeddings and each residual branch")
 
 
 @record
@@ -191,9 +184,7 @@ class Lora(Term):
 
     rank: int = arg("rank of the update", default=8, minimum=1)
     alpha: float = arg(
-        "scales the update by `alpha / rank`",
-        default=16.0,
-        exclusive_minimum=0.0,
+        "scales the update by `alpha / rank`", default=16.0, exclusive_minimum=0.0
     )
 
 

@@ -4,9 +4,8 @@ A strategy determines how the devices along one mesh axis divide the work of a m
 
     parallelism { zero(stage = 3) over host; tensor over chip }
 
-`Quorum` and `Coded` are the choices for `redundancy` in a `replicas` block. These
-classes only hold validated arguments, each documented by its `arg`. The strategies are
-implemented in `compiler/parallelism/`.
+`Quorum` and `Coded` are the choices for `redundancy` in a `replicas` block. The
+strategies are implemented in `compiler/parallelism/`.
 """
 
 from diamond.dsl.records import record
@@ -149,11 +148,7 @@ class Coded(Redundancy):
     group suffices. The compute cost grows by the same factor.
     """
 
-    stragglers: int = arg(
-        "number of late replicas to tolerate",
-        default=1,
-        minimum=1,
-    )
+    stragglers: int = arg("number of late replicas to tolerate", default=1, minimum=1)
 
 
 Strategy = Zero | Tensor | Sequence | Pipeline | Expert | Features | Ensemble

@@ -80,7 +80,13 @@ class Scheduled(Generic[T]):
 
 @record
 class Phase(Generic[T]):
-    """A value that is active for `start <= step < stop`. A `stop` of None is open."""
+    """One phase of a setting, in absolute steps.
+
+    Attributes:
+        value: The setting's value during this phase.
+        start: First step of the phase.
+        stop: First step of the next phase, or None for the last phase.
+    """
 
     value: T
     start: int
@@ -96,9 +102,11 @@ def phases_of(value: T | Scheduled[T]) -> tuple[Phase[T], ...]:
     """
     if not isinstance(value, Scheduled):
         return (Phase(value, 0, None),)
-    phases, start = [], 0
+    phases = []
+    start = 0
     for phase_value, length in value.phases:
         stop = None if length is None else start + length
         phases.append(Phase(cast(T, phase_value), start, stop))
-        start = stop or start
+        if stop is not None:
+            start = stop
     return tuple(phases)

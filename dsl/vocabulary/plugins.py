@@ -12,15 +12,14 @@ import dataclasses
 import inspect
 import typing
 from collections.abc import Callable
-from dataclasses import MISSING, dataclass
+from dataclasses import dataclass
+from inspect import Parameter
 from typing import Any, ClassVar, Literal
 
 from diamond.dsl.vocabulary.arguments import Term, arg
-from diamond.dsl.vocabulary.type_hints import (
-    SCALAR_TYPES,
-    classes_of,
-    item_type_of,
-)
+from diamond.dsl.vocabulary.type_hints import SCALAR_TYPES, classes_of, item_type_of
+
+_VARIADIC_KINDS = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +72,7 @@ def make_term(function: Callable[..., Any], base: type[PluginTerm]) -> type[Plug
     """Creates a dataclass with one field per configurable parameter of `function`.
 
     A parameter is configurable if its type is a scalar, a tuple of scalars or a
-    `Literal` of strings. Other parameters always keep their defaults.
+    `Literal` of scalars. Other parameters always keep their defaults.
 
     Args:
         function: The user's function or module class.
@@ -88,38 +87,52 @@ def make_term(function: Callable[..., Any], base: type[PluginTerm]) -> type[Plug
         Focal(gamma=1)
     """
     # `inspect.signature` of an nnx module class would describe its metaclass.
-    target = getattr(function, "__init__") if isinstance(function, type) else function  # noqa: B009
-    hints = typing.get_type_hints(target)
-    fields = []
-    for name, parameter in inspect.signature(target).parameters.items():
-        variadic_kinds = (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-        if name in base.reserved_names or parameter.kind in variadic_kinds:
+    callee = function.__init__ if inspect.isclass(function) else function
+    hints = typing.get_type_hints(callee)
+    required_fields = []
+    optional_fields = []
+    for name, parameter in inspect.signature(callee).parameters.items():
+        if name in base.reserved_names or parameter.kind in _VARIADIC_KINDS:
             continue
-        is_required = parameter.default is inspect.Parameter.empty
-        default = MISSING if is_required else parameter.default
+        is_required = parameter.default is Parameter.empty
+        description = f"`{name}` of `{function.__name__}`"
         # Without an annotation, infer the type from the default.
-        hint, choices = hints.get(name, type(default)), ()
-        if typing.get_origin(hint) is Literal:
-            hint, choices = str, typing.get_args(hint)
-        types = {*classes_of(item_type_of(hint) or hint)} - {type(None)}
-        if types and types <= {*SCALAR_TYPES}:
-            doc = f"`{name}` of `{function.__name__}`"
-            fields.append((name, hint, arg(doc, default=default, choices=choices)))
+        hint, constraints = _unwrap_literal(hints.get(name, type(parameter.default)))
+        if not _is_configurable(hint):
+            if is_required:
+                raise ValueError(
+                    f"{description} needs a default, or a type that a scheme can "
+                    "express: int, float, bool, str, or a tuple or Literal of these"
+                )
         elif is_required:
-            raise ValueError(
-                f"`{name}` of `{function.__name__}` needs a default, or a type that a "
-                "scheme can express: int, float, bool, str, a tuple or a Literal of "
-                "them"
-            )
-    # A required keyword-only parameter may follow an optional one, but a dataclass
-    # needs its required fields first. The sort is stable.
-    fields.sort(key=lambda field: field[2].default is not MISSING)
-    name = function.__name__[:1].upper() + function.__name__[1:]
+            required_fields.append((name, hint, arg(description, **constraints)))
+        else:
+            field = arg(description, default=parameter.default, **constraints)
+            optional_fields.append((name, hint, field))
+    class_name = function.__name__[:1].upper() + function.__name__[1:]
     return dataclasses.make_dataclass(
-        name,
-        fields,
+        class_name,
+        # Unlike keyword-only parameters, required dataclass fields must come first.
+        required_fields + optional_fields,
         bases=(base,),
         namespace={"function": staticmethod(function), "__doc__": function.__doc__},
         frozen=True,
         slots=True,
     )
+
+
+def _unwrap_literal(hint: object) -> tuple[object, dict[str, Any]]:
+    """Splits `Literal["a", "b"]` into `str` and the equivalent keywords of `arg`."""
+    if typing.get_origin(hint) is not Literal:
+        return hint, {}
+    values = typing.get_args(hint)
+    if all(isinstance(value, int) for value in values):
+        return type(values[0]), {"numbers": values}
+    return str, {"choices": values}
+
+
+def _is_configurable(hint: object) -> bool:
+    """Whether a hint is a scalar type or a tuple of scalars, possibly optional."""
+    element_hint = item_type_of(hint) or hint
+    classes = [cls for cls in classes_of(element_hint) if cls is not type(None)]
+    return bool(classes) and all(cls in SCALAR_TYPES for cls in classes)

@@ -16,7 +16,10 @@ from diamond.dsl.vocabulary.compression import Compression
 
 @record
 class Policy(Term):
-    """Limits on a site's outgoing traffic. The defaults allow everything.
+    """Limits on a site's outgoing traffic.
+
+    Even with the defaults, a policy only permits synchronization between replicas. A
+    parallelism strategy, which sends activations or shards, must not span the sites.
 
     Example:
         >>> from diamond.dsl.vocabulary import Int8
@@ -40,10 +43,7 @@ class Policy(Term):
         family="compression",
     )
     bytes: float | None = arg(
-        "maximum bytes sent in one run",
-        default=None,
-        unit="bytes",
-        minimum=0.0,
+        "maximum bytes sent in one run", default=None, unit="bytes", minimum=0.0
     )
     daily: float | None = arg(
         "maximum bytes sent per 24 hours, over all runs with this policy",

@@ -10,10 +10,16 @@ checked separately, by the rules in `dsl/legality/`.
 
 import math
 from dataclasses import fields, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg, find_name_violation, freeze_list
+from diamond.dsl.vocabulary.arguments import (
+    Term,
+    arg,
+    fields_of,
+    find_name_violation,
+    freeze_list,
+)
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.centralization import Centralization as Centralization
 from diamond.dsl.vocabulary.compression import Compression as Compression
@@ -29,6 +35,8 @@ from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss, PluginModel
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.training import Distill, Train
 from diamond.dsl.vocabulary.type_hints import item_type_of, matches_hint
+
+_Block = TypeVar("_Block", Train, Distill)
 
 
 @record
@@ -82,7 +90,7 @@ class Shard(Term):
     def __post_init__(self) -> None:
         Term.__post_init__(self)
         if not self.dims:
-            raise ValueError("`dims` of `Shard` must name a dim at least")
+            raise ValueError("`dims` of `Shard` must not be empty")
 
 
 @record
@@ -119,6 +127,12 @@ class Replicas(Term):
     redundancy: Redundancy | None = arg(
         "straggler mitigation", default=None, family="redundancy"
     )
+
+
+# In a file, the axis is part of the syntax (`link site`, `replicas over site`), so only
+# the remaining fields are read as values.
+LINK_FIELDS = tuple(field for field in fields_of(Link) if field.name != "axis")
+REPLICAS_FIELDS = tuple(field for field in fields_of(Replicas) if field.name != "axis")
 
 
 @record
@@ -168,11 +182,15 @@ class Scheme:
             raise ValueError(f"`name` of a scheme {violation}")
         # The fields are not declared with `arg`, so check them by their annotations.
         for field in fields(self):
-            expected = f"a {field.name}, not {type(getattr(self, field.name)).__name__}"
             if item_cls := item_type_of(field.type):
                 freeze_list(self, field.name)
                 expected = f"a tuple of {item_cls.__name__}"
-            if not matches_hint(getattr(self, field.name), field.type):
+            else:
+                actual = type(getattr(self, field.name)).__name__
+                expected = f"a `{field.name}` term, not {actual}"
+            value = getattr(self, field.name)
+            # `matches_hint` looks inside schedules, but no field here may be scheduled.
+            if isinstance(value, Scheduled) or not matches_hint(value, field.type):
                 raise TypeError(f"`{field.name}` of a scheme must be {expected}")
 
 
@@ -208,16 +226,16 @@ def replace_epochs(scheme: Scheme, steps_per_epoch: float) -> Scheme:
         8
     """
 
-    def convert_lengths(term: Any) -> Any:
-        lengths = {
-            name: math.ceil(int(value) * steps_per_epoch)
-            for name in ("steps", "evaluate", "checkpoint")
-            if isinstance(value := getattr(term, name, None), Epochs)
-        }
-        return replace(term, **lengths) if lengths else term
+    def convert_durations(block: _Block) -> _Block:
+        in_steps: dict[str, Any] = {}
+        for field in fields_of(type(block)):
+            value = getattr(block, field.name)
+            if field.spec.allows_epochs and isinstance(value, Epochs):
+                in_steps[field.name] = math.ceil(int(value) * steps_per_epoch)
+        return replace(block, **in_steps)
 
-    distill = scheme.distill and convert_lengths(scheme.distill)
-    return replace(scheme, train=convert_lengths(scheme.train), distill=distill)
+    distill = convert_durations(scheme.distill) if scheme.distill else None
+    return replace(scheme, train=convert_durations(scheme.train), distill=distill)
 
 
 def student_of(scheme: Scheme) -> Scheme:
@@ -237,7 +255,7 @@ def student_of(scheme: Scheme) -> Scheme:
     """
     distill = scheme.distill
     if distill is None:
-        raise ValueError(f"scheme `{scheme.name}` has no `distill`")
+        raise ValueError(f"scheme `{scheme.name}` has no `distill` block")
     return replace(
         scheme,
         name=f"{scheme.name}_student",

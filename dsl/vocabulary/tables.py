@@ -242,17 +242,18 @@ FAMILIES: dict[str, tuple[TermEntry, ...]] = {
 }
 
 
-def find_term(word: str, family: str) -> TermEntry | None:
-    """Returns the entry called `word` in `family`, or None if either is unknown.
+def find_term(name: str, family: str) -> TermEntry | None:
+    """Returns the entry called `name` in `family`, or None if either is unknown.
 
     Example:
         >>> find_term("local", "consistency").term.__name__
         'Local'
     """
-    return next((row for row in FAMILIES.get(family, ()) if row.name == word), None)
+    entries = FAMILIES.get(family, ())
+    return next((entry for entry in entries if entry.name == name), None)
 
 
-def check_implementations(family: str, terms: Iterable[type], where: str) -> None:
+def check_implementations(family: str, terms: Iterable[type], table_name: str) -> None:
     """Asserts that a backend implements every term that a family declares.
 
     Backends call this at import time, so a forgotten registration fails immediately.
@@ -260,16 +261,17 @@ def check_implementations(family: str, terms: Iterable[type], where: str) -> Non
     Args:
         family: A key of `FAMILIES`.
         terms: The term classes that the backend has registered.
-        where: Location of the backend's table, for the error message.
+        table_name: Name and file of the backend's table, for the error message.
 
     Example:
         >>> check_implementations("delays", [], "DELAYS of delays.py")
         Traceback (most recent call last):
         AssertionError: `Delays` has no row in DELAYS of delays.py
     """
-    missing = {row.term for row in FAMILIES[family] if row.is_implemented} - set(terms)
-    names = " and ".join(sorted(f"`{term.__name__}`" for term in missing))
-    assert not missing, f"{names} has no row in {where}"
+    registered = set(terms)
+    for entry in FAMILIES[family]:
+        is_missing = entry.is_implemented and entry.term not in registered
+        assert not is_missing, f"`{entry.term.__name__}` has no row in {table_name}"
 
 
 def term_name(term: object) -> str:
@@ -313,65 +315,76 @@ class BlockForm:
 
 
 BLOCKS = (
-    BlockForm("model", "term", "settings", "the model", "model mlp { width = 256 }"),
     BlockForm(
-        "data", "term", "settings", "the training data", "data digits { batch = 256 }"
+        "model",
+        head="term",
+        body="settings",
+        doc="the model",
+        example="model mlp { width = 256 }",
+    ),
+    BlockForm(
+        "data",
+        head="term",
+        body="settings",
+        doc="the training data",
+        example="data digits { batch = 256 }",
     ),
     BlockForm(
         "train",
-        "nothing",
-        "settings",
-        "training settings, such as the optimizer",
-        "train { optimizer = adamw(lr = 1e-3); steps = 1000 }",
-        Train,
+        head="nothing",
+        body="settings",
+        doc="training settings, such as the optimizer",
+        example="train { optimizer = adamw(lr = 1e-3); steps = 1000 }",
+        term=Train,
     ),
     BlockForm(
         "hardware",
-        "nothing",
-        "links",
-        "the network links of the axes, and how often hosts are lost",
-        "hardware { link site = 1 Gbit/s, 30 ms }",
-        Hardware,
+        head="nothing",
+        body="links",
+        doc="the network links of the axes, and how often hosts are lost",
+        example="hardware { link site = 1 Gbit/s, 30 ms }",
+        term=Hardware,
     ),
     BlockForm(
         "mesh",
-        "nothing",
-        "axes",
-        "the axes of the device mesh, from the slowest links to the fastest",
-        "mesh { site = 2; host = 4 }",
+        head="nothing",
+        body="axes",
+        doc="the axes of the device mesh, from the slowest links to the fastest",
+        example="mesh { site = 2; host = 4 }",
     ),
     BlockForm(
         "parallelism",
-        "nothing",
-        "strategies",
-        "how one model is sharded over axes",
-        "parallelism { zero(stage = 3) over host }",
+        head="nothing",
+        body="strategies",
+        doc="how one model is sharded over axes",
+        example="parallelism { zero(stage = 3) over host }",
     ),
     BlockForm(
         "replicas",
-        "axis",
-        "settings",
-        "replicas of the model over an axis, and how they are synchronized",
-        "replicas over site { consistency = local(every = 50) }",
-        Replicas,
+        head="axis",
+        body="settings",
+        doc="replicas of the model over an axis, and how they are synchronized",
+        example="replicas over site { consistency = local(every = 50) }",
+        term=Replicas,
     ),
     BlockForm(
         "distill",
-        "nothing",
-        "settings",
-        "one model that is trained on the predictions of an ensemble",
-        "distill { model = mlp(width = 32); steps = 500 }",
-        Distill,
+        head="nothing",
+        body="settings",
+        doc="one model that is trained on the predictions of an ensemble",
+        example="distill { model = mlp(width = 32); steps = 500 }",
+        term=Distill,
     ),
     BlockForm(
         "policy",
-        "nothing",
-        "settings",
-        "limits on the data a site sends; usually in a separate file for `--policy`",
-        "policy { every = 50; compression = [int8, int4]; bytes = 1 GB }",
-        Policy,
+        head="nothing",
+        body="settings",
+        doc="limits on the data a site sends; usually a separate file for `--policy`",
+        example="policy { every = 50; compression = [int8, int4]; bytes = 1 GB }",
+        term=Policy,
     ),
 )
+BLOCK_NAMES = tuple(form.word for form in BLOCKS)
 
 
 def find_block_form(word: str) -> BlockForm | None:

@@ -2,10 +2,11 @@
 
     train { optimizer = adamw(lr = 3e-4); steps = 10 epochs; precision = bf16 }
 
-These classes only hold validated arguments, each documented by its `arg`. The optimizer
-is stored as data (a `Call`), so that a configuration can be checked, compared and
-printed without importing optax.
+The optimizer is stored as data (a `Call`), so that a configuration can be checked,
+compared and printed without importing optax.
 """
+
+from typing import Any
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
@@ -14,6 +15,11 @@ from diamond.dsl.vocabulary.losses import CrossEntropy, Loss
 from diamond.dsl.vocabulary.metrics import Metric
 from diamond.dsl.vocabulary.models import Lora, Model
 from diamond.dsl.vocabulary.optax.signatures import find_signature
+
+
+def _duration_arg(doc: str, default: int | None) -> Any:
+    """Declares a positive number of steps, which may also be given in epochs."""
+    return arg(doc, default=default, unit="steps", allows_epochs=True, minimum=1)
 
 
 @record
@@ -41,15 +47,15 @@ class Call:
         for name, value in self.arguments:
             if not isinstance(value, (bool, int, float, str, Call)):
                 raise TypeError(
-                    f"`{name}` of `{self.name}` must be a number, a truth value, a "
+                    f"`{name}` of `{self.name}` must be a number, a boolean, a "
                     f"string or a call, not {type(value).__name__}"
                 )
         # Normalize aliases so that both spellings compare and hash equal.
         signature = find_signature(self.name)
         parameters = signature.parameters if signature else ()
         full_names = {parameter.alias: parameter.name for parameter in parameters}
-        arguments = tuple((full_names.get(n, n), v) for n, v in self.arguments)
-        object.__setattr__(self, "arguments", arguments)
+        arguments = [(full_names.get(key, key), value) for key, value in self.arguments]
+        object.__setattr__(self, "arguments", tuple(arguments))
 
 
 @record
@@ -69,9 +75,7 @@ class Train(Term):
         family="optimizer",
     )
     loss: Loss = arg("training loss", default=CrossEntropy(), family="loss")
-    steps: int = arg(
-        "optimizer steps", default=1000, unit="steps", allows_epochs=True, minimum=1
-    )
+    steps: int = _duration_arg("optimizer steps", default=1000)
     seed: int = arg(
         "seed for initialization, data order and noise", default=0, minimum=0
     )
@@ -117,32 +121,21 @@ class Train(Term):
         choices=("stop", "skip", "roll_back"),
     )
     metrics: tuple[Metric, ...] = arg(
-        "evaluation metrics besides the loss",
-        default=(),
-        family="metric",
+        "evaluation metrics besides the loss", default=(), family="metric"
     )
     pretrained: str | None = arg(
-        "initial weights: a .safetensors file, or a directory of them",
-        default=None,
+        "initial weights: a .safetensors file, or a directory of them", default=None
     )
     adapt: Lora | None = arg(
         "adapter to train while the model's parameters stay frozen",
         default=None,
         family="adapter",
     )
-    evaluate: int | None = arg(
-        "steps between evaluations; by default, only at the end",
-        default=None,
-        unit="steps",
-        allows_epochs=True,
-        minimum=1,
+    evaluate: int | None = _duration_arg(
+        "steps between evaluations; by default, only at the end", default=None
     )
-    checkpoint: int | None = arg(
-        "steps between checkpoints; by default, only at the end",
-        default=None,
-        unit="steps",
-        allows_epochs=True,
-        minimum=1,
+    checkpoint: int | None = _duration_arg(
+        "steps between checkpoints; by default, only at the end", default=None
     )
     keep: Best | None = arg(
         "checkpoint to keep besides the latest ones", default=None, family="keep"
@@ -167,18 +160,8 @@ class Distill(Term):
         default=None,
         family="model",
     )
-    steps: int = arg(
-        "student's training steps",
-        default=1000,
-        unit="steps",
-        allows_epochs=True,
-        minimum=1,
-    )
-    temperature: float = arg(
-        "softmax temperature",
-        default=2.0,
-        exclusive_minimum=0.0,
-    )
+    steps: int = _duration_arg("student's training steps", default=1000)
+    temperature: float = arg("softmax temperature", default=2.0, exclusive_minimum=0.0)
     weight: float = arg(
         "weight of the distillation loss; the label loss gets `1 - weight`",
         default=0.5,

@@ -23,14 +23,16 @@ GRADIENT_RULES: Terms = tuple(
     row.term for row in CONSISTENCY if row.exchanges == "gradients"
 )
 LOOSE_RULES: Terms = tuple(row.term for row in CONSISTENCY if row.is_loose)
-VERSIONED_RULES: Terms = tuple(r.term for r in CONSISTENCY if r.reads_stale_params)
+VERSIONED_RULES: Terms = tuple(
+    row.term for row in CONSISTENCY if row.reads_stale_params
+)
 # Loose rules whose replicas never become identical again, unlike with `Local`.
 DIVERGING_RULES: Terms = tuple(rule for rule in LOOSE_RULES if rule is not Local)
 
 BLOCKWISE_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.is_blockwise)
 VECTOR_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.encodes_vectors)
 ADDITIVE_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.is_additive)
-SHARED_STATE_CODECS: Terms = tuple(r.term for r in COMPRESSION if r.shares_state)
+SHARED_STATE_CODECS: Terms = tuple(row.term for row in COMPRESSION if row.shares_state)
 # Gossip does not support error feedback.
 GOSSIP_CODECS: Terms = (
     NoCompression,
@@ -41,7 +43,7 @@ GRADIENT_ONLY_CODECS: Terms = tuple(
 )
 
 # The rules that each topology or reduction can be combined with.
-SERVER_RULES: Terms = tuple(r for r in GRADIENT_RULES if r not in LOOSE_RULES)
+SERVER_RULES: Terms = tuple(rule for rule in GRADIENT_RULES if rule not in LOOSE_RULES)
 GOSSIP_RULES: Terms = (Synchronous, Local)
 ADASUM_RULES: Terms = (Synchronous, Local)
 MAJORITY_RULES: Terms = (Synchronous,)
@@ -75,6 +77,7 @@ def is_streaming(rule: object) -> bool:
 def exchange_period(centralization: object, rule: object) -> int | None:
     """Returns the steps between parameter exchanges, or None if gradients are sent."""
     if isinstance(rule, Consistency) and type(rule) not in GRADIENT_RULES:
+        # A rule without an `every` argument exchanges parameters at each step.
         return int(getattr(rule, "every", 1))
     # Gossip mixes parameters even under `Synchronous`.
     return 1 if isinstance(centralization, Gossip) else None

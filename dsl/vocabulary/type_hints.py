@@ -32,8 +32,10 @@ def item_type_of(hint: object) -> type | None:
         >>> item_type_of(str | tuple[float, ...] | None)
         <class 'float'>
     """
-    tuples = (m for m in _split_union(hint) if typing.get_origin(m) is tuple)
-    return next((typing.get_args(member)[0] for member in tuples), None)
+    for member in _split_union(hint):
+        if typing.get_origin(member) is tuple:
+            return typing.cast(type, typing.get_args(member)[0])
+    return None
 
 
 def _split_union(hint: object) -> tuple[object, ...]:
@@ -57,14 +59,16 @@ def matches_hint(value: object, hint: object) -> bool:
         True
     """
     if isinstance(value, tuple):
-        item = item_type_of(hint)
-        return item is not None and all(matches_hint(e, item) for e in value)
+        item_type = item_type_of(hint)
+        if item_type is None:
+            return False
+        return all(matches_hint(item, item_type) for item in value)
     if isinstance(value, Scheduled):
-        return all(matches_hint(item, hint) for item, _ in value.phases)
-    members = classes_of(hint)
+        return all(matches_hint(phase_value, hint) for phase_value, _ in value.phases)
+    classes = classes_of(hint)
     # `bool` subclasses `int`, but `steps=True` should be an error.
     if isinstance(value, bool):
-        return bool in members
-    if isinstance(value, int) and float in members:
+        return bool in classes
+    if isinstance(value, int) and float in classes:
         return True
-    return isinstance(value, members)
+    return isinstance(value, classes)

@@ -14,9 +14,12 @@ from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import MAX_INT64, Quantity
 
-_DECIMAL = {"": 1, "k": 1000, "M": 1000**2, "G": 1000**3, "T": 1000**4}
-_BINARY = {"Ki": 1024, "Mi": 1024**2, "Gi": 1024**3, "Ti": 1024**4}
-_BYTES = {f"{p}B": Fraction(f) for p, f in (_DECIMAL | _BINARY).items()}
+_SI_PREFIXES = {"": 1, "k": 1000, "M": 1000**2, "G": 1000**3, "T": 1000**4}
+_BINARY_PREFIXES = {"Ki": 1024, "Mi": 1024**2, "Gi": 1024**3, "Ti": 1024**4}
+_BYTE_UNITS = {
+    f"{prefix}B": Fraction(size)
+    for prefix, size in (_SI_PREFIXES | _BINARY_PREFIXES).items()
+}
 
 # For each quantity, the accepted unit names and their size in the base unit.
 UNITS: dict[Quantity, dict[str, Fraction]] = {
@@ -32,10 +35,13 @@ UNITS: dict[Quantity, dict[str, Fraction]] = {
         "h": Fraction(3600),
     },
     "bits_per_second": {
-        **{f"{prefix}bit/s": Fraction(factor) for prefix, factor in _DECIMAL.items()},
-        **{f"{size}/s": 8 * factor for size, factor in _BYTES.items()},
+        **{
+            f"{prefix}bit/s": Fraction(factor)
+            for prefix, factor in _SI_PREFIXES.items()
+        },
+        **{f"{size}/s": 8 * factor for size, factor in _BYTE_UNITS.items()},
     },
-    "bytes": _BYTES,
+    "bytes": _BYTE_UNITS,
 }
 
 
@@ -50,7 +56,7 @@ class QuantityInfo(NamedTuple):
 
     noun: str
     example: str
-    allows_bare_number: bool
+    allows_bare_number: bool = False
 
     @property
     def description(self) -> str:
@@ -59,12 +65,14 @@ class QuantityInfo(NamedTuple):
 
 
 QUANTITIES: dict[Quantity, QuantityInfo] = {
-    "steps": QuantityInfo("a number of steps", "`50` or `50 steps`", True),
-    "epochs": QuantityInfo("a number of epochs", "`10 epochs`", False),
-    "ratio": QuantityInfo("a fraction", "`0.01` or `1 %`", True),
-    "seconds": QuantityInfo("a time", "`30 ms`, `5 min` or `6 h`", False),
-    "bits_per_second": QuantityInfo("a bandwidth", "`1 Gbit/s` or `400 Gbit/s`", False),
-    "bytes": QuantityInfo("a size", "`4 GiB` or `512 MB`", False),
+    "steps": QuantityInfo(
+        "a number of steps", "`50` or `50 steps`", allows_bare_number=True
+    ),
+    "epochs": QuantityInfo("a number of epochs", "`10 epochs`"),
+    "ratio": QuantityInfo("a fraction", "`0.01` or `1 %`", allows_bare_number=True),
+    "seconds": QuantityInfo("a time", "`30 ms`, `5 min` or `6 h`"),
+    "bits_per_second": QuantityInfo("a bandwidth", "`1 Gbit/s` or `400 Gbit/s`"),
+    "bytes": QuantityInfo("a size", "`4 GiB` or `512 MB`"),
 }
 
 
@@ -117,8 +125,8 @@ def to_base_unit(
         return value
     exact = _to_fraction(value) * factor
     # Beyond 2**53 a double cannot represent all whole numbers.
-    largest = MAX_INT64 if isinstance(value, int) else 2**53
-    is_integer = exact.denominator == 1 and abs(exact) <= largest
+    max_integer = MAX_INT64 if isinstance(value, int) else 2**53
+    is_integer = exact.denominator == 1 and abs(exact) <= max_integer
     return int(exact) if is_integer else _to_float(exact)
 
 
@@ -128,6 +136,7 @@ def _to_fraction(value: int | float) -> Fraction:
 
 
 def _to_float(exact: Fraction) -> float:
+    """Converts to float. Overflow gives inf, which the range check later rejects."""
     try:
         return float(exact)
     except OverflowError:
@@ -136,22 +145,19 @@ def _to_float(exact: Fraction) -> float:
 
 def _explain_mismatch(unit: str, quantity: Quantity | None) -> UnitMismatch:
     """Explains whether `unit` is unknown or measures a different quantity."""
-    measure = QUANTITIES[quantity] if quantity else None
-    expected = measure.description if measure else "a number without a unit"
-    actual = next((other for other, names in UNITS.items() if unit in names), None)
-    if actual is None:
-        names = (
-            UNITS[quantity]
-            if quantity
-            else [n for units in UNITS.values() for n in units]
-        )
-        return UnitMismatch(
-            f"has a unit that does not exist, `{unit}`",
-            expected,
-            did_you_mean(canonical_unit(unit), names),
-        )
-    noun = measure.noun if measure else expected
-    return UnitMismatch(f"takes {noun}, not {QUANTITIES[actual].noun}", expected)
+    if quantity is None:
+        noun = expected = "a number without a unit"
+        candidates = [name for names in UNITS.values() for name in names]
+    else:
+        noun = QUANTITIES[quantity].noun
+        expected = QUANTITIES[quantity].description
+        candidates = list(UNITS[quantity])
+    for actual, names in UNITS.items():
+        if unit in names:
+            message = f"takes {noun}, not {QUANTITIES[actual].noun}"
+            return UnitMismatch(message, expected)
+    suggestion = did_you_mean(canonical_unit(unit), candidates)
+    return UnitMismatch(f"has an unknown unit `{unit}`", expected, suggestion)
 
 
 # Common spellings, used for suggestions only. An exact match takes precedence over a
@@ -190,17 +196,17 @@ def canonical_unit(unit: str) -> str:
     return UNIT_SYNONYMS.get(unit) or UNIT_SYNONYMS.get(unit.lower(), unit)
 
 
-def list_unit_names(unit: Quantity) -> str:
-    """Lists the names of a unit, for messages and the reference page.
+def list_unit_names(quantity: Quantity) -> str:
+    """Lists the units of a quantity, for the language reference.
 
     Example:
         >>> list_unit_names("steps")
         '`steps` or `step`'
     """
-    return join_words(UNITS[unit])
+    return join_words(UNITS[quantity])
 
 
-def format_quantity(value: int | float, unit: Quantity) -> str:
+def format_quantity(value: int | float, quantity: Quantity) -> str:
     """Formats a value in base units as the shortest text that parses back exactly.
 
     Example:
@@ -208,14 +214,15 @@ def format_quantity(value: int | float, unit: Quantity) -> str:
         ('1 Gbit/s', '5 us')
     """
     candidates = []
-    for name, factor in UNITS[unit].items():
+    for unit, factor in UNITS[quantity].items():
         # Always print bandwidths in bits, even if `GB/s` would be shorter.
-        if unit == "bits_per_second" and "bit" not in name:
+        if quantity == "bits_per_second" and "bit" not in unit:
             continue
-        count = _to_fraction(value) / factor
-        largest = MAX_INT64 if isinstance(value, int) else 10**15
-        is_integer = count.denominator == 1 and count <= largest
-        number = int(count) if is_integer else _to_float(count)
-        if to_base_unit(number, name, unit) == value:  # Must round-trip exactly.
-            candidates.append(f"{number!r} {name}")
+        exact = _to_fraction(value) / factor
+        # Very large floats stay floats rather than becoming long integer literals.
+        max_integer = MAX_INT64 if isinstance(value, int) else 10**15
+        is_integer = exact.denominator == 1 and exact <= max_integer
+        number = int(exact) if is_integer else _to_float(exact)
+        if to_base_unit(number, unit, quantity) == value:  # Must round-trip exactly.
+            candidates.append(f"{number!r} {unit}")
     return min(candidates, key=len)

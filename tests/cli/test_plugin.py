@@ -75,7 +75,7 @@ def test_a_scheme_trains_with_the_words_of_a_file(call, folder):
 def test_words_are_unknown_without_the_file(call):
     code, _, err = call("check", "own.diamond")
     assert code == 1
-    assert err.count("can be added with `--plugin FILE.py`") == 3
+    assert err.count("use `--plugin FILE.py` or the Python API") == 3
 
 
 def test_arguments_are_checked_and_suggested(call):

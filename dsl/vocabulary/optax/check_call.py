@@ -5,6 +5,7 @@ files works on syntax nodes instead, but shares the other functions here so that
 give the same messages. The diagnostics have no spans: callers attach the location.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
@@ -25,7 +26,7 @@ from diamond.dsl.vocabulary.optax.signatures import (
 from diamond.dsl.vocabulary.training import Call
 from diamond.dsl.vocabulary.type_hints import matches_hint
 
-EXPECTED_OPTIMIZER = "an optimizer of optax, such as `adamw(lr = 3e-4)`"
+EXPECTED_OPTIMIZER = "an optax optimizer, such as `adamw(lr = 3e-4)`"
 EXPECTED_SCHEDULE = (
     "a number, or a schedule such as `warmup_cosine(peak = 3e-4, warmup = 200)`"
 )
@@ -58,23 +59,25 @@ def check_call(
         return
     names = [name for name, _ in call.arguments]
     for name, diagnostic in check_argument_names(signature, names):
-        yield (name,) if name else (), diagnostic
-    for name in dict.fromkeys(name for name in names if names.count(name) > 1):
-        yield (name,), Diagnostic("D026", f"`{name}` is given twice")
+        path: tuple[str, ...] = (name,) if name else ()
+        yield path, diagnostic
+    for name, count in Counter(names).items():
+        if count > 1:
+            yield (name,), Diagnostic("D026", f"`{name}` is specified more than once")
     for name, value in call.arguments:
         parameter = signature.parameter(name)
         if parameter is None:
             continue
-        argument = f"`{parameter.short_name}` of `{call.name}`"
+        argument_subject = f"`{parameter.short_name}` of `{call.name}`"
         if isinstance(value, Call) and parameter.kind == "schedule":
-            for path, diagnostic in check_call(value, argument, SCHEDULES):
+            for path, diagnostic in check_call(value, argument_subject, SCHEDULES):
                 yield (name, *path), diagnostic
-        elif error := _check_argument(value, parameter, argument):
+        elif error := _check_argument(value, parameter, argument_subject):
             yield (name,), error
 
 
 def _check_argument(
-    value: object, parameter: Parameter, name: str
+    value: object, parameter: Parameter, subject: str
 ) -> Diagnostic | None:
     """Returns the type or range error of a scalar argument, or None."""
     field = parameter.field
@@ -82,12 +85,11 @@ def _check_argument(
         value = int(value)  # Accept `1e4` as an integer, as scheme files do.
     if matches_hint(value, field.hint):
         assert isinstance(value, int | float | str)
-        return check_value(value, field, name)
-    expected = (
-        EXPECTED_SCHEDULE if parameter.kind == "schedule" else describe_expected(field)
-    )
+        return check_value(value, field, subject)
+    is_schedule = parameter.kind == "schedule"
+    expected = EXPECTED_SCHEDULE if is_schedule else describe_expected(field)
     text = value.name if isinstance(value, Call) else repr(value)
-    message = f"{name} cannot be `{shorten(text)}`"
+    message = f"{subject} cannot be `{shorten(text)}`"
     return Diagnostic("D024", message, expected=expected)
 
 
@@ -137,7 +139,8 @@ def check_argument_names(
     descriptions = {"schedule": "a number or a schedule", "integer": "a whole number"}
     for parameter in signature.parameters:
         if parameter.is_required and parameter not in supplied:
-            message = f"`{signature.name}` needs its argument `{parameter.short_name}`"
+            name = parameter.short_name
+            message = f"`{signature.name}` is missing the required argument `{name}`"
             expected = descriptions.get(parameter.kind, f"a {parameter.kind}")
-            help_text = f"write `{signature.name}({parameter.short_name} = ...)`"
+            help_text = f"write `{signature.name}({name} = ...)`"
             yield None, Diagnostic("D025", message, expected=expected, help=help_text)

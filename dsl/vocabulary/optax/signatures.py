@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary.optax.ranges import RANGE_OVERRIDES, RANGES, UNBOUND
 
 ParameterKind = Literal["number", "integer", "boolean", "string", "schedule"]
 PYTHON_TYPES = {"integer": int, "boolean": bool, "string": str}
-# Short names, which the language also accepts, and prefers.
+# Short keywords that the language accepts in addition to optax's.
 ALIASES = {"learning_rate": "lr"}
 
 
@@ -86,17 +86,14 @@ def _read_signatures(functions: dict[str, dict[str, Any]]) -> tuple[Signature, .
     signatures = []
     for path, arguments in functions.items():
         module, _, function = path.rpartition(".")
-        parameters = tuple(
-            Parameter(
-                name,
-                kind,
-                is_required=not default,
-                default=default[0] if default else None,
-                range=RANGE_OVERRIDES.get((function, name)),
-            )
-            for name, (kind, *default) in arguments.items()
-        )
-        signatures.append(Signature(function, parameters, module))
+        parameters = []
+        for name, entry in arguments.items():
+            kind = entry[0]
+            is_required = len(entry) == 1
+            default = None if is_required else entry[1]
+            valid_range = RANGE_OVERRIDES.get((function, name))
+            parameters.append(Parameter(name, kind, is_required, default, valid_range))
+        signatures.append(Signature(function, tuple(parameters), module))
     return tuple(signatures)
 
 

@@ -121,9 +121,13 @@ def test_fmt_keeps_an_include_and_emit_spells_it_out() -> None:
 
 
 def test_a_preset_of_another_name() -> None:
-    with pytest.raises(ValueError, match="no preset `dilco`: did you mean `diloco`"):
+    with pytest.raises(
+        ValueError, match="unknown preset `dilco`: did you mean `diloco`"
+    ):
         preset("dilco", axis="site")
-    with pytest.raises(ValueError, match="no preset `zebra`: the presets are `ddp`, "):
+    with pytest.raises(
+        ValueError, match="unknown preset `zebra`: the presets are `ddp`, "
+    ):
         preset("zebra", axis="site")
     with pytest.raises(ValueError, match="must be a name with letters"):
         preset("ddp", axis="a b")

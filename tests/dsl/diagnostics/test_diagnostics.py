@@ -24,8 +24,7 @@ def refused(overrides: tuple[str, ...] = ()) -> SchemeError:
 def test_each_error_has_a_line_and_warnings_have_none() -> None:
     assert str(refused()).splitlines() == [
         "bad.diamond:2:15: D028 the size of axis `site` must be at least 1, not 0",
-        "bad.diamond:3:16: D031 `seed` of `train` cannot be `x`: there is no such "
-        "constant",
+        "bad.diamond:3:16: D031 unknown constant `x` for `seed` of `train`",
     ]
 
 

@@ -123,5 +123,5 @@ def test_shard_is_a_name_elsewhere() -> None:
 
 
 def test_a_rule_names_a_dim_at_least() -> None:
-    with pytest.raises(ValueError, match="a dim at least"):
+    with pytest.raises(ValueError, match="`dims` of `Shard` must not be empty"):
         Shard("x", ())

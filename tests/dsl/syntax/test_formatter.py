@@ -3,7 +3,7 @@ from hypothesis import given, settings
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
-from diamond.dsl.syntax.formatter import WIDTH, format_text
+from diamond.dsl.syntax.formatter import LINE_WIDTH, format_text
 from diamond.dsl.syntax.lexer import lex
 from diamond.dsl.syntax.parser import parse
 from tests.dsl.syntax.trees import shape, texts
@@ -160,7 +160,7 @@ def test_breaks_what_is_too_long():
     assert once.startswith("m {\n  x = f(\n    argument_0 = 0,\n")
     assert "\n  tensor(\n    a = g(\n      argument_0 = 0,\n" in once
     assert once.endswith("\n    ),\n  ) over y\n}\n")
-    assert all(len(line) <= WIDTH for line in once.splitlines())
+    assert all(len(line) <= LINE_WIDTH for line in once.splitlines())
     assert reformat(once) == once
 
 

@@ -1,7 +1,7 @@
 """Terms that are built in Python check themselves."""
 
 import math
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import pytest
@@ -35,6 +35,7 @@ from diamond.dsl.vocabulary import (
     term_name,
 )
 from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.check_value import describe_expected
 from diamond.dsl.vocabulary.metrics import F1
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
 
@@ -65,7 +66,7 @@ from diamond.dsl.vocabulary.plugins import PluginData, make_term
             "must be a tuple of float, not list",
         ),
         (lambda: Scheme("a", mesh=["b"]), "must be a tuple of Axis"),
-        (lambda: Scheme("a", model=Digits()), "must be a model"),
+        (lambda: Scheme("a", model=Digits()), "must be a `model` term"),
     ],
 )
 def test_wrong_types(make: Any, message: str) -> None:
@@ -150,3 +151,25 @@ def test_a_plugin_may_require_a_keyword_after_a_default() -> None:
         return batch, size
 
     assert make_term(noise, PluginData)(size=3).open() == (32, 3)
+
+
+def test_a_plugin_may_take_a_literal_of_integers() -> None:
+    def volumes(dims: Literal[2, 3] = 2) -> None: ...
+
+    term: Any = make_term(volumes, PluginData)
+    assert term().arguments() == {"dims": 2}
+    with pytest.raises(ValueError, match="must be 2 or 3, not 4"):
+        term(dims=4)
+
+
+def test_a_list_of_floats_is_not_described_as_strings() -> None:
+    def mixture(weights: tuple[float, ...] = ()) -> None: ...
+
+    [field] = fields_of(make_term(mixture, PluginData))
+    assert describe_expected(field).startswith("a list of numbers")
+
+
+def test_a_scheme_rejects_a_scheduled_mesh() -> None:
+    mesh: Any = Scheduled((((Axis("host", 2),), 5), ((Axis("host", 4),), None)))
+    with pytest.raises(TypeError, match="must be a tuple of Axis"):
+        Scheme("a", mesh=mesh)

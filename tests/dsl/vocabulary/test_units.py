@@ -43,9 +43,9 @@ def test_conversion(value: float, unit: str, wanted: Quantity, base: float) -> N
         ("ms", "steps", "takes a number of steps, not a time", None),
         (None, "seconds", "needs a unit", None),
         ("GiB", None, "takes a number without a unit, not a size", None),
-        ("Gbps", "bits_per_second", "exist, `Gbps`", "did you mean `Gbit/s`?"),
-        ("Mib", "bytes", "exist, `Mib`", "did you mean `MiB`?"),
-        ("parsec", "seconds", "exist, `parsec`", None),
+        ("Gbps", "bits_per_second", "unknown unit `Gbps`", "did you mean `Gbit/s`?"),
+        ("Mib", "bytes", "unknown unit `Mib`", "did you mean `MiB`?"),
+        ("parsec", "seconds", "unknown unit `parsec`", None),
     ],
 )
 def test_misfits(unit: str, wanted: Quantity, message: str, help: str | None) -> None:

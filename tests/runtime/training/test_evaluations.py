@@ -114,7 +114,7 @@ def test_epochs_become_steps_and_the_best_state_can_be_restored(tmp_path) -> Non
     state = diamond.restore(program, tmp_path, result.best_step)
     assert int(state.step) == result.best_step
     assert np.isfinite(jax.tree.leaves(state.params)[0]).all()
-    with pytest.raises(ValueError, match="no checkpoint of step 3"):
+    with pytest.raises(ValueError, match="no checkpoint for step 3"):
         diamond.restore(program, tmp_path, 3)
 
 
@@ -125,3 +125,17 @@ def test_data_without_an_end_has_no_epochs(tmp_path) -> None:
         diamond.run(
             diamond.Scheme("a", diamond.Mlp(), train=train), tmp_path, data=data
         )
+
+
+@pytest.mark.parametrize(
+    "name", ["mse", "mae", "nll", "val_RMSE", "word_error_rate", "logloss"]
+)
+def test_common_names_of_errors_are_minimized(name: str) -> None:
+    metrics = {1: {name: 0.1, "loss": 1.0}, 2: {name: 0.9, "loss": 1.0}}
+    assert find_best(metrics, Best(metric=name)) == 1
+
+
+@pytest.mark.parametrize("name", ["power", "neg_mse", "error_detection_f1"])
+def test_names_that_only_resemble_errors_are_maximized(name: str) -> None:
+    metrics = {1: {name: 0.9, "loss": 1.0}, 2: {name: 0.1, "loss": 1.0}}
+    assert find_best(metrics, Best(metric=name)) == 1

@@ -196,7 +196,7 @@ def test_older_folders_say_the_same_otherwise(tmp_path) -> None:
     ids=str,
 )
 def test_a_model_that_transformers_does_not_have(settings) -> None:
-    with pytest.raises(ValueError, match="no architecture of transformers has"):
+    with pytest.raises(ValueError, match="no Hugging Face architecture combines"):
         build_config(diamond.Transformer(vocabulary=256, **settings))
 
 
