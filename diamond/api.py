@@ -26,7 +26,7 @@ from diamond.dsl.load import load_scheme, verify_scheme
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.bar import open_progress
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.cli.options import HEARTBEAT
+from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_sites import open_scheme_data
@@ -247,7 +247,7 @@ def run(
     if launched is not None:
         peers, reporter = launched
     else:
-        peers = find_peers(HEARTBEAT)
+        peers = find_peers(DEFAULT_HEARTBEAT_SECONDS)
         show_progress = progress and peers.rank == 0
         reporter = open_progress(sys.stderr) if show_progress else NoProgress()
     session = open_session(

@@ -79,7 +79,7 @@ def test_weights_need_examples():
         "a", model=scheme.model, mesh=scheme.mesh, replicas=scheme.replicas
     )
     batch = {"x": np.ones((8, 4), np.float32), "y": np.zeros(8, np.int32)}
-    with pytest.raises(ValueError, match="only `data` with a `partition` gives"):
+    with pytest.raises(ValueError, match="only `data` with a `partition` provides"):
         diamond.compile(
             scheme,
             model=lambda rngs: nnx.Linear(4, 2, rngs=rngs),

@@ -2,10 +2,11 @@
 
 An optimizer can be applied shard by shard only if the update of each element depends on
 that element alone. To check this for arbitrary optax transformations, the interpreter
-walks the traced update and tracks three facts per array:
+walks the traced update and tracks these facts per array:
 
 * an expression ID that is equal for equal computations (value numbering),
-* the parameter that the array is an elementwise function of, and
+* the parameter that the array is an elementwise function of,
+* whether all of its elements are equal, and
 * a violation, if the array mixes elements or parameters or depends on position.
 
 Violations propagate to all downstream arrays. The analysis is conservative: an unknown
@@ -14,7 +15,7 @@ primitive applied to a parameter counts as a violation.
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -77,9 +78,9 @@ class ElementwiseAnalyzer:
 
     def __init__(self) -> None:
         # Looking up an unseen expression assigns it the next free ID.
-        self._expr_ids: dict[Any, int] = defaultdict(count().__next__)
+        self._expr_ids: dict[Hashable, int] = defaultdict(count().__next__)
 
-    def intern(self, *description: Any) -> int:
+    def intern(self, *description: Hashable) -> int:
         """Returns the unique ID of a hashable description of an expression."""
         return self._expr_ids[description]
 
@@ -131,18 +132,21 @@ class ElementwiseAnalyzer:
         )
 
     def _combine(
-        self, operation: Any, inputs: Sequence[AbstractValue]
+        self, operation: Hashable, inputs: Sequence[AbstractValue]
     ) -> AbstractValue:
         """Returns the abstract result of applying `operation` elementwise."""
         expr_id = self.intern(operation, *(value.expr_id for value in inputs))
-        violation = next((value.violation for value in inputs if value.violation), None)
+        violations = [value.violation for value in inputs if value.violation]
         leaves = {value.leaf for value in inputs if value.leaf is not None}
-        if len(leaves) > 1:
-            violation = violation or MIXES_PARAMETERS
+        violation = None
+        if violations:
+            violation = violations[0]
+        elif len(leaves) > 1:
+            violation = MIXES_PARAMETERS
         # A non-uniform operand that derives from no parameter, such as noise, would
         # line up differently with a shard than with the full array.
         elif leaves and any(v.leaf is None and not v.is_uniform for v in inputs):
-            violation = violation or DEPENDS_ON_POSITION
+            violation = DEPENDS_ON_POSITION
         is_uniform = all(value.is_uniform for value in inputs)
         return AbstractValue(expr_id, min(leaves, default=None), is_uniform, violation)
 
@@ -166,7 +170,8 @@ class ElementwiseAnalyzer:
             return self.interpret(inner, inputs)
         if name in _IDENTITIES or _is_no_op(equation, inputs):
             return inputs
-        outputs, is_elementwise = [], name in _ELEMENTWISE
+        outputs = []
+        is_elementwise = name in _ELEMENTWISE
         for index, var in enumerate(equation.outvars):
             value = self._combine((name, str(sorted(params.items())), index), inputs)
             if value.leaf is None:
@@ -184,12 +189,13 @@ class ElementwiseAnalyzer:
     ) -> list[AbstractValue]:
         """Returns the abstract outputs of a `scan` or `while` equation.
 
-        The inputs are laid out as `[*cond_consts, *body_consts, *carry,
-        *xs]`. Only `while` has `cond_consts`, and only `scan` has `xs`.
+        The inputs are laid out as `[*cond_consts, *body_consts, *carry, *xs]`. Only
+        `while` has `cond_consts`, and only `scan` has `xs`.
         """
         name, params = equation.primitive.name, equation.params
         if name == "scan":
-            num_cond_consts, body = 0, params["jaxpr"]
+            num_cond_consts = 0
+            body = params["jaxpr"]
             num_consts, num_carry = scan_counts(params)
         else:
             num_cond_consts, body = params["cond_nconsts"], params["body_jaxpr"]
@@ -212,9 +218,8 @@ class ElementwiseAnalyzer:
         # Iterate the body to a fixed point of all fields but `expr_id`. This terminates
         # because dependencies only grow and are finite. Expression IDs would never
         # converge, so each pass replaces them with a placeholder per carry slot.
-        carry, last_facts = inputs[carry_start:xs_start], None
-        while (facts := [value[1:] for value in carry]) != last_facts:
-            last_facts = facts
+        carry = inputs[carry_start:xs_start]
+        while True:
             carry_in = [
                 value._replace(expr_id=self.intern(name, index))
                 for index, value in enumerate(carry)
@@ -222,6 +227,8 @@ class ElementwiseAnalyzer:
             outputs = self.interpret(body, [*constants, *carry_in, *xs])
             pairs = zip(carry_in, outputs[:num_carry], strict=True)
             carry = [self._combine(name, pair) for pair in pairs]
+            if _erase_ids(carry) == _erase_ids(carry_in):
+                break
         if name == "while":
             # The trip count, and hence every result, depends on the condition.
             condition = self.interpret(
@@ -250,6 +257,11 @@ class ElementwiseAnalyzer:
                 )
             )
         return results
+
+
+def _erase_ids(values: Sequence[AbstractValue]) -> list[AbstractValue]:
+    """Zeroes `expr_id`, so that values can be compared by their other fields."""
+    return [value._replace(expr_id=0) for value in values]
 
 
 def _mark_reduction(value: AbstractValue, primitive: str) -> AbstractValue:

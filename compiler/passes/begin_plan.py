@@ -107,10 +107,9 @@ def make_mesh_axes(
         for agreement in merge_schedules(block)
         if is_loose(agreement.centralization, agreement.consistency)
     }
-    # Ensemble members are never synchronized.
-    loose_axes |= {
-        name for name, term in strategies.items() if isinstance(term, Ensemble)
-    }
+    for name, strategy in strategies.items():
+        if isinstance(strategy, Ensemble):  # Its members are never synchronized.
+            loose_axes.add(name)
     quorum_axes = {b.axis for b in scheme.replicas if isinstance(b.redundancy, Quorum)}
     return tuple(
         MeshAxis(

@@ -25,7 +25,7 @@ from diamond.compiler.passes.analyze_optimizer import (
     ElementwiseAnalyzer,
 )
 
-_STATE_SHAPE_MISMATCH = "its state is not laid out as the parameters are"
+_STATE_SHAPE_MISMATCH = "its state arrays differ in shape from the parameters"
 
 
 class NotElementwiseError(ValueError):
@@ -75,7 +75,8 @@ def check_elementwise(
         >>> shard = {"w": jax.ShapeDtypeStruct((2, 4), jax.numpy.float32)}
         >>> check_elementwise(optax.adam(0.1), full, shard, "`zero`")
     """
-    has_server, analyzer = isinstance(shards, list), ElementwiseAnalyzer()
+    has_server = isinstance(shards, list)
+    analyzer = ElementwiseAnalyzer()
     if is_stacked:
         num_blocks = jax.tree.leaves(params[BLOCKS])[0].shape[0]
         params = unstack_blocks(params, num_blocks)
@@ -93,6 +94,7 @@ def check_elementwise(
     # A server concatenates all parameters, and a pipeline stacks the blocks. Parameters
     # that end up in one array form a group and must have the same update rule.
     def get_group(name: str) -> str:
+        """Returns a key that is equal for parameters stored in the same array."""
         if has_server:
             return ""
         return re.sub(rf"^{BLOCKS}/\d+/", f"{BLOCKS}/", name) if is_stacked else name
@@ -144,18 +146,19 @@ def fingerprint_updates(
     Example:
         >>> shape = jax.ShapeDtypeStruct((4, 4), jax.numpy.float32)
         >>> decay = optax.add_decayed_weights(0.1, mask={"a": True, "b": False})
-        >>> functions = fingerprint_updates(
+        >>> fingerprints = fingerprint_updates(
         ...     decay, {"a": shape, "b": shape}, ElementwiseAnalyzer()
         ... )
-        >>> functions["a"] == functions["b"]
+        >>> fingerprints["a"] == fingerprints["b"]
         False
     """
-    leaves = jax.tree_util.tree_flatten_with_path(params)[0]
+    leaves, _ = jax.tree_util.tree_flatten_with_path(params)
+    shapes = [param.shape for _, param in leaves]
     init, state = jax.make_jaxpr(optimizer.init, return_shape=True)(params)
     arrays = _list_state_arrays(state, params)
     # Factored state such as Adafactor's row statistics would be computed from the local
     # shard only, which is not a shard of the global statistic.
-    if any(a.leaf is not None and a.shape != leaves[a.leaf][1].shape for a in arrays):
+    if any(a.leaf is not None and a.shape != shapes[a.leaf] for a in arrays):
         raise NotElementwiseError(_STATE_SHAPE_MISMATCH)
     indices = range(len(leaves))
     param_values = [AbstractValue(analyzer.intern("parameter"), i) for i in indices]
@@ -175,7 +178,9 @@ def fingerprint_updates(
     # A parameter's fingerprint covers its update, its state arrays, and the global
     # state, which is filed under the owner None.
     owners = [array.leaf for array in arrays]
-    expr_ids: dict[int | None, list[Any]] = {index: [] for index in (None, *indices)}
+    expr_ids: dict[int | None, list[str | int]] = {
+        index: [] for index in (None, *indices)
+    }
     for array in arrays:
         expr_ids[array.leaf].append(array.name)
     # The flattened outputs are: initial state, updates, new state.
@@ -206,9 +211,10 @@ def _list_state_arrays(state: Any, params: Any) -> list[_StateArray]:
     arrays = []
     leaves = jax.tree_util.tree_flatten_with_path(state)[0]
     for (path, array), index in zip(leaves, jax.tree.leaves(owners), strict=True):
-        # Strip the parameter's path so that, for example, all first moments share one
-        # name. An index of -1 marks global state.
-        suffix_length = len(paths[index]) if index >= 0 else 0
-        name = jax.tree_util.keystr(path[: len(path) - suffix_length])
-        arrays.append(_StateArray(name, index if index >= 0 else None, array.shape))
+        if index == -1:  # Global state belongs to no parameter.
+            arrays.append(_StateArray(jax.tree_util.keystr(path), None, array.shape))
+            continue
+        # Strip the parameter's path so that, e.g., all first moments share one name.
+        prefix = path[: len(path) - len(paths[index])]
+        arrays.append(_StateArray(jax.tree_util.keystr(prefix), index, array.shape))
     return arrays

@@ -90,8 +90,7 @@ def count_collectives(
         ValueError: If XLA partitions the model but the loss needs explicit collectives.
     """
     communicating_axes = [axis for axis in axes if axis.size > 1]
-    is_local = task.weighted_loss is None and task.variables is None
-    if is_local and not task.gathered:
+    if task.weighted_loss is None and task.variables is None and not task.gathered:
         # Replicas only communicate inside the loss to sum loss weights, compute batch
         # statistics or gather examples. This task does none of these.
         communicating_axes = [
@@ -117,27 +116,30 @@ def count_collectives(
     if partition is not None:
         # XLA's SPMD partitioner inserts the collectives during compilation, so there is
         # nothing to count here, and the loss cannot contain explicit collectives.
-        cause = f"`tensor over {partition.axis}` leaves the loss of your own model to"
+        cause = f"`tensor over {partition.axis}` shards a user-defined model with"
         if task.weighted_loss is not None:
             raise ValueError(
-                f"{cause} XLA's partitioner, which adds up no weights of a "
+                f"{cause} XLA's partitioner, which cannot sum the weights of a "
                 "`diamond.Mean`: return a mean over examples, or use `zero`"
             )
         if task.gathered:
             raise ValueError(
-                f"{cause} XLA's partitioner, in which `diamond.gather_batch` cannot "
-                "gather: use `zero`"
+                f"{cause} XLA's partitioner, which does not support "
+                "`diamond.gather_batch`: use `zero`"
             )
         placeholder = StrategyTraffic(
             partition.name, partition.axis, (), by_partitioner=True
         )
         return (placeholder, *_group_traffic(axes, clip_collectives))
-    settings = (train.accumulate, train.remat, train.precision, train.seed)
-    model = shard_model(axes, tensors, task, *settings)
+    model = shard_model(
+        axes, tensors, task, train.accumulate, train.remat, train.precision, train.seed
+    )
 
     def step(params: Any, variables: Any, batch: Any) -> Any:
-        result = model.value_and_grad(params, variables, None, batch)
-        loss, gradients, variables = result
+        """Runs the parts of a training step that communicate within a replica."""
+        loss, gradients, variables = model.value_and_grad(
+            params, variables, None, batch
+        )
         gradients, residuals = model.reduce_compressed(
             gradients, model.init_residuals(params)
         )
@@ -169,7 +171,7 @@ def _trace_collectives(
     traced = jax.make_jaxpr(mapped)(*args)
     # XLA eliminates collectives with unused results, so they must not be counted.
     live_jaxpr, _ = dce_jaxpr(traced.jaxpr, [True] * len(traced.jaxpr.outvars))
-    return list(_find_collectives(live_jaxpr, "", 1))
+    return list(_find_collectives(live_jaxpr, scope="", count=1))
 
 
 def _group_traffic(
@@ -187,10 +189,10 @@ def _group_traffic(
         # Pipeline stages with identical message lists share one entry.
         by_stage = [c for c in group if len(c.counts) > 1]
         stages_by_messages: dict[tuple[Message, ...], list[int]] = {}
-        for stage in range(len(by_stage[0].counts) if by_stage else 0):
-            stages_by_messages.setdefault(_repeat_messages(by_stage, stage), []).append(
-                stage
-            )
+        num_stages = len(by_stage[0].counts) if by_stage else 0
+        for stage in range(num_stages):
+            messages = _repeat_messages(by_stage, stage)
+            stages_by_messages.setdefault(messages, []).append(stage)
         traffic += [
             StrategyTraffic(name, axis, messages, tuple(stage_ids))
             for messages, stage_ids in stages_by_messages.items()
@@ -231,13 +233,14 @@ def _read_collective(
     axes = (axis_names,) if isinstance(axis_names, str) else tuple(axis_names)
     name = parse_innermost_scope(scope)
     if name is None:
-        raise AssertionError(f"a {kind} over {axes} in `{scope}` has no place in plans")
+        raise AssertionError(
+            f"a {kind} over {axes} in `{scope}` is outside every Diamond scope"
+        )
     pairs = tuple(sorted(equation.params.get("perm", ())))
+    # Inside a pipeline branch, the scope records how often each stage takes it.
+    fractions = parse_branch_fractions(scope)
+    counts = [int(count * fraction) for fraction in fractions] if fractions else [count]
     for operand in equation.invars:
         aval = operand.aval
         message = Message(kind, hlo_dtype(aval.dtype), int(aval.size), pairs=pairs)
-        # Inside a pipeline branch, the scope records how often each stage takes it.
-        by_stage = tuple(
-            int(count * fraction) for fraction in parse_branch_fractions(scope)
-        )
-        yield _Collective(name, " x ".join(axes), message, by_stage or (count,))
+        yield _Collective(name, " x ".join(axes), message, tuple(counts))

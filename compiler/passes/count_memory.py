@@ -59,8 +59,9 @@ def count_memory(plan: Plan) -> Plan:
     compressed = make_compressed_reduce_scatter(plan.axes, plan.tensors)
     if compressed is not None:
         residuals = jax.eval_shape(lambda: compressed.init(dtype))
-        if size := count_bytes(residuals):
-            items.append(MemoryItem(f"{compressed.key}: state of compression", size))
+        if num_bytes := count_bytes(residuals):
+            name = f"{compressed.key}: state of compression"
+            items.append(MemoryItem(name, num_bytes))
 
     if plan.average_decay is not None:
         items.append(MemoryItem("average of parameters", count_bytes(params)))

@@ -62,23 +62,24 @@ def mark_frozen(
     analyzer = ElementwiseAnalyzer()
     inputs = [AbstractValue(analyzer.intern(var)) for var in update.jaxpr.invars]
     updates = analyzer.interpret(update, inputs)
-    flags_by_path = {}
-    for index, (path, shape) in enumerate(
-        jax.tree_util.tree_flatten_with_path(params)[0]
-    ):
+    needs_gradient, is_updated = {}, {}
+    leaves, _ = jax.tree_util.tree_flatten_with_path(params)
+    for index, (path, shape) in enumerate(leaves):
         # An update counts as zero if it is the same expression as `jnp.zeros_like`.
         zeros = jax.make_jaxpr(jnp.zeros_like)(shape)
         [zero] = analyzer.interpret(zeros, [inputs[index]])
         name = jax.tree_util.keystr(path, simple=True, separator="/")
-        flags_by_path[name] = is_used[index], updates[index].expr_id != zero.expr_id
+        needs_gradient[name] = is_used[index]
+        is_updated[name] = updates[index].expr_id != zero.expr_id
     # Block 0 represents the stack. `check_elementwise` rejects optimizers that treat
     # blocks differently.
     first_block = f"{BLOCKS}/0/" if is_stacked else f"{BLOCKS}/"
     marked_tensors = []
     for tensor in tensors:
         name = re.sub(f"^{BLOCKS}/", first_block, tensor.path)
-        needs_gradient, is_updated = flags_by_path[name]
         marked_tensors.append(
-            replace(tensor, needs_gradient=needs_gradient, is_updated=is_updated)
+            replace(
+                tensor, needs_gradient=needs_gradient[name], is_updated=is_updated[name]
+            )
         )
     return tuple(marked_tensors)

@@ -110,8 +110,8 @@ def split_into_fragments(
     layers = list(dict.fromkeys(get_layer_name(tensor.path) for tensor in tensors))
     if len(layers) < num_fragments:
         raise ValueError(
-            f"`fragments = {num_fragments}`, but the model has {len(layers)} layers "
-            f"to split it at: {', '.join(layers)}"
+            f"`fragments = {num_fragments}`, but the model has only {len(layers)} "
+            f"layers: {', '.join(layers)}"
         )
     indices: list[list[int]] = [[] for _ in range(num_fragments)]
     for index, tensor in enumerate(tensors):

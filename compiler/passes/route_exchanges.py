@@ -52,11 +52,13 @@ def _record_messages(plan: Plan, exchange: Exchange, pattern: int) -> list[Messa
     mixer, server = bound.mixer, bound.mixer.server
 
     def exchange_values(values: Leaves) -> Any:
+        """Runs one round of the mixer from its initial state."""
         mean, _ = mixer.mean(values, mixer.init(values), pattern)
         # With a parameter server, a round also gathers the updated shards.
         return mean, server.pull(mean[0], values) if server else None
 
     def record_average(specs: Iterable[TensorSpec]) -> None:
+        """Records the messages of an uncompressed mean of `specs`."""
         # A fresh lambda avoids JAX's trace cache, since a cache hit records nothing.
         jax.eval_shape(lambda xs: average_floats(xs, bound.wire), _to_shapes(specs))
 

@@ -118,20 +118,19 @@ def plan_scheme(scheme: Scheme, task: Task, batch_shapes: BatchShapes) -> Plan:
     batch = next(iter(batch_shapes.values())).shape[0]
     # The batch is split across devices, then accumulation steps, then pipeline
     # microbatches.
-    divisor = num_shards * scheme.train.accumulate * count_microbatches(axes)
+    num_microbatches = scheme.train.accumulate * count_microbatches(axes)
+    divisor = num_shards * num_microbatches
     if batch % divisor:
-        suffix = (
-            f" x {divisor // num_shards} microbatches" if divisor > num_shards else ""
-        )
+        suffix = f" x {num_microbatches} microbatches" if num_microbatches > 1 else ""
         raise ValueError(
-            f"a batch of {batch} does not divide by the {num_shards} members of the "
-            f"mesh{suffix}: take {format_near_multiples(batch, divisor)}"
+            f"a batch of {batch} is not divisible by the {num_shards} members of the "
+            f"mesh{suffix}: use {format_near_multiples(batch, divisor)}"
         )
     check_consolidation(axes, task, batch_shapes)
     _check_weights(scheme, task)
     batch_shard = {
-        name: jax.ShapeDtypeStruct((batch // num_shards, *shape.shape[1:]), shape.dtype)
-        for name, shape in batch_shapes.items()
+        name: jax.ShapeDtypeStruct((batch // num_shards, *spec.shape[1:]), spec.dtype)
+        for name, spec in batch_shapes.items()
     }
     # Gradient coding enlarges each shard, since replicas process redundant examples.
     shapes = _trace_shapes(scheme, axes, task, repeat_shapes(axes, batch_shard), batch)
@@ -151,11 +150,11 @@ def _check_coded(axes: Sequence[MeshAxis], shapes: TaskShapes) -> None:
         if axis.repeats > 1 and scopes:
             finding = Finding(
                 "D175",
-                f"`coded` does without the late members of `{axis.name}`, but this "
-                f"model or loss needs the {scopes[0].rpartition('.')[2]} of all",
+                f"`coded` skips the late members of `{axis.name}`, but this model or "
+                f"loss needs the {scopes[0].rpartition('.')[2]} of all members",
                 ("replicas", axis.name, "redundancy"),
-                help="take a model without batch normalization and a loss that is a "
-                "plain mean over examples, or leave `redundancy` out",
+                help="use a model without batch normalization and a loss that is a "
+                "plain mean over examples, or remove `redundancy`",
             )
             raise LegalityError((finding,))
 
@@ -166,7 +165,7 @@ def _check_weights(scheme: Scheme, task: Task) -> None:
         if term.weights == "examples" and not task.site_examples:
             raise ValueError(
                 "`weights = examples` needs the number of examples of each site, which "
-                "only `data` with a `partition` gives: leave `weights` out"
+                "only `data` with a `partition` provides: remove `weights`"
             )
 
 
@@ -182,20 +181,21 @@ def _shard_tokens(axes: Sequence[MeshAxis], batch_shard: BatchShapes) -> BatchSh
             continue
         chunks = count_token_chunks(axis.size, axis.strategy.method)
         strategy = f"`sequence(method = {axis.strategy.method}) over {axis.name}`"
-        for name, shape in shapes.items():
-            if len(shape.shape) < 2:
+        for name, spec in shapes.items():
+            if len(spec.shape) < 2:
                 raise ValueError(
-                    f"{strategy} cuts rows of tokens, and an example's `{name}` is a "
-                    "single value"
+                    f"{strategy} splits token sequences, but `{name}` has a single "
+                    "value per example"
                 )
-            examples, tokens, *trailing_dims = shape.shape
+            examples, tokens, *trailing_dims = spec.shape
             if tokens % chunks:
                 raise ValueError(
-                    f"{strategy} cuts {tokens} tokens into {chunks} equal chunks: take "
-                    f"{format_near_multiples(tokens, chunks)} tokens an example"
+                    f"{strategy} cannot split {tokens} tokens into {chunks} equal "
+                    f"chunks: use {format_near_multiples(tokens, chunks)} tokens per "
+                    "example"
                 )
             local_shape = (examples, tokens // axis.size, *trailing_dims)
-            shapes[name] = jax.ShapeDtypeStruct(local_shape, shape.dtype)
+            shapes[name] = jax.ShapeDtypeStruct(local_shape, spec.dtype)
     return shapes
 
 
@@ -233,23 +233,20 @@ def _trace_shapes(
         scheme, local_tensors, _with_shapes(params, local_tensors)
     )
     _check_optimizer(scheme, task, params, owned_shapes)
-    optimizer = jax.eval_shape(task.optimizer.init, owned_shapes)
+    optimizer_state = jax.eval_shape(task.optimizer.init, owned_shapes)
     key = jax.eval_shape(lambda: jax.random.key(0))
     variables = jax.eval_shape(init_variables(task), key)
+    stored_shapes = _with_shapes(params, stored_tensors)
+    traffic = count_collectives(
+        axes, tensors, task, stored_shapes, variables, device_batch, scheme.train
+    )
+    has_user_optimizer = task.user_optimizer is not None and not task.is_optimizer_named
     return TaskShapes(
         tensors=tensors,
-        traffic=count_collectives(
-            axes,
-            tensors,
-            task,
-            _with_shapes(params, stored_tensors),
-            variables,
-            device_batch,
-            scheme.train,
-        ),
-        has_user_optimizer=not (task.user_optimizer is None or task.is_optimizer_named),
-        optimizer_tensors=_list_arrays(optimizer),
-        optimizer_bytes=count_bytes(optimizer),
+        traffic=traffic,
+        has_user_optimizer=has_user_optimizer,
+        optimizer_tensors=_list_arrays(optimizer_state),
+        optimizer_bytes=count_bytes(optimizer_state),
         batch=batch_size,
         batch_bytes=count_bytes(device_batch),
         variables=_list_arrays(variables),
@@ -261,23 +258,26 @@ def _check_optimizer(scheme: Scheme, task: Task, params: Any, shards: Any) -> No
     """Checks that a user-defined optimizer treats `shards` like the full `params`."""
     if task.user_optimizer is None:
         return
-    causes = [
+    descriptions = [
         f"`parameter_server` over `{block.axis}`"
         for block in scheme.replicas
         if isinstance(block.centralization, ParameterServer)
     ]
-    strategies = [
-        f"`{term_name(block.strategy)} over {block.axis}`"
-        for block in scheme.parallelism
-        if not isinstance(block.strategy, vocabulary.Ensemble)
-    ]
     # One check covers all strategies. The error names the most restrictive one: a
     # server, which flattens parameters, or otherwise a pipeline, which stacks them.
-    causes += sorted(strategies, key=lambda text: "`pipeline" not in text)
-    if causes:
+    pipeline_first = sorted(
+        scheme.parallelism,
+        key=lambda block: not isinstance(block.strategy, vocabulary.Pipeline),
+    )
+    for parallel in pipeline_first:
+        if not isinstance(parallel.strategy, vocabulary.Ensemble):
+            descriptions.append(
+                f"`{term_name(parallel.strategy)} over {parallel.axis}`"
+            )
+    if descriptions:
         is_stacked = task.pipeline_parts is not None
         check_elementwise(
-            task.user_optimizer, params, shards, causes[0], is_stacked=is_stacked
+            task.user_optimizer, params, shards, descriptions[0], is_stacked=is_stacked
         )
 
 

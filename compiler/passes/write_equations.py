@@ -32,7 +32,9 @@ def write_equations(plan: Plan) -> Plan:
     balance = sum(
         term.balance for term in strategies if isinstance(term, vocabulary.Expert)
     )
-    loss = f"the mean loss{f' + {balance:g} imbalance of experts' if balance else ''}"
+    loss = "the mean loss"
+    if balance:
+        loss += f" + {balance:g} imbalance of experts"
     lines = [f"g = gradient of {loss} at x over {_describe_batch_shard(plan)}"]
     for axis in plan.axes:
         if isinstance(axis.strategy, vocabulary.Expert):

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from diamond.compiler.plan import Agreement
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import Phase, Replicas, phases_of
+from diamond.dsl.vocabulary.scheme import Centralization, Compression
 from diamond.dsl.vocabulary.traits import exchanges_gradients
 
 # Fraction of values sent in each warm-up stage of Deep Gradient Compression (Lin et
@@ -31,7 +32,7 @@ class CodecPhase(NamedTuple):
             from. All warm-up stages of a codec have the same origin.
     """
 
-    value: Any
+    value: Compression
     start: int
     stop: int | None
     origin: int
@@ -54,21 +55,23 @@ def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
     centralizations: tuple[Phase[Any], ...] = phases_of(block.centralization)
     consistencies: tuple[Phase[Any], ...] = phases_of(block.consistency)
     codecs = expand_codec_phases(block.compression)
-    starts = sorted(
-        {phase.start for phase in (*centralizations, *consistencies)}
-        | {phase.start for phase in codecs}
-    )
+    boundaries = {phase.start for phase in (*centralizations, *consistencies)}
+    boundaries.update(phase.start for phase in codecs)
+    starts = sorted(boundaries)
     merged: list[Agreement] = []
-    last_key: tuple[Any, ...] | None = None
+    last_key: tuple[object, ...] | None = None
     for start, stop in zip(starts, [*starts[1:], None], strict=True):
-        rule_index = _phase_at(consistencies, start)
+        rule_index = _find_phase_index(consistencies, start)
         rule = consistencies[rule_index]
-        centralization = centralizations[_phase_at(centralizations, start)].value
-        codec = codecs[_phase_at(codecs, start)]
+        centralization = centralizations[
+            _find_phase_index(centralizations, start)
+        ].value
+        codec = codecs[_find_phase_index(codecs, start)]
         key = _codec_state_key(centralization, rule, codec)
         # Codec state, such as the error-feedback residual, is reinitialized at a
         # boundary unless the previous agreement's state is still meaningful.
-        codec_index, codec_start = len(merged), start
+        codec_index = len(merged)
+        codec_start = start
         if key == last_key:
             codec_index, codec_start = merged[-1].codec_index, merged[-1].codec_start
         last_key = key
@@ -109,16 +112,19 @@ def expand_codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
     for origin, phase in enumerate(phases_of(compression)):
         start = phase.start
         for value, length in _list_stages(phase.value):
-            # Truncate the stage if the user's phase ends during the warm-up.
-            ends = [phase.stop, None if length is None else start + length]
-            stop = min((end for end in ends if end is not None), default=None)
-            if stop is None or stop > start:
+            stop = phase.stop if length is None else start + length
+            if stop is None:  # The final stage of the final phase.
+                phases.append(CodecPhase(value, start, None, origin))
+                break
+            if phase.stop is not None:  # The user's phase may end during the warm-up.
+                stop = min(stop, phase.stop)
+            if stop > start:
                 phases.append(CodecPhase(value, start, stop, origin))
-                start = start if stop is None else stop
+                start = stop
     return tuple(phases)
 
 
-def _list_stages(codec: Any) -> list[tuple[Any, int | None]]:
+def _list_stages(codec: Compression) -> list[tuple[Compression, int | None]]:
     """Returns `(codec, num_steps)` per warm-up stage, then `(final codec, None)`."""
     match codec:
         case vocabulary.PowerSgd(start=start):
@@ -141,8 +147,8 @@ def _list_stages(codec: Any) -> list[tuple[Any, int | None]]:
 
 
 def _codec_state_key(
-    centralization: Any, rule: Phase[Any], codec: CodecPhase
-) -> tuple[Any, ...]:
+    centralization: Centralization, rule: Phase[Any], codec: CodecPhase
+) -> tuple[object, ...]:
     """Returns a key that is equal for adjacent agreements that share codec state.
 
     The state stays valid while the same codec encodes the same quantity for the same
@@ -161,6 +167,6 @@ def _codec_state_key(
     )
 
 
-def _phase_at(phases: tuple[Any, ...], step: int) -> int:
+def _find_phase_index(phases: tuple[Phase[Any] | CodecPhase, ...], step: int) -> int:
     """Returns the index of the phase that is active at `step`."""
     return max(index for index, phase in enumerate(phases) if phase.start <= step)

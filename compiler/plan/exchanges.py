@@ -125,9 +125,10 @@ class Exchange:
 
     def due_steps(self, steps: int) -> range:
         """Returns the steps at which a round is due in a run of length `steps`."""
-        first, stop = self.first_due, self.agreement.stop
-        stop = steps if stop is None else min(stop, steps)
-        return range(stop if first is None else first, stop, self.every)
+        if self.first_due is None:
+            return range(0)
+        stop = steps if self.agreement.stop is None else min(self.agreement.stop, steps)
+        return range(self.first_due, stop, self.every)
 
     def num_due(self, steps: int) -> int:
         """Returns the number of rounds in a run of length `steps`."""
@@ -151,19 +152,16 @@ class Exchange:
 
     def message_rates(self, steps: int) -> tuple[tuple[Message, float], ...]:
         """Returns `(message, mean sends per step)` for a run of length `steps`."""
-        agreement, cycle_length = self.agreement, len(self.cycle)
+        agreement = self.agreement
+        cycle_length = len(self.cycle)
         num_cycles, remainder = divmod(self.num_due(steps), cycle_length)
         # An agreement that inherits codec state resumes in the middle of the cycle.
-        # Doubling the cycle lets the slice wrap around.
-        first = (
-            self._count_rounds(agreement.codec_start, agreement.start) % cycle_length
-        )
-        partial_cycle = (self.cycle * 2)[first : first + remainder]
+        first_round = self._count_rounds(agreement.codec_start, agreement.start)
         counts = {
-            pattern: num_cycles * self.cycle.count(pattern)
-            + partial_cycle.count(pattern)
-            for pattern in set(self.cycle)
+            pattern: num_cycles * self.cycle.count(pattern) for pattern in self.cycle
         }
+        for round_index in range(first_round, first_round + remainder):
+            counts[self.cycle[round_index % cycle_length]] += 1
         return tuple(
             (message, counts[message.turn] / steps) for message in self.messages
         )

@@ -60,28 +60,28 @@ class Message:
         """Bytes of the device's operand."""
         return self.elements * ITEM_BYTES[self.dtype]
 
-    def wire_bytes(self, size: int) -> float:
-        """Returns the bytes that each of `size` devices sends.
+    def wire_bytes(self, num_devices: int) -> float:
+        """Returns the bytes that each of `num_devices` devices sends.
 
         Assumes bandwidth-optimal algorithms, such as the ring all-reduce of Patarasuk
         and Yuan (2009).
         """
         factors = {
             # A reduce-scatter followed by an all-gather of the reduced chunks.
-            "all-reduce": 2 * (size - 1) / size,
-            "reduce-scatter": (size - 1) / size,
+            "all-reduce": 2 * (num_devices - 1) / num_devices,
+            "reduce-scatter": (num_devices - 1) / num_devices,
             # The operand is one shard, and a ring forwards all shards but one.
-            "all-gather": size - 1,
-            "all-to-all": (size - 1) / size,
+            "all-gather": num_devices - 1,
+            "all-to-all": (num_devices - 1) / num_devices,
             "collective-permute": 1,
         }
         return self.operand_bytes * factors[self.kind]
 
-    def hops(self, size: int) -> int:
-        """Returns the number of sequential transfers on a ring of `size` devices."""
+    def hops(self, num_devices: int) -> int:
+        """Returns the number of sequential transfers on a ring of `num_devices`."""
         if self.kind == "collective-permute":
             return 1
-        return (size - 1) * (2 if self.kind == "all-reduce" else 1)
+        return (num_devices - 1) * (2 if self.kind == "all-reduce" else 1)
 
 
 @dataclass(frozen=True, slots=True)

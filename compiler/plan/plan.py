@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from diamond.compiler.plan.axes import MeshAxis, TensorSpec, local_tensor
-from diamond.compiler.plan.exchanges import APPLY_PENDING, Agreement, Exchange
+from diamond.compiler.plan.exchanges import Agreement, Exchange
 from diamond.compiler.plan.messages import (
     Message,
     StrategyTraffic,
@@ -193,35 +193,35 @@ class Plan:
             due: Pattern of each active exchange, by name. Other exchanges are yielded
                 with no messages.
         """
+        # Negative patterns stand for local work, which neither sends nor resets.
+        sending = {name for name, pattern in due.items() if pattern >= 0}
         for index, exchange in enumerate(self.exchanges):
-            # `APPLY_PENDING` is negative and has no messages, so it also serves as the
-            # default for idle exchanges.
-            messages = exchange.messages_of(due.get(exchange.name, APPLY_PENDING))
+            if exchange.name not in sending:
+                yield exchange, ()
+                continue
+            messages = exchange.messages_of(due[exchange.name])
             # Averaging optimizer state is pointless if an outer axis resets that state
             # later in the same step.
             outer = self.exchanges[index + 1 :]
-            if any(
-                e.resets_optimizer and due.get(e.name, APPLY_PENDING) >= 0
-                for e in outer
-            ):
+            if any(other.resets_optimizer and other.name in sending for other in outer):
                 messages = tuple(m for m in messages if not m.is_optimizer_state)
             yield exchange, messages
 
     def _message_rates(self, index: int) -> Iterator[tuple[Message, float]]:
         """Yields `(message, mean sends per step)` for `self.exchanges[index]`."""
         exchange = self.exchanges[index]
-        due = exchange.due_steps(self.steps)
+        due_steps = exchange.due_steps(self.steps)
         # Discount the rounds in which `messages_at` skips the optimizer state.
         resets = {
             step
             for other in self.exchanges[index + 1 :]
             if other.resets_optimizer
             for step in other.due_steps(self.steps)
-            if step in due
+            if step in due_steps
         }
         for message, rate in exchange.message_rates(self.steps):
             if message.is_optimizer_state and resets:
-                rate *= 1 - len(resets) / len(due)
+                rate *= 1 - len(resets) / len(due_steps)
             yield message, rate
 
     def _all_message_rates(self) -> list[tuple[MeshAxis, Message, float]]:

@@ -15,11 +15,13 @@ Both directions go through the plain dicts and lists of `plan_to_data`.
 import dataclasses
 import json
 import typing
-from typing import Any
+from typing import Any, TypeVar
 
 from diamond.compiler.plan import Agreement, Exchange, Plan
 from diamond.dsl.emit import parse_term
 from diamond.dsl.syntax.printer import format_term
+
+Node = TypeVar("Node")
 
 # Maps each field that holds child nodes to the keyword that starts a child's line.
 _KEYWORD_BY_FIELD = {
@@ -77,28 +79,28 @@ def parse_plan(text: str) -> Plan:
         del stack[depth:]
         if not stack and keyword == "plan":
             root = data
-        elif len(stack) == depth > 0 and keyword in _FIELD_BY_KEYWORD:
+        elif stack and len(stack) == depth and keyword in _FIELD_BY_KEYWORD:
             item = data["text"] if keyword == "equation" else data
             stack[-1][_FIELD_BY_KEYWORD[keyword]].append(item)
         else:
-            raise ValueError(f"line {line_number}: `{keyword}` cannot stand here")
+            raise ValueError(f"line {line_number}: `{keyword}` is not allowed here")
         stack.append(data)
     return plan_from_data(root)
 
 
 def _format_node(keyword: str, data: dict[str, Any], depth: int) -> list[str]:
     """Returns the line of a node followed by the lines of its descendants."""
-    scalars = {
-        name: item for name, item in data.items() if name not in _KEYWORD_BY_FIELD
-    }
-    fields = [f"{name}={json.dumps(item)}" for name, item in scalars.items()]
-    lines = ["  " * depth + " ".join([keyword, *fields])]
-    for name in (name for name in data if name in _KEYWORD_BY_FIELD):
-        for item in data[name]:
+    line = "  " * depth + keyword
+    child_lines = []
+    for name, value in data.items():
+        if name not in _KEYWORD_BY_FIELD:
+            line += f" {name}={json.dumps(value)}"
+            continue
+        for child in value:
             # Equations are bare strings and need a field name to fit the line format.
-            node = item if isinstance(item, dict) else {"text": item}
-            lines += _format_node(_KEYWORD_BY_FIELD[name], node, depth + 1)
-    return lines
+            node = child if isinstance(child, dict) else {"text": child}
+            child_lines += _format_node(_KEYWORD_BY_FIELD[name], node, depth + 1)
+    return [line, *child_lines]
 
 
 def _parse_line(line: str, line_number: int) -> tuple[str, dict[str, Any]]:
@@ -142,7 +144,7 @@ def plan_from_data(data: dict[str, Any]) -> Plan:
             for node in data["exchanges"]
         )
         nodes = {"agreements": agreements, "exchanges": exchanges}
-        return typing.cast(Plan, _make_node(Plan, {**data, **nodes}))
+        return _make_node(Plan, {**data, **nodes})
     except (KeyError, TypeError, IndexError, AttributeError) as error:
         raise ValueError(f"not a plan: {error}") from error
 
@@ -160,21 +162,21 @@ def _to_data(value: Any) -> Any:
     }
 
 
-def _make_node(cls: type, data: dict[str, Any]) -> Any:
+def _make_node(cls: type[Node], data: dict[str, Any]) -> Node:
     """Instantiates the dataclass `cls`, decoding each field by its type hint."""
     hints = typing.get_type_hints(cls)
-    unknown = set(data) - set(hints)
-    if unknown:
-        raise ValueError(f"{cls.__name__} has no field {sorted(unknown)[0]}")
-    return cls(
-        **{name: _decode_field(name, hints[name], v) for name, v in data.items()}
-    )
+    fields = {}
+    for name, value in data.items():
+        if name not in hints:
+            raise ValueError(f"{cls.__name__} has no field {name}")
+        fields[name] = _decode_field(name, hints[name], value)
+    return cls(**fields)
 
 
 def _decode_field(name: str, hint: Any, value: Any) -> Any:
     """Inverts `_to_data` for the field `name`, which is annotated as `hint`."""
     if name in _TERM_FIELDS:
-        return value and parse_term(name, value)
+        return None if value is None else parse_term(name, value)
     if typing.get_origin(hint) is not tuple:
         return value
     item_cls: Any = typing.get_args(hint)[0]

@@ -2,8 +2,7 @@
 
 A *term* is a configured algorithm in a scheme, such as `local(every = 8, delay = 2)`.
 The range of each argument is validated separately. These rules cover constraints that
-involve several arguments or the algorithm's semantics. They are run by
-`rules.check_legality` and yield one `Finding` (a diagnostic) per conflict.
+involve several arguments or the algorithm's semantics.
 """
 
 from collections.abc import Iterator
@@ -36,17 +35,17 @@ def _check_term(term: object, path: SchemePath) -> Iterator[Finding]:
                 f"`reduce = {reduce}`, which has its own communication pattern",
                 (*path, "algorithm"),
                 expected="`auto`, the default",
-                help="leave `algorithm` out",
+                help="remove `algorithm`",
                 labels=(((*path, "reduce"), f"`{reduce}` here"),),
             )
         case AllReduce(reduce, weights="examples") if reduce != "mean":
             yield Finding(
                 "D058",
                 f"`weights = examples` cannot be combined with `reduce = {reduce}`, "
-                "which is no mean",
+                "which does not compute a mean",
                 (*path, "weights"),
                 expected="`equal`, the default",
-                help="leave `weights` out",
+                help="remove `weights`",
                 labels=(((*path, "reduce"), f"`{reduce}` here"),),
             )
         # Plain gossip only preserves the mean if the mixing matrix is doubly
@@ -55,7 +54,7 @@ def _check_term(term: object, path: SchemePath) -> Iterator[Finding]:
             yield Finding(
                 "D058",
                 "`topology = chain` needs `push_sum = true`: the ends of a chain have "
-                "fewer neighbours, so without weights the copies do not converge to "
+                "fewer neighbours, so without weights the replicas do not converge to "
                 "their mean",
                 (*path, "topology"),
                 expected="`gossip(topology = chain, push_sum = true)`",
@@ -63,13 +62,13 @@ def _check_term(term: object, path: SchemePath) -> Iterator[Finding]:
             )
         case Local():
             yield from _check_local(term, path)
-        case Gradiveq(slice=slice, keep=keep) if keep > slice:
+        case Gradiveq() if term.keep > term.slice:
             yield Finding(
                 "D058",
-                f"`keep = {keep}` is more than `slice = {slice}`: a vector cannot "
-                "have more coefficients than values",
+                f"`keep = {term.keep}` is more than `slice = {term.slice}`: a vector "
+                "cannot have more coefficients than values",
                 (*path, "keep"),
-                expected=f"at most {slice}",
+                expected=f"at most {term.slice}",
                 help="lower `keep`, or raise `slice`",
                 labels=(((*path, "slice"), "values per vector"),),
             )
@@ -80,7 +79,7 @@ def _check_term(term: object, path: SchemePath) -> Iterator[Finding]:
                 "`start = 0`",
                 (*path, "start"),
                 expected="at least 1, such as a fifth of the run's steps",
-                help="start with some steps of plain Adam",
+                help="raise `start` to warm up with uncompressed Adam",
             )
 
 
@@ -90,26 +89,25 @@ def _check_local(term: Local, path: SchemePath) -> Iterator[Finding]:
     The rule is *streaming* if it syncs the model in staggered `fragments`, applies the
     mean after a `delay`, or only partially `merge`s it into each replica.
     """
-    every, fragments, limit = term.every, term.fragments, max_delay(term)
+    every, fragments = term.every, term.fragments
     period_label = ((*path, "every"), f"one exchange every {every} steps")
     if term.correction is not None and is_streaming(term):
         yield Finding(
             "D058",
             f"`correction = {term_name(term.correction)}` cannot be combined with "
-            "`fragments`, `delay` or `merge`: then there is no step at which the "
-            "copies are equal",
+            "`fragments`, `delay` or `merge`, under which replicas are never equal",
             (*path, "correction"),
             expected="no `correction`",
-            help="leave it out, or leave `fragments`, `delay` and `merge` out",
+            help="remove it, or remove `fragments`, `delay` and `merge`",
         )
     if term.progress == "keep" and not term.delay:
         yield Finding(
             "D058",
-            "`progress = keep` needs `delay`: it is about the steps between sending "
-            "and merging",
+            "`progress = keep` needs `delay`: it only affects the steps between "
+            "sending and merging",
             (*path, "progress"),
             expected="a `delay` of 1 step or more",
-            help="add `delay`, or leave `progress` out",
+            help="add `delay`, or remove `progress`",
         )
     if every % fragments:
         yield Finding(
@@ -118,19 +116,19 @@ def _check_local(term: Local, path: SchemePath) -> Iterator[Finding]:
             "fragments cannot be exchanged at equal intervals",
             (*path, "fragments"),
             expected=f"`every` {suggest_multiple(every, fragments)}",
-            help="change one of the two",
+            help="change either setting",
             labels=(period_label,),
         )
-    elif term.delay > limit:
-        # `limit` assumes evenly spaced fragments, so it is only checked in that case.
-        when = "when" if fragments > 1 else "before"
+    elif term.delay > max_delay(term):
+        # The limit assumes evenly spaced fragments, so it is only checked in that case.
+        when = "by the time" if fragments > 1 else "before"
         yield Finding(
             "D058",
             f"`delay = {term.delay}` is too long for exchanges every "
-            f"{every // fragments} steps: a mean must have arrived {when} the next one "
-            "is sent",
+            f"{every // fragments} steps: each mean must arrive {when} the next one is "
+            "sent",
             (*path, "delay"),
-            expected=f"at most {limit}",
+            expected=f"at most {max_delay(term)}",
             help="lower `delay`, or raise `every`",
             labels=(period_label,),
         )

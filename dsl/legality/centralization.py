@@ -4,16 +4,15 @@ The `centralization` clause of a scheme selects all-reduce, a parameter server o
 gossip. Each topology supports only some consistency rules (`synchronous`, `local`, ...)
 and some numbers of *members*, the replicas along the axis.
 
-The checks are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
-violation. Clauses can change during a run, so checks iterate over *segments*: step
-ranges in which the relevant clauses are constant.
+Clauses can change during a run, so checks iterate over *segments*: step ranges in which
+the relevant clauses are constant.
 """
 
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.legality.finding import Finding
+from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.timeline import (
     SYNC_CLAUSES,
     iter_phases,
@@ -48,43 +47,42 @@ GOSSIP_LOCAL_ARGUMENTS = {
 }
 
 
-class Support(NamedTuple):
+class Restriction(NamedTuple):
     """A topology's restriction on the consistency rules or codecs that it accepts.
 
     Attributes:
-        terms: Classes of the accepted rules or codecs.
-        choice: Source text of the restricting setting, e.g. `reduce = adasum`.
+        allowed: Classes of the accepted rules or codecs.
+        setting: Source text of the restricting setting, e.g. `reduce = adasum`.
         reason: Explanation of the restriction, for the error message.
+        subpath: Location of the setting within the topology, if it is an argument.
     """
 
-    terms: Terms
-    choice: str
+    allowed: Terms
+    setting: str
     reason: str
+    subpath: SchemePath = ()
 
 
 def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
     """Rejects consistency rules, or arguments of `local`, that a topology lacks."""
     for segment in iter_segments(scheme, *SYNC_CLAUSES):
         topology, rule = segment.phases
-        support = _find_supported_rules(topology.term)
-        if isinstance(rule.term, Auto) or support is None:
+        restriction = _find_supported_rules(topology.term)
+        if isinstance(rule.term, Auto) or restriction is None:
             continue
-        path = topology.path
-        if isinstance(topology.term, AllReduce):
-            # Plain all-reduce supports every rule, so point at the argument.
-            path = (*path, "reduce")
-        if not isinstance(rule.term, support.terms):
+        path = (*topology.path, *restriction.subpath)
+        if not isinstance(rule.term, restriction.allowed):
             rule_name = term_name(rule.term)
             yield Finding(
                 "D054",
                 f"`{rule_name}` over `{rule.axis}` cannot be combined with "
-                f"`{support.choice}`: {support.reason}",
+                f"`{restriction.setting}`: {restriction.reason}",
                 rule.path,
                 expected=join_words(
-                    row.name for row in CONSISTENCY if row.term in support.terms
+                    row.name for row in CONSISTENCY if row.term in restriction.allowed
                 ),
-                help=f"change one of the two: `allreduce` supports `{rule_name}`",
-                labels=((path, f"`{support.choice}` here"),),
+                help=f"change either setting: `allreduce` supports `{rule_name}`",
+                labels=((path, f"`{restriction.setting}` here"),),
             )
         elif isinstance(topology.term, Gossip) and isinstance(rule.term, Local):
             for argument, value in GOSSIP_LOCAL_ARGUMENTS.items():
@@ -92,20 +90,20 @@ def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
                     yield Finding(
                         "D054",
                         f"`{argument}` of `local` over `{rule.axis}` cannot be "
-                        "combined with `gossip`: it needs the mean of all copies, "
+                        "combined with `gossip`: it needs the mean of all replicas, "
                         "which gossip does not compute",
                         (*rule.path, argument),
                         expected=f"no `{argument}`",
-                        help="leave it out, or use `allreduce`",
+                        help="remove it, or use `allreduce`",
                         labels=((path, "`gossip` here"),),
                     )
 
 
-def _find_supported_rules(topology: object) -> Support | None:
+def _find_supported_rules(topology: object) -> Restriction | None:
     """Returns a topology's restriction on rules, or None if it accepts them all."""
     match topology:
         case ParameterServer():
-            return Support(
+            return Restriction(
                 SERVER_RULES,
                 "parameter_server",
                 "a server only receives gradients, and holds the only copy of the "
@@ -113,77 +111,75 @@ def _find_supported_rules(topology: object) -> Support | None:
             )
         case Gossip():
             reason = "neighbours average parameters, not gradients"
-            return Support(GOSSIP_RULES, "gossip", reason)
+            return Restriction(GOSSIP_RULES, "gossip", reason)
         case AllReduce(reduce="adasum"):
-            return Support(
+            return Restriction(
                 ADASUM_RULES,
                 "reduce = adasum",
-                "adasum combines gradients of one step, or displacements of one "
-                "exchange",
+                "adasum needs gradients or parameter deltas from the same step",
+                subpath=("reduce",),
             )
         case AllReduce(reduce="majority"):
             reason = "members vote on the gradients of one step"
-            return Support(MAJORITY_RULES, "reduce = majority", reason)
+            return Restriction(MAJORITY_RULES, "reduce = majority", reason, ("reduce",))
     return None
 
 
-POWER_OF_TWO, EVEN = "a power of two", "an even number"
-# Maps `(argument, value)` to the axis sizes that it requires, and the reason.
-SIZE_CONSTRAINTS = {
-    ("reduce", "adasum"): (
-        POWER_OF_TWO,
-        "adasum combines members in pairs, then pairs of pairs",
-    ),
-    ("algorithm", "tree"): (
-        POWER_OF_TWO,
-        "the distance between partners doubles at each level",
-    ),
-    ("topology", "hypercube"): (
-        POWER_OF_TWO,
-        "each member has one neighbour per dimension",
-    ),
-    ("topology", "pairs"): (EVEN, "every member needs a partner in each round"),
+# Settings that pair up members, as `(argument, value)`, and why they limit the count.
+PAIRING_REASONS = {
+    ("reduce", "adasum"): "adasum combines members in pairs, then pairs of pairs",
+    ("algorithm", "tree"): "the distance between partners doubles at each level",
+    ("topology", "hypercube"): "each member has one neighbour per dimension",
+    ("topology", "pairs"): "every member needs a partner in each round",
 }
 
 
 def check_member_counts(scheme: Scheme) -> Iterator[Finding]:
-    """Checks the axis size against pairing patterns and server shard/backup counts."""
+    """Requires an even axis size for `pairs`, and a power of two for other pairings."""
     sizes = {axis.name: axis.size for axis in scheme.mesh}
-    for phase, term in iter_phases(scheme, AllReduce, Gossip, ParameterServer):
-        axis, size = phase.axis, sizes[phase.axis]
-        labels = ((("mesh", axis), f"{size} members"),)
-        for (name, value), (requirement, reason) in SIZE_CONSTRAINTS.items():
-            needs_power = requirement == POWER_OF_TWO
-            # Size 1 passes both constraints, because a lone member needs no partner.
-            fits = is_power_of_two(size) or (not needs_power and size % 2 == 0)
-            if getattr(term, name, None) == value and not fits:
-                next_size = 1 << size.bit_length() if needs_power else size + 1
+    for phase, term in iter_phases(scheme, AllReduce, Gossip):
+        size = sizes[phase.axis]
+        for (name, value), reason in PAIRING_REASONS.items():
+            # A power of two suits every pairing. That includes 1, because a lone member
+            # needs no partner.
+            if getattr(term, name, None) != value or is_power_of_two(size):
+                continue
+            if value != "pairs":
+                expected = f"a power of two, such as {2 ** size.bit_length()} members"
+            elif size % 2:
+                expected = f"an even number, such as {size + 1} members"
+            else:
+                continue
+            yield Finding(
+                "D057",
+                f"`{name} = {value}` over `{phase.axis}` does not support {size} "
+                f"members: {reason}",
+                (*phase.path, name),
+                expected=expected,
+                help=f"change the size of `{phase.axis}`, or use another `{name}`",
+                labels=((("mesh", phase.axis), f"{size} members"),),
+            )
+
+
+def check_server_counts(scheme: Scheme) -> Iterator[Finding]:
+    """Checks a parameter server's `shards` and `backup` against the axis size."""
+    sizes = {axis.name: axis.size for axis in scheme.mesh}
+    for phase, server in iter_phases(scheme, ParameterServer):
+        size = sizes[phase.axis]
+        for name, count, limit, reason in (
+            ("shards", server.shards or 1, size, "a member owns at most one shard"),
+            ("backup", server.backup, size - 1, "at least one member must be on time"),
+        ):
+            if count > limit:
                 yield Finding(
                     "D057",
-                    f"`{name} = {value}` over `{axis}` does not work for {size} "
-                    f"members: {reason}",
+                    f"`{name} = {count}` is too large for the {size} members over "
+                    f"`{phase.axis}`",
                     (*phase.path, name),
-                    expected=f"{requirement}, such as {next_size} members",
-                    help=f"change the size of `{axis}`, or use another `{name}`",
-                    labels=labels,
+                    expected=f"at most {limit}",
+                    help=reason,
+                    labels=((("mesh", phase.axis), f"{size} members"),),
                 )
-        if isinstance(term, ParameterServer):
-            shards_reason = "a member owns at most one shard"
-            backup_reason = "at least one member must be on time"
-            for name, count, limit, reason in (
-                ("shards", term.shards or 1, size, shards_reason),
-                ("backup", term.backup, size - 1, backup_reason),
-            ):
-                if count > limit:
-                    yield Finding(
-                        "D057",
-                        f"`{name} = {count}` is too large for the {size} members over "
-                        f"`{axis}`",
-                        (*phase.path, name),
-                        expected=f"at most {limit}",
-                        help=reason,
-                        labels=labels,
-                    )
 
 
 def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
@@ -203,6 +199,7 @@ def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
                 "immediately",
                 outer.rule.path,
                 expected=f"`{outer.axis}` to exchange parameters, as `local` does",
-                help="swap the two axes in `mesh`, or use `allreduce` inside",
+                help="swap the two axes in `mesh`, or use `allreduce` on the inner "
+                "axis",
                 labels=((server.path, f"`{server.axis}` has a server here"),),
             )

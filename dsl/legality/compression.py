@@ -5,14 +5,12 @@ gradients that ZeRO reduce-scatters. Compatibility mostly follows from two trait
 *blockwise* codecs encode each block of values independently, and *additive* codecs
 produce payloads that can be summed without decoding. "Feedback" is error feedback,
 which adds the previous compression error to the next message.
-
-Each check yields one `Finding` (a diagnostic) per violation. See `rules.py`.
 """
 
 from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.legality.centralization import Support
+from diamond.dsl.legality.centralization import Restriction
 from diamond.dsl.legality.finding import Finding, warn_no_effect
 from diamond.dsl.legality.timeline import iter_segments, iter_zero_codecs
 from diamond.dsl.vocabulary.arguments import field_of
@@ -36,7 +34,6 @@ from diamond.dsl.vocabulary.traits import (
     GOSSIP_CODECS,
     GRADIENT_ONLY_CODECS,
     GRADIENT_RULES,
-    Terms,
 )
 
 # Explanations for rejecting a codec, or its error feedback, under gossip.
@@ -45,7 +42,8 @@ NEEDS_FEEDBACK = (
     "neighbour's parameters on every member (CHOCO-SGD); Diamond does not store these"
 )
 NEEDS_ALL_MEMBERS = (
-    "its encoding must be shared by all members, but neighbours only receive from some"
+    "its encoding must be shared by all members, but each member only communicates "
+    "with its neighbours"
 )
 FEEDBACK_IS_REDUNDANT = "parameters are sent, and the sender still has the exact ones"
 
@@ -56,60 +54,64 @@ def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
         topology, codec = segment.phases
         if isinstance(codec.term, Auto):
             continue
-        name, path = term_name(codec.term), topology.path
-        support = _find_supported_codecs(topology.term, codec.term)
-        if support and not isinstance(codec.term, support.terms):
-            choice = support.choice
+        name = term_name(codec.term)
+        has_feedback = getattr(codec.term, "feedback", False)
+        restriction = _find_supported_codecs(topology.term, codec.term)
+        if restriction and not isinstance(codec.term, restriction.allowed):
             expected = join_words(
-                r.name for r in COMPRESSION if r.term in support.terms
+                row.name for row in COMPRESSION if row.term in restriction.allowed
             )
-            advice = "change one of the two"
-            if choice == "reduce = majority":
+            path = (*topology.path, *restriction.subpath)
+            advice = "change either setting"
+            if _is_majority_vote(topology.term):
                 expected = "`compression = sign(feedback = false)`"
-            if isinstance(topology.term, AllReduce):
-                # `choice` has the form "argument = value". Point at that argument.
-                path = (*path, choice.partition(" ")[0])
             if isinstance(topology.term, Gossip):
                 advice = "use `qsgd`, which is unbiased, or `int8(feedback = false)`"
             yield Finding(
                 "D055",
-                f"`{name}` over `{codec.axis}` cannot be combined with `{choice}`: "
-                f"{support.reason}",
+                f"`{name}` over `{codec.axis}` cannot be combined with "
+                f"`{restriction.setting}`: {restriction.reason}",
                 codec.path,
                 expected=expected,
                 help=f"{advice}: plain `allreduce` supports `{name}`",
-                labels=((path, f"`{choice}` here"),),
+                labels=((path, f"`{restriction.setting}` here"),),
             )
-        elif getattr(codec.term, "feedback", False) and _forbids_feedback(
-            topology.term
-        ):
-            choice, reason = "reduce = majority", "the error of a vote has no magnitude"
+        elif has_feedback and _forbids_feedback(topology.term):
+            setting, reason = (
+                "reduce = majority",
+                "the error of a vote has no magnitude",
+            )
             if isinstance(topology.term, Gossip):
-                choice, reason = "gossip", FEEDBACK_IS_REDUNDANT
+                setting = "gossip"
+                reason = FEEDBACK_IS_REDUNDANT
             yield Finding(
                 "D084",
-                f"`{name}` over `{codec.axis}` cannot have feedback with `{choice}`: "
-                f"{reason}",
+                f"`{name}` over `{codec.axis}` cannot use error feedback with "
+                f"`{setting}`: {reason}",
                 (*codec.path, "feedback"),
                 expected="`feedback = false`",
                 help=f"write `{name}(feedback = false)`",
-                labels=((path, f"`{choice}` here"),),
+                labels=((topology.path, f"`{setting}` here"),),
             )
 
 
 def _forbids_feedback(topology: object) -> bool:
     """Whether the topology is gossip or a majority vote, which rule out feedback."""
-    return isinstance(topology, Gossip) or getattr(topology, "reduce", "") == "majority"
+    return isinstance(topology, Gossip) or _is_majority_vote(topology)
 
 
-def _find_supported_codecs(topology: object, codec: object) -> Support | None:
+def _is_majority_vote(topology: object) -> bool:
+    return isinstance(topology, AllReduce) and topology.reduce == "majority"
+
+
+def _find_supported_codecs(topology: object, codec: object) -> Restriction | None:
     """Returns a topology's restriction on codecs, or None if it accepts them all.
 
     `codec` only selects the wording of the explanation.
     """
     match topology:
         case ParameterServer():
-            return Support(
+            return Restriction(
                 (NoCompression, *BLOCKWISE_CODECS),
                 "parameter_server",
                 "the server decodes each member's message separately before averaging",
@@ -117,17 +119,20 @@ def _find_supported_codecs(topology: object, codec: object) -> Support | None:
         case Gossip():
             is_shared = isinstance(codec, (*ADDITIVE_CODECS, Ternary))
             reason = NEEDS_ALL_MEMBERS if is_shared else NEEDS_FEEDBACK
-            return Support(GOSSIP_CODECS, "gossip", reason)
+            return Restriction(GOSSIP_CODECS, "gossip", reason)
         case AllReduce(reduce="adasum"):
             reason = (
                 "adasum needs exact contributions, to compute the angles between them"
             )
-            return Support((NoCompression,), "reduce = adasum", reason)
+            return Restriction((NoCompression,), "reduce = adasum", reason, ("reduce",))
         case AllReduce(reduce="majority"):
-            return Support((Sign,), "reduce = majority", "members vote with signs")
+            reason = "members vote with signs"
+            return Restriction((Sign,), "reduce = majority", reason, ("reduce",))
         case AllReduce(algorithm="ring" | "tree" as algorithm):
             reason = "each hop sums messages, which this encoding does not allow"
-            return Support(ADDITIVE_CODECS, f"algorithm = {algorithm}", reason)
+            return Restriction(
+                ADDITIVE_CODECS, f"algorithm = {algorithm}", reason, ("algorithm",)
+            )
     return None
 
 
@@ -142,12 +147,14 @@ def check_gradient_codecs(scheme: Scheme) -> Iterator[Finding]:
             continue
         if isinstance(codec.term, OneBit) and not isinstance(rule.term, Synchronous):
             expected = "`synchronous`"
-            reason = "it compresses Adam's momentum, which must be equal on all copies"
+            reason = (
+                "it compresses Adam's momentum, which must be equal on all replicas"
+            )
         elif isinstance(codec.term, GRADIENT_ONLY_CODECS) and not isinstance(
             rule.term, GRADIENT_RULES
         ):
             expected = "a rule that exchanges gradients"
-            reason = "it applies momentum to gradients, not to displacements"
+            reason = "it applies momentum to gradients, not to parameter deltas"
         else:
             continue
         name, rule_name = term_name(codec.term), term_name(rule.term)
@@ -196,13 +203,17 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-# Explanations for rejecting a codec under ZeRO. If several match, the last one is used.
-NEEDS_FULL_GRADIENT: tuple[tuple[Terms, str], ...] = (
-    (ADDITIVE_CODECS, "all members must share its encoding, to sum whole tensors"),
-    ((TopK, Dgc), "it selects the largest values of whole tensors"),
-    ((Ternary,), "all members must share its scale"),
-    ((OneBit,), "it compresses Adam's momentum, of which each member only has a shard"),
-)
+def _explain_zero_conflict(codec: object) -> str:
+    """Returns the reason why a codec that is not blockwise cannot encode shards."""
+    if isinstance(codec, OneBit):
+        return "it compresses Adam's momentum, of which each member only has a shard"
+    if isinstance(codec, Ternary):
+        return "all members must share its scale"
+    if isinstance(codec, TopK | Dgc):
+        return "it selects the largest values of each full tensor"
+    if isinstance(codec, ADDITIVE_CODECS):
+        return "all members must share its encoding, to sum full tensors"
+    return "it encodes full tensors"
 
 
 def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
@@ -211,23 +222,22 @@ def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
     A reduce-scatter sends a different slice of the gradient to each device, so every
     slice must be decodable in isolation.
     """
-    expected = join_words(r.name for r in COMPRESSION if r.term in BLOCKWISE_CODECS)
+    expected = join_words(
+        row.name for row in COMPRESSION if row.term in BLOCKWISE_CODECS
+    )
     for axis, codec in iter_zero_codecs(scheme):
         if isinstance(codec.term, BLOCKWISE_CODECS):
             continue
         name = term_name(codec.term)
-        reason = "it encodes whole tensors"
-        for codecs, special_reason in NEEDS_FULL_GRADIENT:
-            if isinstance(codec.term, codecs):
-                reason = special_reason
+        reason = _explain_zero_conflict(codec.term)
         yield Finding(
             "D120",
             f"`{name}` cannot be combined with `zero` over `{axis.name}`: each member "
-            f"sends a piece of its gradient to each owner, but {reason}",
+            f"sends a separate gradient shard to each owner, but {reason}",
             codec.path,
             expected=expected,
             help="use one of these, which encode each block of values separately, or "
-            f"`{name}` over an axis of replicas",
+            f"`{name}` over a replica axis",
             labels=(
                 (("parallelism", axis.name), "gradients are scattered over this axis"),
             ),
@@ -266,6 +276,6 @@ def check_zero_codec_coverage(scheme: Scheme, num_encoded: int) -> Iterator[Find
                 f"{axis.size} devices",
                 codec.path,
                 expected="smaller blocks, or no `compression`",
-                help="use smaller blocks, or leave `compression` out",
+                help="use smaller blocks, or remove `compression`",
                 labels=((("mesh", axis.name), f"{axis.size} devices"),),
             )

@@ -5,8 +5,7 @@ The `consistency` clause of a mesh axis selects its synchronization rule. With
 steps. These checks ensure that the periods line up with nested axes, with the *phases*
 of a schedule, and with the end of the run.
 
-They are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
-violation. A *segment* is a step range in which an axis's settings are constant.
+A *segment* is a step range in which an axis's settings are constant.
 """
 
 from collections.abc import Iterator
@@ -49,7 +48,7 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
         if period % inner_period:
             outer_text, outer_path = _describe_period(outer, period)
             inner_text, inner_path = _describe_period(inner, inner_period)
-            advice = f"copies over `{inner.axis}` must be equal whenever "
+            advice = f"replicas over `{inner.axis}` must be equal whenever "
             advice += f"`{outer.axis}` exchanges"
             if not hasattr(outer.rule.term, "every"):
                 rule = f"local(every = {inner_period})"
@@ -73,9 +72,9 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
                 f"{inner_start}, with exchanges every {inner_period} steps: the two "
                 "never exchange at the same step",
                 outer.mode_path,
-                expected=f"starts whose distance is a multiple of {inner_period} "
+                expected=f"start steps that differ by a multiple of {inner_period} "
                 f"steps, such as {distances}",
-                help="change the length of a phase before one of the two",
+                help="change the length of an earlier phase on either axis",
                 labels=((inner.mode_path, f"`{inner.axis}` is `{inner.mode}` here"),),
             )
 
@@ -94,20 +93,18 @@ def _describe_period(segment: Segment, period: int) -> tuple[str, SchemePath]:
 def check_averaged_states(scheme: Scheme) -> Iterator[Finding]:
     """Rejects averaging an optimizer state that an inner axis has just reset."""
     for outer, inner in overlapping_segments(scheme, *SYNC_CLAUSES):
-        outer_rule, inner_rule = outer.rule, inner.rule
-        states = [
-            getattr(rule.term, "state", None) for rule in (outer_rule, inner_rule)
-        ]
-        if states == ["average", "reset"]:
+        outer_state = getattr(outer.rule.term, "state", None)
+        inner_state = getattr(inner.rule.term, "state", None)
+        if outer_state == "average" and inner_state == "reset":
             yield Finding(
                 "D089",
                 f"`state = average` over `{outer.axis}` has nothing to average: the "
                 f"inner axis `{inner.axis}` resets the optimizer's state before each "
                 "of its exchanges",
-                (*outer_rule.path, "state"),
+                (*outer.rule.path, "state"),
                 expected="`state = keep`, or `state = average` over both axes",
                 help=f"change `state` over `{outer.axis}` or over `{inner.axis}`",
-                labels=(((*inner_rule.path, "state"), "reset here"),),
+                labels=(((*inner.rule.path, "state"), "reset here"),),
             )
 
 
@@ -123,7 +120,8 @@ def check_phase_ends(scheme: Scheme) -> Iterator[Finding]:
                 f"not a multiple of its `every = {rule.every}`",
                 phase.path,
                 expected=suggest_multiple(length, rule.every),
-                help="the phase must end with an exchange, or the copies would differ",
+                help="the phase must end with an exchange, or the replicas would "
+                "differ",
             )
 
 
@@ -135,7 +133,8 @@ def check_run_end(scheme: Scheme) -> Iterator[Finding]:
     steps = scheme.train.steps
     for segment in iter_segments(scheme, *SYNC_CLAUSES):
         topology, phase = segment.phases
-        rule, remaining = phase.term, steps - phase.start
+        rule = phase.term
+        remaining = steps - phase.start
         every = getattr(rule, "every", None)
         if every is None or is_streaming(rule):
             continue
@@ -144,7 +143,7 @@ def check_run_end(scheme: Scheme) -> Iterator[Finding]:
         if every > remaining:
             yield Finding(
                 "D062",
-                f"the copies over `{phase.axis}` are never averaged: "
+                f"the replicas over `{phase.axis}` are never averaged: "
                 f"`every = {every}` is more than the remaining {remaining} steps",
                 (*phase.path, "every"),
                 expected=f"at most {remaining}",
@@ -160,7 +159,7 @@ def check_run_end(scheme: Scheme) -> Iterator[Finding]:
             yield Finding(
                 "D063",
                 f"the last {num_unsynced} of {steps} steps have no exchange over "
-                f"`{phase.axis}`: the copies differ at the end, and evaluation uses "
+                f"`{phase.axis}`: the replicas differ at the end, and evaluation uses "
                 "their average",
                 ("train", "steps"),
                 expected=f"`steps = {aligned}` or `steps = {aligned + rule.every}`",
@@ -182,6 +181,6 @@ def check_local_every_step(scheme: Scheme) -> Iterator[Finding]:
                 "every step",
                 phase.path,
                 help="with `sgd` this equals `synchronous`; with other optimizers, "
-                "each copy has its own optimizer state",
+                "each replica keeps a separate optimizer state",
                 severity="warning",
             )

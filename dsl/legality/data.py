@@ -1,9 +1,8 @@
 """Legality rules for the `data` block of a scheme.
 
 These rules look only at file names and settings and never open a file, so a scheme can
-be checked on a machine that does not have the data. The `check_*` functions are run by
-`rules.check_legality` and yield one `Finding` (a diagnostic) per violation. The runtime
-reuses the `find_*` functions when it opens the files.
+be checked on a machine that does not have the data. The runtime reuses
+`check_data_paths` and `find_path_problem` when it opens the files.
 """
 
 from collections.abc import Iterator
@@ -18,8 +17,7 @@ from diamond.dsl.vocabulary.tables import term_name
 
 def check_file_names(scheme: Scheme) -> Iterator[Finding]:
     """Rejects unsupported file types and paths outside the scheme's directory."""
-    for argument, message, help in find_file_name_problems(scheme.data):
-        yield Finding("D141", message, ("data", argument), help=help)
+    return check_data_paths(scheme.data)
 
 
 def check_held_out(scheme: Scheme) -> Iterator[Finding]:
@@ -27,24 +25,25 @@ def check_held_out(scheme: Scheme) -> Iterator[Finding]:
     table = scheme.data
     if not isinstance(table, Table):
         return
-    if table.group and table.time:
+    # Rows are only split off if `held_out` is a positive fraction, not a file name.
+    splits_rows = isinstance(table.held_out, float | int) and table.held_out > 0
+    if not splits_rows:
+        subject = "files are" if isinstance(table.held_out, str) else "nothing is"
+        for name in ("group", "time"):
+            if getattr(table, name):
+                yield warn_no_effect(
+                    f"`{name}` has no effect: {subject} held out",
+                    ("data", name),
+                    "a fraction for `held_out`, such as 10 %",
+                    ((("data", "held_out"), "`held_out` here"),),
+                )
+    elif table.group and table.time:
         yield warn_no_effect(
-            "`time` has no effect beside `group`, which decides what is held out",
+            "`time` has no effect: `group` takes precedence for the held-out split",
             ("data", "time"),
-            "one of the two",
+            "either `group` or `time`",
             ((("data", "group"), "`group` here"),),
         )
-    # Rows are only split off if `held_out` is a positive fraction, not a file name.
-    has_fraction = isinstance(table.held_out, float | int) and table.held_out > 0
-    for name in ("group", "time"):
-        if getattr(table, name) and not has_fraction:
-            held_out = "files are" if isinstance(table.held_out, str) else "nothing is"
-            yield warn_no_effect(
-                f"`{name}` has no effect: {held_out} held out",
-                ("data", name),
-                "a share as `held_out`, such as 10 %",
-                ((("data", "held_out"), "`held_out` here"),),
-            )
 
 
 def check_separator(scheme: Scheme) -> Iterator[Finding]:
@@ -60,9 +59,9 @@ def check_separator(scheme: Scheme) -> Iterator[Finding]:
     if text.tokenizer is None:
         yield Finding(
             "D149",
-            "`separator` is a token of a tokenizer, but this `text` has none",
+            "`separator` requires a `tokenizer`",
             path,
-            help="add `tokenizer`, or leave `separator` out",
+            help="add `tokenizer`, or remove `separator`",
         )
     for parallel in scheme.parallelism:
         if isinstance(parallel.strategy, Expert | Pipeline | Sequence):
@@ -70,52 +69,55 @@ def check_separator(scheme: Scheme) -> Iterator[Finding]:
             yield Finding(
                 "D149",
                 f"`separator` cannot be combined with `{name} over {parallel.axis}`, "
-                "whose attention knows no documents",
+                "which does not support document masking",
                 path,
-                help="leave `separator` out, or use `tensor` or `zero` over "
+                help="remove `separator`, or use `tensor` or `zero` over "
                 f"`{parallel.axis}`",
                 labels=((("parallelism", parallel.axis), f"`{name}` here"),),
             )
 
 
-def find_file_name_problems(term: Data | None) -> Iterator[tuple[str, str, str]]:
-    """Yields `(argument, message, fix)` for each invalid path of a data source.
+def check_data_paths(source: Data | None) -> Iterator[Finding]:
+    """Yields an error for each invalid path of a data source.
 
     Example:
-        >>> next(find_file_name_problems(Arrays(file="table.csv")))[1]
+        >>> next(check_data_paths(Arrays(file="table.csv"))).message
         '`table.csv` is neither a .npz nor a .npy file'
     """
     path_arguments: tuple[str, ...] = ()
-    if isinstance(term, Text | Table | Images):
+    if isinstance(source, Text | Table | Images):
         path_arguments = ("files", "tokenizer", "held_out")
-    elif isinstance(term, Arrays):
-        if problem := _find_suffix_problem(term):
+    elif isinstance(source, Arrays):
+        if problem := _find_suffix_problem(source):
             yield problem
             return
         # `targets` is a second file next to a .npy file, but a key within a .npz file.
-        is_npy = PurePath(term.file).suffix == ".npy"
+        is_npy = PurePath(source.file).suffix == ".npy"
         path_arguments = ("file", "targets" if is_npy else "held_out")
     for argument in path_arguments:
         # Not every source has every argument, and `held_out` may be a fraction.
-        name = getattr(term, argument, None)
+        name = getattr(source, argument, None)
         if isinstance(name, str) and (reason := find_path_problem(name)):
-            yield argument, f"`{name}` {reason}", "use files in the scheme's folder"
+            fix = "use files in the scheme's folder"
+            yield Finding("D141", f"`{name}` {reason}", ("data", argument), help=fix)
 
 
-def _find_suffix_problem(term: Arrays) -> tuple[str, str, str] | None:
-    """Returns `(argument, message, fix)` if the NumPy file types do not match."""
-    suffix = PurePath(term.file).suffix
+def _find_suffix_problem(source: Arrays) -> Finding | None:
+    """Returns an error if the NumPy file types are unsupported or do not match."""
+    suffix = PurePath(source.file).suffix
+    held_out = source.held_out
     if suffix not in (".npz", ".npy"):
+        message = f"`{source.file}` is neither a .npz nor a .npy file"
         fix = "use `data table` for columns, or save arrays with `numpy.savez`"
-        return "file", f"`{term.file}` is neither a .npz nor a .npy file", fix
-    if suffix == ".npy" and PurePath(term.targets).suffix != ".npy":
-        fix = 'name the .npy file of the targets with `targets = "FILE.npy"`'
-        message = f"`{term.file}` only holds the inputs"
-        return "targets", message, f'{fix}, not "{term.targets}"'
-    held_out = term.held_out
-    if isinstance(held_out, str) and {suffix, PurePath(held_out).suffix} != {".npz"}:
-        message = f"`{held_out}` cannot be held out of `{term.file}`"
-        return "held_out", message, "use two .npz files, or a share such as 10 %"
+        return Finding("D141", message, ("data", "file"), help=fix)
+    if suffix == ".npy" and PurePath(source.targets).suffix != ".npy":
+        message = f"`{source.file}` only contains the inputs"
+        fix = f'specify the targets with `targets = "FILE.npy"`, not "{source.targets}"'
+        return Finding("D141", message, ("data", "targets"), help=fix)
+    if isinstance(held_out, str) and not suffix == PurePath(held_out).suffix == ".npz":
+        message = f"`{held_out}` cannot be used as held-out data for `{source.file}`"
+        fix = "use two .npz files, or a fraction such as 10 %"
+        return Finding("D141", message, ("data", "held_out"), help=fix)
     return None
 
 
@@ -130,7 +132,7 @@ def find_path_problem(name: str) -> str | None:
         ("is outside the scheme's folder", None)
     """
     if "://" in name:
-        return "is a URL, but data are only read from files"
+        return "is a URL, but only local files are supported"
     if "\0" in name or not name:
         return "is not a file name"
     path = PurePath(name)

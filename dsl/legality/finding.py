@@ -19,8 +19,9 @@ from diamond.dsl.records import record
 # `("replicas", "site", "consistency")`.
 SchemePath: TypeAlias = tuple[str, ...]
 # A secondary location of a finding, with the caption to show there.
-PartLabel: TypeAlias = tuple[SchemePath, str]
-RUN_LENGTH_LABEL: PartLabel = (("train", "steps"), "the run's length")
+PathLabel: TypeAlias = tuple[SchemePath, str]
+USE_ZERO_ADVICE = "use `zero`, which shards the parameters of any model"
+RUN_LENGTH_LABEL: PathLabel = (("train", "steps"), "the run's length")
 # The clauses of a `replicas` block: topology, synchronization rule and codec.
 CLAUSES = ("centralization", "consistency", "compression")
 
@@ -46,7 +47,7 @@ class Finding:
     path: SchemePath
     expected: str | None = None
     help: str | None = None
-    labels: tuple[PartLabel, ...] = ()
+    labels: tuple[PathLabel, ...] = ()
     depends_on: tuple[SchemePath, ...] = ()
     severity: Literal["error", "warning"] = "error"
 
@@ -110,9 +111,12 @@ def raise_errors(findings: Iterable[Finding], prefix: str = "") -> None:
     lines = []
     for finding in findings:
         if finding.severity == "error":
-            expected = finding.expected and f"expected {finding.expected}"
-            parts = (f"{finding.code}: {finding.message}", expected, finding.help)
-            lines.append("; ".join(part for part in parts if part))
+            line = f"{finding.code}: {finding.message}"
+            if finding.expected:
+                line += f"; expected {finding.expected}"
+            if finding.help:
+                line += f"; {finding.help}"
+            lines.append(line)
     if lines:
         raise ValueError(prefix + "\n".join(lines))
 
@@ -139,7 +143,7 @@ def suggest_multiple(number: int, divisor: int) -> str:
 
 
 def warn_no_effect(
-    message: str, path: SchemePath, expected: str, labels: tuple[PartLabel, ...] = ()
+    message: str, path: SchemePath, expected: str, labels: tuple[PathLabel, ...] = ()
 ) -> Finding:
     """Builds warning D066, for a setting that is legal but has no effect."""
     return Finding(
@@ -157,6 +161,5 @@ def format_names(names: Sequence[str], limit: int = 5, *, similar_to: str = "") 
     similar = difflib.get_close_matches(similar_to, names, n=limit, cutoff=0.5)
     shown = tuple(dict.fromkeys([*similar, *names]))[:limit]
     num_omitted = len(names) - len(shown)
-    return join_words(shown, last="and") + (
-        f", {num_omitted} more" if num_omitted > 0 else ""
-    )
+    text = join_words(shown, last="and")
+    return f"{text}, {num_omitted} more" if num_omitted else text

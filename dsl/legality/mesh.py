@@ -3,9 +3,8 @@
 Every mesh axis larger than 1 needs exactly one *role*: it either holds replicas or has
 a parallelism strategy. It may also have a *link*, which declares its network speed.
 
-The checks are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
-violation. For source files, `dsl.check` reports most of these problems earlier and with
-more precise locations. Schemes built in Python rely on these rules alone.
+For source files, `dsl.check` reports most of these problems earlier and with more
+precise locations. Schemes built in Python rely on these rules alone.
 """
 
 from collections import Counter
@@ -34,19 +33,18 @@ def check_duplicate_axes(scheme: Scheme) -> Iterator[Finding]:
         "hardware": [link.axis for link in scheme.hardware],
     }
     for block, names in axes_by_block.items():
-        for name in [name for name, count in Counter(names).items() if count > 1]:
-            message = f"axis `{name}` is declared twice in `{block}`"
-            yield Finding("D026", message, (block, name), help="keep one of the two")
+        for name, count in Counter(names).items():
+            if count > 1:
+                message = f"axis `{name}` is declared twice in `{block}`"
+                advice = "remove one of the declarations"
+                yield Finding("D026", message, (block, name), help=advice)
 
 
 def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
     """Reports references to axes that the mesh does not declare."""
     names = [axis.name for axis in scheme.mesh]
-    references = [
-        *_list_roles(scheme),
-        *(("hardware", link.axis) for link in scheme.hardware),
-    ]
-    for block, axis in references:
+    links = [("hardware", link.axis) for link in scheme.hardware]
+    for block, axis in _list_roles(scheme) + links:
         if axis not in names:
             # A stray link cannot change the computation, so it is only a warning.
             is_link = block == "hardware"
@@ -81,7 +79,7 @@ def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:
                 f"axis `{parallel.axis}` has two roles, replicas and {role}",
                 ("parallelism", parallel.axis),
                 help="split it into two axes of `mesh`, one for each role",
-                labels=((("replicas", parallel.axis), "replicas over it here"),),
+                labels=((("replicas", parallel.axis), "replicas declared here"),),
             )
 
 
@@ -89,15 +87,17 @@ def check_unused_axes(scheme: Scheme) -> Iterator[Finding]:
     """Requires a role for every axis larger than 1."""
     names = {axis.name for axis in scheme.mesh}
     used_axes = {axis for _, axis in _list_roles(scheme)}
+    # A role on an unknown axis is probably a typo for the unused one, and
+    # `check_unknown_axes` already reports it.
+    if not used_axes.issubset(names):
+        return
     for axis in scheme.mesh:
-        # A role on an unknown axis is probably a typo for this one, and
-        # `check_unknown_axes` already reports it.
-        if used_axes <= names and axis.size > 1 and axis.name not in used_axes:
+        if axis.size > 1 and axis.name not in used_axes:
             yield Finding(
                 "D042",
                 f"axis `{axis.name}` of size {axis.size} has no role",
                 ("mesh", axis.name),
-                expected="a role for each axis of more than one member",
+                expected="a role for every axis larger than 1",
                 help=f"add `replicas over {axis.name} {{ }}`, or a strategy over it in "
                 "`parallelism`",
                 depends_on=(("replicas", axis.name), ("parallelism", axis.name)),
@@ -131,7 +131,7 @@ def check_size_limits(scheme: Scheme) -> Iterator[Finding]:
             extra = entries[MAX_AXES]
             yield Finding(
                 "D037",
-                f"too many: {len(entries)} axes in `{block}`",
+                f"too many axes in `{block}`: {len(entries)}",
                 (block, extra.name if block == "mesh" else extra.axis),
                 expected=f"at most {MAX_AXES}",
             )
@@ -141,7 +141,7 @@ def check_size_limits(scheme: Scheme) -> Iterator[Finding]:
             if count > MAX_PHASES:
                 yield Finding(
                     "D037",
-                    f"too many: {count} phases of `{clause}`",
+                    f"too many phases in `{clause}`: {count}",
                     ("replicas", replicas.axis, clause),
                     expected=f"at most {MAX_PHASES}",
                 )
@@ -172,12 +172,8 @@ def _find_unimplemented(
         return
     row = next(row for row in FAMILIES[family] if row.term is type(term))
     if not row.is_implemented:
-        yield Finding(
-            "D035",
-            f"`{row.name}` {NOT_IMPLEMENTED}",
-            path,
-            expected=join_words(implemented) or None,
-        )
+        message = f"`{row.name}` {NOT_IMPLEMENTED}"
+        yield Finding("D035", message, path, expected=join_words(implemented) or None)
     for field in fields_of(type(term)):
         value = getattr(term, field.name)
         # An argument can itself be a term, e.g. the outer optimizer of `local`.

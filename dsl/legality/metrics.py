@@ -1,15 +1,14 @@
 """Legality rule for the evaluation metrics listed in `train.metrics`.
 
 The loss determines whether a model's outputs are class logits or regression values, and
-therefore which metrics apply. `check_metrics` is run by `rules.check_legality` and
-yields one `Finding` (a diagnostic) per mismatch. The runtime calls `supports_loss`
-again for models that are only supplied from Python.
+therefore which metrics apply. The runtime calls `supports_loss` again for models that
+are only supplied from Python.
 """
 
 from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.legality.finding import Finding, PartLabel
+from diamond.dsl.legality.finding import Finding, PathLabel
 from diamond.dsl.vocabulary.losses import (
     BinaryCrossEntropy,
     CrossEntropy,
@@ -59,10 +58,11 @@ def check_metrics(scheme: Scheme) -> Iterator[Finding]:
         return
     supported_names = [row.name for row in METRICS if supports_loss(row.term, loss)]
     subject = f"`{term_name(loss)}`"
-    label: PartLabel = (("train", "loss"), "the loss")
+    label: PathLabel = (("train", "loss"), "the loss")
     if isinstance(model, Transformer):
         # The logits of all held-out tokens would not fit into the host's memory.
-        supported_names, subject = ["perplexity"], "`transformer`"
+        supported_names = ["perplexity"]
+        subject = "`transformer`"
         label = (("model",), "the model")
     for index, metric in enumerate(scheme.train.metrics):
         if term_name(metric) not in supported_names:

@@ -1,9 +1,8 @@
 """Legality rules for built-in models and their fit with the data and the loss.
 
-The checks are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
-violation. They work from the declared hyperparameters and never build the model.
-`scheme.model` or `scheme.data` is None if the user supplies it from Python or a plugin,
-in which case the rules that need it are skipped.
+They work from the declared hyperparameters and never build the model. `scheme.model` or
+`scheme.data` is None if the user supplies it from Python or a plugin, in which case the
+rules that need it are skipped.
 """
 
 from collections.abc import Iterator
@@ -73,12 +72,11 @@ def check_loss(scheme: Scheme) -> Iterator[Finding]:
     """Rejects regression and binary losses on data whose targets are class labels."""
     data, loss = scheme.data, scheme.train.loss
     if isinstance(data, Digits | Text | Images) and has_numeric_targets(loss):
-        is_binary = isinstance(loss, BinaryCrossEntropy)
+        targets = "0 and 1" if isinstance(loss, BinaryCrossEntropy) else "real numbers"
         yield Finding(
             "D051",
-            f"loss `{term_name(loss)}` needs "
-            f"{'0 and 1' if is_binary else 'real numbers'} as targets, but those of "
-            f"`{term_name(data)}` are classes",
+            f"loss `{term_name(loss)}` needs {targets} as targets, but "
+            f"`{term_name(data)}` has class labels",
             ("train", "loss"),
             expected=f"`{term_name(CrossEntropy())}`",
             labels=((("data",), "the data"),),
@@ -96,16 +94,17 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
         return
     setting = "weights" if loss.weights is not None else "ignore"
     path = ("train", "loss", setting)
+    unweighted = "`cross_entropy` without `weights` and `ignore`"
     for parallel in scheme.parallelism:
         if isinstance(parallel.strategy, Expert):
             yield Finding(
                 "D142",
-                f"`{setting}` of `cross_entropy` cannot be combined with `expert over "
-                f"{parallel.axis}`: the penalty for unbalanced experts is a mean over "
-                "all tokens",
+                f"`{setting}` of `cross_entropy` cannot be combined with "
+                f"`expert over {parallel.axis}`: the load-balancing loss is an "
+                "unweighted mean over all tokens",
                 path,
-                expected="`cross_entropy` without `weights` and `ignore`",
-                help="leave them out, or use `tensor` or `zero` instead of `expert`",
+                expected=unweighted,
+                help="remove them, or use `tensor` or `zero` instead of `expert`",
                 labels=((("parallelism", parallel.axis), "the experts"),),
             )
     if scheme.distill is not None:
@@ -114,8 +113,8 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
             f"`{setting}` of `cross_entropy` cannot be combined with `distill`: the "
             "student is compared with the ensemble on all examples, with equal weights",
             path,
-            expected="`cross_entropy` without `weights` and `ignore`",
-            help="leave them out, or leave `distill` out",
+            expected=unweighted,
+            help="remove them, or remove `distill`",
             labels=((("distill",), "the student"),),
         )
     if loss.weights == "balanced" and isinstance(scheme.data, Text):
@@ -163,8 +162,7 @@ def check_head_sizes(scheme: Scheme) -> Iterator[Finding]:
     if kv_heads is not None and heads % kv_heads:
         yield Finding(
             "D121",
-            f"{heads} attention heads cannot share {kv_heads} heads of keys and "
-            "values evenly",
+            f"{heads} attention heads cannot share {kv_heads} key/value heads evenly",
             ("model", "kv_heads"),
             expected=f"a number that divides {heads}",
             help="change `kv_heads`, or `heads` to a multiple of it, such as "
@@ -183,8 +181,8 @@ def check_image_size(scheme: Scheme) -> Iterator[Finding]:
     if model.stages > max_stages:
         yield Finding(
             "D052",
-            f"`stages = {model.stages}` halves images of {height} x {width} down to "
-            "nothing",
+            f"`stages = {model.stages}` downsamples {height} x {width} images to less "
+            "than one pixel",
             ("model", "stages"),
             expected=f"at most {max_stages}",
             labels=((("data",), "the images"),),
@@ -205,7 +203,7 @@ def check_remat(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-def check_training_layers(scheme: Scheme) -> Iterator[Finding]:
+def check_train_mode_layers(scheme: Scheme) -> Iterator[Finding]:
     """Rejects dropout and batch norm under strategies that split the activations.
 
     Dropout masks are keyed by an example's index in the batch, and batch statistics
@@ -217,21 +215,18 @@ def check_training_layers(scheme: Scheme) -> Iterator[Finding]:
     value = getattr(scheme.model, setting)
     for parallel in scheme.parallelism:
         term = parallel.strategy
-        is_supported = isinstance(term, Zero | Ensemble | Features)
-        if isinstance(scheme.model, Transformer):
-            # Dropout follows the tensor-parallel all-reduce, so its input is
-            # replicated.
-            is_supported |= isinstance(term, Tensor)
-            is_supported |= (
-                isinstance(term, Pipeline) and term.schedule != "zero_bubble"
-            )
-        if is_supported:
+        if isinstance(term, Zero | Ensemble | Features):
             continue
+        if isinstance(scheme.model, Transformer):
+            # Dropout follows the tensor-parallel all-reduce, so it sees full inputs.
+            if isinstance(term, Tensor):
+                continue
+            if isinstance(term, Pipeline) and term.schedule != "zero_bubble":
+                continue
         yield Finding(
             "D126",
-            f"`{setting} = {value}` cannot be combined with "
-            f"`{term_name(term)} over {parallel.axis}`, which gives each device only "
-            "a part of the values that it needs",
+            f"`{setting} = {value}` cannot be combined with `{term_name(term)} over "
+            f"{parallel.axis}`, which splits the activations across devices",
             ("model", setting),
             expected=f"no `{setting}`, or another strategy",
             help=f"use `zero` over `{parallel.axis}`, which supports any model",
@@ -290,7 +285,8 @@ def check_rope(scheme: Scheme) -> Iterator[Finding]:
     model = scheme.model
     if not isinstance(model, Transformer) or model.rope_scaling is None:
         return
-    path, scaling = ("model", "rope_scaling"), model.rope_scaling
+    path = ("model", "rope_scaling")
+    scaling = model.rope_scaling
     if model.positions != "rope":
         yield warn_no_effect(
             f"`rope_scaling` has no effect with `positions = {model.positions}`",
@@ -300,8 +296,8 @@ def check_rope(scheme: Scheme) -> Iterator[Finding]:
     if isinstance(scaling, Llama3Scaling) and scaling.high <= scaling.low:
         yield Finding(
             "D152",
-            f"`high = {scaling.high:g}` of `llama3` is not above `low = "
-            f"{scaling.low:g}`",
+            f"`high = {scaling.high:g}` of `llama3` must be greater than "
+            f"`low = {scaling.low:g}`",
             (*path, "high"),
             expected=f"more than {scaling.low:g}",
         )

@@ -1,9 +1,8 @@
 """Warnings about settings that are legal but ineffective or counterproductive.
 
 Examples are asynchronous training with zero staleness, or a *codec* (a compression
-method) that sends more bytes than it saves. The checks are run by
-`rules.check_legality`, and each `Finding` that they yield is a warning. A *phase* is
-the range of steps for which one setting of a mesh axis is active.
+method) that sends more bytes than it saves. A *phase* is the range of steps for which
+one setting of a mesh axis is active.
 """
 
 from collections.abc import Iterator
@@ -68,11 +67,16 @@ def check_delays(scheme: Scheme) -> Iterator[Finding]:
             continue
         # Delays are rounded half to even, so 0.5 becomes 0. Geometric delays are
         # already integers, and any positive mean produces some that are nonzero.
-        max_delay = 2 * delays.mean if delays.distribution == "uniform" else delays.mean
-        if max_delay <= (0 if delays.distribution == "geometric" else 0.5):
+        if delays.distribution == "geometric":
+            is_always_zero = delays.mean <= 0
+        elif delays.distribution == "uniform":  # Samples range up to twice the mean.
+            is_always_zero = 2 * delays.mean <= 0.5
+        else:
+            is_always_zero = delays.mean <= 0.5
+        if is_always_zero:
             yield warn_no_effect(
-                f"the distribution of delays over `{phase.axis}` never delays "
-                f"anything: `mean = {format_number(delays.mean)}`",
+                f"`delays` over `{phase.axis}` has no effect: every delay rounds to 0 "
+                f"with `mean = {format_number(delays.mean)}`",
                 (*phase.path, "delays"),
                 "a larger mean, or `synchronous`",
             )
@@ -84,8 +88,8 @@ def check_merge(scheme: Scheme) -> Iterator[Finding]:
         if rule.merge == 1:
             yield Finding(
                 "D062",
-                f"the copies over `{phase.axis}` are never averaged: with `merge = 1` "
-                "each keeps its own values",
+                f"the replicas over `{phase.axis}` are never averaged: with "
+                "`merge = 1` each replica ignores the mean",
                 (*phase.path, "merge"),
                 expected="less than 1, such as 0.5",
                 help="lower `merge`",
@@ -117,7 +121,7 @@ def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_codec_starts(scheme: Scheme) -> Iterator[Finding]:
+def check_codec_warmups(scheme: Scheme) -> Iterator[Finding]:
     """Warns if a codec's warm-up lasts until the end of its phase or of the run."""
     steps = scheme.train.steps
     for phase, term in iter_phases(scheme, OneBit, PowerSgd, Dgc):
@@ -130,7 +134,7 @@ def check_codec_starts(scheme: Scheme) -> Iterator[Finding]:
 
             yield Finding(
                 "D065",
-                f"`{term_name(term)}` over `{phase.axis}` never leaves its warm-up: "
+                f"`{term_name(term)}` over `{phase.axis}` never finishes its warm-up: "
                 f"`{name} = {warmup_steps}`, but its phase lasts {stop - phase.start} "
                 "steps",
                 (*phase.path, name),
@@ -145,7 +149,8 @@ def check_codec_savings(scheme: Scheme) -> Iterator[Finding]:
     """Warns if a codec sends at least as many bytes as no compression."""
     sizes = {axis.name: axis.size for axis in scheme.mesh}
     for phase, term in iter_phases(scheme, TopK, Dgc, Gradiveq):
-        axis, size = phase.axis, sizes[phase.axis]
+        axis = phase.axis
+        size = sizes[phase.axis]
         if isinstance(term, Gradiveq):
             if term.keep == term.slice:
                 yield Finding(
@@ -162,9 +167,9 @@ def check_codec_savings(scheme: Scheme) -> Iterator[Finding]:
         elif isinstance(term, TopK | Dgc) and size > 1 and term.density * size >= 1:
             yield Finding(
                 "D068",
-                f"`{term_name(term)}` over `{axis}` sends no less than `none`: every "
-                f"member receives the values and indices of all {size} members, which "
-                f"only saves bytes at a density below 1/{size}",
+                f"`{term_name(term)}` over `{axis}` sends at least as many bytes as "
+                f"`none`: every member receives the values and indices of all {size} "
+                f"members, which only saves bytes at a density below 1/{size}",
                 (*phase.path, "density"),
                 expected=f"less than {format_number(1 / size)}",
                 help=f"lower `density` from {format_number(term.density)}, or use "

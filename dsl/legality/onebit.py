@@ -2,15 +2,14 @@
 
 The `onebit` codec runs plain Adam for `start` steps, then freezes the second moment and
 communicates sign-compressed momentum instead of gradients. This couples it to the
-optimizer and to the history of the run. The checks are run by `rules.check_legality`
-and yield one `Finding` (a diagnostic) per violation.
+optimizer and to the history of the run.
 """
 
 from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.legality.finding import Finding
-from diamond.dsl.legality.timeline import iter_phases
+from diamond.dsl.legality.finding import Finding, SchemePath
+from diamond.dsl.legality.timeline import ClausePhase, iter_phases
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.compression import Dgc, OneBit, RandomK, TopK
 from diamond.dsl.vocabulary.consistency import Local
@@ -22,38 +21,39 @@ ADAM_OPTIMIZERS = ("adam", "adamw")
 # Adam arguments that change how the momentum is stored or used, with the explanation.
 UNSUPPORTED_ADAM_ARGUMENTS = {
     "nesterov": "its update also needs the gradient, but `onebit` only sends momenta",
-    "mu_dtype": "`onebit` sends Adam's momentum, in the type of the parameters",
+    "mu_dtype": "`onebit` sends Adam's momentum in the dtype of the parameters",
 }
 
 
 def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
     """Requires Adam or AdamW, without Nesterov momentum or a custom `mu_dtype`."""
-    call = scheme.train.optimizer
-    if find_signature(call.name) is None:  # Reported by `check_optimizer_call`.
+    optimizer = scheme.train.optimizer
+    if find_signature(optimizer.name) is None:  # Reported by `check_optimizer_call`.
         return
     for codec, _ in iter_phases(scheme, OneBit):
         labels = ((codec.path, "`onebit` here"),)
-        if call.name not in ADAM_OPTIMIZERS:
+        if optimizer.name not in ADAM_OPTIMIZERS:
             yield Finding(
                 "D080",
-                f"`{call.name}` cannot be combined with `onebit` over `{codec.axis}`, "
-                "which compresses Adam's own momentum and freezes its variance",
+                f"`{optimizer.name}` cannot be combined with `onebit` over "
+                f"`{codec.axis}`, which compresses Adam's momentum and freezes its "
+                "variance",
                 ("train", "optimizer"),
                 expected=join_words(ADAM_OPTIMIZERS),
-                help="use only one of the two, or `sign` for compression",
+                help="use one of these optimizers, or `sign` for compression",
                 labels=labels,
             )
             continue
-        for name, value in call.arguments:
+        for name, value in optimizer.arguments:
             if name in UNSUPPORTED_ADAM_ARGUMENTS and value:
                 yield Finding(
                     "D080",
-                    f"`{name} = {format_term(value)}` of `{call.name}` cannot be "
+                    f"`{name} = {format_term(value)}` of `{optimizer.name}` cannot be "
                     f"combined with `onebit` over `{codec.axis}`: "
                     f"{UNSUPPORTED_ADAM_ARGUMENTS[name]}",
                     ("train", "optimizer", name),
-                    expected=f"`{call.name}` without `{name}`",
-                    help=f"leave `{name}` out, or use `sign` for compression",
+                    expected=f"`{optimizer.name}` without `{name}`",
+                    help=f"remove `{name}`, or use `sign` for compression",
                     labels=labels,
                 )
 
@@ -65,11 +65,11 @@ def check_phases_before_onebit(scheme: Scheme) -> Iterator[Finding]:
             yield Finding(
                 "D059",
                 f"`onebit` over `{codec.axis}` begins at step {codec.start}, after "
-                "another codec, but needs Adam's momentum from the first step on",
+                "another codec, but needs Adam's momentum from step 0",
                 codec.path,
                 expected="`onebit` as the first phase of its schedule",
-                help=f"write `onebit(start = {codec.start})` alone: it has its own "
-                "dense phase",
+                help=f"write `onebit(start = {codec.start})` without a schedule: it "
+                "includes an uncompressed warm-up",
             )
 
 
@@ -80,36 +80,38 @@ def check_onebit_warmup(scheme: Scheme) -> Iterator[Finding]:
     """
     for codec, onebit in iter_phases(scheme, OneBit):
         freeze_step = codec.start + onebit.start
-        # Each hazard is `(path, reason, alternative)`. An optimizer reset after the
-        # freeze zeroes the second moment permanently.
-        hazards = [
-            (
-                (*phase.path, "state"),
-                f"`state = reset` over `{phase.axis}` resets it to zero",
-                "`state = keep` or `state = average`",
-            )
-            for phase, rule in iter_phases(scheme, Local)
-            if rule.state == "reset"
-            and (phase.stop is None or phase.stop > freeze_step)
-        ]
+        # An optimizer reset after the freeze zeroes the second moment permanently.
+        for phase, rule in iter_phases(scheme, Local):
+            outlasts_warmup = phase.stop is None or phase.stop > freeze_step
+            if rule.state == "reset" and outlasts_warmup:
+                yield _report_zero_moment(
+                    codec,
+                    (*phase.path, "state"),
+                    reason=f"`state = reset` over `{phase.axis}` resets it to zero",
+                    alternative="`state = keep` or `state = average`",
+                )
         # Sparsification before the freeze can leave an element with no gradient at all.
-        hazards += [
-            (
-                phase.path,
-                f"`{term_name(term)}` over `{phase.axis}` does not send all values, "
-                "so it is zero for some",
-                "a codec that sends every value, such as `int8`",
-            )
-            for phase, term in iter_phases(scheme, TopK, RandomK, Dgc)
-            if phase.start < freeze_step
-        ]
-        for path, reason, alternative in hazards:
-            yield Finding(
-                "D098",
-                f"`onebit` over `{codec.axis}` freezes Adam's second moment and "
-                f"divides by it, but {reason}",
-                path,
-                expected=alternative,
-                help=f"use {alternative}, or `sign` instead of `onebit`",
-                labels=((codec.path, "`onebit` here"),),
-            )
+        for phase, term in iter_phases(scheme, TopK, RandomK, Dgc):
+            if phase.start < freeze_step:
+                yield _report_zero_moment(
+                    codec,
+                    phase.path,
+                    reason=f"`{term_name(term)}` over `{phase.axis}` drops values, "
+                    "which can leave zeros in it",
+                    alternative="a codec that sends every value, such as `int8`",
+                )
+
+
+def _report_zero_moment(
+    codec: ClausePhase, path: SchemePath, reason: str, alternative: str
+) -> Finding:
+    """Returns the error for the setting at `path`, which conflicts with `codec`."""
+    return Finding(
+        "D098",
+        f"`onebit` over `{codec.axis}` freezes Adam's second moment and divides by it, "
+        f"but {reason}",
+        path,
+        expected=alternative,
+        help=f"use {alternative}, or `sign` instead of `onebit`",
+        labels=((codec.path, "`onebit` here"),),
+    )

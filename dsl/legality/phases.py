@@ -3,9 +3,6 @@
 Each setting of a replica axis can follow a schedule of *phases*. An axis is *loose* in
 a phase if its replicas may hold different parameters, as in local SGD or gossip. Most
 rules here enforce that gradient averaging and phase changes start from equal replicas.
-
-The checks are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
-violation.
 """
 
 from collections.abc import Iterator
@@ -33,6 +30,8 @@ from diamond.dsl.vocabulary.traits import (
     is_streaming,
 )
 
+NEVER_EQUAL = "a new phase needs equal replicas, but they never become equal again"
+
 
 def check_axis_nesting(scheme: Scheme) -> Iterator[Finding]:
     """Rejects gradient averaging on an axis that encloses a loose axis.
@@ -50,7 +49,7 @@ def check_axis_nesting(scheme: Scheme) -> Iterator[Finding]:
             f"axis `{inner.axis}` is `{inner.mode}` {inner.format_steps()}",
             outer.mode_path,
             expected=f"`{outer.axis}` to exchange parameters wherever `{inner.axis}` "
-            "is loose: the average gradient of different copies is meaningless",
+            "is loose: the average gradient of diverged replicas is meaningless",
             help=f"swap the two axes in `mesh`, or make `{inner.axis}` synchronous",
             labels=((inner.mode_path, f"`{inner.axis}` is `{inner.mode}` here"),),
         )
@@ -67,45 +66,45 @@ def check_gradients_after_local(scheme: Scheme) -> Iterator[Finding]:
             keeps_state = isinstance(before.term, Local) and before.term.state == "keep"
             uses_gradients = isinstance(after.term, GRADIENT_RULES)
             # `stale_synchronous` is itself loose and tolerates diverging replicas.
-            if (
-                not keeps_state
-                or not uses_gradients
-                or isinstance(after.term, StaleSynchronous)
-            ):
+            may_diverge = isinstance(after.term, StaleSynchronous)
+            if not keeps_state or not uses_gradients or may_diverge:
                 continue
             name = term_name(after.term)
             yield Finding(
                 "D049",
                 f"`{after.axis}` becomes `{name}` at step {after.start}, after "
-                "`local`: the optimizer states of its copies differ, so averaged "
-                "gradients would not keep the copies equal",
+                "`local`: the optimizer states of its replicas differ, so averaged "
+                "gradients would not keep the replicas equal",
                 after.path,
-                expected="`local` before it with `state = average` or `state = reset`, "
-                "or `local` here",
+                expected="a preceding `local` with `state = average` or "
+                "`state = reset`, or `local` here",
                 help=f"write `local(..., state = average)` before it, or make `{name}` "
                 "the first phase",
                 labels=((before.path, f"`{before.axis}` is local here"),),
             )
 
 
-def check_versioned_axes(scheme: Scheme) -> Iterator[Finding]:
+def check_single_stale_axis(scheme: Scheme) -> Iterator[Finding]:
     """Allows at most one axis to compute gradients at stale parameter versions."""
-    first: ClausePhase | None = None
+    stale_phases: dict[str, ClausePhase] = {}  # The earliest one of each axis.
     for replicas in replicas_outermost_first(scheme):
-        rules = clause_phases(replicas, "consistency")
-        second = next((r for r in rules if isinstance(r.term, VERSIONED_RULES)), None)
-        if first and second:
-            yield Finding(
-                "D082",
-                f"`{second.axis}` is `{term_name(second.term)}`, and `{first.axis}` is "
-                f"`{term_name(first.term)}`",
-                second.path,
-                expected="at most one axis that is `asynchronous` or `hogwild`",
-                help="two axes cannot both set the age of a copy's parameters; make "
-                "one of the two `synchronous` or `pipelined`",
-                labels=((first.path, f"`{first.axis}` has versions here"),),
-            )
-        first = first or second
+        for phase in clause_phases(replicas, "consistency"):
+            if isinstance(phase.term, VERSIONED_RULES):
+                stale_phases.setdefault(phase.axis, phase)
+    if not stale_phases:
+        return
+    first, *others = stale_phases.values()
+    for other in others:
+        yield Finding(
+            "D082",
+            f"`{other.axis}` is `{term_name(other.term)}`, and `{first.axis}` is "
+            f"`{term_name(first.term)}`",
+            other.path,
+            expected="at most one axis that is `asynchronous` or `hogwild`",
+            help="only one axis can determine a replica's staleness; make one of them "
+            "`synchronous` or `pipelined`",
+            labels=((first.path, f"`{first.axis}` uses stale parameters here"),),
+        )
 
 
 def check_unreached_phases(scheme: Scheme) -> Iterator[Finding]:
@@ -143,13 +142,12 @@ def check_changes_after_gossip(scheme: Scheme) -> Iterator[Finding]:
             yield Finding(
                 "D059",
                 f"`gossip` over `{axis}` is followed by another phase at step "
-                f"{change.start}: its copies never become equal again, so that no "
-                "other phase could follow",
+                f"{change.start}: {NEVER_EQUAL}",
                 gossip.path,
                 expected="`gossip` from its first step to the end of the run, with one "
                 "rule and one codec",
                 help="put the other phases before it",
-                labels=((change.path, "the phase that follows"),),
+                labels=((change.path, "the next phase"),),
             )
 
 
@@ -157,17 +155,11 @@ def check_changes_after_divergence(scheme: Scheme) -> Iterator[Finding]:
     """Requires a rule that never equalizes the replicas to be the final phase."""
     for replicas in replicas_outermost_first(scheme):
         for rule, next_phase in pairwise(clause_phases(replicas, "consistency")):
-            if isinstance(rule.term, DIVERGING_RULES):
-                reason = (
-                    "its copies never become equal again, so that no other phase could "
-                    "follow"
-                )
-            elif is_streaming(rule.term):
-                reason = (
-                    "with `fragments`, `delay` or `merge` the copies are never equal"
-                )
-            else:
+            if not (isinstance(rule.term, DIVERGING_RULES) or is_streaming(rule.term)):
                 continue
+            reason = NEVER_EQUAL
+            if is_streaming(rule.term):
+                reason += " with `fragments`, `delay` or `merge`"
             name = term_name(rule.term)
             yield Finding(
                 "D059",
@@ -176,7 +168,7 @@ def check_changes_after_divergence(scheme: Scheme) -> Iterator[Finding]:
                 rule.path,
                 expected=f"`{name}` as the last phase of its schedule",
                 help="put the other phases before it",
-                labels=((next_phase.path, "the phase that follows"),),
+                labels=((next_phase.path, "the next phase"),),
             )
 
 
@@ -195,5 +187,5 @@ def check_server_changes(scheme: Scheme) -> Iterator[Finding]:
                     "state, which cannot be moved during a run",
                     after.path,
                     expected="`parameter_server` for the whole run, or not at all",
-                    labels=((before.path, "the phase before it"),),
+                    labels=((before.path, "the previous phase"),),
                 )

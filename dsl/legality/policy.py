@@ -2,14 +2,14 @@
 
 In federated training, a *site* is an organization with private data. Its `policy` block
 limits outgoing updates: the minimum number of steps and examples between two syncs, and
-the permitted compression codecs. Each violation is yielded as a `Finding` (a
-diagnostic). Byte budgets depend on the model's size and are enforced by the runtime.
+the permitted compression codecs. Byte budgets depend on the model's size and are
+enforced by the runtime.
 """
 
 from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.legality.finding import CLAUSES, Finding, PartLabel, SchemePath
+from diamond.dsl.legality.finding import CLAUSES, Finding, PathLabel, SchemePath
 from diamond.dsl.legality.timeline import Segment, iter_segments
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
@@ -37,8 +37,9 @@ def check_policy(scheme: Scheme) -> Iterator[Finding]:
     for parallel in scheme.parallelism:
         if parallel.axis == axis.name:
             yield _report_violation(
-                f"`{term_name(parallel.strategy)}` over `{axis.name}` sends at every "
-                "step what devices compute with, and the policy is for exchanges",
+                f"`{term_name(parallel.strategy)}` over `{axis.name}` sends "
+                "intermediate values at every step, but the policy only allows "
+                "exchanges between replicas",
                 ("parallelism", axis.name),
                 f"`replicas over {axis.name}`",
                 "every",
@@ -59,7 +60,8 @@ def _check_segment(
     if period < policy.every:
         yield _report_violation(
             f"`{term_name(rule.term)}` over `{segment.axis}` exchanges every {period} "
-            f"steps, and the policy allows an exchange every {policy.every} steps",
+            f"steps, but the policy allows at most one exchange every {policy.every} "
+            "steps",
             path,
             f"`local(every = {policy.every})`, or a longer period",
             "every",
@@ -69,10 +71,10 @@ def _check_segment(
         # An interval in epochs is not a plain int and cannot be shown to align.
         steps = getattr(scheme.train, name)
         is_aligned = steps is None or (type(steps) is int and steps % period == 0)
-        if not is_aligned and max(policy.every, policy.examples) > 1:
+        if not is_aligned and (policy.every > 1 or policy.examples > 1):
             yield _report_violation(
-                f"`{name}` would show the parameters of a site between two exchanges "
-                f"over `{segment.axis}`",
+                f"`{name}` would expose a site's parameters between two exchanges over "
+                f"`{segment.axis}`",
                 ("train", name),
                 f"a multiple of {period} steps",
                 "every" if policy.every > 1 else "examples",
@@ -84,7 +86,7 @@ def _check_segment(
         amount = "an unknown number of" if examples is None else f"{examples:,}"
         yield _report_violation(
             f"a site trains on {amount} examples between two exchanges over "
-            f"`{segment.axis}`, and the policy asks for {policy.examples:,}",
+            f"`{segment.axis}`, but the policy requires {policy.examples:,}",
             path,
             "a longer period, or a larger `batch`",
             "examples",
@@ -93,8 +95,8 @@ def _check_segment(
     allowed = {type(term): term_name(term) for term in policy.compression}
     if allowed and type(codec.term) not in allowed:
         yield _report_violation(
-            f"values leave a member of `{segment.axis}` as `{term_name(codec.term)}`, "
-            "which the policy does not allow",
+            "the policy does not allow `compression = "
+            f"{term_name(codec.term)}` over `{segment.axis}`",
             codec.path,
             join_words(allowed.values()),
             "compression",
@@ -105,5 +107,5 @@ def _report_violation(
     message: str, path: SchemePath, expected: str, setting: str
 ) -> Finding:
     """Builds an error at `path` that also points at the policy's `setting`."""
-    label: PartLabel = (("policy", setting), "the policy")
+    label: PathLabel = (("policy", setting), "the policy")
     return Finding("D147", message, path, expected, labels=(label,))

@@ -1,9 +1,7 @@
 """Legality rules for fine-tuning.
 
 `train.pretrained` names the weights to start from, and `train.adapt` freezes the base
-model and trains low-rank adapters (LoRA) instead. The weights are not opened here. The
-checks are run by `rules.check_legality` and yield one `Finding` (a diagnostic) per
-violation.
+model and trains low-rank adapters (LoRA) instead. The weights are not opened here.
 """
 
 from collections.abc import Iterator
@@ -20,22 +18,23 @@ from diamond.dsl.vocabulary.tables import term_name
 
 def check_pretrained_weights(scheme: Scheme) -> Iterator[Finding]:
     """Rejects weights outside the scheme's directory, and pretrained ensembles."""
-    name, path = scheme.train.pretrained, ("train", "pretrained")
+    name = scheme.train.pretrained
+    path = ("train", "pretrained")
     if name is None:
         return
     reason = find_path_problem(name)
     if reason:
-        help = "use weights in the scheme's folder"
-        yield Finding("D150", f"`{name}` {reason}", path, help=help)
+        advice = "use weights in the scheme's folder"
+        yield Finding("D150", f"`{name}` {reason}", path, help=advice)
     for parallel in scheme.parallelism:
         # An ensemble relies on different random initializations for its diversity.
         if isinstance(parallel.strategy, Ensemble):
             yield Finding(
                 "D150",
                 f"the members of `ensemble over {parallel.axis}` would all start from "
-                f"`{name}`, and learn nearly the same",
+                f"`{name}` and end up nearly identical",
                 path,
-                help="leave `pretrained` out",
+                help="remove `pretrained`",
                 labels=((("parallelism", parallel.axis), "the ensemble"),),
             )
 
@@ -45,14 +44,15 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
 
     Also warns if there are no pretrained weights, so that the frozen base is random.
     """
-    model, path = scheme.model, ("train", "adapt")
+    model = scheme.model
+    path = ("train", "adapt")
     # `model` is None for a user-defined model, whose layers are not yet known.
     if scheme.train.adapt is None or model is None:
         return
     if not isinstance(model, Transformer | Mlp):
         yield Finding(
             "D153",
-            f"`adapt` is for `transformer` and `mlp`, not for `{term_name(model)}`",
+            f"`adapt` only supports `transformer` and `mlp`, not `{term_name(model)}`",
             path,
             labels=((("model",), "the model"),),
         )
@@ -60,16 +60,16 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
         if isinstance(parallel.strategy, Expert):
             yield Finding(
                 "D153",
-                "the experts of a mixture have no adapters",
+                "`adapt` does not support mixtures of experts",
                 path,
-                help="leave `adapt` out, and all parameters are trained",
+                help="remove `adapt` to train all parameters",
                 labels=((("parallelism", parallel.axis), "the experts"),),
             )
     for codec, _ in iter_phases(scheme, OneBit):
         yield Finding(
             "D153",
-            f"`onebit` over `{codec.axis}` needs the momentum of all parameters, and "
-            "with `adapt` most have none",
+            f"`onebit` over `{codec.axis}` needs the momentum of all parameters, but "
+            "`adapt` freezes most of them",
             path,
             help="use another codec, such as `sign`",
             labels=((codec.path, "`onebit` here"),),
@@ -77,8 +77,7 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
     if scheme.train.pretrained is None:
         yield Finding(
             "D153",
-            "`adapt` leaves the model's own parameters as they are, which are random "
-            "here",
+            "`adapt` freezes the base model, whose weights are randomly initialized",
             path,
             help="start from trained weights with `pretrained`",
             severity="warning",

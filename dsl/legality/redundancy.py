@@ -3,11 +3,11 @@
 A *member* is one replica along a mesh axis. With `quorum`, a sync round proceeds once
 enough members have arrived. With `coded` (gradient coding), groups of `stragglers + 1`
 members process the same examples, so that any one of them can supply the group's
-gradient. The checks are run by `rules.check_legality` and yield one `Finding` (a
-diagnostic) per violation.
+gradient.
 """
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.sites import find_site_axis
@@ -22,23 +22,30 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import SHARED_STATE_CODECS
 
-# Maps each clause to the `(class, description, reason)` of the value that `coded`
-# needs.
-_CODED_CLAUSES = {
-    "centralization": (
+
+class _Requirement(NamedTuple):
+    """The class that a clause must have under `coded`, and the wording of the error."""
+
+    term_type: type
+    expected: str
+    reason: str
+
+
+_CODED_REQUIREMENTS = {
+    "centralization": _Requirement(
         AllReduce,
         "an `allreduce` of the mean",
-        "every member needs the sum of one gradient of each group",
+        "decoding sums one gradient per group on every member",
     ),
-    "consistency": (
+    "consistency": _Requirement(
         Synchronous,
         "`synchronous`",
-        "members stand in for each other with gradients of the same step",
+        "the members of a group must compute gradients for the same step",
     ),
-    "compression": (
+    "compression": _Requirement(
         NoCompression,
         "`none`",
-        "what a codec loses would depend on who is late",
+        "the compression error would depend on which members are late",
     ),
 }
 
@@ -56,8 +63,8 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
         if axis != outermost:
             yield Finding(
                 "D170",
-                f"`quorum` over `{axis}`, whose members share a program and are never "
-                "late for each other",
+                f"`quorum` cannot be used over the inner axis `{axis}`, whose members "
+                "run in lockstep",
                 path,
                 expected=f"`quorum` over the outermost axis, `{outermost}`, or none",
             )
@@ -73,19 +80,19 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
         if needs_server(block):
             yield Finding(
                 "D170",
-                f"`quorum` is for meetings, but members of `{axis}` push to a server",
+                f"`quorum` only applies to sync rounds, but members of `{axis}` push "
+                "to a server",
                 path,
-                help="leave it out: `backup` of `parameter_server` and the stale rules "
-                "say who is waited for",
+                help="remove it, and tolerate stragglers with `backup` of "
+                "`parameter_server` or a rule that allows staleness",
             )
-        # SCAFFOLD and codecs with shared state assume that every member sees every
-        # round.
+        # SCAFFOLD and codecs with shared state assume that no member misses a round.
         for phase in clause_phases(block, "consistency"):
             if isinstance(getattr(phase.term, "correction", None), Scaffold):
                 yield Finding(
                     "D170",
-                    "`scaffold` compares the steps of all members from one anchor, "
-                    "which a late member does not have",
+                    "`scaffold` requires all members to start each round from the same "
+                    "parameters, but a late member does not",
                     phase.path,
                     expected="`correction = proximal`, or no `quorum`",
                     labels=((path, "the quorum"),),
@@ -94,8 +101,8 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
             if isinstance(phase.term, SHARED_STATE_CODECS):
                 yield Finding(
                     "D170",
-                    f"`{term_name(phase.term)}` learns from every mean, which a late "
-                    "member has missed",
+                    f"`{term_name(phase.term)}` updates shared state in every round, "
+                    "but a late member misses rounds",
                     phase.path,
                     expected="a codec such as `int8` or `topk`, or no `quorum`",
                     labels=((path, "the quorum"),),
@@ -110,10 +117,12 @@ def check_coded(scheme: Scheme) -> Iterator[Finding]:
     """
     axes = {axis.name: axis for axis in scheme.mesh}
     for block in scheme.replicas:
-        coded, axis = block.redundancy, axes.get(block.axis)
+        coded = block.redundancy
+        axis = axes.get(block.axis)
         if not isinstance(coded, Coded) or axis is None:
             continue
-        path, group_size = ("replicas", axis.name, "redundancy"), coded.stragglers + 1
+        path = ("replicas", axis.name, "redundancy")
+        group_size = coded.stragglers + 1
         if axis.size % group_size:
             yield Finding(
                 "D175",
@@ -127,21 +136,21 @@ def check_coded(scheme: Scheme) -> Iterator[Finding]:
             yield Finding(
                 "D175",
                 "`coded` gives the members of a group the same examples, but with a "
-                "`partition` each site keeps its own",
+                "`partition` each site has different examples",
                 path,
-                help="leave one of the two out",
+                help="remove `redundancy` or `partition`",
                 labels=((("data", "partition"), "the partition"),),
             )
-        for clause, (cls, expected, reason) in _CODED_CLAUSES.items():
+        for clause, requirement in _CODED_REQUIREMENTS.items():
             for phase in clause_phases(block, clause):
                 # Adasum and majority votes are `AllReduce`s too, but are not linear.
                 is_mean = getattr(phase.term, "reduce", "mean") == "mean"
-                if not (isinstance(phase.term, cls) and is_mean):
+                if not (isinstance(phase.term, requirement.term_type) and is_mean):
                     yield Finding(
                         "D175",
-                        f"`coded` does not work with `{format_term(phase.term)}`: "
-                        f"{reason}",
+                        f"`coded` cannot be combined with `{format_term(phase.term)}`: "
+                        f"{requirement.reason}",
                         phase.path,
-                        expected=expected,
-                        labels=((path, "`coded` is here"),),
+                        expected=requirement.expected,
+                        labels=((path, "`coded` here"),),
                     )

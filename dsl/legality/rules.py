@@ -44,8 +44,7 @@ from diamond.dsl.vocabulary.scheme import Scheme, drop_plugins, has_epochs
 
 Rule = Callable[[Scheme], Iterator[Finding]]
 
-# Rules about the mesh, training settings, data and model. Their findings are
-# unfiltered.
+# Rules about the mesh, training settings, data and model.
 GENERAL_RULES: tuple[Rule, ...] = (
     mesh.check_duplicate_axes,
     mesh.check_unknown_axes,
@@ -57,7 +56,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     training.check_optimizer_call,
     training.check_schedule_lengths,
     training.check_batch_size,
-    training.check_unused_settings,
+    training.check_unreached_intervals,
     training.check_unused_inputs,
     training.check_evaluations,
     data.check_file_names,
@@ -73,7 +72,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     models.check_head_sizes,
     models.check_image_size,
     models.check_remat,
-    models.check_training_layers,
+    models.check_train_mode_layers,
     models.check_student_layers,
     models.check_statistics,
     pretrained.check_pretrained_weights,
@@ -87,6 +86,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     arguments.check_arguments,
     centralization.check_supported_rules,
     centralization.check_member_counts,
+    centralization.check_server_counts,
     centralization.check_axes_outside_servers,
     sites.check_example_weights,
     sites.check_corrections,
@@ -104,7 +104,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     phases.check_unreached_phases,
     phases.check_axis_nesting,
     phases.check_gradients_after_local,
-    phases.check_versioned_axes,
+    phases.check_single_stale_axis,
     phases.check_changes_after_gossip,
     phases.check_changes_after_divergence,
     onebit.check_phases_before_onebit,
@@ -129,8 +129,8 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     compression.check_unused_zero_codecs,
     ensemble.check_axes_outside_ensembles,
     ensemble.check_votes,
-    ensemble.check_teachers,
-    ensemble.check_probabilities,
+    ensemble.check_distill_has_ensemble,
+    ensemble.check_distill_loss,
     features.check_strategy_conflicts,
     features.check_column_count,
     features.check_parties,
@@ -143,13 +143,13 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     pipeline.check_microbatch_size,
     pipeline.check_stage_conflicts,
     expert.check_expert_count,
-    expert.check_expert_choices,
+    expert.check_top_k,
     expert.check_unused_capacity,
     no_effect.check_staleness,
     no_effect.check_delays,
     no_effect.check_merge,
     no_effect.check_two_phase,
-    no_effect.check_codec_starts,
+    no_effect.check_codec_warmups,
     no_effect.check_codec_savings,
 )
 
@@ -158,11 +158,11 @@ COMBINATION_RULES: tuple[Rule, ...] = (
 # unknown until the data is opened.
 RUN_LENGTH_RULES: tuple[Rule, ...] = (
     training.check_schedule_lengths,
-    training.check_unused_settings,
+    training.check_unreached_intervals,
     phases.check_unreached_phases,
     streaming.check_last_fragments,
     consistency.check_run_end,
-    no_effect.check_codec_starts,
+    no_effect.check_codec_warmups,
 )
 
 
@@ -191,11 +191,12 @@ def iter_findings(scheme: Scheme) -> Iterator[Finding]:
         if rule not in skipped:
             yield from rule(scheme)
     unimplemented = {finding.path for finding in mesh.check_unimplemented_terms(scheme)}
-    # A rule that iterates over step ranges may find the same problem in several of
-    # them.
+    # A rule may find the same problem in several step ranges.
     seen: set[Finding] = set()
     for rule in COMBINATION_RULES:
-        for finding in () if rule in skipped else rule(scheme):
+        if rule in skipped:
+            continue
+        for finding in rule(scheme):
             if finding not in seen and not _points_into(finding, unimplemented):
                 seen.add(finding)
                 yield finding
@@ -205,6 +206,4 @@ def iter_findings(scheme: Scheme) -> Iterator[Finding]:
 def _points_into(finding: Finding, prefixes: set[SchemePath]) -> bool:
     """Whether the path or a label of `finding` starts with one of `prefixes`."""
     paths = (finding.path, *(path for path, _ in finding.labels))
-    return any(
-        path[:size] in prefixes for path in paths for size in range(len(path) + 1)
-    )
+    return any(path[: len(prefix)] == prefix for path in paths for prefix in prefixes)

@@ -3,9 +3,6 @@
 A *site* is one index along the outermost replica axis of the mesh. The `partition`
 setting gives each site a separate dataset. Sites may then be weighted by dataset size,
 and a drift *correction* (SCAFFOLD or FedProx) can compensate for non-IID data.
-
-The `check_*` functions are run by `rules.check_legality` and yield one `Finding` (a
-diagnostic) per violation.
 """
 
 from collections.abc import Iterator
@@ -54,16 +51,16 @@ def check_partition(scheme: Scheme) -> Iterator[Finding]:
     """Rejects a `partition` if there is no site axis."""
     partition = getattr(scheme.data, "partition", None)
     if partition is not None and find_site_axis(scheme) is None:
-        has_only_strategies = bool(scheme.parallelism) and not scheme.replicas
+        advice = "add `mesh { site = 4 }` and `replicas over site { }`"
+        if scheme.parallelism and not scheme.replicas:
+            advice = "remove `partition`"
         yield Finding(
             "D144",
-            f"`partition = {term_name(partition)}` has no sites to divide the examples "
-            "among",
+            f"`partition = {term_name(partition)}` splits the data across sites, but "
+            "the scheme has none",
             ("data", "partition"),
             expected="`replicas over` an axis, whose members are the sites",
-            help="leave `partition` out"
-            if has_only_strategies
-            else "add `mesh { site = 4 }` and `replicas over site { }`",
+            help=advice,
             depends_on=(("mesh",), ("replicas",)),
         )
 
@@ -73,65 +70,63 @@ def check_partition_column(scheme: Scheme) -> Iterator[Finding]:
 
     Rows are held out by `group`, so using the same column would hold out entire sites.
     """
-    term, partition = scheme.data, getattr(scheme.data, "partition", None)
+    term = scheme.data
+    partition = getattr(scheme.data, "partition", None)
     if not isinstance(partition, ByColumn):
         return
     if not isinstance(term, Table):
         yield Finding(
             "D154",
-            f"`{term_name(term)}` has no columns that could divide the examples",
+            f"`{term_name(term)}` has no columns to partition by",
             ("data", "partition"),
             expected="`data table`, or another partition such as `even`",
         )
     elif term.group == partition.name:
         yield Finding(
             "D166",
-            f"`group = {partition.name}` holds out whole sites: each has the rows with "
-            f"one `{partition.name}`",
+            f"`group = {partition.name}` would hold out entire sites, because the data "
+            f"is also partitioned by `{partition.name}`",
             ("data", "group"),
             expected="a column whose values differ within a site, such as `patient`",
-            help="leave `group` out to hold out rows of every site",
-            labels=((("data", "partition"), "sites by the same column"),),
+            help="remove `group` to hold out rows of every site",
+            labels=((("data", "partition"), "partitioned by the same column"),),
         )
 
 
 def check_site_files(scheme: Scheme) -> Iterator[Finding]:
     """Requires `partition = files` and the `{site}` placeholder to appear together."""
+    data = scheme.data
+    if data is None:
+        return
     # Data sources name their path arguments differently, so search all strings.
-    string_arguments = {
-        field.name: value
-        for field in (fields_of(type(scheme.data)) if scheme.data else ())
-        if isinstance(value := getattr(scheme.data, field.name), str)
-    }
-    has_files = isinstance(getattr(scheme.data, "partition", None), Files)
-    per_site_arguments = [
-        name for name, value in string_arguments.items() if SITE in value
-    ]
-    if has_files and not per_site_arguments:
+    values = {field.name: getattr(data, field.name) for field in fields_of(type(data))}
+    strings = {name: value for name, value in values.items() if isinstance(value, str)}
+    per_site_arguments = [name for name, value in strings.items() if SITE in value]
+    is_partitioned_by_file = isinstance(getattr(data, "partition", None), Files)
+    if is_partitioned_by_file and not per_site_arguments:
+        advice = "use `data table` or `data arrays`, which read from files"
         example = (
             f'files = "site{SITE}/*.parquet"'
-            if isinstance(scheme.data, Table)
+            if isinstance(data, Table)
             else f'file = "site{SITE}/records.npz"'
         )
         yield Finding(
             "D148",
-            "`partition = files` needs the name of a file for each site",
+            "`partition = files` needs a separate file name for each site",
             ("data", "partition"),
             expected=f"`{SITE}` in a name, such as `{example}`",
-            help="use `data table` or `data arrays`, whose files have names"
-            if not string_arguments
-            else None,
+            help=None if strings else advice,
         )
-    if has_files:
+    if is_partitioned_by_file:
         return
     for name in per_site_arguments:
         yield Finding(
             "D148",
-            f"`{SITE}` in `{name}` stands for the number of a site, but all sites draw "
-            "from all examples",
+            f"`{SITE}` in `{name}` is a placeholder for the site index, but the data "
+            "is not partitioned by file",
             ("data", name),
             expected="`partition = files`",
-            help="add it to `data`, or name the file in full",
+            help="add it to `data`, or remove the placeholder",
         )
 
 
@@ -143,20 +138,20 @@ def check_example_weights(scheme: Scheme) -> Iterator[Finding]:
             continue
         if phase.axis != site_axis.name:
             reason = f"only the members of `{site_axis.name}`, the outermost axis with "
-            reason += "replicas, have examples of their own"
-            fix = f"leave `weights` out, or move it to `{site_axis.name}`"
+            reason += "replicas, have separate datasets"
+            advice = f"remove `weights`, or move it to `{site_axis.name}`"
         # Data supplied from Python is None here and is checked by the compiler.
         elif scheme.data is not None and not getattr(scheme.data, "partition", None):
-            reason = "all of them draw from all examples"
-            fix = "add a `partition` to `data`, or leave `weights` out"
+            reason = "the data is not partitioned"
+            advice = "add a `partition` to `data`, or remove `weights`"
         else:
             continue
         yield Finding(
             "D145",
-            f"`weights = examples` has no numbers for `{phase.axis}`: {reason}",
+            f"`weights = examples` cannot be used over `{phase.axis}`: {reason}",
             (*phase.path, "weights"),
             expected="`equal`, the default",
-            help=fix,
+            help=advice,
             depends_on=(("data",),),
         )
 
@@ -171,10 +166,10 @@ def check_corrections(scheme: Scheme) -> Iterator[Finding]:
             yield Finding(
                 "D146",
                 f"`correction = scaffold` over `{segment.axis}` needs the mean of the "
-                f"copies, which `reduce = {reduce}` does not form",
+                f"replicas, which `reduce = {reduce}` does not compute",
                 (*rule.path, "correction"),
                 expected="`correction = proximal`, or `reduce = mean`",
-                help="change one of the two",
+                help="change either setting",
                 labels=(((*topology.path, "reduce"), "here"),),
             )
         if not isinstance(correction, Proximal):
@@ -186,9 +181,9 @@ def check_corrections(scheme: Scheme) -> Iterator[Finding]:
             yield Finding(
                 "D146",
                 f"`correction = proximal` over `{segment.axis}` needs the gradient of "
-                f"each copy, which `{name}` over `{phase.axis}` does not form",
+                f"each replica, which `{name}` over `{phase.axis}` does not compute",
                 (*rule.path, "correction"),
                 expected="`correction = scaffold`",
-                help=f"use it, or another choice than `{name}`",
+                help=f"use `scaffold`, or replace `{name}`",
                 labels=((phase.path, f"`{name}` here"),),
             )

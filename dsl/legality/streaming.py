@@ -4,24 +4,26 @@ Local SGD is *streaming* if it syncs groups of layers (`fragments`) at staggered
 applies each mean after a `delay`, or only partially `merge`s it, as in Streaming DiLoCo
 (Douillard et al., 2025). The replicas are then never exactly equal.
 
-Each check yields one `Finding` (a diagnostic) per violation. `check_tensors` is called
-once the model is built, and the others are run by `rules.check_legality`.
+`check_tensors` is called once the model is built, and the others are run by
+`rules.check_legality`.
 """
 
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
+from typing import NamedTuple
 
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.arguments import max_delay
 from diamond.dsl.legality.finding import (
     RUN_LENGTH_LABEL,
     Finding,
-    PartLabel,
+    PathLabel,
     format_names,
 )
 from diamond.dsl.legality.models import get_layer_name
 from diamond.dsl.legality.timeline import (
     SYNC_CLAUSES,
+    ClausePhase,
     iter_phases,
     iter_segments,
     iter_zero_codecs,
@@ -41,15 +43,15 @@ MAX_LAYERS_SHOWN = 8
 def check_fragment_counts(scheme: Scheme) -> Iterator[Finding]:
     """Requires a built-in model to have at least as many layers as fragments."""
     if scheme.model is not None:
-        name, num_layers, layers = count_layers(scheme.model)
-        label = (("model", name), f"{num_layers} layers to split at: {layers}")
-        yield from _check_fragments_fit(
-            scheme, num_layers, f", or raise `{name}` of `model`", label
-        )
+        layers = count_layers(scheme.model)
+        caption = f"{layers.total} layers: {layers.description}"
+        label = (("model", layers.depth_argument), caption)
+        advice = f", or raise `{layers.depth_argument}` of `model`"
+        yield from _check_fragments_fit(scheme, layers.total, advice, label)
 
 
 def _check_fragments_fit(
-    scheme: Scheme, num_layers: int, advice: str, *labels: PartLabel
+    scheme: Scheme, num_layers: int, advice: str, *labels: PathLabel
 ) -> Iterator[Finding]:
     """Yields a finding for each rule with more fragments than the model has layers."""
     for phase, rule in iter_phases(scheme, Local):
@@ -61,7 +63,7 @@ def _check_fragments_fit(
         yield Finding(
             "D087",
             f"`fragments = {rule.fragments}` over `{phase.axis}`, but the model has "
-            f"{format_count(num_layers, 'layer')} to split it at",
+            f"only {format_count(num_layers, 'layer')}",
             (*phase.path, "fragments"),
             expected=f"at most {num_layers}",
             help=f"write `fragments = {suggestion}`{advice}",
@@ -78,7 +80,7 @@ def check_last_fragments(scheme: Scheme) -> Iterator[Finding]:
     steps = scheme.train.steps
     for segment in iter_segments(scheme, *SYNC_CLAUSES):
         phase = segment.rule
-        rule, axis, remaining = phase.term, phase.axis, steps - phase.start
+        rule = phase.term
         if not (isinstance(rule, Local) and is_streaming(rule)):
             continue
         if not segment.outlasts(steps):
@@ -86,59 +88,75 @@ def check_last_fragments(scheme: Scheme) -> Iterator[Finding]:
         if rule.every % rule.fragments or rule.delay > max_delay(rule):
             continue  # Reported by `check_arguments`.
         interval = rule.every // rule.fragments
+        remaining = steps - phase.start
         if remaining < rule.every + rule.delay:
-            # The run ends before every fragment has been applied once.
-            num_merged = max(0, (remaining - rule.delay) // interval)
-            event = f"the copies over `{axis}` are never averaged: the first exchange"
-            if num_merged:
-                missing = f"{rule.fragments - num_merged} of {rule.fragments} fragments"
-                event = f"{missing} of the model are never averaged over `{axis}`: "
-                event += "the first exchange of the last one"
-            apply_step = (rule.every if num_merged else interval) + rule.delay
-            min_steps = phase.start + rule.every + rule.delay
-            yield Finding(
-                "D062",
-                f"{event} is applied {apply_step} steps after `local` begins, but only "
-                f"{remaining} are left",
-                (*phase.path, "every"),
-                expected=f"`steps` of `train` at least {min_steps}",
-                help="raise `steps` of `train`, or lower `every`",
-                labels=(RUN_LENGTH_LABEL,),
-                severity="warning",
-            )
-        elif remaining % interval != rule.delay % interval and rule.merge < 1:
-            # The run ends `elapsed` steps after the last send. `merge = 1` is excluded
-            # because `check_merge` already warns about it.
-            elapsed = remaining % interval
-            aligned = steps - elapsed + rule.delay
-            message = (
-                f"the last {elapsed - rule.delay} of {steps} steps have no "
-                f"exchange over `{axis}`: the copies differ at the end in all "
-                "fragments, and evaluation uses their average"
-            )
-            if elapsed < rule.delay:
-                # The last mean is still in flight when the run ends.
-                aligned -= interval
-                number = (remaining // interval - 1) % rule.fragments + 1
-                fragment = f"fragment {number} of {rule.fragments}"
-                message = (
-                    f"the last exchange over `{axis}` is lost: "
-                    f"{fragment if rule.fragments > 1 else 'it'} is sent at step "
-                    f"{steps - elapsed - 1} and would be applied {rule.delay} "
-                    f"steps later, but the run ends after step {steps - 1}"
-                )
-            unit = "fragment" if rule.fragments > 1 else "exchange"
-            timing = f"one {unit} every {interval} steps"
-            if rule.delay:
-                timing += f", applied {rule.delay} steps later"
-            yield Finding(
-                "D063",
-                message,
-                ("train", "steps"),
-                expected=f"`steps = {aligned}` or `steps = {aligned + interval}`",
-                labels=(((*phase.path, "every"), timing),),
-                severity="warning",
-            )
+            yield _warn_never_averaged(phase, rule, remaining)
+        # `check_merge` already warns about `merge = 1`.
+        elif (remaining - rule.delay) % interval and rule.merge < 1:
+            yield _warn_unaligned_end(phase, rule, steps)
+
+
+def _warn_never_averaged(phase: ClausePhase, rule: Local, remaining: int) -> Finding:
+    """Warns that `remaining` steps are too few to apply every fragment once."""
+    interval = rule.every // rule.fragments
+    num_applied = (remaining - rule.delay) // interval
+    if num_applied > 0:
+        event = (
+            f"{rule.fragments - num_applied} of {rule.fragments} fragments of the "
+            f"model are never averaged over `{phase.axis}`: the first exchange of the "
+            "last one"
+        )
+        apply_step = rule.every + rule.delay
+    else:
+        event = (
+            f"the replicas over `{phase.axis}` are never averaged: the first exchange"
+        )
+        apply_step = interval + rule.delay
+    return Finding(
+        "D062",
+        f"{event} is applied {apply_step} steps after `local` begins, but only "
+        f"{remaining} are left",
+        (*phase.path, "every"),
+        expected=f"`steps` of `train` at least {phase.start + rule.every + rule.delay}",
+        help="raise `steps` of `train`, or lower `every`",
+        labels=(RUN_LENGTH_LABEL,),
+        severity="warning",
+    )
+
+
+def _warn_unaligned_end(phase: ClausePhase, rule: Local, steps: int) -> Finding:
+    """Warns that a run of `steps` steps ends between the arrivals of two means."""
+    interval = rule.every // rule.fragments
+    num_sent, steps_since_send = divmod(steps - phase.start, interval)
+    aligned_steps = steps - steps_since_send + rule.delay
+    if steps_since_send < rule.delay:
+        # The last mean is still in flight, so align with the one before it.
+        aligned_steps -= interval
+        fragment = f"fragment {(num_sent - 1) % rule.fragments + 1} of {rule.fragments}"
+        subject = fragment if rule.fragments > 1 else "it"
+        message = (
+            f"the last exchange over `{phase.axis}` is lost: {subject} is sent at step "
+            f"{steps - steps_since_send - 1} and would be applied {rule.delay} steps "
+            f"later, but the run ends after step {steps - 1}"
+        )
+    else:
+        message = (
+            f"the last {steps - aligned_steps} of {steps} steps have no exchange over "
+            f"`{phase.axis}`: the replicas differ at the end in all fragments, and "
+            "evaluation uses their average"
+        )
+    unit = "fragment" if rule.fragments > 1 else "exchange"
+    timing = f"one {unit} every {interval} steps"
+    if rule.delay:
+        timing += f", applied {rule.delay} steps later"
+    return Finding(
+        "D063",
+        message,
+        ("train", "steps"),
+        expected=f"`steps = {aligned_steps}` or `steps = {aligned_steps + interval}`",
+        labels=(((*phase.path, "every"), timing),),
+        severity="warning",
+    )
 
 
 def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
@@ -155,17 +173,17 @@ def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
             continue
         # Point at the first argument that enables streaming.
         defaults = {"fragments": 1, "delay": 0, "merge": 0.0}
-        argument = next(n for n, d in defaults.items() if getattr(rule, n) != d)
-        path = (*phase.path, argument)
+        changed = [name for name in defaults if getattr(rule, name) != defaults[name]]
+        path = (*phase.path, changed[0])
         if rule.state != "keep":
             yield Finding(
                 "D058",
                 f"`state = {rule.state}` of `local` over `{phase.axis}` cannot be "
-                "combined with `fragments`, `delay` or `merge`: then there is no step "
-                "at which the copies are equal",
+                "combined with `fragments`, `delay` or `merge`: with these, the "
+                "replicas are never equal",
                 (*phase.path, "state"),
                 expected="`keep`, the default",
-                help="leave `state` out, or leave `fragments`, `delay` and `merge` out",
+                help="remove `state`, or remove `fragments`, `delay` and `merge`",
                 labels=((path, "streaming here"),),
             )
         other = next((other for other in loose if other.axis != phase.axis), None)
@@ -173,49 +191,61 @@ def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
             yield Finding(
                 "D083",
                 f"`{phase.axis}` exchanges the model in fragments or with a delay, so "
-                f"its copies are never equal, but `{other.axis}`, which is "
-                f"`{other.mode}`, needs equal copies at its exchanges",
+                f"its replicas are never equal, but `{other.axis}`, which is "
+                f"`{other.mode}`, needs equal replicas at its exchanges",
                 path,
                 expected="no other loose axis",
-                help="leave `fragments`, `delay` and `merge` out, or make "
-                f"`{other.axis}` synchronous",
+                help=f"remove `fragments`, `delay` and `merge`, or make `{other.axis}` "
+                "synchronous",
                 labels=((other.mode_path, f"`{other.axis}` is `{other.mode}` here"),),
             )
 
 
-def count_layers(model: Model) -> tuple[str, int, str]:
+class LayerCount(NamedTuple):
+    """The layers of a built-in model, which are the units that fragments consist of.
+
+    Attributes:
+        depth_argument: Model argument to raise for more layers.
+        total: Number of layers.
+        description: Breakdown of `total`, for error messages.
+    """
+
+    depth_argument: str
+    total: int
+    description: str
+
+
+def count_layers(model: Model) -> LayerCount:
     """Counts the layers of a built-in model without building it.
 
     The count must match the number of distinct `get_layer_name`s of its parameters.
 
-    Returns:
-        A tuple of the argument that controls the depth, the number of layers, and a
-        description of the layers for error messages.
-
     Example:
-        >>> count_layers(Mlp(layers=3))
-        ('layers', 4, '3 hidden layers and the head')
+        >>> count_layers(Mlp(layers=3)).total
+        4
     """
     if isinstance(model, Mlp):
         if model.norm != "none":
-            layers = f"{model.layers} hidden layers, their norms and the head"
-            return "layers", 2 * model.layers + 1, layers
-        return "layers", model.layers + 1, f"{model.layers} hidden layers and the head"
+            text = f"{model.layers} hidden layers, their norms and the head"
+            return LayerCount("layers", 2 * model.layers + 1, text)
+        text = f"{model.layers} hidden layers and the head"
+        return LayerCount("layers", model.layers + 1, text)
     if isinstance(model, ConvNet):
         if model.norm != "none":
-            layers = f"{model.stages} stages, their norms, the dense layer and the head"
-            return "stages", 2 * model.stages + 2, layers
-        layers = f"{model.stages} stages, the dense layer and the head"
-        return "stages", model.stages + 2, layers
+            text = f"{model.stages} stages, their norms, the dense layer and the head"
+            return LayerCount("stages", 2 * model.stages + 2, text)
+        text = f"{model.stages} stages, the dense layer and the head"
+        return LayerCount("stages", model.stages + 2, text)
     if isinstance(model, ResNet):
         blocks = model.stages * model.blocks
-        return "blocks", blocks + 2, f"{blocks} blocks, the first layer and the head"
+        text = f"{blocks} blocks, the first layer and the head"
+        return LayerCount("blocks", blocks + 2, text)
     assert not isinstance(model, PluginModel)
     if model.positions == "learned":
-        layers = f"{model.layers} blocks, embedding, places, norm and head"
-        return "layers", model.layers + 4, layers
-    layers = f"{model.layers} blocks, embedding, norm and head"
-    return "layers", model.layers + 3, layers
+        text = f"{model.layers} blocks, embedding, positions, norm and head"
+        return LayerCount("layers", model.layers + 4, text)
+    text = f"{model.layers} blocks, embedding, norm and head"
+    return LayerCount("layers", model.layers + 3, text)
 
 
 def check_tensors(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding]:
@@ -246,7 +276,7 @@ def check_tensors(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding]:
                     f"`exclude` of `{term_name(phase.term)}` over `{phase.axis}`: "
                     f'"{pattern}" matches no tensor of the model',
                     (*phase.path, "exclude", str(index)),
-                    expected="a pattern of tensors' names, such as `*/bias` or "
+                    expected="a glob that matches tensor names, such as `*/bias` or "
                     "`head/*`",
                     help=f"names are {format_names(paths, similar_to=pattern)}",
                 )

@@ -1,9 +1,8 @@
 """Legality rules for the `train` block: optimizer, schedules, batch and clipping.
 
 The optimizer is stored as a `Call`, the name and arguments of an optax function, and is
-checked against recorded signatures without importing optax. The checks are run by
-`rules.check_legality` and yield one `Finding` (a diagnostic) per violation. A *codec*
-is a compression method for the values that replicas exchange.
+checked against recorded signatures without importing optax. A *codec* is a compression
+method for the values that replicas exchange.
 """
 
 import math
@@ -12,7 +11,7 @@ from collections.abc import Iterator
 from diamond.dsl.legality.finding import (
     RUN_LENGTH_LABEL,
     Finding,
-    PartLabel,
+    PathLabel,
     suggest_multiple,
     warn_no_effect,
 )
@@ -32,15 +31,9 @@ from diamond.dsl.vocabulary.traits import exchanges_gradients
 
 def check_optimizer_call(scheme: Scheme) -> Iterator[Finding]:
     """Checks the optimizer's name and arguments against optax's signatures."""
-    for path, diagnostic in check_call(scheme.train.optimizer):
-        full_path = ("train", "optimizer", *path)
-        yield Finding(
-            diagnostic.code,
-            diagnostic.message,
-            full_path,
-            diagnostic.expected,
-            diagnostic.help,
-        )
+    for subpath, error in check_call(scheme.train.optimizer):
+        path = ("train", "optimizer", *subpath)
+        yield Finding(error.code, error.message, path, error.expected, error.help)
 
 
 # Maps each schedule argument that marks the end of a stage to the number of steps that
@@ -67,7 +60,7 @@ def check_schedule_lengths(scheme: Scheme) -> Iterator[Finding]:
         if not isinstance(schedule, Call):
             continue
         path = ("train", "optimizer", argument)
-        ends = {n: v for n, v in schedule.arguments if isinstance(v, int)}
+        ends = {key: step for key, step in schedule.arguments if isinstance(step, int)}
         if schedule.name in UNBOUNDED_SCHEDULES:
             ends.pop("transition_steps", None)
         elif "transition_steps" in ends:
@@ -99,7 +92,7 @@ def check_schedule_lengths(scheme: Scheme) -> Iterator[Finding]:
                 f"already takes {warmup} steps",
                 (*path, "decay_steps"),
                 expected=f"more than {warmup} steps",
-                help="add the steps of the warm-up to it",
+                help="include the warm-up steps in `decay_steps`",
                 labels=(((*path, "warmup_steps"), "the warm-up"),),
             )
 
@@ -112,16 +105,16 @@ def check_batch_size(scheme: Scheme) -> Iterator[Finding]:
     # User-supplied data has no declared batch size and is checked by the compiler.
     batch = getattr(scheme.data, "batch", divisor)
     if batch % divisor:
-        sizes = " x ".join(f"{axis.name} {axis.size}" for axis in batch_axes)
-        if accumulate > 1:
-            sizes = f"{sizes} x accumulate {accumulate}".removeprefix(" x ")
-        labels: list[PartLabel] = [
+        factors = [f"{axis.name} {axis.size}" for axis in batch_axes]
+        labels: list[PathLabel] = [
             (("mesh", axis.name), f"{axis.size} members")
             for axis in batch_axes
             if axis.size > 1
         ]
         if accumulate > 1:
             labels.append((("train", "accumulate"), "microbatches"))
+            factors.append(f"accumulate {accumulate}")
+        sizes = " x ".join(factors)
         yield Finding(
             "D044",
             f"a batch of {batch} cannot be split into {divisor} equal shards ({sizes})",
@@ -145,7 +138,7 @@ def splits_batch(scheme: Scheme, axis: str) -> bool:
     )
 
 
-def check_unused_settings(scheme: Scheme) -> Iterator[Finding]:
+def check_unreached_intervals(scheme: Scheme) -> Iterator[Finding]:
     """Warns if the evaluation or checkpoint interval is longer than the run."""
     steps = scheme.train.steps
     for name in ("evaluate", "checkpoint"):
@@ -155,7 +148,7 @@ def check_unused_settings(scheme: Scheme) -> Iterator[Finding]:
                 f"`{name} = {every}` of `train` has no effect: the run only has "
                 f"{steps} steps",
                 ("train", name),
-                f"at most {steps}, or no `{name}` for the end only",
+                f"at most {steps}, or no `{name}` to {name} only at the end",
                 (RUN_LENGTH_LABEL,),
             )
 
@@ -198,18 +191,8 @@ def check_empty_scheme(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-_BACKLOG = (
-    "it sends the accumulated gradients of many steps at once, which clipping would "
-    "mostly discard",
-    "int8",
-)
+# Codecs that hold back part of each gradient and send it in a later step.
 ACCUMULATING_CODECS = tuple(row.term for row in COMPRESSION if row.defers_gradients)
-# Maps each algorithm that conflicts with `clip` to `(reason, suggested alternative)`.
-UNCLIPPABLE: dict[type, tuple[str, str]] = {
-    ParameterServer: ("each member only has the gradient of its shard", "allreduce"),
-    OneBit: ("it exchanges Adam's momentum, not gradients", "sign"),
-    **dict.fromkeys(ACCUMULATING_CODECS, _BACKLOG),
-}
 
 
 def check_gradient_clip(scheme: Scheme) -> Iterator[Finding]:
@@ -226,13 +209,24 @@ def check_gradient_clip(scheme: Scheme) -> Iterator[Finding]:
             conflicts.append(codec)
     for phase in conflicts:
         name = term_name(phase.term)
-        reason, alternative = UNCLIPPABLE[type(phase.term)]
+        if isinstance(phase.term, ParameterServer):
+            reason = "each member only has the gradient of its shard"
+            alternative = "allreduce"
+        elif isinstance(phase.term, OneBit):
+            reason = "it exchanges Adam's momentum, not gradients"
+            alternative = "sign"
+        else:
+            reason = (
+                "it sends the accumulated gradients of many steps at once, which "
+                "clipping would mostly discard"
+            )
+            alternative = "int8"
         yield Finding(
             "D140",
             f"`clip` cannot be combined with `{name}` over `{phase.axis}`: {reason}",
             ("train", "clip"),
             expected=f"`{alternative}` over `{phase.axis}`",
-            help=f"leave `clip` out, or use `{alternative}`",
+            help=f"remove `clip`, or use `{alternative}`",
             labels=((phase.path, f"`{name}` here"),),
         )
 
@@ -244,8 +238,8 @@ def check_server_optimizer(scheme: Scheme) -> Iterator[Finding]:
     """
     call = scheme.train.optimizer
     reason = NOT_ELEMENTWISE.get(call.name)
-    if "mask" in dict(call.arguments):
-        reason = reason or "its `mask` names whole parameters"
+    if reason is None and "mask" in dict(call.arguments):
+        reason = "its `mask` selects parameters by name"
     for phase, _ in iter_phases(scheme, ParameterServer):
         if reason:
             yield Finding(
@@ -274,11 +268,11 @@ def check_doubled_momentum(scheme: Scheme) -> Iterator[Finding]:
         if has_momentum and dgc.momentum > 0:
             yield Finding(
                 "D069",
-                f"`dgc` over `{phase.axis}` has a momentum of {dgc.momentum}, and so "
-                f"does `{call.name}`: momentum would be applied twice",
+                f"`dgc` over `{phase.axis}` has `momentum = {dgc.momentum}`, but "
+                f"`{call.name}` also uses momentum: it would be applied twice",
                 phase.path,
                 expected="an optimizer without momentum, such as `sgd(lr = 0.1)`",
-                help="remove the momentum from one of the two",
-                labels=((("train", "optimizer"), "the other momentum"),),
+                help="disable momentum in either `dgc` or the optimizer",
+                labels=((("train", "optimizer"), "also uses momentum"),),
                 severity="warning",
             )

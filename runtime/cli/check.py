@@ -49,13 +49,13 @@ def check(
     results = []
     for file in files:
         try:
-            text = read_source(file)
-            scheme, warnings, places = load_source(text, overrides)
+            file_source = read_source(file)
+            scheme, warnings, source_map = load_source(file_source, overrides)
         except SchemeError as error:
             results.append((error.diagnostics, error.source))
         else:
-            violations = find_policy_violations(scheme, places, site_policy)
-            results.append((warnings + violations, text))
+            violations = find_policy_violations(scheme, source_map, site_policy)
+            results.append((warnings + violations, file_source))
     exit_code = max(get_exit_code(diagnostics) for diagnostics, _ in results)
     # JSON is the command's result and goes to stdout. Text diagnostics go to stderr.
     if output_format == "json":

@@ -34,8 +34,8 @@ Exit codes:
   3    the run failed
   70   a bug in diamondc
   75   one of several processes was lost; repeat the command to continue
-  130  stopped by Ctrl-C (SIGINT); a run has saved its progress
-  143  stopped by SIGTERM; 129 by SIGHUP, when a terminal closes; saved as well
+  130  stopped by Ctrl-C (SIGINT); training progress is saved
+  143  stopped by SIGTERM (129 for SIGHUP); training progress is saved
 
 \b
 Set the variable DIAMONDC_TRACEBACKS to see the tracebacks of library threads, which are

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import click
 
@@ -27,6 +27,8 @@ from diamond.runtime.cli.output import (
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme
 from diamond.runtime.failures import InvalidSchemeError
+
+CostUnit = Literal["s", "B"]
 
 
 class CostRow(NamedTuple):
@@ -57,22 +59,22 @@ class CostRow(NamedTuple):
     memory_bytes: int
     wire_bytes_per_step: dict[str, float]
 
-    def get_cost(self, unit: str) -> float | None:
+    def get_cost(self, unit: CostUnit) -> float | None:
         """Returns the cost per step in seconds ("s") or bytes ("B"), if known."""
         return self.wire_seconds if unit == "s" else self.sent_bytes
 
 
-def _parse_tries(
+def _parse_sweeps(
     context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]
 ) -> list[list[str]]:
     """Click callback that expands each `--try a=1,2` to `["a=1", "a=2"]`."""
-    tries = []
+    sweeps = []
     for text in texts:
         path, has_values, values = text.partition("=")
         if not has_values:
             raise click.BadParameter(f"`{text}` is not of the form PATH=VALUE,VALUE")
-        tries.append([f"{path}={value}" for value in split_values(values)])
-    return tries
+        sweeps.append([f"{path}={value}" for value in split_values(values)])
+    return sweeps
 
 
 @click.command(
@@ -88,12 +90,12 @@ def _parse_tries(
 @click.argument("files", nargs=-1, required=True, type=click.Path())
 @click.option(
     "--try",
-    "tries",
+    "sweeps",
     metavar="PATH=VALUE,..",
     multiple=True,
-    callback=_parse_tries,
-    help="Also compare each scheme with these values in place of its own. If repeated, "
-    "all combinations are compared.",
+    callback=_parse_sweeps,
+    help="Also compare variants of each scheme with these values. If repeated, all "
+    "combinations are compared.",
 )
 @click.option(
     "--link",
@@ -111,13 +113,13 @@ def _parse_tries(
 @options.output_format
 def compare(
     files: tuple[str, ...],
-    tries: list[list[str]],
+    sweeps: list[list[str]],
     link: str | None,
     plot: Path | None,
     overrides: tuple[str, ...],
     output_format: str,
 ) -> int:
-    """Rank schemes by what they send, without training.
+    """Rank schemes by communication cost, without training.
 
     Shows the same estimates as `explain`: the bytes that a device sends per step over
     the outermost replica axis, their ratio to an uncompressed all-reduce at every step,
@@ -128,8 +130,9 @@ def compare(
     """
     network = None if link is None else _parse_link(link)
     # The empty combination is the scheme as written, which serves as the baseline.
-    combinations = [(), *itertools.product(*tries)] if tries else [()]
-    rows, exit_code = [], 0
+    combinations = [(), *itertools.product(*sweeps)] if sweeps else [()]
+    rows = []
+    exit_code = 0
     for file, tried in itertools.product(files, combinations):
         try:
             rows.append(_estimate_costs(file, tried, overrides, network))
@@ -140,13 +143,12 @@ def compare(
             print_error(f"{' '.join((file, *tried))}: {error}")
             exit_code = 1
     # Times are only comparable if every row has one. Unknown costs sort last.
-    unit = "B" if any(row.wire_seconds is None for row in rows) else "s"
+    unit: CostUnit = "B" if any(row.wire_seconds is None for row in rows) else "s"
     rows.sort(key=lambda row: (row.get_cost(unit) is None, row.get_cost(unit) or 0))
     if any(row.latency == 0 for row in rows):
         print_note(
-            f"the link of {_label_axis(rows)} counts with a latency of 0, which "
-            "favours many small messages: add its own, as in "
-            '--link "50 Mbit/s, 20 ms"'
+            f"the link of {_label_axis(rows)} is assumed to have a latency of 0, which "
+            'favours many small messages: specify one, as in --link "50 Mbit/s, 20 ms"'
         )
     if rows and output_format == "json":
         print_json([row._asdict() for row in rows])
@@ -167,7 +169,10 @@ def split_values(text: str) -> Iterator[str]:
     depth, value = 0, ""
     # A token is either an entire quoted string or a single character.
     for token in re.findall(r'"[^"]*"|.', text, re.DOTALL):
-        depth += (token in "([") - (token in ")]")
+        if token in "([":
+            depth += 1
+        elif token in ")]":
+            depth -= 1
         if token == "," and depth == 0:
             yield value.strip()
             value = ""
@@ -210,16 +215,19 @@ def _estimate_costs(
     with source_map.locate_errors():
         plan = session.estimate_activations()
     bytes_by_axis, seconds_by_axis = plan.wire_bytes(), plan.wire_seconds()
-    opaque_axes = {name for t in plan.traffic if t.by_partitioner for name in t.axes}
+    xla_axes = {name for t in plan.traffic if t.by_partitioner for name in t.axes}
     seconds = sum(seconds_by_axis.values()) if axis in seconds_by_axis else None
+    # A scheme that sends nothing takes no time, even without a declared link.
+    if not xla_axes and not any(bytes_by_axis.values()):
+        seconds = 0.0
+    sent_bytes = bytes_by_axis[axis] if axis else 0.0
     return CostRow(
         file,
         tried,
         axis,
-        sent_bytes=None if axis in opaque_axes else bytes_by_axis.get(axis or "", 0.0),
+        sent_bytes=None if axis in xla_axes else sent_bytes,
         dense_bytes=count_dense_bytes(plan, plan.axis(axis)) if axis else 0.0,
-        # A scheme that sends nothing takes no time, even without a declared link.
-        wire_seconds=seconds if any(bytes_by_axis.values()) or opaque_axes else 0.0,
+        wire_seconds=seconds,
         latency=plan.axis(axis).latency if axis else None,
         memory_bytes=sum(item.bytes for item in plan.memory),
         wire_bytes_per_step=bytes_by_axis,
@@ -229,12 +237,14 @@ def _estimate_costs(
 def _find_axis(scheme: Scheme) -> str | None:
     """Returns the outermost replica axis, falling back to the outermost axis."""
     replicated = {block.axis for block in scheme.replicas}
-    names = [axis.name for axis in scheme.mesh]
-    return next((name for name in names if name in replicated), next(iter(names), None))
+    for axis in scheme.mesh:
+        if axis.name in replicated:
+            return axis.name
+    return scheme.mesh[0].name if scheme.mesh else None
 
 
 def _plot_costs(
-    rows: Sequence[CostRow], unit: str, path: Path, link: str | None
+    rows: Sequence[CostRow], unit: CostUnit, path: Path, link: str | None
 ) -> None:
     """Saves a bar chart of the rows whose cost in `unit` is known."""
     from diamond.runtime.cli.plot import require_matplotlib
@@ -245,8 +255,8 @@ def _plot_costs(
     axis = _label_axis(rows)
     links = f"link of {axis}: {link}" if link else "links: `hardware` of each scheme"
     labels = {
-        "s": f"time on the wire, mean of a step\n{links}",
-        "B": f"sent over {axis}, mean of a step",
+        "s": f"time on the wire, mean per step\n{links}",
+        "B": f"sent over {axis}, mean per step",
     }
     pairs = zip(_label_rows(rows), costs, strict=True)
     bars = {name: cost for name, cost in pairs if cost is not None}
@@ -261,14 +271,12 @@ def _label_axis(rows: Sequence[CostRow]) -> str:
 
 def _label_rows(rows: Sequence[CostRow]) -> list[str]:
     """Labels each row by its file, its `--try` values, or both if both vary."""
-    has_files = len({row.file for row in rows}) > 1
-    has_tries = any(row.tried for row in rows)
-    names = []
-    for row in rows:
-        tried = " ".join(row.tried) or ("as written" if has_tries else "")
-        file = row.file if has_files or not has_tries else ""
-        names.append(" ".join(filter(None, (file, tried))))
-    return names
+    if not any(row.tried for row in rows):
+        return [row.file for row in rows]
+    variants = [" ".join(row.tried) if row.tried else "as written" for row in rows]
+    if len({row.file for row in rows}) == 1:
+        return variants
+    return [f"{row.file} {text}" for row, text in zip(rows, variants, strict=True)]
 
 
 def _format_rows(rows: Sequence[CostRow]) -> list[str]:
@@ -289,4 +297,4 @@ def _format_rows(rows: Sequence[CostRow]) -> list[str]:
                 format_quantity(row.memory_bytes, "B"),
             ]
         )
-    return [*format_table(table), "", "bytes and time are those of a step, on average"]
+    return [*format_table(table), "", "bytes and time are averages per step"]

@@ -116,7 +116,11 @@ def _format_steps(program: "Program", representation: str) -> str:
 
     # An exchange's pattern is a special action or an index, e.g. of a gossip partner.
     # Most exchanges only have pattern 0, which needs no mention.
-    suffixes = {APPLY_PENDING: ", landing", CORRECT_DRIFT: ", correcting", 0: ""}
+    suffixes = {
+        APPLY_PENDING: ", applying a delayed mean",
+        CORRECT_DRIFT: ", correcting drift",
+        0: "",
+    }
     steps = []
     for due in distinct_due_exchanges(program.plan):
         names = [
@@ -125,11 +129,10 @@ def _format_steps(program: "Program", representation: str) -> str:
         ]
         if representation == "hlo":
             text = program.executables.compile_step(due).as_text()
+        elif representation == "stablehlo":
+            text = program.executables.trace_step(due).lower().as_text()
         else:
-            traced = program.executables.trace_step(due)
-            text = (
-                traced.jaxpr if representation == "jaxpr" else traced.lower().as_text()
-            )
+            text = str(program.executables.trace_step(due).jaxpr)
         header = f"// a step with {', '.join(names) or 'no exchange'}"
         steps.append(f"{header}\n{str(text).strip()}\n")
     return "\n".join(steps)

@@ -37,8 +37,7 @@ from diamond.runtime.cli.scheme import load_scheme
     "--devices",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Compile and certify for the N devices of the mesh, without having them: "
-    "virtual devices are used, and nothing runs.",
+    help="Compile and certify on N virtual devices, without running anything.",
 )
 @options.overrides
 @plugins

@@ -29,7 +29,11 @@ STDIN = "-"
     )
 )
 @click.argument("files", nargs=-1, required=True, type=click.Path(allow_dash=True))
-@click.option("--check", is_flag=True, help="Change nothing; exit 1 if a file would.")
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Write nothing; exit 1 if a file would be reformatted.",
+)
 @click.option("--diff", is_flag=True, help="Like --check, and show what would change.")
 def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
     """Format schemes in place.
@@ -41,7 +45,8 @@ def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
     from diamond.dsl.syntax.source_file import read_source
 
     is_dry_run = check or diff
-    exit_code, formatted = 0, []
+    exit_code = 0
+    formatted = []
     for file in files:
         try:
             is_stdin = file == STDIN
@@ -68,8 +73,10 @@ def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
         elif is_changed:
             # Resolve symlinks so that the rename replaces the target, not the link.
             _write_atomically(Path(source.name).resolve(), text)
-        num_changed += is_changed
-        num_unchanged += not is_changed
+        if is_changed:
+            num_changed += 1
+        else:
+            num_unchanged += 1
     summary = []
     if num_changed:
         verb = "would be reformatted" if is_dry_run else "reformatted"
@@ -78,7 +85,9 @@ def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
         summary.append(f"{format_count(num_unchanged, 'file')} unchanged")
     if summary or is_dry_run:
         print_note(", ".join(summary) or "no files")
-    return max(exit_code, int(num_changed > 0 and is_dry_run))
+    if is_dry_run and num_changed:
+        return max(exit_code, 1)
+    return exit_code
 
 
 def _format_diff(source: Source, text: str) -> str:

@@ -20,7 +20,8 @@ def freeze_imports() -> Iterator[None]:
     Freezing exempts every object that exists at that point from future collections, so
     the block should contain only imports. Blocks may be nested.
     """
-    num_modules, was_enabled = len(sys.modules), gc.isenabled()
+    num_modules = len(sys.modules)
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
@@ -32,7 +33,7 @@ def freeze_imports() -> Iterator[None]:
             gc.enable()
 
 
-def collect_at_exit() -> None:
+def unfreeze_at_exit() -> None:
     """Unfreezes all objects at exit so that their finalizers run.
 
     Call this before running user code, which may leave unflushed files open.

@@ -116,10 +116,10 @@ def exit_with_failure(failure: Failure) -> NoReturn:
 
 def _report_failure(failure: Failure) -> int:
     """Prints a failure and returns its exit code."""
-    print_message = (
-        print_note if isinstance(failure, RunInterruptedError) else print_error
-    )
-    print_message(str(failure))
+    if isinstance(failure, RunInterruptedError):
+        print_note(str(failure))
+    else:
+        print_error(str(failure))
     return failure.exit_code
 
 

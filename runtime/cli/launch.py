@@ -19,7 +19,7 @@ from click.core import ParameterSource
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.cli import options
-from diamond.runtime.cli.launch_options import DIAMONDC, LaunchOptions
+from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, HostRange, LaunchOptions
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.failures import SetupError
@@ -33,25 +33,29 @@ DEFAULT_REJOIN_SECONDS = 300.0
 
 def _parse_hosts(
     context: click.Context, parameter: click.Parameter, value: str
-) -> tuple[int | None, int]:
-    """Click callback that parses `MIN:MAX` to `(MIN, MAX)` and `N` to `(None, N)`."""
+) -> HostRange:
+    """Click callback that parses `N` or `MIN:MAX`."""
     min_text, colon, max_text = value.partition(":")
-    if not (min_text.isdecimal() and (max_text.isdecimal() or not colon)):
+    if not colon:
+        max_text = min_text
+    if not (min_text.isdecimal() and max_text.isdecimal()):
         raise click.BadParameter(f"{value!r} is not of the form N or MIN:MAX")
-    min_hosts, max_hosts = int(min_text), int(max_text or min_text)
+    min_hosts, max_hosts = int(min_text), int(max_text)
     if min_hosts > max_hosts:
         raise click.BadParameter(f"in {value!r}, MIN is larger than MAX")
     if min_hosts < 1:
         raise click.BadParameter(f"{value!r} must be at least 1")
-    return (min_hosts if colon else None), max_hosts
+    return HostRange(min_hosts if colon else None, max_hosts)
 
 
 def _parse_resources(
     context: click.Context, parameter: click.Parameter, value: str | None
 ) -> dict[str, float] | None:
     """Click callback that parses `CPU=8,GPU=2` to Ray resources, or None if empty."""
+    if not value:
+        return None
     resources = {}
-    for part in value.split(",") if value else ():
+    for part in value.split(","):
         name, _, text = part.strip().partition("=")
         try:
             amount = float(text)
@@ -62,9 +66,11 @@ def _parse_resources(
             raise click.BadParameter(f"{part!r} is not of the form NAME=AMOUNT")
         # Ray only supports fractional amounts below 1.
         if amount > 1 and not amount.is_integer():
-            raise click.BadParameter(f"in {part!r}, an amount above 1 must be whole")
+            raise click.BadParameter(
+                f"in {part!r}, an amount above 1 must be an integer"
+            )
         resources[name.upper() if name in ("cpu", "gpu") else name] = amount
-    return resources or None
+    return resources
 
 
 @click.command(
@@ -84,8 +90,8 @@ def _parse_resources(
     callback=_parse_hosts,
     required=True,
     metavar="N | MIN:MAX",
-    help="Processes to start, each with an equal part of the mesh. MIN:MAX starts "
-    "MAX, continues with fewer if one is lost, and tries it again later.",
+    help="Processes to start, each with an equal part of the mesh. MIN:MAX starts MAX, "
+    "continues with fewer if one is lost, and later retries with all.",
 )
 @options.out
 @options.devices
@@ -118,7 +124,8 @@ def _parse_resources(
     show_default=True,
     metavar="N",
     help="Restart all processes from the last checkpoint when one is lost, at most N "
-    "times. With --engine actors, replace all N times at most without progress.",
+    "times. With --engine actors, limit consecutive replacements without progress to N "
+    "per host.",
 )
 @click.option(
     "--rejoin",
@@ -132,21 +139,21 @@ def _parse_resources(
     type=click.Choice(["mesh", "actors"]),
     default="mesh",
     show_default=True,
-    help="mesh runs one program over all processes, which are started again together; "
-    "with actors, each replica of the outermost axis trains independently between "
-    "exchanges and continues if others are lost.",
+    help="mesh runs one program over all processes, which restart together; with "
+    "actors, each replica of the outermost axis trains independently between exchanges "
+    "and continues if others are lost.",
 )
 @click.option(
     "--spares",
     type=click.IntRange(min=0),
     metavar="N",
-    help="With --engine actors, processes that have compiled already and take the "
-    "place of one that is lost.",
+    help="With --engine actors, the number of precompiled standby processes that "
+    "replace lost members.",
 )
 @click.option(
     "--ray",
     metavar="ADDRESS",
-    help="With --engine actors, run on the Ray cluster that this machine is a node of: "
+    help="With --engine actors, run on the Ray cluster that this machine belongs to: "
     "auto, or HOST:PORT of its head. It needs Ray's token, and the scheme, the data "
     "and the run folder on a file system that all nodes share.",
 )
@@ -154,23 +161,23 @@ def _parse_resources(
     "--resources",
     callback=_parse_resources,
     metavar="NAME=AMOUNT,...",
-    help="With --ray, what to reserve for each host, such as CPU=8,GPU=2; by default, "
-    "a CPU for each device, and a GPU too if the cluster has any.",
+    help="With --ray, the resources to reserve for each host, such as CPU=8,GPU=2; by "
+    "default, a CPU for each device, and a GPU too if the cluster has any.",
 )
 @click.option(
     "--print",
     "scheduler",
     type=click.Choice(SCHEDULERS),
-    help="Start nothing, and print a job file for a scheduler.",
+    help="Print a job file for a scheduler instead of starting processes.",
 )
 def launch(**values: Any) -> None:
-    """Train in several supervised processes, here or on Ray.
+    """Train in several supervised processes, locally or on Ray.
 
     Each process runs diamondc run on an equal part of the mesh, outermost axes first,
-    like a separate host. If one ends, freezes or loses its heartbeat, all are stopped,
-    crash.json in the run folder names it, and all restart from the last checkpoint. So
-    train.checkpoint limits how many steps are lost: without it, all are. Ctrl-C,
-    SIGTERM and SIGHUP save and stop, as with run.
+    like a separate host. If a process exits, hangs or misses its heartbeat, it is
+    recorded in crash.json in the run folder, and all processes restart from the last
+    checkpoint. Set train.checkpoint, or they restart from step 0. Ctrl-C, SIGTERM and
+    SIGHUP save and stop, as with run.
 
     With --engine actors only the lost process is replaced, while the others continue.
 
@@ -180,7 +187,7 @@ def launch(**values: Any) -> None:
     plugin_files = click.get_current_context().meta[PLUGIN_FILES_KEY]
     args = LaunchOptions(plugin=plugin_files, **values)
     if not args.is_elastic:
-        advice = "add --hosts MIN:MAX, or leave it out"
+        advice = "add --hosts MIN:MAX, or remove it"
         args.reject("--rejoin", f"needs a variable number of hosts: {advice}")
     if args.engine == "mesh":
         args.reject("--spares --ray", "needs --engine actors")
@@ -207,14 +214,14 @@ def _launch_script(args: LaunchOptions) -> None:
     """Supervises one `diamondc script` worker per host."""
     if args.engine == "actors":
         raise SetupError(
-            "--engine actors needs a .diamond file: bring your own model, loss and "
-            "data by --plugin"
+            "--engine actors needs a .diamond file: use --plugin for a custom model, "
+            "loss or data"
         )
     reason = "is only for schemes: pass it to diamond.run in the script"
     if args.is_elastic:
         raise SetupError(f"--hosts MIN:MAX {reason}")
     args.reject(f"--set --policy --format {TRAINING_FLAGS} --print", reason)
-    _, num_hosts = args.hosts
+    num_hosts = args.hosts.maximum
     folder = args.out or Path("runs") / Path(args.file).stem
     # JSON keeps the script's arguments apart from the worker's options.
     command = ["script", args.file, "--arguments", json.dumps(args.script_arguments)]
@@ -246,8 +253,8 @@ def _launch_mesh(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
     for name in ("patience", "restarts"):
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise SetupError(
-                f"--{name} is only for processes that launch supervises: leave it out "
-                "with --print, and use the scheduler's options for restarts"
+                f"--{name} is only for processes that launch supervises: omit it with "
+                "--print, and use the scheduler's options for restarts"
             )
     # The supervisor normally adds these two, but a scheduled job runs without it.
     arguments += args.to_arguments("--interface --heartbeat")
@@ -272,12 +279,12 @@ def _supervise(
         interface = next((name for name in names if name.startswith("lo")), names[0])
     rejoin = args.rejoin or DEFAULT_REJOIN_SECONDS
     config = LaunchConfig(
-        command=[sys.executable, *DIAMONDC, *command],
-        num_hosts=args.hosts[1],
+        command=[sys.executable, *DIAMONDC_ARGS, *command],
+        num_hosts=args.hosts.maximum,
         devices_per_host=devices_per_host,
         folder=folder,
         interface=interface,
-        heartbeat_timeout=args.heartbeat,
+        heartbeat_timeout=args.heartbeat_timeout,
         stall_timeout=args.patience,
         restarts=args.restarts,
         elastic=ElasticConfig(elastic_mesh, rejoin) if elastic_mesh else None,

@@ -17,7 +17,7 @@ from diamond.dsl.emit import emit
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime import lock
 from diamond.runtime.bar import open_progress
-from diamond.runtime.cli.launch_options import DIAMONDC, LaunchOptions
+from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
 from diamond.runtime.cli.output import print_json, print_summary
 from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.launch import launch_islands
@@ -49,18 +49,18 @@ def launch_actors(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
         size = "no axis" if axis is None else f"{axis.name} = {axis.size}"
         raise SetupError(
             f"--hosts {max_hosts}, but the mesh has {size}: with --engine actors each "
-            "copy of the outermost axis is a host"
+            "replica of the outermost axis needs one host"
         )
     # All inner mesh axes are local to a member.
     num_devices = math.prod(inner.size for inner in scheme.mesh[1:])
-    arguments = [*DIAMONDC, "member", args.file, "--out", str(folder)]
+    arguments = [*DIAMONDC_ARGS, "member", args.file, "--out", str(folder)]
     # Pass the scheme as text, with overrides applied. The file might be edited before a
     # replacement member starts.
     arguments += [*args.to_arguments("--plugin --patience"), "--scheme", emit(scheme)]
     progress = open_progress(sys.stderr)
     transport: AbstractContextManager[Transport]
     if args.ray is None:
-        transport = ProcessTransport(arguments, num_devices, args.heartbeat)
+        transport = ProcessTransport(arguments, num_devices, args.heartbeat_timeout)
     elif importlib.util.find_spec("ray") is None:
         raise SetupError(
             "--ray needs Ray: install it with `pip install 'diamondc[ray]'`"
@@ -71,7 +71,7 @@ def launch_actors(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
         transport = RayTransport(
             arguments,
             num_devices,
-            args.heartbeat,
+            args.heartbeat_timeout,
             address=args.ray,
             resources=args.resources or {},
             # Every node must see these files. The lock file identifies this process,
@@ -98,8 +98,6 @@ def launch_actors(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
         "lost": format_count(result["lost_members"], "member"),
         "checkpoint": result["checkpoint"],
     }
-    if result["dropped_gradients"]:
-        rows["dropped"] = (
-            f"{result['dropped_gradients']:,} gradients, late or redundant"
-        )
+    if num_dropped := result["dropped_gradients"]:
+        rows["dropped"] = f"{num_dropped:,} gradients, late or redundant"
     print_summary(scheme.name, rows)

@@ -8,30 +8,35 @@ worker processes and rejects others. `LaunchOptions` does both by flag name.
 from pathlib import Path
 from typing import NamedTuple
 
-from diamond.runtime.cli.options import HEARTBEAT
+from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.failures import SetupError
 
 # Arguments that make a Python interpreter run `diamondc`.
-DIAMONDC = ("-m", "diamond.runtime.cli")
+DIAMONDC_ARGS = ("-m", "diamond.runtime.cli")
 # Every other flag is stored in the field of the same name.
 _FIELD_BY_FLAG = {
     "--set": "overrides",
     "--format": "output_format",
+    "--heartbeat": "heartbeat_timeout",
     "--print": "scheduler",
 }
+
+
+class HostRange(NamedTuple):
+    """The value of `--hosts MIN:MAX`. `--hosts N` only sets `maximum`."""
+
+    minimum: int | None
+    maximum: int
 
 
 class LaunchOptions(NamedTuple):
     """One field per parameter of `diamondc launch`, as documented in its `--help`.
 
     The defaults must match the command's: a field at its default counts as not given.
-
-    Attributes:
-        hosts: `(MIN, MAX)` for `--hosts MIN:MAX`, or `(None, N)` for `--hosts N`.
     """
 
     file: str
-    hosts: tuple[int | None, int]
+    hosts: HostRange
     restarts: int
     engine: str = "mesh"
     script_arguments: tuple[str, ...] = ()
@@ -42,7 +47,7 @@ class LaunchOptions(NamedTuple):
     plugin: tuple[str, ...] = ()
     output_format: str = "text"
     interface: str | None = None
-    heartbeat: int = HEARTBEAT
+    heartbeat_timeout: int = DEFAULT_HEARTBEAT_SECONDS
     overlap: bool | None = None
     resize: bool = False
     change: bool = False
@@ -68,7 +73,7 @@ class LaunchOptions(NamedTuple):
 
         Example:
             >>> args = LaunchOptions(
-            ...     "a.diamond", (None, 2), 3, devices=4, overlap=False
+            ...     "a.diamond", HostRange(None, 2), 3, devices=4, overlap=False
             ... )
             >>> args.to_arguments("--devices --resize --overlap")
             ['--devices', '4', '--no-overlap']
@@ -83,7 +88,8 @@ class LaunchOptions(NamedTuple):
                 arguments.append(flag if value else f"--no-{name}")
                 continue
             # Repeatable options such as `--set` arrive as tuples.
-            for item in value if isinstance(value, tuple) else (value,):
+            items = value if isinstance(value, tuple) else (value,)
+            for item in items:
                 arguments += [flag, str(item)]
         return arguments
 

@@ -24,8 +24,7 @@ output_format = click.option(
     type=click.Choice(["text", "json"]),
     default="text",
     show_default=True,
-    help="The format of results on stdout; a command that fails without a result "
-    "writes nothing there.",
+    help="Output format. If a command fails without a result, stdout stays empty.",
 )
 
 devices = click.option(
@@ -44,44 +43,45 @@ out = click.option(
     "name.",
 )
 
-HEARTBEAT = 30  # Default heartbeat timeout, in seconds.
+DEFAULT_HEARTBEAT_SECONDS = 30
 
 heartbeat = click.option(
     "--heartbeat",
+    "heartbeat_timeout",
     type=click.IntRange(min=2),
-    default=HEARTBEAT,
+    default=DEFAULT_HEARTBEAT_SECONDS,
     show_default=True,
     metavar="SECONDS",
-    help="How long a process can be without a heartbeat before it counts as lost.",
+    help="Time without a heartbeat after which a process is considered lost.",
 )
 
 overlap = click.option(
     "--overlap/--no-overlap",
     # None leaves the choice to the runtime, unlike an explicit `--no-overlap`.
     default=None,
-    help="Overlap delayed exchanges with the next steps, on CPUs with a second "
-    "virtual device for each; by default, only with several processes.",
+    help="Overlap delayed exchanges with the following steps, which on CPUs doubles "
+    "the virtual devices. By default, enabled only with several processes.",
 )
 
 resize = click.option(
     "--resize",
     is_flag=True,
-    help="Continue from a checkpoint with a different number of replicas over the "
-    "mesh's outermost axis.",
+    help="Resume from a checkpoint with a different number of replicas over the mesh's "
+    "outermost axis.",
 )
 
 change = click.option(
     "--change",
     is_flag=True,
-    help="Continue from a checkpoint although settings have changed, such as the "
-    "learning rate, the batch size or the compression. metrics.jsonl notes them.",
+    help="Resume from a checkpoint even if settings have changed, such as the learning "
+    "rate, the batch size or the compression. The changes are logged in metrics.jsonl.",
 )
 
 tensorboard = click.option(
     "--tensorboard",
     is_flag=True,
-    help="Write the metrics for TensorBoard, too, into the run folder: `tensorboard "
-    "--logdir runs` shows them. It needs `pip install 'diamondc[tensorboard]'`.",
+    help="Also write TensorBoard logs to the run folder, for "
+    "`tensorboard --logdir runs`. Requires `pip install 'diamondc[tensorboard]'`.",
 )
 
 policy = click.option(

@@ -28,7 +28,7 @@ def print_note(text: str) -> None:
 
 
 def wrap_to_terminal(stream: TextIO, text: str) -> str:
-    """Wraps `text` to the terminal width, or returns it as is if `stream` is no TTY.
+    """Wraps `text` to the terminal width if `stream` is a TTY.
 
     Continuation lines are indented. Paths and `--flags` are never broken.
 
@@ -42,14 +42,14 @@ def wrap_to_terminal(stream: TextIO, text: str) -> str:
     lines = []
     for line in text.splitlines():
         indent = " " * (len(line) - len(line.lstrip()) + 2)
-        # `textwrap.wrap` returns nothing for a blank line, which should be preserved.
-        lines += textwrap.wrap(
+        paragraph = textwrap.fill(
             line,
             width,
             subsequent_indent=indent,
             break_long_words=False,
             break_on_hyphens=False,
-        ) or [""]
+        )
+        lines.append(paragraph)
     return "\n".join(lines)
 
 
@@ -82,14 +82,11 @@ def ignore_write_errors(stream: TextIO) -> TextIO:
 def print_error(text: str) -> None:
     """Writes `error: <text>` to stderr."""
     stream = sys.stderr
-    label = (
-        click.style("error", fg="red", bold=True)
-        if _should_use_color(stream)
-        else "error"
-    )
-    # Wrap with the plain prefix, since escape codes would count towards the width.
-    message = wrap_to_terminal(stream, f"error: {text}").removeprefix("error")
-    click.echo(f"{label}{message}", file=stream, color=True)
+    # Wrap before styling, since escape codes would count towards the width.
+    message = wrap_to_terminal(stream, f"error: {text}")
+    if _should_use_color(stream):
+        message = message.replace("error", click.style("error", fg="red", bold=True), 1)
+    click.echo(message, file=stream, color=True)
 
 
 def print_diagnostics(diagnostics: Iterable[Diagnostic], source: Source | None) -> None:

@@ -22,7 +22,8 @@ def require_matplotlib() -> Iterator[None]:
         yield
     except ImportError as error:
         raise SetupError(
-            "pictures need matplotlib: install it with `pip install 'diamondc[plot]'`"
+            "plotting requires matplotlib: install it with "
+            "`pip install 'diamondc[plot]'`"
         ) from error
 
 
@@ -39,16 +40,16 @@ def require_matplotlib() -> Iterator[None]:
     required=True,
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="The picture to write: .png, .pdf or .svg.",
+    help="The image file to write: .png, .pdf or .svg.",
 )
 @click.option(
     "--axis",
     metavar="NAME",
-    help="The mesh axis whose bytes count; by default, the outermost one over which a "
-    "run has sent something.",
+    help="The mesh axis whose traffic is plotted; by default, the outermost axis with "
+    "any traffic.",
 )
 def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> None:
-    """Draw the losses of runs in one picture.
+    """Plot the loss curves of one or more runs.
 
     Each RUN is a run folder; by default, all in runs/. The loss is plotted against
     steps, wall-clock time and bytes sent per device. Requires matplotlib:
@@ -61,4 +62,4 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> None:
         from diamond.runtime.training.plot import plot_runs
     folders = runs or list_runs(Path("runs"))
     plot_runs(folders, to, axis)
-    click.echo(f"drew {format_count(len(folders), 'run')} in {to}")
+    click.echo(f"plotted {format_count(len(folders), 'run')} in {to}")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from diamond.runtime.cli.garbage import collect_at_exit
+from diamond.runtime.cli.garbage import unfreeze_at_exit
 from diamond.runtime.failures import SetupError
 
 PLUGIN_FILES_KEY = "diamond.plugins"
@@ -33,7 +33,7 @@ def _import_plugins(
         path = Path(file)
         if path.suffix != ".py" or not path.is_file():
             raise SetupError(f"--plugin {file} is not a Python file")
-        collect_at_exit()
+        unfreeze_at_exit()
         # Let the plugin import its sibling modules, as `python FILE` would.
         sys.path.insert(0, str(path.resolve().parent))
         spec = importlib.util.spec_from_file_location(path.stem, path)
@@ -47,7 +47,8 @@ def _import_plugins(
             line_numbers = [
                 frame.lineno for frame in frames if frame.filename == spec.origin
             ]
-            if isinstance(error, SyntaxError):  # The file has no frame: it never ran.
+            # If the plugin itself does not parse, it never ran and has no frame.
+            if isinstance(error, SyntaxError) and not line_numbers:
                 line_numbers = [error.lineno]
             location = f"{file}:{line_numbers[-1]}" if line_numbers else file
             reason = traceback.format_exception_only(error)[-1].strip()
@@ -60,6 +61,6 @@ plugins = click.option(
     multiple=True,
     expose_value=False,
     callback=_import_plugins,
-    help="Run a Python file first, whose functions with @diamond.model, @diamond.loss "
-    "and @diamond.data the scheme can use. May be repeated.",
+    help="Import a Python file, so that the scheme can use its @diamond.model, "
+    "@diamond.loss and @diamond.data definitions. May be repeated.",
 )

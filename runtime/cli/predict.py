@@ -46,7 +46,7 @@ COLUMN_HEADERS = {
 )
 @plugins
 def predict(run: Path, inputs: Path, to: Path) -> None:
-    """Predict new examples with the model of a run.
+    """Run a trained model on new examples.
 
     INPUTS is an image folder or a table, matching the training data and preprocessed in
     the same way. It can also be a .npy file with one row per example, or a .npz file
@@ -80,15 +80,15 @@ def _write_csv(path: Path, arrays: "Mapping[str, NDArray[Any]]") -> None:
     for name, array in arrays.items():
         if name == "names":
             continue
-        name = COLUMN_HEADERS[name]
+        header = COLUMN_HEADERS[name]
         # Shape [examples, columns]. Multiple columns are named by class or by index.
         rows = array.reshape(len(array), -1)
-        if name == "probability" and "names" in arrays:
+        if name == "probabilities" and "names" in arrays:
             headers += arrays["names"].tolist()
         elif rows.shape[1] == 1:
-            headers.append(name)
+            headers.append(header)
         else:
-            headers += [f"{name}.{i}" for i in range(rows.shape[1])]
+            headers += [f"{header}.{i}" for i in range(rows.shape[1])]
         columns += list(rows.T)
     with path.open("w", newline="") as file:
         writer = csv.writer(file)

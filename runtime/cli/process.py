@@ -35,20 +35,20 @@ class ProcessOptions:
         num_processes: Total number of processes, or None to detect it.
         process_id: Rank of this process, or None to detect it.
         interface: Network interface for CPU collectives, or None for the default.
-        heartbeat: Seconds of silence after which a peer is considered lost.
+        heartbeat_timeout: Seconds of silence after which a peer is considered lost.
         start_timeout: Seconds to wait for all peers to connect.
         heartbeat_file: Status file that the supervisor reads, if there is one.
-        parent: PID of the supervisor, if there is one.
+        supervisor_pid: PID of the supervisor, if there is one.
     """
 
     coordinator: str | None
     num_processes: int | None
     process_id: int | None
     interface: str | None
-    heartbeat: int
+    heartbeat_timeout: int
     start_timeout: int
     heartbeat_file: Path | None
-    parent: int | None
+    supervisor_pid: int | None
 
     @contextlib.contextmanager
     def report_to_supervisor(self) -> Iterator[Heartbeat]:
@@ -57,8 +57,8 @@ class ProcessOptions:
         An exception in the block is recorded in the heartbeat file and re-raised.
         Without a supervisor, the yielded `Heartbeat` only forwards progress.
         """
-        if self.parent is not None:
-            die_with_parent(self.parent)
+        if self.supervisor_pid is not None:
+            die_with_parent(self.supervisor_pid)
         with (
             Heartbeat(self.heartbeat_file).keep_writing() as heartbeat,
             report_reason(heartbeat.set_exit_reason),
@@ -96,33 +96,32 @@ class ProcessOptions:
         try:
             return join_cluster(
                 cluster,
-                heartbeat_timeout=self.heartbeat,
+                heartbeat_timeout=self.heartbeat_timeout,
                 interface=self.interface,
                 run=run_id,
                 start_timeout=self.start_timeout,
                 note=print_note,
             )
         except PortInUseError as error:
-            if self.parent is None:
+            if self.supervisor_pid is None:
                 raise
             # Another program took the port after `launch` chose it. Reporting a lost
-            # peer makes `launch` retry with a new port, so the message's advice is
-            # dropped.
-            raise PeerLostError(str(error).partition(":")[0]) from error
+            # peer makes `launch` retry with a new port.
+            raise PeerLostError("the coordinator's port is in use") from error
 
 
 OPTIONS = (
     click.option(
         "--coordinator",
         metavar="HOST:PORT",
-        help="Address of the first process, at which the others connect.",
+        help="Address of the first process, which the others connect to.",
     ),
     click.option(
         "--num-processes",
         type=click.IntRange(min=1),
         metavar="N",
         help="Number of processes, each with an equal part of the mesh; by default, "
-        "from SLURM, Open MPI or Kubernetes. 1 is a separate run.",
+        "from SLURM, Open MPI or Kubernetes. Pass 1 to run standalone.",
     ),
     click.option(
         "--process-id",
@@ -150,9 +149,15 @@ OPTIONS = (
         "--heartbeat-file",
         type=click.Path(dir_okay=False, path_type=Path),
         hidden=True,
-        help="A file for the current step, for the supervisor.",
+        help="Status file that the supervisor reads.",
     ),
-    click.option("--parent", type=int, hidden=True, help="Exit when this PID dies."),
+    click.option(
+        "--parent",
+        "supervisor_pid",
+        type=int,
+        hidden=True,
+        help="Exit when this PID dies.",
+    ),
 )
 
 
@@ -160,7 +165,7 @@ def process_options(command: Callable[..., None]) -> Callable[..., None]:
     """Decorator that adds `OPTIONS` and passes them as `process: ProcessOptions`."""
 
     @functools.wraps(command)
-    def call(**values: Any) -> None:
+    def wrapper(**values: Any) -> None:
         process = {
             field.name: values.pop(field.name) for field in fields(ProcessOptions)
         }
@@ -168,5 +173,5 @@ def process_options(command: Callable[..., None]) -> Callable[..., None]:
 
     # Decorators apply bottom-up, so reversing preserves the order in the help.
     for option in reversed(OPTIONS):
-        call = option(call)
-    return call
+        wrapper = option(wrapper)
+    return wrapper

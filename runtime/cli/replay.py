@@ -32,8 +32,8 @@ TOLERANCES = {"fp64": 1e-10, "fp32": 1e-5, "bf16": 2e-3}
     type=click.Choice(["actors", "reference", "both"]),
     default="both",
     show_default=True,
-    help="actors takes the same compiled steps again; reference follows the equations "
-    "in NumPy.",
+    help="actors reruns the compiled steps; reference evaluates the equations in "
+    "NumPy.",
 )
 @plugins
 def replay(run: Path, engine: str) -> None:
@@ -63,32 +63,33 @@ def replay(run: Path, engine: str) -> None:
     precision = scheme.train.precision
     # All members share one set of devices, so the outermost axis needs none.
     num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
-    devices = prepare_devices(
-        1 if engine == "reference" else num_devices, precision=precision
-    )
-    job = Job(
-        open_session(scheme, Path(events[0]["root"]), engine=None), RunFolder(run)
-    )
+    if engine == "reference":
+        num_devices = 1
+    devices = prepare_devices(num_devices, precision=precision)
+    session = open_session(scheme, Path(events[0]["root"]), engine=None)
+    job = Job(session, RunFolder(run))
     job.find_start()  # Raises if the data has changed since the run.
-    counts, progress = Counter(e["event"] for e in events), open_progress(sys.stderr)
-    unit = "updates" if job.has_server else "meetings"
+    counts = Counter(e["event"] for e in events)
+    progress = open_progress(sys.stderr)
+    unit = "updates" if job.has_server else "sync rounds"
     click.echo(
         f"{scheme.name}: {counts['met']:,} {unit}, "
         f"{counts['lost']} lost, {counts['joined']} joined"
     )
     if engine != "reference":
-        with progress.busy("taking the compiled steps again"):
+        with progress.busy("replaying the compiled steps"):
             mismatches = replays.replay_compiled(
                 job, events, compile_member(job, devices)
             )
         if mismatches:
             raise RunError(
                 f"{len(mismatches)} arrays of the last checkpoint differ, such as "
-                f"{mismatches[0]}; bits are equal on like devices and versions only"
+                f"{mismatches[0]}; exact replay requires the same device type and "
+                "library versions"
             )
         click.echo("  actors     the last checkpoint is equal bit for bit")
     if engine != "actors":
-        with progress.busy("following in the reference engine"):
+        with progress.busy("replaying with the reference engine"):
             loss_errors, param_error = replays.replay_reference(job, events)
         tolerance = TOLERANCES[precision]
         # Unlike `error > tolerance`, this comparison also catches NaN.
@@ -100,4 +101,4 @@ def replay(run: Path, engine: str) -> None:
         )
         has_drifted = precision == "fp64" and (bad_steps or param_error > tolerance)
         if has_drifted or math.isnan(param_error):
-            raise RunError("the run is not what the reference engine computes")
+            raise RunError("the run does not match the reference engine")

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 RESIZE_NEEDS_MESH = (
     "--resize only works with the mesh engine, since the reference engine has a state "
-    "for each replica: leave --resize out and continue with the same number of "
-    "replicas, or start again in another folder with --out"
+    "for each replica: remove --resize and resume with the same number of replicas, or "
+    "start again in another folder with --out"
 )
 
 
@@ -86,17 +86,17 @@ def run(
     --process-id, or if a scheduler has started them. They share the run folder, and the
     first one reports the progress. See also diamondc launch.
     """
-    with process.report_to_supervisor() as progress:
+    with process.report_to_supervisor() as heartbeat:
         if resize and engine == "reference":
             raise SetupError(RESIZE_NEEDS_MESH)
         # The first process prints the warnings for all, unless `launch` already has.
-        is_quiet = bool(process.process_id) or process.parent is not None
+        is_quiet = bool(process.process_id) or process.supervisor_pid is not None
         site_policy = load_policy(policy)
         scheme, source_map = load_scheme(
             file, overrides, quiet=is_quiet, policy=site_policy
         )
         folder = out or Path("runs") / scheme.name
-        peers = process.join(f"{scheme.name} in {folder.resolve().name}", progress)
+        peers = process.join(f"{scheme.name} in {folder.resolve().name}", heartbeat)
 
         with freeze_imports():
             from diamond.runtime.bar import open_progress
@@ -108,7 +108,7 @@ def run(
             )
 
         # Every process writes heartbeats, but only rank 0 shows a progress bar.
-        progress.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
+        heartbeat.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
         session = open_session(
             scheme,
             Path(file).parent,
@@ -116,17 +116,16 @@ def run(
             num_devices=devices,
             peers=peers,
             overlap=overlap,
-            note=progress.note,
+            note=heartbeat.note,
         )
         log = open_tensorboard(folder / "tensorboard") if tensorboard else None
         with source_map.locate_errors():
             limits = []
             if policy is not None and site_policy is not None and engine == "mesh":
-                # Byte budgets can span runs, so usage is logged next to the policy
-                # file.
+                # Byte budgets can span runs, so usage is logged beside the policy file.
                 limits = session.enforce_policy(site_policy, Path(f"{policy}.sent"))
             result = run_session(
-                session, folder, engine, progress, resize, change, log, limits
+                session, folder, engine, heartbeat, resize, change, log, limits
             )
         if peers.rank == 0:
             wire_bytes = session.plan.wire_bytes()
@@ -168,8 +167,8 @@ def _summarize(
         rows[f"worst site, {worst}"] = format_metrics(result.sites[worst])
     if result.steps_per_second is not None:
         rows["steps per second"] = f"{result.steps_per_second:.4g}"
-    for axis, size in wire_bytes.items():
-        rows[f"sent over {axis}"] = f"{format_quantity(size, 'B')} per step and device"
+    for axis, sent in wire_bytes.items():
+        rows[f"sent over {axis}"] = f"{format_quantity(sent, 'B')} per step and device"
     rows["checkpoint"] = str(result.checkpoint)
     if result.best_step is not None:
         best_metrics = format_metrics(result.best_metrics)

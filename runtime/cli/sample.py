@@ -36,7 +36,7 @@ from diamond.runtime.cli import options
 )
 @click.option("--seed", type=int, default=0, show_default=True)
 def sample(run: Path, prompt: str, tokens: int, temperature: float, seed: int) -> None:
-    """Write text with the transformer of a run.
+    """Generate text with a trained transformer.
 
     The run must have been trained on `data text`. The prompt and its continuation are
     streamed to stdout. If the data has a `separator`, generation stops at the end of

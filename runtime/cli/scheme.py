@@ -76,6 +76,5 @@ def find_policy_violations(
     from diamond.dsl.legality.policy import check_policy
 
     findings = check_policy(replace(scheme, policy=policy))
-    # Drop the labels: they point into the policy file, which `source_map` does not
-    # cover.
+    # Labels point into the policy file, which `source_map` does not cover.
     return tuple(source_map.locate(replace(finding, labels=())) for finding in findings)

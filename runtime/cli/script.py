@@ -25,17 +25,17 @@ from diamond.runtime.failures import Failure, RunError
 @process_options
 def script(file: str, arguments: str, process: ProcessOptions) -> None:
     """Run a Python script as one of the processes that train with diamond.run."""
-    with process.report_to_supervisor() as progress:
+    with process.report_to_supervisor() as heartbeat:
         # Join first. Otherwise the script's first array would initialize JAX in
         # single-process mode.
-        peers = process.join(Path(file).name, progress)
+        peers = process.join(Path(file).name, heartbeat)
 
         from diamond.runtime.bar import open_progress
         from diamond.runtime.processes.launched import LAUNCHED, LaunchedProcess
         from diamond.runtime.progress import NoProgress
 
-        progress.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
-        LAUNCHED.set(LaunchedProcess(peers, progress))
+        heartbeat.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
+        LAUNCHED.set(LaunchedProcess(peers, heartbeat))
         # Set up `argv` and the import path as `python FILE ARGUMENTS` would.
         sys.argv[:] = [file, *json.loads(arguments)]
         sys.path.insert(0, str(Path(file).resolve().parent))
@@ -46,7 +46,7 @@ def script(file: str, arguments: str, process: ProcessOptions) -> None:
             raise
         except SystemExit as error:
             if error.code not in (None, 0):
-                raise RunError(f"{file} ended with {error.code}") from error
+                raise RunError(f"{file} exited with {error.code}") from error
         except Exception as error:
             # Wrap the script's error so that it is not reported as a bug in Diamond.
             traceback.print_exception(error)

@@ -17,16 +17,7 @@ from diamond.runtime.cli.output import print_json
 if TYPE_CHECKING:
     from diamond.runtime.training.status import RunStatus
 
-COLUMN_HEADERS = [
-    "run",
-    "state",
-    "step",
-    "loss",
-    "held out",
-    "examples/s",
-    "left",
-    "saved",
-]
+COLUMNS = ["run", "state", "step", "loss", "held out", "examples/s", "left", "saved"]
 
 
 @click.command(
@@ -55,13 +46,11 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
     if output_format == "json":
         print_json([asdict(run) for run in statuses])
     else:
-        click.echo(
-            "\n".join(format_table([COLUMN_HEADERS, *map(_format_row, statuses)]))
-        )
+        click.echo("\n".join(format_table([COLUMNS, *map(_format_row, statuses)])))
 
 
 def _format_row(run: "RunStatus") -> list[str]:
-    """Returns one cell per entry of `COLUMN_HEADERS`, with "-" for unknown values."""
+    """Returns one cell per entry of `COLUMNS`, with "-" for unknown values."""
     from diamond.runtime.progress import format_duration
 
     total = "" if run.steps is None else f"/{run.steps:,}"

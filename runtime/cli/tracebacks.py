@@ -42,11 +42,12 @@ def capture_tracebacks() -> list[str]:
         return tracebacks
 
     def capture_error(hook_args: Any) -> None:
-        # The arguments of both hooks have these three attributes.
+        """Handles an unraisable or thread exception, whose arguments look alike."""
         error = (hook_args.exc_type, hook_args.exc_value, hook_args.exc_traceback)
         tracebacks.append("".join(traceback.format_exception(*error)))
 
     def capture_logged_error(record: logging.LogRecord) -> bool:
+        """Logging filter that diverts records with a traceback."""
         if record.exc_info:
             tracebacks.append(logging.Formatter().format(record) + "\n")
         return not record.exc_info  # Returning False suppresses the record.
@@ -56,6 +57,7 @@ def capture_tracebacks() -> list[str]:
     def capture_never_awaited(
         message: Warning | str, *args: Any, **kwargs: Any
     ) -> None:
+        """Diverts warnings about abandoned coroutines, and shows all others."""
         if "was never awaited" in str(message):
             tracebacks.append(f"{message}\n")
         else:

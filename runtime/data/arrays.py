@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.dsl.legality.data import find_file_name_problems
+from diamond.dsl.legality.data import check_data_paths
 from diamond.dsl.vocabulary.data import Arrays
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.traits import has_numeric_targets
@@ -72,8 +72,8 @@ def open_arrays(
             disagree, or a value is NaN or infinite. Lazily read files (above
             `MAX_EAGER_BYTES`) are not scanned for non-finite values.
     """
-    for _, message, help in find_file_name_problems(term):
-        raise DataError(f"{message}: {help}")
+    for finding in check_data_paths(term):
+        raise DataError(f"{finding.message}: {finding.help}")
     suffix = PurePath(term.file).suffix
     names = (term.file, term.targets) if suffix == ".npy" else (term.file,)
     paths = [find_file(root, name) for name in names]

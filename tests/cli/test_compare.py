@@ -62,7 +62,7 @@ def test_a_picture_of_the_costs(call, scheme, tmp_path):
 
 def test_a_link_without_latency_is_noted(call, scheme):
     _, _, err = call("compare", scheme, "--link", "50 Mbit/s")
-    assert err.startswith("the link of site counts with a latency of 0")
+    assert err.startswith("the link of site is assumed to have a latency of 0")
     assert call("compare", scheme, "--link", "50 Mbit/s, 20 ms")[2] == ""
     assert call("compare", scheme)[2] == ""  # bytes decide
 

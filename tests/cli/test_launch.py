@@ -37,7 +37,7 @@ def called(tmp_path, monkeypatch, capsys):
 def test_the_reference_engine_has_no_copies_that_come_and_go(called):
     code, _, told = called("run", "--engine", "reference", "--resize")
     assert code == 2
-    assert "leave --resize out" in told
+    assert "remove --resize" in told
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_hosts_that_make_no_sense(called, options, told):
         ("--engine actors --resize", "--resize needs the mesh engine"),
         ("--engine actors --resources GPU=1", "--resources needs --ray"),
         ("--resources CPU=1,GPU", "'GPU' is not of the form NAME=AMOUNT"),
-        ("--resources GPU=1.5", "must be whole"),
+        ("--resources GPU=1.5", "must be an integer"),
         ("--engine actors --ray auto", "pip install 'diamondc[ray]'"),
     ],
 )
@@ -129,5 +129,5 @@ def test_a_port_that_is_taken_is_worth_another_start_of_launch(
         command += ["--parent", str(os.getpid())] if is_launched else []
         done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == code
-    assert "of this host is in use" in done.stderr
+    assert "the coordinator's port is in use" in done.stderr
     assert ("--coordinator" in done.stderr) == (not is_launched)

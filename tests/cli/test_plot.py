@@ -30,7 +30,7 @@ def test_runs_in_one_picture(call, folder, tmp_path):
     pytest.importorskip("matplotlib", reason="an extra, `plot`")
     picture = tmp_path / "runs.svg"
     code, out, err = call("plot", folder, folder, "--to", picture)
-    assert (code, out, err) == (0, f"drew 2 runs in {picture}\n", "")
+    assert (code, out, err) == (0, f"plotted 2 runs in {picture}\n", "")
     text = picture.read_text()
     for label in (str(folder), "steps", "time of training", "over `site`"):
         assert label in text

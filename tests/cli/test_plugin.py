@@ -96,6 +96,7 @@ def test_arguments_are_checked_and_suggested(call):
             "`f` of `one`",
         ),
         ("x = 1\ndef\n", "words.py:2: SyntaxError"),
+        ("x = 1\ncompile('def', 'other.py', 'exec')\n", "words.py:2: SyntaxError"),
     ],
 )
 def test_a_file_that_fails_is_told_with_its_line(call, folder, text, words):

@@ -27,8 +27,8 @@ def test_a_scheme_is_refused_before_its_data_is_opened(
     allowed = policy("policy { every = 10; compression = [int4] }")
     code, _, err = call(command, scheme, *hosts, "--policy", allowed)
     assert code == 1
-    assert "exchanges every 3 steps, and the policy allows an exchange every 10" in err
-    assert "as `int8`, which the policy does not allow" in err
+    assert "every 3 steps, but the policy allows at most one exchange every 10" in err
+    assert "the policy does not allow `compression = int8`" in err
     assert "missing.npz" not in err
     assert not (tmp_path / "runs").exists()
 

@@ -94,4 +94,4 @@ def test_layers_are_counted_as_the_model_has_them(
     assert scheme.data is not None
     task = make_task(scheme, open_data(scheme.data, Path(), 0, model))
     layers = {get_layer_name(tensor.path) for tensor in list_tensors(task)}
-    assert count_layers(model)[1] == len(layers)
+    assert count_layers(model).total == len(layers)

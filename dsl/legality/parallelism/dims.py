@@ -5,8 +5,8 @@ as `mlp`. In a user-defined model, names come from the first `shard` rule whose 
 matches the parameter's path, or otherwise from the module's annotations. Parameters
 without names are replicated.
 
-Each check yields one `Finding` (a diagnostic) per violation. `check_parameters` runs in
-the compiler once the model is built. The others run when the scheme is loaded.
+`check_parameters` runs in the compiler once the model is built. The others run when the
+scheme is loaded.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from diamond.dsl.diagnostics.wording import did_you_mean, format_count, join_words
 from diamond.dsl.legality.finding import (
     Finding,
-    PartLabel,
+    PathLabel,
     SchemePath,
     format_names,
     suggest_multiple,
@@ -56,14 +56,16 @@ def find_shard_rule(scheme: Scheme, path: str) -> int | None:
         ... ]
         [0, 1]
     """
-    matches = (fnmatchcase(path, rule.pattern) for rule in scheme.shards)
-    return next((index for index, is_match in enumerate(matches) if is_match), None)
+    for index, rule in enumerate(scheme.shards):
+        if fnmatchcase(path, rule.pattern):
+            return index
+    return None
 
 
-def resolve_dim_names(scheme: Scheme, tensor: NamedParameter) -> DimNames:
+def resolve_dim_names(scheme: Scheme, param: NamedParameter) -> DimNames:
     """Returns a parameter's dim names, preferring `shard` rules over annotations."""
-    index = find_shard_rule(scheme, tensor.path)
-    return tensor.names if index is None else scheme.shards[index].dims
+    index = find_shard_rule(scheme, param.path)
+    return param.names if index is None else scheme.shards[index].dims
 
 
 def check_unknown_dims(scheme: Scheme) -> Iterator[Finding]:
@@ -76,7 +78,7 @@ def check_unknown_dims(scheme: Scheme) -> Iterator[Finding]:
             if name not in valid_names:
                 yield Finding(
                     "D106",
-                    f"`{name}` is not a logical name of a dim",
+                    f"unknown logical dim name `{name}`",
                     (*path, str(dim)),
                     expected=f"{join_words(SHARDED_DIMS)}, which a tensor axis "
                     f"shards, or {join_words(UNSHARDED_DIMS)}, which it does not",
@@ -88,15 +90,14 @@ def check_unknown_dims(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-def _tensor_labels(scheme: Scheme) -> tuple[PartLabel, ...]:
-    return tuple(
-        (("parallelism", axis.name), "`tensor` here")
-        for axis, _ in iter_strategies(scheme, Tensor)
-    )
+def _tensor_labels(scheme: Scheme) -> tuple[PathLabel, ...]:
+    """Returns labels that point at the scheme's `tensor` strategies."""
+    axes = [axis.name for axis, _ in iter_strategies(scheme, Tensor)]
+    return tuple((("parallelism", axis), "`tensor` here") for axis in axes)
 
 
 def _check_single_sharded_dim(
-    names: DimNames, parameter: str, path: SchemePath, labels: tuple[PartLabel, ...]
+    names: DimNames, parameter: str, path: SchemePath, labels: tuple[PathLabel, ...]
 ) -> Iterator[Finding]:
     """Checks that a tensor axis shards at most one dim of a parameter."""
     sharded = [name for name in names if name in SHARDED_DIMS]
@@ -106,8 +107,8 @@ def _check_single_sharded_dim(
             f"{parameter} would be sharded along two of its dims, `{sharded[0]}` and "
             f"`{sharded[1]}`",
             path,
-            expected="one dim that a tensor axis shards",
-            help="name one of them `_`, in a rule `shard` for it",
+            expected="at most one sharded dim",
+            help="rename one of them to `_` in a `shard` rule",
             labels=labels,
         )
 
@@ -123,15 +124,15 @@ def check_unused_shard_rules(scheme: Scheme) -> Iterator[Finding]:
     elif scheme.shards and scheme.model is not None:
         name = term_name(scheme.model)
         yield warn_no_effect(
-            f"`shard` has no effect on `{name}`, which names its dims itself",
+            f"`shard` has no effect on `{name}`, which has built-in dim names",
             ("shards", "0"),
-            "a scheme without `model`, for a model of your own",
+            "a scheme without `model`, for a user-defined model",
             ((("model",), "the model"),),
         )
 
 
 def check_parameters(
-    scheme: Scheme, tensors: Sequence[NamedParameter]
+    scheme: Scheme, params: Sequence[NamedParameter]
 ) -> Iterator[Finding]:
     """Checks the `shard` rules and annotations against a model's actual parameters.
 
@@ -151,7 +152,7 @@ def check_parameters(
         >>> finding.code, finding.expected
         ('D109', 'a multiple of 4, such as 4 or 8')
     """
-    paths = [tensor.path for tensor in tensors]
+    paths = [param.path for param in params]
     used_rules = {find_shard_rule(scheme, path) for path in paths}
     for axis, _ in active_strategies(scheme, Tensor):
         findings: list[Finding] = []
@@ -166,23 +167,27 @@ def check_parameters(
                     "D107",
                     f'`shard`: "{rule.pattern}" matches no parameter {scope}',
                     ("shards", str(index)),
-                    expected="a pattern of parameters' paths, such as `*/kernel`",
+                    expected="a glob that matches parameter paths, such as `*/kernel`",
                     help=f"paths are {format_names(paths, similar_to=rule.pattern)}",
                     labels=_tensor_labels(scheme),
                 )
             )
-        for tensor in tensors:
-            findings += _check_parameter(scheme, tensor, axis)
+        for param in params:
+            findings += _check_parameter(scheme, param, axis)
         yield from findings
         is_sharded = any(
-            set(resolve_dim_names(scheme, t)) & {*SHARDED_DIMS} for t in tensors
+            name in SHARDED_DIMS
+            for param in params
+            for name in resolve_dim_names(scheme, param)
         )
         # After another error, "shards nothing" is probably just a consequence.
         if is_sharded or findings:
             continue
         # Suggest a rule for a weight matrix rather than for a bias.
-        example = max(tensors, key=lambda tensor: len(tensor.shape)).path
-        rule_labels = ((("shards", "0"), "it names no dim that is sharded"),)
+        example = max(params, key=lambda param: len(param.shape)).path
+        labels = _axis_size_labels(axis)
+        if scheme.shards:
+            labels += ((("shards", "0"), "this rule names no sharded dim"),)
         yield Finding(
             "D107",
             f"`tensor over {axis.name}` shards nothing: no dim of the model's "
@@ -191,53 +196,53 @@ def check_parameters(
             expected=f'rules such as `shard "{example}" (embed, mlp)`',
             help="add rules, or name the dims in the module with "
             "`nnx.with_partitioning`",
-            labels=(*_size_label(axis), *(rule_labels if scheme.shards else ())),
+            labels=labels,
         )
 
 
 def _check_parameter(
-    scheme: Scheme, tensor: NamedParameter, axis: Axis
+    scheme: Scheme, param: NamedParameter, axis: Axis
 ) -> Iterator[Finding]:
     """Checks the number of a parameter's dim names and the sharded dim's size."""
-    index, names = (
-        find_shard_rule(scheme, tensor.path),
-        resolve_dim_names(scheme, tensor),
-    )
+    names = resolve_dim_names(scheme, param)
+    if not names:  # The parameter is replicated.
+        return
+    index = find_shard_rule(scheme, param.path)
     path: SchemePath = ("parallelism", axis.name)
     # `check_unknown_dims` has already checked names that come from a rule.
     if index is not None:
         path = ("shards", str(index))
     else:
         yield from _check_single_sharded_dim(
-            tensor.names, f"`{tensor.path}`", path, _size_label(axis)
+            param.names, f"`{param.path}`", path, _axis_size_labels(axis)
         )
-    num_dims = len(tensor.shape)
-    if names and len(names) != num_dims:
+    num_dims = len(param.shape)
+    if len(names) != num_dims:
         yield Finding(
             "D108",
-            f"`{tensor.path}` has {format_count(num_dims, 'dim')}, "
-            f"{tensor.shape}, but {len(names)} names: {', '.join(names)}",
+            f"`{param.path}` has {format_count(num_dims, 'dim')}, "
+            f"{param.shape}, but {len(names)} names: {', '.join(names)}",
             path,
             expected=format_count(num_dims, "name"),
-            help="name each dim, with `_` for those that are not sharded; an earlier "
-            "rule can match some parameters first",
+            help="name each dim, using `_` for unsharded dims, or add an earlier rule "
+            "for this parameter",
             labels=((("parallelism", axis.name), "`tensor` here"),),
         )
         return
-    for name, size in zip(names, tensor.shape, strict=bool(names)):
+    for name, size in zip(names, param.shape, strict=True):
         if name in SHARDED_DIMS and size % axis.size:
             yield Finding(
                 "D109",
-                f"`tensor over {axis.name}` shards `{name}` of `{tensor.path}`, "
-                f"{tensor.shape}, over {axis.size} devices, but {size} is not a "
+                f"`tensor over {axis.name}` shards `{name}` of `{param.path}`, "
+                f"{param.shape}, over {axis.size} devices, but {size} is not a "
                 f"multiple of {axis.size}",
                 path,
                 expected=suggest_multiple(size, axis.size),
                 help="change the model, or the size of the axis, or write `_` for "
                 "this dim in a `shard` rule",
-                labels=_size_label(axis),
+                labels=_axis_size_labels(axis),
             )
 
 
-def _size_label(axis: Axis) -> tuple[PartLabel, ...]:
+def _axis_size_labels(axis: Axis) -> tuple[PathLabel, ...]:
     return ((("mesh", axis.name), f"{axis.size} devices"),)

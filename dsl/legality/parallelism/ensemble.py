@@ -2,8 +2,7 @@
 
 `ensemble over AXIS` trains one independent model, a *member*, per index of a mesh axis
 and combines their predictions by averaging or voting. A `distill` block then trains a
-single *student* model on these predictions. The checks are run by
-`rules.check_legality` and yield one `Finding` (a diagnostic) per violation.
+single *student* model on these predictions.
 """
 
 from collections.abc import Callable, Iterator
@@ -21,7 +20,7 @@ from diamond.dsl.vocabulary.traits import has_numeric_targets
 # student, whose step count differs. The rest were reported for the ensemble.
 STUDENT_WARNINGS = ("D053",)
 STUDENT_NOTE = (
-    "this is about the student of `distill`, which all devices train as replicas"
+    "this applies to the student of `distill`, which is replicated over all devices"
 )
 
 
@@ -37,7 +36,8 @@ def check_axes_outside_ensembles(scheme: Scheme) -> Iterator[Finding]:
                 f"independent models, which `{outer}` would combine",
                 ("parallelism", name),
                 expected=f"`{name}` as the first axis of `mesh`",
-                help=f"put `{name}` first in `mesh`; then each member has its own mesh",
+                help=f"put `{name}` first in `mesh`, so that each member gets a "
+                "separate submesh",
                 labels=((("mesh", outer), "the outermost axis"),),
                 depends_on=(("mesh",),),
             )
@@ -50,7 +50,10 @@ def check_votes(scheme: Scheme) -> Iterator[Finding]:
     if isinstance(scheme.train.loss, BinaryCrossEntropy):
         reason, label = "a vote needs one class per example", "its targets are 0 or 1"
     elif has_numeric_targets(scheme.train.loss):
-        reason, label = "there is no majority of numbers", "its targets are numbers"
+        reason, label = (
+            "a vote needs classes, not real numbers",
+            "its targets are numbers",
+        )
     elif isinstance(scheme.model, Transformer):
         reason, label = "tokens are evaluated by their likelihood", "it predicts tokens"
         path = ("model",)
@@ -60,7 +63,7 @@ def check_votes(scheme: Scheme) -> Iterator[Finding]:
         if term.consolidation == "vote":
             yield Finding(
                 "D118",
-                f"`consolidation = vote` of `ensemble` over `{name}` is not possible: "
+                f"`consolidation = vote` of `ensemble` over `{name}` is not supported: "
                 f"{reason}",
                 ("parallelism", name, "consolidation"),
                 expected="`consolidation = average`",
@@ -78,7 +81,7 @@ def _list_ensembles(scheme: Scheme) -> list[tuple[str, Ensemble]]:
     ]
 
 
-def check_teachers(scheme: Scheme) -> Iterator[Finding]:
+def check_distill_has_ensemble(scheme: Scheme) -> Iterator[Finding]:
     """Rejects `distill` if there is no ensemble to act as the teacher."""
     if scheme.distill is not None and not _list_ensembles(scheme):
         yield Finding(
@@ -87,12 +90,12 @@ def check_teachers(scheme: Scheme) -> Iterator[Finding]:
             "is no ensemble",
             ("distill",),
             expected="`ensemble over` an axis in `parallelism`",
-            help="leave `distill` out, or add an ensemble",
+            help="remove `distill`, or add an ensemble",
             depends_on=(("parallelism",),),
         )
 
 
-def check_probabilities(scheme: Scheme) -> Iterator[Finding]:
+def check_distill_loss(scheme: Scheme) -> Iterator[Finding]:
     """Rejects `distill` unless the model predicts a distribution over classes."""
     loss = scheme.train.loss
     if scheme.distill is not None and has_numeric_targets(loss):
@@ -102,7 +105,7 @@ def check_probabilities(scheme: Scheme) -> Iterator[Finding]:
             f"`{term_name(loss)}` does not support",
             ("distill",),
             expected="loss `cross_entropy`",
-            help="leave `distill` out, or change the loss",
+            help="remove `distill`, or change the loss",
             labels=((("train", "loss"), "the loss"),),
         )
 

@@ -2,8 +2,7 @@
 
 The `expert` strategy distributes `experts` feed-forward networks over a mesh axis and
 routes each token to `top_k` of them. Given T tokens, an expert accepts at most
-`ceil(capacity * top_k * T / experts)`. The checks are run by `rules.check_legality` and
-yield one `Finding` (a diagnostic) per violation.
+`ceil(capacity * top_k * T / experts)`.
 """
 
 import math
@@ -31,14 +30,14 @@ def check_expert_count(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_expert_choices(scheme: Scheme) -> Iterator[Finding]:
+def check_top_k(scheme: Scheme) -> Iterator[Finding]:
     """Requires `top_k <= experts`."""
     for axis, term in iter_strategies(scheme, Expert):
         if term.top_k > term.experts:
             yield Finding(
                 "D111",
-                f"`top_k = {term.top_k}` sends each token to {term.top_k} experts, "
-                f"but there are {term.experts}",
+                f"`top_k = {term.top_k}` sends each token to {term.top_k} experts, but "
+                f"there are only {term.experts}",
                 ("parallelism", axis.name, "top_k"),
                 expected=f"at most {term.experts}",
                 help="change `top_k` or `experts`",

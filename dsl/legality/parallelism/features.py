@@ -2,8 +2,7 @@
 
 `features over AXIS` gives each device along a mesh axis, called a *party*, a subset of
 the input columns of every example. Parties may read separate tables, whose rows are
-joined on a `key` column. The `check_*` functions are run by `rules.check_legality` and
-yield one `Finding` (a diagnostic) per violation.
+joined on a `key` column.
 """
 
 from collections.abc import Iterator
@@ -36,7 +35,7 @@ def find_party_axis(scheme: Scheme) -> Axis | None:
     return next((axis for axis in scheme.mesh if axis.name in names), None)
 
 
-def list_shared_columns(term: Table) -> dict[str, str]:
+def list_shared_columns(table: Table) -> dict[str, str]:
     """Returns the columns that every party must have, as `{role: column name}`.
 
     Each party computes the loss and has to select the same held-out rows.
@@ -46,7 +45,8 @@ def list_shared_columns(term: Table) -> dict[str, str]:
         {'target': 'sick'}
     """
     roles = ("target", "weight", "group", "time")
-    return {role: name for role in roles if (name := getattr(term, role)) is not None}
+    columns = {role: getattr(table, role) for role in roles}
+    return {role: name for role, name in columns.items() if name is not None}
 
 
 def check_parties(scheme: Scheme) -> Iterator[Finding]:
@@ -55,23 +55,23 @@ def check_parties(scheme: Scheme) -> Iterator[Finding]:
     A `{party}` placeholder in `files` and a join `key` require each other, and both
     require a `features` axis.
     """
-    term = scheme.data
-    if not isinstance(term, Table) or (term.key is None and PARTY not in term.files):
+    table = scheme.data
+    if not isinstance(table, Table) or (table.key is None and PARTY not in table.files):
         return
-    if PARTY not in term.files:
+    if PARTY not in table.files:
         yield Finding(
             "D165",
-            f"`key = {term.key}` joins the rows of several parties, but all read the "
-            "same files",
+            f"`key = {table.key}` joins the rows of several parties, but all parties "
+            "read the same files",
             ("data", "key"),
             expected=f'`{PARTY}` in `files`, such as `files = "party{PARTY}/*.csv"`',
-            help="leave `key` out if one table has all columns",
+            help="remove `key` if one table has all columns",
         )
-    elif term.key is None:
+    elif table.key is None:
         yield Finding(
             "D165",
-            f"`{PARTY}` gives each party columns of its own, but nothing says which "
-            "rows belong together",
+            f"`{PARTY}` gives each party a separate table, but there is no `key` to "
+            "join their rows on",
             ("data", "files"),
             expected="`key` with a column that all parties have, such as "
             "`key = patient`",
@@ -79,25 +79,26 @@ def check_parties(scheme: Scheme) -> Iterator[Finding]:
     elif find_party_axis(scheme) is None:
         yield Finding(
             "D165",
-            f"`{PARTY}` stands for the number of a party, but there are none",
+            f"`{PARTY}` is a placeholder for the party index, but no axis uses "
+            "`features`",
             ("data", "files"),
             expected="`parallelism { features over party }`, and an axis `party`",
             depends_on=(("mesh",), ("parallelism",)),
         )
-    if term.key is None:
+    if table.key is None:
         return
     # Joined rows support neither a partition nor separate held-out files. A fractional
     # `held_out` is allowed.
-    for name, help in (
-        ("partition", "leave it out: each party has columns of all examples"),
-        ("held_out", "use a share, such as 10 %"),
+    for name, advice in (
+        ("partition", "remove it: every party must have every example"),
+        ("held_out", "use a fraction, such as 10 %"),
     ):
-        if isinstance(getattr(term, name), str | Partition):
+        if isinstance(getattr(table, name), str | Partition):
             yield Finding(
                 "D165",
-                f"`{name}` cannot divide rows that are joined by a key",
+                f"`{name}` cannot be used with tables that are joined by `key`",
                 ("data", name),
-                help=help,
+                help=advice,
                 labels=((("data", "key"), "joined by this column"),),
             )
 
@@ -141,9 +142,9 @@ def check_column_count(scheme: Scheme) -> Iterator[Finding]:
                 ("parallelism", axis.name),
                 expected=f"a size of `{axis.name}` that divides {DIGITS_SIDE}",
                 help=f"change the size of `{axis.name}`, or give some of its devices "
-                "to an axis of replicas",
+                "to a replica axis",
                 labels=(
                     (("mesh", axis.name), f"{axis.size} devices"),
-                    (("data",), "images of 8 x 8"),
+                    (("data",), "8 x 8 images"),
                 ),
             )

@@ -2,7 +2,6 @@
 
 A pipeline distributes a model's blocks over *stages*, one per index of a mesh axis.
 With the interleaved schedule, each stage holds several *chunks* of consecutive blocks.
-Each check yields one `Finding` (a diagnostic) per violation.
 
 The rules in the first half need only the scheme and are run by `rules.check_legality`.
 The second half is called by the runtime once a user-defined module is built. Such a
@@ -14,8 +13,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from diamond.dsl.legality.finding import (
+    USE_ZERO_ADVICE,
     Finding,
-    PartLabel,
+    PathLabel,
     SchemePath,
     suggest_multiple,
 )
@@ -33,13 +33,13 @@ def check_block_count(scheme: Scheme) -> Iterator[Finding]:
     for axis, term in active_strategies(scheme, Pipeline):
         num_chunks = axis.size * term.chunks
         if isinstance(model, Transformer) and model.layers % num_chunks:
-            label: PartLabel = (("model", "layers"), f"{model.layers} blocks")
+            label: PathLabel = (("model", "layers"), f"{model.layers} blocks")
             advice = f"change `layers` of the model, or the size of `{axis.name}`"
             yield _report_uneven_blocks(axis, term, model.layers, advice, label)
 
 
 def _report_uneven_blocks(
-    axis: Axis, term: Pipeline, num_blocks: int, advice: str, *labels: PartLabel
+    axis: Axis, term: Pipeline, num_blocks: int, advice: str, *labels: PathLabel
 ) -> Finding:
     """Returns the error about stages with different numbers of blocks."""
     num_chunks = axis.size * term.chunks
@@ -57,20 +57,18 @@ def _report_uneven_blocks(
 def check_chunks(scheme: Scheme) -> Iterator[Finding]:
     """Requires `chunks > 1` if and only if the schedule is `interleaved`."""
     for axis, term in active_strategies(scheme, Pipeline):
-        is_interleaved = term.schedule == "interleaved"
-        if is_interleaved == (term.chunks > 1):
-            continue
-        yield Finding(
-            "D102",
+        path = ("parallelism", axis.name, "chunks")
+        message = (
             f"`chunks = {term.chunks}` cannot be combined with "
             f"`schedule = {term.schedule}`"
-            + (", which needs several chunks" if is_interleaved else ""),
-            ("parallelism", axis.name, "chunks"),
-            expected="`chunks` of 2 or more" if is_interleaved else "`chunks = 1`",
-            help="use `schedule = one_f_one_b`"
-            if is_interleaved
-            else "use `schedule = interleaved`, or leave `chunks` out",
         )
+        if term.schedule == "interleaved" and term.chunks == 1:
+            message += ", which needs several chunks"
+            advice = "use `schedule = one_f_one_b`"
+            yield Finding("D102", message, path, "`chunks` of 2 or more", advice)
+        elif term.schedule != "interleaved" and term.chunks > 1:
+            advice = "use `schedule = interleaved`, or remove `chunks`"
+            yield Finding("D102", message, path, "`chunks = 1`", advice)
 
 
 def check_microbatch_groups(scheme: Scheme) -> Iterator[Finding]:
@@ -119,8 +117,8 @@ def check_stage_conflicts(scheme: Scheme) -> Iterator[Finding]:
                     axis,
                     ("parallelism", sequence_axis.name),
                     "`sequence(method = ring)`",
-                    "stages do different work at a time, but passing arrays from "
-                    "device to device needs the devices of all stages",
+                    "the ring's collective-permute waits for all stages, which run "
+                    "different code",
                     "`method = all_to_all`",
                 )
         if term.schedule == "zero_bubble" and scheme.train.remat != "none":
@@ -138,7 +136,7 @@ def check_stage_conflicts(scheme: Scheme) -> Iterator[Finding]:
                 ("train", "remat"),
                 "`remat = offload`",
                 "a stage keeps its inputs in buffers on its device, and recomputes "
-                "blocks just before their gradient",
+                "blocks during the backward pass",
                 "`remat = block`",
             )
 
@@ -157,13 +155,12 @@ def _report_stage_conflict(
     )
 
 
-def _label_stages(axis: Axis) -> PartLabel:
+def _label_stages(axis: Axis) -> PathLabel:
     """Returns the label that points at the number of stages."""
     return ("mesh", axis.name), f"{axis.size} stages"
 
 
 EXPECTED_CALL = "head(blocks[-1](.. blocks[0](embed(x))))"
-USE_ZERO = "use `zero`, which shards the parameters of any model"
 
 
 class ModuleParts(NamedTuple):
@@ -224,15 +221,16 @@ def _check_other_strategies(scheme: Scheme, axis: Axis) -> Iterator[Finding]:
 
 def _check_parts(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
     """Requires all three parts, with no stray parameters and none tied to a block."""
-    strategy, name = f"`pipeline over {axis.name}`", parts.name
+    strategy = f"`pipeline over {axis.name}`"
+    name = parts.name
     if parts.missing_parts:
         yield _report_bad_module(
             axis,
             f"{strategy} splits your model into `embed`, `blocks` and `head`, but "
             f"{'; '.join(parts.missing_parts)}",
-            f"a list `blocks` of equal modules between `embed` and `head`, and the "
+            "a list `blocks` of identical modules between `embed` and `head`, and the "
             f"call `{EXPECTED_CALL}`",
-            f"give the parts of `{name}` these names, or {USE_ZERO}",
+            f"give the parts of `{name}` these names, or {USE_ZERO_ADVICE}",
         )
     if parts.shared:
         first, second = parts.shared[0]
@@ -241,15 +239,15 @@ def _check_parts(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
             f"`{first}` and `{second}` of `{name}` are the same parameter, but "
             f"{strategy} would put it on several stages",
             "blocks that share no parameters",
-            f"share parameters only between `embed` and `head`, or {USE_ZERO}",
+            f"share parameters only between `embed` and `head`, or {USE_ZERO_ADVICE}",
         )
     if parts.outside:
         yield _report_bad_module(
             axis,
-            f"`{parts.outside[0]}` of `{name}` is in none of the parts that {strategy} "
+            f"`{parts.outside[0]}` of `{name}` is outside the parts that {strategy} "
             "splits",
             "all parameters in `embed`, `blocks` or `head`",
-            f"move it into one of them, or {USE_ZERO}",
+            f"move it into one of them, or {USE_ZERO_ADVICE}",
         )
 
 
@@ -259,38 +257,35 @@ def _check_equal_blocks(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
     Blocks are stacked into one array per parameter and run by the same traced code.
     """
     for index, block in enumerate(parts.blocks):
-        differences = sorted(set(block) ^ set(parts.blocks[0]))
-        if differences:
-            path, _ = differences[0]
-            expected, actual = dict(parts.blocks[0]).get(path), dict(block).get(path)
-            yield report_unequal_blocks(
-                axis,
-                f"`blocks/0/{path}` of `{parts.name}` is {expected or 'missing'}, but "
-                f"`blocks/{index}/{path}` is {actual or 'missing'}",
-            )
-            return
+        first_types, types = dict(parts.blocks[0]), dict(block)
+        for path in sorted({*first_types, *types}):
+            expected = first_types.get(path, "missing")
+            actual = types.get(path, "missing")
+            if actual != expected:
+                yield report_unequal_blocks(
+                    axis,
+                    f"`blocks/0/{path}` of `{parts.name}` is {expected}, but "
+                    f"`blocks/{index}/{path}` is {actual}",
+                )
+                return
 
 
 def report_unequal_blocks(axis: Axis, message: str) -> Finding:
     """Returns the error about blocks that differ in more than parameter values."""
-    return Finding(
-        "D124",
-        message,
-        ("parallelism", axis.name),
-        expected="equal blocks, whose output has the shape of their input",
-        help="move the differences to `embed` or `head`",
-        labels=(_label_stages(axis),),
-    )
+    expected = "identical blocks that preserve the shape of their input"
+    advice = "move the differences to `embed` or `head`"
+    return _report_bad_module(axis, message, expected, advice, code="D124")
 
 
 def report_call_mismatch(axis: Axis, name: str, reason: str) -> Finding:
     """Returns the error about a module that does more than call its parts in order."""
     return _report_bad_module(
         axis,
-        f"`{name}` does not compute `{EXPECTED_CALL}`, as "
-        f"`pipeline over {axis.name}` does with its parts: {reason}",
+        f"`{name}` does not compute `{EXPECTED_CALL}`, which "
+        f"`pipeline over {axis.name}` requires: {reason}",
         f"a model that computes `{EXPECTED_CALL}`",
-        "move everything else into a part; blocks may only differ in their parameters",
+        "move all other computation into `embed`, `blocks` or `head`; blocks may only "
+        "differ in their parameters",
     )
 
 
@@ -301,18 +296,20 @@ def report_unsupported_loss(axis: Axis, action: str) -> Finding:
         axis: Mesh axis of the pipeline.
         action: Verb phrase for the offending use, e.g. "reads `head` of the model".
     """
-    return Finding(
-        "D125",
+    return _report_bad_module(
+        axis,
         f"your loss {action}, but with `pipeline over {axis.name}` the last stage "
         "only has the model's output",
-        ("parallelism", axis.name),
         expected="a loss that calls the model once and only uses its output",
-        help="replace penalties on parameters by the optimizer's `weight_decay`, or "
+        advice="replace parameter penalties with the optimizer's `weight_decay`, or "
         "use `zero`",
-        labels=(_label_stages(axis),),
+        code="D125",
     )
 
 
-def _report_bad_module(axis: Axis, message: str, expected: str, advice: str) -> Finding:
+def _report_bad_module(
+    axis: Axis, message: str, expected: str, advice: str, code: str = "D123"
+) -> Finding:
+    """Returns an error about user-defined code, located at the pipeline strategy."""
     path: SchemePath = ("parallelism", axis.name)
-    return Finding("D123", message, path, expected, advice, (_label_stages(axis),))
+    return Finding(code, message, path, expected, advice, (_label_stages(axis),))

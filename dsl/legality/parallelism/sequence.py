@@ -2,8 +2,7 @@
 
 `sequence over AXIS` splits the tokens of each example across a mesh axis. Attention
 then either passes keys and values around a ring (`method = ring`) or reshards from
-tokens to heads and back (`method = all_to_all`). The checks are run by
-`rules.check_legality` and yield one `Finding` (a diagnostic) per violation.
+tokens to heads and back (`method = all_to_all`).
 """
 
 from collections.abc import Iterator
@@ -24,18 +23,20 @@ from diamond.dsl.vocabulary.tables import term_name
 def check_token_data(scheme: Scheme) -> Iterator[Finding]:
     """Rejects a built-in model or dataset that has no token dim to split."""
     if scheme.model is not None and not isinstance(scheme.model, Transformer):
-        block, name = "model", term_name(scheme.model)
+        block = "model"
+        name = term_name(scheme.model)
     elif isinstance(scheme.data, Digits):
-        block, name = "data", term_name(scheme.data)
+        block = "data"
+        name = term_name(scheme.data)
     else:
         return
     for axis, _ in active_strategies(scheme, Sequence):
         yield Finding(
             "D097",
-            f"`sequence over {axis.name}` splits rows of tokens, but {block} "
-            f"`{name}` has none",
+            f"`sequence over {axis.name}` splits token sequences, but {block} `{name}` "
+            "has none",
             ("parallelism", axis.name),
-            expected="model `transformer`, and data of tokens such as `text`",
+            expected="model `transformer`, and token data such as `text`",
             help=f"use `zero` or replicas over `{axis.name}`, which split the batch",
             labels=(((block,), f"no tokens in this {block}"),),
         )
@@ -50,24 +51,23 @@ def check_token_count(scheme: Scheme) -> Iterator[Finding]:
     model = scheme.model
     if not isinstance(model, Transformer) or not isinstance(scheme.data, Text):
         return
-    for mesh_axis, term in active_strategies(scheme, Sequence):
-        axis, size, method = mesh_axis.name, mesh_axis.size, term.method
+    for axis, term in active_strategies(scheme, Sequence):
         # The ring gives each device an early and a late chunk, which balances the work
         # under a causal mask.
-        chunks = 2 * size if method == "ring" else size
+        chunks = 2 * axis.size if term.method == "ring" else axis.size
         if model.context % chunks:
-            per_device = "two on each" if method == "ring" else "one on each"
+            per_device = "two on each" if term.method == "ring" else "one on each"
             yield Finding(
                 "D095",
-                f"`sequence(method = {method})` over `{axis}` needs to split "
+                f"`sequence(method = {term.method})` over `{axis.name}` needs to split "
                 f"{model.context} tokens into {chunks} equal chunks, {per_device} of "
-                f"{size} devices",
-                ("parallelism", axis),
+                f"{axis.size} devices",
+                ("parallelism", axis.name),
                 expected=suggest_multiple(model.context, chunks),
-                help=f"change `context` of the model, or the size of `{axis}`",
+                help=f"change `context` of the model, or the size of `{axis.name}`",
                 labels=(
                     (("model", "context"), f"{model.context} tokens"),
-                    (("mesh", axis), f"{size} devices"),
+                    (("mesh", axis.name), f"{axis.size} devices"),
                 ),
             )
 
@@ -84,29 +84,28 @@ def check_head_count(scheme: Scheme) -> Iterator[Finding]:
         per_device = f" per device of `{tensor_axis.name}`" if tensor_size > 1 else ""
     head_counts = [("heads", "heads", model.heads)]
     if model.kv_heads is not None and model.kv_heads != model.heads:
-        head_counts.append(("kv_heads", "heads of keys and values", model.kv_heads))
-    for mesh_axis, term in active_strategies(scheme, Sequence):
+        head_counts.append(("kv_heads", "key/value heads", model.kv_heads))
+    for axis, term in active_strategies(scheme, Sequence):
         if term.method != "all_to_all":
             continue
-        axis, size = mesh_axis.name, mesh_axis.size
         for argument, noun, num_heads in head_counts:
             device_heads, remainder = divmod(num_heads, tensor_size)
             # A nonzero remainder is reported by `check_tensor_divisibility`.
-            if remainder or device_heads % size == 0:
+            if remainder or device_heads % axis.size == 0:
                 continue
             yield Finding(
                 "D096",
-                f"`sequence(method = all_to_all)` over `{axis}` gives each of {size} "
-                f"devices the same number of {noun}, but there are "
+                f"`sequence(method = all_to_all)` over `{axis.name}` gives each of "
+                f"{axis.size} devices the same number of {noun}, but there are "
                 f"{device_heads}{per_device}",
-                ("parallelism", axis),
-                expected=f"a multiple of {size * tensor_size} {noun}, such as "
-                f"{format_near_multiples(num_heads, size * tensor_size)}",
+                ("parallelism", axis.name),
+                expected=f"a multiple of {axis.size * tensor_size} {noun}, such as "
+                f"{format_near_multiples(num_heads, axis.size * tensor_size)}",
                 help=f"change `{argument}` of the model, or use `method = ring`, "
                 "which does not split heads",
                 labels=(
                     (("model", argument), f"{num_heads} {noun}"),
-                    (("mesh", axis), f"{size} devices"),
+                    (("mesh", axis.name), f"{axis.size} devices"),
                 ),
             )
 
@@ -120,7 +119,8 @@ def check_window(scheme: Scheme) -> Iterator[Finding]:
         if term.method == "ring":
             yield Finding(
                 "D151",
-                f"`sequence(method = ring)` over `{axis.name}` has no `window`",
+                f"`sequence(method = ring)` over `{axis.name}` does not support "
+                "`window`",
                 ("model", "window"),
                 help="use `method = all_to_all`",
                 labels=((("parallelism", axis.name), "the ring"),),

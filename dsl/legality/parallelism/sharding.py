@@ -2,14 +2,13 @@
 
 A *strategy* (`zero`, `tensor`, `pipeline`, ...) splits one replica across the devices
 of a mesh axis. These rules cover the position of such axes in the mesh and their
-compatibility with the model, the optimizer and asynchronous training. They are run by
-`rules.check_legality` and yield one `Finding` (a diagnostic) per violation.
+compatibility with the model, the optimizer and asynchronous training.
 """
 
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from diamond.dsl.legality.finding import Finding, suggest_multiple
+from diamond.dsl.legality.finding import USE_ZERO_ADVICE, Finding, suggest_multiple
 from diamond.dsl.legality.timeline import (
     iter_phases,
     iter_strategies,
@@ -42,9 +41,9 @@ def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:
                 f"`{name}` is used over two axes, `{first_axis}` and `{axis.name}`",
                 ("parallelism", axis.name),
                 expected=f"`{name}` over one axis",
-                help="merge them to one axis of `mesh`, or use another strategy for "
-                "one",
-                labels=((("parallelism", first_axis), "the other one"),),
+                help="merge the two axes in `mesh`, or use a different strategy for "
+                "one of them",
+                labels=((("parallelism", first_axis), "first used here"),),
             )
 
 
@@ -68,11 +67,11 @@ def check_shards_outside_replicas(scheme: Scheme) -> Iterator[Finding]:
             inner_axis = inner_axes[0]
             yield Finding(
                 "D091",
-                f"`{term_name(strategy)} over {axis.name}` shards one copy, but the "
-                f"replicas over `{inner_axis}` are inside it",
+                f"`{term_name(strategy)} over {axis.name}` shards a single replica, so "
+                f"it cannot enclose the replica axis `{inner_axis}`",
                 ("parallelism", axis.name),
                 expected=f"`{inner_axis}` before `{axis.name}` in `mesh`",
-                help="put the axes of replicas first in `mesh`",
+                help="put the replica axes first in `mesh`",
                 labels=((("replicas", inner_axis), "replicas over the inner axis"),),
                 depends_on=(("mesh",),),
             )
@@ -101,7 +100,6 @@ class SupportedModels(NamedTuple):
     applies_at_size_one: bool = False
 
 
-USE_ZERO = "use `zero`, which shards the parameters of any model"
 SUPPORTED_MODELS = (
     SupportedModels(
         strategy=Tensor,
@@ -109,7 +107,7 @@ SUPPORTED_MODELS = (
         code="D092",
         reason="shards layers, which `{}` does not support",
         expected="model `transformer` or `mlp`",
-        advice=USE_ZERO,
+        advice=USE_ZERO_ADVICE,
         applies_at_size_one=True,
     ),
     SupportedModels(
@@ -118,7 +116,7 @@ SUPPORTED_MODELS = (
         code="D100",
         reason="splits a model into blocks, but `{}` has none",
         expected="model `transformer`",
-        advice=USE_ZERO,
+        advice=USE_ZERO_ADVICE,
     ),
     SupportedModels(
         strategy=Expert,
@@ -145,19 +143,19 @@ def check_supported_models(scheme: Scheme) -> Iterator[Finding]:
     # User-defined models are checked once they are built.
     if scheme.model is None:
         return
-    for row in SUPPORTED_MODELS:
-        if isinstance(scheme.model, row.models):
+    for support in SUPPORTED_MODELS:
+        if isinstance(scheme.model, support.models):
             continue
-        for axis, strategy in iter_strategies(scheme, row.strategy):
-            if axis.size == 1 and not row.applies_at_size_one:
+        for axis, strategy in iter_strategies(scheme, support.strategy):
+            if axis.size == 1 and not support.applies_at_size_one:
                 continue
-            reason = row.reason.format(term_name(scheme.model))
+            reason = support.reason.format(term_name(scheme.model))
             yield Finding(
-                row.code,
+                support.code,
                 f"`{term_name(strategy)} over {axis.name}` {reason}",
                 ("parallelism", axis.name),
-                expected=row.expected,
-                help=row.advice.format(axis.name),
+                expected=support.expected,
+                help=support.advice.format(axis.name),
                 labels=((("model",), "the model"),),
             )
 
@@ -173,22 +171,22 @@ def check_tensor_divisibility(scheme: Scheme) -> Iterator[Finding]:
         sizes.append(("heads", model.heads, f"the {model.heads} attention heads"))
         sizes.append(("expansion", hidden, units))
         if model.kv_heads not in (None, model.heads):
-            shared = f"the {model.kv_heads} heads of keys and values"
+            shared = f"the {model.kv_heads} key/value heads"
             sizes.append(("kv_heads", model.kv_heads, shared))
     elif isinstance(model, Mlp):
         sizes = [("width", model.width, f"the {model.width} hidden units of a layer")]
     for axis, _ in iter_strategies(scheme, Tensor):
-        for name, number, units in sizes:
-            if number % axis.size:
+        for name, count, description in sizes:
+            if count % axis.size:
                 yield Finding(
                     "D092",
-                    f"`tensor over {axis.name}` splits {units} over {axis.size} "
-                    f"devices, but {number} is not a multiple of {axis.size}",
+                    f"`tensor over {axis.name}` splits {description} over {axis.size} "
+                    f"devices, but {count} is not a multiple of {axis.size}",
                     ("parallelism", axis.name),
-                    expected=suggest_multiple(number, axis.size),
+                    expected=suggest_multiple(count, axis.size),
                     help=f"change `{name}` of the model, or the size of `{axis.name}`",
                     labels=(
-                        (("model", name), f"{number}"),
+                        (("model", name), f"{count}"),
                         (("mesh", axis.name), f"{axis.size} devices"),
                     ),
                 )
@@ -199,15 +197,15 @@ def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
 
     Each device updates its shard in isolation, so per-tensor norms would be wrong.
     """
-    call = scheme.train.optimizer
-    reason = NOT_ELEMENTWISE.get(call.name)
+    optimizer = scheme.train.optimizer
+    reason = NOT_ELEMENTWISE.get(optimizer.name)
     for axis, strategy in _iter_sharding_strategies(scheme):
         if reason and axis.size > 1:
             name = term_name(strategy)
             yield Finding(
                 "D080",
-                f"`{call.name}` cannot be combined with `{name}` over `{axis.name}`: "
-                f"each device updates its own shards, but {reason}",
+                f"`{optimizer.name}` cannot be combined with `{name}` over "
+                f"`{axis.name}`: each device updates its own shards, but {reason}",
                 ("train", "optimizer"),
                 expected="an elementwise optimizer, such as `adamw`",
                 help="use another optimizer, or replicas instead of shards",
@@ -231,5 +229,5 @@ def check_zero_with_staleness(scheme: Scheme) -> Iterator[Finding]:
                 phase.path,
                 expected=alternative,
                 help=f"use {alternative}, or replicas over `{axis.name}`",
-                labels=((("parallelism", axis.name), "one copy is sharded here"),),
+                labels=((("parallelism", axis.name), "each replica is sharded here"),),
             )

@@ -321,7 +321,7 @@ class Narrowing(Mlp):
         (Matrix, "D123", "`embed` of `Matrix` is a `Param`, which is no module"),
         (OneBlock, "D123", "`blocks/0/up/bias` and `blocks/1/up/bias`"),
         (Between, "D123", "`head/bias` and `blocks/1/down/bias`"),
-        (Outside, "D123", "`scale` of `Outside` is in none of the parts"),
+        (Outside, "D123", "`scale` of `Outside` is outside the parts"),
         (Twice, "D123", "the same numbers give other outputs"),
         (Backwards, "D123", "the same numbers give other outputs"),
         (Depths, "D123", "the same numbers give other outputs"),

@@ -122,12 +122,12 @@ def test_the_model_comes_back_with_its_own_tree() -> None:
 
 
 def test_a_batch_that_does_not_divide_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"does not divide .* x 3 microbatches"):
+    with pytest.raises(ValueError, match=r"is not divisible .* x 3 microbatches"):
         _plan(Pipeline("gpipe", microbatches=3), 2)
 
 
 def test_a_batch_that_is_too_small_gets_two_different_suggestions() -> None:
-    with pytest.raises(ValueError, match="take 64 or 128"):
+    with pytest.raises(ValueError, match="use 64 or 128"):
         _plan(Pipeline("gpipe", microbatches=64), 2)
 
 

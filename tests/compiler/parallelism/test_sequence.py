@@ -129,14 +129,14 @@ def test_a_batch_is_dealt_out_once() -> None:
 
 def test_rows_that_do_not_divide_are_refused() -> None:
     scheme = cut_scheme(("lane", 8, Sequence("ring")))
-    with pytest.raises(ValueError, match="8 tokens into 16 equal chunks: take 16"):
+    with pytest.raises(ValueError, match="8 tokens into 16 equal chunks: use 16"):
         cut_program(scheme)
 
 
 def test_examples_without_tokens_are_refused() -> None:
     scheme = cut_scheme(("lane", 2, Sequence("ring")))
     shapes = {**Tokens().example_shapes(), "z": jax.ShapeDtypeStruct((16,), "f4")}
-    with pytest.raises(ValueError, match="`z` is a single value"):
+    with pytest.raises(ValueError, match="`z` has a single value"):
         build_program(scheme, task_of(scheme), shapes)
 
 

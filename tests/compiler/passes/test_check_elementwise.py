@@ -74,7 +74,7 @@ def coupled(rate: float) -> dict[str, tuple[Any, str]]:
         "skips": (optax.apply_if_finite(optax.adam(warm), 3), "branches on all values"),
         "late": (optax.MultiSteps(optax.adam(warm), 2, should_skip_update_fn=skip), ""),
         "noise": (optax.chain(optax.add_noise(0.1, 0.5, 0), optax.sgd(warm)), "noise"),
-        "factors": (optax.adafactor(warm, min_dim_size_to_factor=2), "laid out"),
+        "factors": (optax.adafactor(warm, min_dim_size_to_factor=2), "differ in shape"),
     }
 
 

@@ -42,7 +42,7 @@ def test_the_seed_and_who_sends_to_whom_read_back() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ('axis name="a"', "line 1: `axis` cannot stand here"),
+        ('axis name="a"', "line 1: `axis` is not allowed here"),
         ("plan name=", "line 1: `name` has no value"),
         ("plan nonsense=1", "no field nonsense"),
         ('plan name="a"', "not a plan"),

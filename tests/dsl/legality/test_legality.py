@@ -31,6 +31,7 @@ from diamond.dsl.vocabulary import (
     Scheme,
     SlowMo,
     Synchronous,
+    Table,
     Tensor,
     Text,
     TopK,
@@ -331,3 +332,15 @@ def test_a_python_scheme_is_refused_without_places() -> None:
     found = refusal.value.diagnostics
     assert [(one.code, one.span) for one in found] == [("D042", None), ("D044", None)]
     assert refusal.value.source is None
+
+
+@pytest.mark.parametrize(
+    ("held_out", "unused"),
+    [(0.1, ["time"]), (0.0, ["group", "time"]), ("test.csv", ["group", "time"])],
+)
+def test_each_unused_split_column_gets_one_warning(
+    held_out: float | str, unused: list[str]
+) -> None:
+    table = Table(files="a.csv", target="y", group="g", time="t", held_out=held_out)
+    findings = check_legality(Scheme("a", data=table))
+    assert [finding.path for finding in findings] == [("data", n) for n in unused]

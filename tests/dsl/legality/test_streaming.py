@@ -107,7 +107,7 @@ def test_fragments_whose_turn_never_comes_are_counted() -> None:
     assert the("D062", streamed(rule, 0, 60)).message.startswith(
         "2 of 4 fragments of the model are never averaged"
     )
-    assert the("D062", streamed(rule, 0, 29)).message.startswith("the copies over")
+    assert the("D062", streamed(rule, 0, 29)).message.startswith("the replicas over")
 
 
 MODELS = [
@@ -167,7 +167,9 @@ def test_a_pattern_that_matches_nothing_names_what_is_near() -> None:
 def test_a_refusal_says_what_to_do_and_survives_pickling() -> None:
     scheme = axes(when(Local(every=60, fragments=3)), size=2)
     refusal = LegalityError(tuple(check_tensors(scheme, ["embed", "head"])))
-    assert str(refusal).startswith("D087 `fragments = 3` over `a`, but the model has 2")
+    assert str(refusal).startswith(
+        "D087 `fragments = 3` over `a`, but the model has only 2"
+    )
     assert "; write `fragments = 2`; its layers are `embed` and `head`" in str(refusal)
     again = pickle.loads(pickle.dumps(refusal))
     assert again.findings == refusal.findings

@@ -299,7 +299,9 @@ def test_a_quotient_is_refused_where_its_weights_are_not_added_up(strategy) -> N
         else (),
     )
     batch = {name: np.ones((4, 8), np.float32) for name in "xy"}
-    with pytest.raises(ValueError, match=r"adds up no weights of a `diamond\.Mean`"):
+    with pytest.raises(
+        ValueError, match=r"cannot sum the weights of a `diamond\.Mean`"
+    ):
         diamond.compile(scheme, model=Ladder, loss=loss, batch=batch)
 
 
