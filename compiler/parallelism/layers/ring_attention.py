@@ -9,19 +9,13 @@ device i uses the keys of another device j as follows:
     if j > i   late queries attend to late keys
 
 Every hop therefore costs two unmasked chunk products on every device. Only the local
-keys need a mask. Chunks are combined with an online softmax, whose result is o / l:
+keys need a mask. The products are combined with an online softmax. As in
+FlashAttention, the backward pass recomputes the attention weights from their saved
+log-sum-exp, for which it sends the keys and values around the ring again.
 
-    s = q k       m' = max(m, max s)
-    l <- l e^(m-m') + sum e^(s-m')     o <- o e^(m-m') + e^(s-m') v
-
-The backward pass saves q, k, v, the output and L = log l + m. It circulates keys and
-values again, along with their gradients, and sums over chunks:
-
-    p = e^(s-L)     dv = p do     ds = p (do v - o do)     dq = ds k     dk = ds q
-
-Grouped-query attention is supported without repeating keys in memory. Einsum letters
-are b: examples, q/k: query/key tokens, h: key heads, g: query heads per key head, and
-d: head_dim.
+Einsum letters are b: examples, q/k: query/key tokens, h: key heads and d: head_dim. The
+ellipsis stands for the query heads per key head, a dim that only grouped-query
+attention has.
 
 References:
     Liu, Zaharia, Abbeel, "Ring attention with blockwise transformers for near-infinite
@@ -36,9 +30,9 @@ References:
     multi-head checkpoints", arXiv 2305.13245, 2023.
 """
 
-import functools
 import math
-from typing import Any, NamedTuple
+from functools import partial
+from typing import NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -47,18 +41,32 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
 
-Pair = tuple[jax.Array, jax.Array]
+Tree = TypeVar("Tree")
+
+
+class KeyValue(NamedTuple):
+    """Keys and values, or their gradients, `[examples, tokens, kv_heads, head_dim]`."""
+
+    k: jax.Array
+    v: jax.Array
+
+    def halve(self) -> tuple["KeyValue", "KeyValue"]:
+        """Returns the early and the late chunk."""
+        k_early, k_late = jnp.split(self.k, 2, axis=1)
+        v_early, v_late = jnp.split(self.v, 2, axis=1)
+        return KeyValue(k_early, v_early), KeyValue(k_late, v_late)
 
 
 class SoftmaxSums(NamedTuple):
     """Online softmax accumulators for one chunk of queries.
 
     Attributes:
-        max_score: Running maximum m, `[examples, heads, tokens]`.
-        denominator: Sum l of `exp(score - m)`, with the same shape.
-        numerator: Unnormalized output o, `[examples, heads, tokens, head_dim]`.
+        max_score: Running maximum of the scores, `[examples, heads, tokens]`.
+        denominator: Sum of `exp(score - max_score)`, with the same shape.
+        numerator: Unnormalized output, `[examples, heads, tokens, head_dim]`.
     """
 
     max_score: jax.Array
@@ -67,11 +75,11 @@ class SoftmaxSums(NamedTuple):
 
 
 class QueryResiduals(NamedTuple):
-    """Inputs of the backward pass for one chunk of queries.
+    """Inputs of the backward pass for a set of queries.
 
     Attributes:
         q: Scaled queries, `[examples, tokens, heads, head_dim]`.
-        lse: Log-sum-exp L of the scores over all keys, `[examples, heads, tokens]`.
+        lse: Log-sum-exp of the scores over all keys, `[examples, heads, tokens]`.
         d_out: Cotangent of the attention output, shaped like `q`.
         delta: `sum(out * d_out)` over `head_dim`, shaped like `lse`.
     """
@@ -80,6 +88,15 @@ class QueryResiduals(NamedTuple):
     lse: jax.Array
     d_out: jax.Array
     delta: jax.Array
+
+    def halve(self) -> tuple["QueryResiduals", "QueryResiduals"]:
+        """Returns the early and the late chunk."""
+        q_early, q_late = jnp.split(self.q, 2, axis=1)
+        d_out_early, d_out_late = jnp.split(self.d_out, 2, axis=1)
+        lse_early, lse_late = jnp.split(self.lse, 2, axis=2)
+        delta_early, delta_late = jnp.split(self.delta, 2, axis=2)
+        early = QueryResiduals(q_early, lse_early, d_out_early, delta_early)
+        return early, QueryResiduals(q_late, lse_late, d_out_late, delta_late)
 
 
 def split_heads(x: jax.Array, kv_heads: int, dim: int) -> jax.Array:
@@ -101,10 +118,8 @@ def attend_chunk(
     scores = _compute_scores(q, k, is_causal)
     max_score = jnp.max(scores, axis=-1)
     weights = jnp.exp(scores - max_score[..., None])
-    grouped = _split_groups(weights.astype(v.dtype), v, 1)
-    numerator = _einsum(
-        "bhgqk,bkhd->bhgqd", grouped, v, max_score.dtype, grouped.ndim > 4
-    )
+    grouped = _split_groups(weights.astype(v.dtype), v, dim=1)
+    numerator = _einsum("bh...qk,bkhd->bh...qd", grouped, v)
     numerator = numerator.reshape(*max_score.shape, v.shape[3])
     return SoftmaxSums(max_score, jnp.sum(weights, axis=-1), numerator)
 
@@ -113,37 +128,38 @@ def merge_sums(first: SoftmaxSums, second: SoftmaxSums) -> SoftmaxSums:
     """Combines partial sums of the same tokens over two sets of keys."""
     max_score = jnp.maximum(first.max_score, second.max_score)
     # Rescale both sides to the common maximum. The factors are at most 1.
-    a, b = jnp.exp(first.max_score - max_score), jnp.exp(second.max_score - max_score)
-    numerator = first.numerator * a[..., None] + second.numerator * b[..., None]
-    return SoftmaxSums(
-        max_score, first.denominator * a + second.denominator * b, numerator
-    )
+    scale1 = jnp.exp(first.max_score - max_score)
+    scale2 = jnp.exp(second.max_score - max_score)
+    numerator = first.numerator * scale1[..., None]
+    numerator += second.numerator * scale2[..., None]
+    denominator = first.denominator * scale1 + second.denominator * scale2
+    return SoftmaxSums(max_score, denominator, numerator)
 
 
 def attend_chunk_vjp(
     residuals: QueryResiduals, k: jax.Array, v: jax.Array, *, is_causal: bool = False
-) -> tuple[jax.Array, Pair]:
+) -> tuple[jax.Array, KeyValue]:
     """Returns one chunk pair's contribution to the gradients, `(dq, (dk, dv))`."""
     q, lse, d_out, delta = residuals
     # The saved log-sum-exp covers all keys, so these weights are already normalized.
     weights = jnp.exp(_compute_scores(q, k, is_causal) - lse[..., None])
-    weights, delta = _split_groups(weights, k, 1), _split_groups(delta, k, 1)
-    queries, d_out = _split_groups(q, k, 2), _split_groups(d_out, k, 2)
-    is_grouped = queries.ndim > q.ndim
-    einsum = functools.partial(_einsum, dtype=lse.dtype, is_grouped=is_grouped)
-    dv = einsum("bhgqk,bqhgd->bkhd", weights.astype(d_out.dtype), d_out)
-    d_weights = einsum("bqhgd,bkhd->bhgqk", d_out, v)
+    weights = _split_groups(weights, k, dim=1)
+    delta = _split_groups(delta, k, dim=1)
+    grouped_q = _split_groups(q, k, dim=2)
+    d_out = _split_groups(d_out, k, dim=2)
+    dv = _einsum("bh...qk,bqh...d->bkhd", weights.astype(d_out.dtype), d_out)
+    d_weights = _einsum("bqh...d,bkhd->bh...qk", d_out, v)
+    # This is the softmax VJP, as `delta` equals sum(weights * d_weights) over all keys.
     d_scores = (weights * (d_weights - delta[..., None])).astype(q.dtype)
-    dq = einsum("bhgqk,bkhd->bqhgd", d_scores, k)
-    dk = einsum("bhgqk,bqhgd->bkhd", d_scores, queries)
-    return dq.reshape(q.shape), (dk, dv)
+    dq = _einsum("bh...qk,bkhd->bqh...d", d_scores, k)
+    dk = _einsum("bh...qk,bqh...d->bkhd", d_scores, grouped_q)
+    return dq.reshape(q.shape), KeyValue(dk, dv)
 
 
 def _compute_scores(q: jax.Array, k: jax.Array, is_causal: bool) -> jax.Array:
-    dtype = jnp.promote_types(q.dtype, jnp.float32)
+    """Returns the attention logits, `[examples, heads, query tokens, key tokens]`."""
     examples, tokens, heads, _ = q.shape
-    grouped = _split_groups(q, k, 2)
-    scores = _einsum("bqhgd,bkhd->bhgqk", grouped, k, dtype, grouped.ndim > 4)
+    scores = _einsum("bqh...d,bkhd->bh...qk", _split_groups(q, k, dim=2), k)
     scores = scores.reshape(examples, heads, tokens, -1)
     if not is_causal:
         return scores
@@ -159,11 +175,9 @@ def _split_groups(x: jax.Array, keys: jax.Array, dim: int) -> jax.Array:
     return x if x.shape[dim] == kv_heads else split_heads(x, kv_heads, dim)
 
 
-def _einsum(
-    subscripts: str, a: jax.Array, b: jax.Array, dtype: Any, is_grouped: bool
-) -> jax.Array:
-    """Computes an einsum in `dtype`, omitting subscript `g` for ungrouped heads."""
-    subscripts = subscripts if is_grouped else subscripts.replace("g", "")
+def _einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
+    """Computes an einsum with an output of at least fp32."""
+    dtype = jnp.promote_types(a.dtype, jnp.float32)
     return jnp.einsum(subscripts, a, b, preferred_element_type=dtype)
 
 
@@ -172,11 +186,15 @@ class _Gradients(NamedTuple):
 
     dq_early: jax.Array
     dq_late: jax.Array
-    dkv_early: Pair
-    dkv_late: Pair
+    dkv_early: KeyValue
+    dkv_late: KeyValue
 
 
-@functools.partial(custom_vjp, nondiff_argnums=(3,))
+_ForwardCarry = tuple[SoftmaxSums, SoftmaxSums, KeyValue]
+_BackwardCarry = tuple[_Gradients, KeyValue]
+
+
+@partial(custom_vjp, nondiff_argnums=(3,))
 def ring_attention(
     q: jax.Array, k: jax.Array, v: jax.Array, ring: DeviceGroup
 ) -> jax.Array:
@@ -201,27 +219,31 @@ def _forward(
     q: jax.Array, k: jax.Array, v: jax.Array, ring: DeviceGroup
 ) -> tuple[jax.Array, tuple[jax.Array, ...]]:
     """Returns the attention output and the residuals for `_backward`."""
-    # Start with the local keys. Index 0 is the early chunk and 1 the late chunk.
-    q_early, q_late = _halve(q / math.sqrt(q.shape[-1]))
-    keys, values = _halve(k), _halve(v)
-    early = attend_chunk(q_early, keys[0], values[0], is_causal=True)
-    late = attend_chunk(q_late, keys[0], values[0])
-    late = merge_sums(late, attend_chunk(q_late, keys[1], values[1], is_causal=True))
+    # Start with the local keys, the only ones that need a mask.
+    q_early, q_late = jnp.split(_scale_by_head_dim(q), 2, axis=1)
+    local_kv = KeyValue(k, v)
+    kv_early, kv_late = local_kv.halve()
+    early = attend_chunk(q_early, *kv_early, is_causal=True)
+    late = attend_chunk(q_late, *kv_early)
+    late = merge_sums(late, attend_chunk(q_late, *kv_late, is_causal=True))
 
-    def ring_step(carry: Any, hop: jax.Array) -> tuple[Any, None]:
-        early, late, k, v = carry
-        k, v = ring.shift((k, v))
-        keys, values = _halve(k), _halve(v)
-        late = merge_sums(late, attend_chunk(q_late, keys[0], values[0]))
-        # The keys come from a lower rank iff hop <= rank. Both cases have the same
-        # shapes, so selecting the operands takes one product where masks take two.
-        pick = functools.partial(_select, hop <= ring.rank)
-        sums = attend_chunk(pick(q_early, q_late), pick(*keys), pick(*values))
-        sums = merge_sums(pick(early, late), sums)
-        return (pick(sums, early), pick(late, sums), k, v), None
+    def ring_step(carry: _ForwardCarry, hop: jax.Array) -> tuple[_ForwardCarry, None]:
+        """Receives the keys of device `rank - hop` and adds them to the sums."""
+        early, late, kv = carry
+        kv = ring.shift(kv)
+        kv_early, kv_late = kv.halve()
+        late = merge_sums(late, attend_chunk(q_late, *kv_early))
+        # The second product is of the early chunks if the keys come from a lower rank,
+        # and of the late chunks otherwise. Selecting operands avoids computing both.
+        use_early = hop <= ring.rank
+        q_chunk, kv_chunk = _where(use_early, (q_early, kv_early), (q_late, kv_late))
+        chunk_sums = attend_chunk(q_chunk, *kv_chunk)
+        merged = merge_sums(_where(use_early, early, late), chunk_sums)
+        early, late = _where(use_early, (merged, late), (early, merged))
+        return (early, late, kv), None
 
     hops = jnp.arange(1, ring.size)
-    (early, late, _, _), _ = jax.lax.scan(ring_step, (early, late, k, v), hops)
+    (early, late, _), _ = jax.lax.scan(ring_step, (early, late, local_kv), hops)
     sums = jax.tree.map(lambda a, b: jnp.concatenate([a, b], axis=2), early, late)
     out = (sums.numerator / sums.denominator[..., None]).swapaxes(1, 2).astype(q.dtype)
     lse = jnp.log(sums.denominator) + sums.max_score
@@ -237,58 +259,60 @@ def _backward(
     # Without the barrier, XLA notices that a ring of two resends the same keys and
     # values, and keeps the ones received in the forward pass in memory.
     (q, k, v, out, lse), d_out = jax.lax.optimization_barrier((residuals, d_out))
-    scale, dtype = 1 / math.sqrt(q.shape[-1]), lse.dtype
-    delta = jnp.sum(out.astype(dtype) * d_out.astype(dtype), axis=-1).swapaxes(1, 2)
-    queries, d_outs = _halve(q * scale), _halve(d_out)
-    early, late = map(QueryResiduals, queries, _halve(lse, 2), d_outs, _halve(delta, 2))
+    delta = jnp.sum(widen_to_fp32(out) * widen_to_fp32(d_out), axis=-1).swapaxes(1, 2)
+    early, late = QueryResiduals(_scale_by_head_dim(q), lse, d_out, delta).halve()
 
     # The local keys contribute the same three products as in the forward pass.
-    keys, values = _halve(k), _halve(v)
-    dq_early, dkv_early = attend_chunk_vjp(early, keys[0], values[0], is_causal=True)
-    dq, dkv = attend_chunk_vjp(late, keys[0], values[0])
-    dq_late, dkv_late = attend_chunk_vjp(late, keys[1], values[1], is_causal=True)
+    local_kv = KeyValue(k, v)
+    kv_early, kv_late = local_kv.halve()
+    dq_early, dkv_early = attend_chunk_vjp(early, *kv_early, is_causal=True)
+    dq, dkv = attend_chunk_vjp(late, *kv_early)
+    dq_late, dkv_late = attend_chunk_vjp(late, *kv_late, is_causal=True)
     local_grads = _Gradients(dq_early, dq + dq_late, _add(dkv_early, dkv), dkv_late)
 
-    def ring_step(carry: Any, hop: jax.Array) -> tuple[Any, None]:
-        grads, k, v = carry
-        k, v = ring.shift((k, v))
-        pick = functools.partial(_select, hop <= ring.rank)
-        keys, values = _halve(k), _halve(v)
-        dq_late, dkv_early = attend_chunk_vjp(late, keys[0], values[0])
-        dq, dkv = attend_chunk_vjp(pick(early, late), pick(*keys), pick(*values))
-        zero_dq, zero_dkv = jax.tree.map(jnp.zeros_like, (dq, dkv))
-        hop_grads = _Gradients(
-            dq_early=pick(dq, zero_dq),
-            dq_late=dq_late + pick(zero_dq, dq),
-            dkv_early=_add(dkv_early, pick(dkv, zero_dkv)),
-            dkv_late=pick(zero_dkv, dkv),
-        )
+    def ring_step(carry: _BackwardCarry, hop: jax.Array) -> tuple[_BackwardCarry, None]:
+        """Differentiates the two products of the matching forward hop."""
+        grads, kv = carry
+        kv = ring.shift(kv)
+        use_early = hop <= ring.rank
+        kv_early, kv_late = kv.halve()
+        dq, dkv = attend_chunk_vjp(late, *kv_early)
+        queries, kv_chunk = _where(use_early, (early, kv_early), (late, kv_late))
+        chunk_grads = attend_chunk_vjp(queries, *kv_chunk)
+        # The chunks that were not selected get no gradient from the second product.
+        zeros = jax.tree.map(jnp.zeros_like, chunk_grads)
+        dq_early, dkv_early = _where(use_early, chunk_grads, zeros)
+        dq_late, dkv_late = _where(use_early, zeros, chunk_grads)
+        hop_grads = _Gradients(dq_early, dq + dq_late, _add(dkv, dkv_early), dkv_late)
         grads = _add(grads, hop_grads)
         # Key and value gradients move on ahead of their keys and values, so the shift
         # in the last hop delivers them to their owner.
         dkv_early, dkv_late = ring.shift((grads.dkv_early, grads.dkv_late))
-        return (grads._replace(dkv_early=dkv_early, dkv_late=dkv_late), k, v), None
+        return (grads._replace(dkv_early=dkv_early, dkv_late=dkv_late), kv), None
 
-    carry = (jax.tree.map(jnp.zeros_like, local_grads), k, v)
-    (remote_grads, _, _), _ = jax.lax.scan(ring_step, carry, jnp.arange(1, ring.size))
+    carry = (jax.tree.map(jnp.zeros_like, local_grads), local_kv)
+    (remote_grads, _), _ = jax.lax.scan(ring_step, carry, jnp.arange(1, ring.size))
     grads = _add(local_grads, remote_grads)
-    dq = jnp.concatenate([grads.dq_early, grads.dq_late], axis=1) * scale
-    pairs = zip(grads.dkv_early, grads.dkv_late, strict=True)
-    dk, dv = (jnp.concatenate(pair, axis=1) for pair in pairs)
-    return tuple(x.astype(q.dtype) for x in (dq, dk, dv))
+    dq = _scale_by_head_dim(jnp.concatenate([grads.dq_early, grads.dq_late], axis=1))
+    dk = jnp.concatenate([grads.dkv_early.k, grads.dkv_late.k], axis=1)
+    dv = jnp.concatenate([grads.dkv_early.v, grads.dkv_late.v], axis=1)
+    return dq.astype(q.dtype), dk.astype(k.dtype), dv.astype(v.dtype)
 
 
 ring_attention.defvjp(_forward, _backward)
 
 
-def _halve(x: jax.Array, dim: int = 1) -> Pair:
-    early, late = jnp.split(x, 2, axis=dim)
-    return early, late
+def _scale_by_head_dim(x: jax.Array) -> jax.Array:
+    # Both passes must round the queries identically. Otherwise the recomputed scores
+    # do not match the saved log-sum-exp, and the weights do not sum to 1.
+    return x / math.sqrt(x.shape[-1])
 
 
-def _select(condition: jax.Array, first: Any, second: Any) -> Any:
-    return jax.tree.map(lambda a, b: jnp.where(condition, a, b), first, second)
+def _where(condition: jax.Array, if_true: Tree, if_false: Tree) -> Tree:
+    tree: Tree = jax.tree.map(partial(jnp.where, condition), if_true, if_false)
+    return tree
 
 
-def _add(first: Any, second: Any) -> Any:
-    return jax.tree.map(jnp.add, first, second)
+def _add(first: Tree, second: Tree) -> Tree:
+    total: Tree = jax.tree.map(jnp.add, first, second)
+    return total

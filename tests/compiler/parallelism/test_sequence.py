@@ -152,3 +152,27 @@ def test_a_plan_says_so_and_reads_back() -> None:
     plan = cut_program(cut_scheme(*axes)).plan
     assert parse_plan(format_plan(plan)) == plan
     assert "8 of 16 examples, 1/4 of the tokens of each" in plan.equations[0]
+
+
+@jax.jit
+def _ring_gradients(q, k, v):
+    """Returns the gradients of the summed output, on a vmapped ring of two."""
+    ring = DeviceGroup("host", 2, "diamond:host.sequence")
+    grad = jax.grad(lambda *qkv: ring_attention(*qkv, ring).sum(), argnums=(0, 1, 2))
+    return jax.vmap(grad, axis_name="host")(q, k, v)
+
+
+def test_ring_gradients_have_the_dtypes_of_their_inputs() -> None:
+    dtypes = [jnp.bfloat16, jnp.float32, jnp.float32]
+    inputs = [jax.ShapeDtypeStruct((2, *SHAPE), dtype) for dtype in dtypes]
+    with jax.numpy_dtype_promotion("standard"):
+        gradients = jax.eval_shape(_ring_gradients, *inputs)
+    assert [gradient.dtype for gradient in gradients] == dtypes
+
+
+def test_ring_backward_pass_recomputes_normalized_weights() -> None:
+    # In bf16, dividing by sqrt(24) and multiplying by its reciprocal round differently.
+    qkv = 8 * np.random.default_rng(0).normal(size=(3, 2, 1, 4, HEADS, 24))
+    _, _, dv = _ring_gradients(*qkv.astype(jnp.bfloat16))
+    # The weights of each of the 2 x 4 queries sum to 1.
+    np.testing.assert_allclose(np.float32(dv).sum(axis=(0, 2)), 8, rtol=0.01)
