@@ -1,23 +1,21 @@
 """Ensemble: members train independently, and their predictions are combined.
 
-    x_k <- step of member k on its shard of each batch     no communication
-    p(c) = (1/K) sum over k of softmax(f(x_k))(c)          consolidation = average
-    c    = the class that most members predict             consolidation = vote
-
 Each of the K positions along the mesh axis (a member) trains a separate model on 1/K of
 every batch. Member k is initialized with the run's key folded with k. Inner mesh axes
 may replicate or shard a member like any other model.
 
-Evaluation combines predictions, never weights: probabilities are averaged for classes
-and tokens, and outputs for regression. Voting applies to classification only, and
-breaks ties toward the lowest class index. A vote yields no probabilities, so it affects
-the accuracy while the loss still uses the average. The members' mean metrics are
-reported as `member_loss` and `member_accuracy`.
+Evaluation combines predictions, never weights, as selected by `consolidation`:
+
+    average   the mean of the class or token probabilities, or of regression outputs
+    vote      the class that most members predict, or the lowest such class on ties
+
+A vote yields no probabilities, so it affects the accuracy while the loss still uses the
+average. The members' mean metrics are reported as `member_loss` and `member_accuracy`.
 
 With `distill`, the run then trains a student model of any size on the combined
-predictions. For log mean probabilities z, student logits s and temperature T,
+predictions. For labels y, log mean probabilities z, student logits s and temperature T,
 
-    L = (1 - weight) CE(y, s) + weight T^2 KL(softmax(z / T) || softmax(s / T))
+    loss = (1 - weight) CE(y, s) + weight T^2 KL(softmax(z / T) || softmax(s / T))
 
 In this phase every device holds a replica of the student and all members.
 
@@ -51,11 +49,14 @@ def find_ensemble_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
     """Returns the mesh axis with the `ensemble` strategy, or None.
 
     Example:
-        >>> seat = MeshAxis("seat", 4, strategy=vocabulary.Ensemble())
-        >>> find_ensemble_axis([seat, MeshAxis("chip", 2)]).name
-        'seat'
+        >>> host = MeshAxis("host", 4, strategy=vocabulary.Ensemble())
+        >>> find_ensemble_axis([host, MeshAxis("chip", 2)]).name
+        'host'
     """
-    return next((a for a in axes if isinstance(a.strategy, vocabulary.Ensemble)), None)
+    for axis in axes:
+        if isinstance(axis.strategy, vocabulary.Ensemble):
+            return axis
+    return None
 
 
 def average_predictions(outputs: jax.Array, are_logits: bool) -> jax.Array:

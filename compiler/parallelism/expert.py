@@ -1,8 +1,10 @@
 """Expert parallelism: devices share the experts of mixture-of-experts layers.
 
 Each of the N devices along the axis processes a different shard of the batch and holds
-E/N of each layer's E experts. All other parameters are replicated. Given router weights
-R of shape `[width, E]`, the output for a token x is
+E/N of each layer's E experts. All other parameters are replicated. This module
+assigns tokens to experts and moves them there, for the `Mixture` layer.
+
+Given router weights R of shape `[width, E]`, the output for a token x is
 
     p = softmax(x R)
     e_1 .. e_k  the top-k experts by p, with ties going to the lower index
@@ -108,8 +110,9 @@ class ExpertSlots(NamedTuple):
 
     def dispatch(self, tokens: jax.Array) -> jax.Array:
         """Puts tokens into slots: `[T, width]` -> `[E, C, width]`, zeros if empty."""
-        rows = self.choice_in_slot // self.slot_of_choice.shape[1]
-        dispatched = _take_rows(tokens, rows, self.slot_of_choice)
+        top_k = self.slot_of_choice.shape[1]
+        token_in_slot = self.choice_in_slot // top_k
+        dispatched = _take_rows(tokens, token_in_slot, self.slot_of_choice)
         return dispatched.reshape(-1, self.capacity, dispatched.shape[1])
 
     def combine(self, outputs: jax.Array, weights: jax.Array) -> jax.Array:
@@ -119,24 +122,26 @@ class ExpertSlots(NamedTuple):
             outputs: Expert outputs, `[E, C, width]`.
             weights: Router weights, `[T, k]`. Dropped choices contribute zero.
         """
-        flat = outputs.reshape(-1, outputs.shape[2])
-        choices = _take_rows(
-            flat, self.slot_of_choice.reshape(-1), self.choice_in_slot[:, None]
+        slot_outputs = outputs.reshape(-1, outputs.shape[2])
+        gathered = _take_rows(
+            slot_outputs, self.slot_of_choice.reshape(-1), self.choice_in_slot[:, None]
         )
-        return jnp.einsum("tk,tkw->tw", weights, choices.reshape(*weights.shape, -1))
+        return jnp.einsum("tk,tkw->tw", weights, gathered.reshape(*weights.shape, -1))
 
 
-def expert_capacity(term: Expert, tokens: int) -> int:
-    """Returns the slots per expert, C, when routing `tokens` tokens together.
+def expert_capacity(config: Expert, num_tokens: int) -> int:
+    """Returns the slots per expert, C, when routing `num_tokens` tokens together.
 
     Example:
-        >>> expert_capacity(Expert(experts=4, top_k=2, capacity=1.25), tokens=16)
+        >>> expert_capacity(Expert(experts=4, top_k=2, capacity=1.25), num_tokens=16)
         10
     """
     # Use exact decimal arithmetic: a float error just above an integer would be rounded
     # up to an extra slot.
-    capacity = Fraction(str(term.capacity)) * term.top_k * tokens / term.experts
-    return min(tokens, math.ceil(capacity))
+    capacity = (
+        Fraction(str(config.capacity)) * config.top_k * num_tokens / config.experts
+    )
+    return min(num_tokens, math.ceil(capacity))
 
 
 def assign_to_experts(choices: jax.Array, experts: int, capacity: int) -> ExpertSlots:
@@ -154,7 +159,8 @@ def assign_to_experts(choices: jax.Array, experts: int, capacity: int) -> Expert
         >>> slots.slot_of_choice.ravel().tolist(), slots.choice_in_slot.tolist()
         ([0, 2, 1, 4], [0, 2, 1, 4])
     """
-    expert_ids, num_slots = choices.reshape(-1), experts * capacity
+    expert_ids = choices.reshape(-1)
+    num_slots = experts * capacity
     one_hot = jax.nn.one_hot(expert_ids, experts, dtype=jnp.int32)
     # The exclusive cumsum counts the earlier choices of the same expert.
     offset = jnp.sum((jnp.cumsum(one_hot, axis=0) - one_hot) * one_hot, axis=1)
@@ -178,9 +184,11 @@ def balance_loss(probabilities: jax.Array, choices: jax.Array) -> jax.Array:
         >>> float(balance_loss(even, jnp.array([[0], [0], [1], [0]])))
         1.0
     """
-    experts = probabilities.shape[1]
-    one_hot = jax.nn.one_hot(choices.reshape(-1), experts, dtype=probabilities.dtype)
-    return experts * jnp.sum(one_hot.mean(axis=0) * probabilities.mean(axis=0))
+    num_experts = probabilities.shape[1]
+    one_hot = jax.nn.one_hot(
+        choices.reshape(-1), num_experts, dtype=probabilities.dtype
+    )
+    return num_experts * jnp.sum(one_hot.mean(axis=0) * probabilities.mean(axis=0))
 
 
 @custom_vjp

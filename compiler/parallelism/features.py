@@ -47,10 +47,10 @@ def find_features_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
         >>> find_features_axis([MeshAxis("site", 4), party]).name
         'party'
     """
-    return next(
-        (a for a in axes if isinstance(a.strategy, vocabulary.Features) and a.size > 1),
-        None,
-    )
+    for axis in axes:
+        if isinstance(axis.strategy, vocabulary.Features) and axis.size > 1:
+            return axis
+    return None
 
 
 def shard_columns(
@@ -67,7 +67,8 @@ def shard_columns(
         ValueError: If examples are scalars, or the number of columns is not divisible
             by the axis size.
     """
-    axis, shapes = find_features_axis(axes), dict(batch_shapes)
+    axis = find_features_axis(axes)
+    shapes = dict(batch_shapes)
     if axis is None or INPUTS_KEY not in shapes:
         return shapes
     inputs = shapes[INPUTS_KEY]
@@ -77,15 +78,15 @@ def shard_columns(
             f"{clause} splits the columns of examples, but `{INPUTS_KEY}` of an "
             "example is a single value"
         )
-    examples, columns, *row_shape = inputs.shape
-    if columns % axis.size:
+    num_examples, num_columns, *row_shape = inputs.shape
+    if num_columns % axis.size:
         row_size = " x ".join(map(str, row_shape))
         unit = f"rows of {row_size} values" if row_shape else "columns"
+        suggestions = format_near_multiples(num_columns, axis.size)
         raise ValueError(
-            f"{clause} cannot split {columns} {unit} of an example into {axis.size} "
-            f"equal parts: use {format_near_multiples(columns, axis.size)}, or another "
-            f"size of `{axis.name}`"
+            f"{clause} cannot split {num_columns} {unit} of an example into "
+            f"{axis.size} equal parts: use {suggestions}, or resize `{axis.name}`"
         )
-    local_shape = (examples, columns // axis.size, *row_shape)
+    local_shape = (num_examples, num_columns // axis.size, *row_shape)
     shapes[INPUTS_KEY] = jax.ShapeDtypeStruct(local_shape, inputs.dtype)
     return shapes

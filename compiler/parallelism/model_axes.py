@@ -44,15 +44,17 @@ class ModelAxes(NamedTuple):
 
     def local_size(self, name: str, size: int) -> int:
         """Returns the per-device size of a dim, given its name and global size."""
-        if name == EXPERT_DIM:
-            return size // (self.expert.size if self.expert else 1)
+        if name == EXPERT_DIM and self.expert is not None:
+            return size // self.expert.size
         if name == FEATURES_DIM and self.features is not None:
             return size // self.features.size
-        return size // count_shards(name, size, self.tensor.size if self.tensor else 1)
+        if self.tensor is not None:
+            return size // count_shards(name, size, self.tensor.size)
+        return size
 
-    def row_group(self, names: Sequence[str]) -> DeviceGroup | None:
-        """Returns the group that splits a kernel's input dims, given their names."""
-        return self.features if FEATURES_DIM in names else self.tensor
+    def row_group(self, input_dims: Sequence[str]) -> DeviceGroup | None:
+        """Returns the group that splits a kernel with the named input dims."""
+        return self.features if FEATURES_DIM in input_dims else self.tensor
 
 
 UNSHARDED = ModelAxes()
@@ -72,7 +74,8 @@ def find_model_axes(axes: Sequence[MeshAxis]) -> ModelAxes:
     for axis in axes:
         if axis.size == 1 or axis.strategy is None:
             continue
-        name, size, scope = axis.name, axis.size, SCOPE + strategy_scope(axis)
+        name, size = axis.name, axis.size
+        scope = SCOPE + strategy_scope(axis)
         # ZeRO and pipelines act outside the layers and need no entry here.
         match axis.strategy:
             case vocabulary.Tensor():

@@ -61,7 +61,7 @@ def label_param_arrays(state: Tree, labels: Tree, other: Any) -> Tree:
         ScaleByAdamState(count=-1, mu={'b': 1, 'w': 0}, nu={'b': 1, 'w': 0})
     """
 
-    def label(subtree: Tree) -> Tree:
+    def label_subtree(subtree: Tree) -> Tree:
         return jax.tree.map(
             lambda array, label: array if _is_masked(array) else label,
             subtree,
@@ -69,7 +69,7 @@ def label_param_arrays(state: Tree, labels: Tree, other: Any) -> Tree:
             is_leaf=_is_masked,
         )
 
-    return map_param_trees(label, state, labels, lambda _: other)
+    return map_param_trees(label_subtree, state, labels, lambda _: other)
 
 
 def _matches_structure(node: Tree, params: Tree) -> bool:

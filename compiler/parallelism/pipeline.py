@@ -92,13 +92,14 @@ def pipeline_value_and_grad(
     slots = assign_slots(table)
 
     def step(params: Any, variables: Any, batch: Any) -> tuple[jax.Array, Any, Any]:
+        """Runs this device's stage through all ticks of the schedule."""
         if variables is not None and table.is_split:
             raise ValueError(
                 f"`schedule = zero_bubble` over `{axis.name}` cannot be combined "
                 "with dropout or batch statistics: use `one_f_one_b`"
             )
         blocks = params[BLOCKS]
-        ends = {name: part for name, part in params.items() if name != BLOCKS}
+        ends = _select_ends(params)
         microbatches = {
             name: array.reshape(table.microbatches, -1, *array.shape[1:])
             for name, array in batch.items()
@@ -114,9 +115,9 @@ def pipeline_value_and_grad(
         # Warmup, steady state and cooldown are separate scans, since the first and the
         # last communicate in one direction only.
         carry = stage.init_carry(slots)
-        for ticks in split_ticks(slots):
-            run_tick = functools.partial(_run_tick, group, stage, ticks)
-            carry, _ = jax.lax.scan(run_tick, carry, ticks.rows)
+        for tick_range in split_ticks(slots):
+            run_tick = functools.partial(_run_tick, group, stage, tick_range)
+            carry, _ = jax.lax.scan(run_tick, carry, tick_range.rows)
 
         loss, end_grads = group.sum((carry.sums.loss, carry.sums.end_grads))
         if variables is not None:
@@ -127,26 +128,29 @@ def pipeline_value_and_grad(
 
 
 def _run_tick(
-    group: DeviceGroup, stage: Stage, ticks: TickRange, carry: StageCarry, row: Any
+    group: DeviceGroup, stage: Stage, tick_range: TickRange, carry: StageCarry, row: Any
 ) -> tuple[StageCarry, None]:
     """Runs this stage's entry in a schedule row, then communicates the results."""
     rank = group.rank
     tick = StageTick(*(field[rank] for field in row))
-    carry, outbox = jax.lax.switch(tick.kind, stage.make_branches(ticks), carry, tick)
+    carry, outbox = jax.lax.switch(
+        tick.kind, stage.make_branches(tick_range), carry, tick
+    )
 
     def transfer(x: jax.Array, offset: int, buffer: jax.Array, slot: int) -> Any:
+        """Sends `x` to stage `rank + offset`, and stores any arrival in `slot`."""
         # With interleaved chunks, the last stage feeds the first.
-        x = group.shift(x, offset, wrap=stage.table.chunks > 1)
+        received = group.shift(x, offset, wrap=stage.table.chunks > 1)
         return jax.lax.cond(
-            slot == UNUSED, lambda: buffer, lambda: write_slot(buffer, x, slot)
+            slot == UNUSED, lambda: buffer, lambda: write_slot(buffer, received, slot)
         )
 
     # The permutes must be outside the switch: a permute waits for the devices of all
     # stages, and these take different branches.
     inputs, gradients = carry.buffers.inputs, carry.buffers.gradients
-    if ticks.sends_forward:
+    if tick_range.sends_forward:
         inputs = transfer(outbox.activation, 1, inputs, tick.arriving_input)
-    if ticks.sends_backward:
+    if tick_range.sends_backward:
         gradients = transfer(outbox.gradient, -1, gradients, tick.arriving_gradient)
     buffers = carry.buffers._replace(inputs=inputs, gradients=gradients)
     return carry._replace(buffers=buffers), None
@@ -164,8 +168,12 @@ def _select_local_variables(
         lambda leaf: jax.lax.dynamic_slice_in_dim(leaf, start, num_blocks),
         variables.get(BLOCKS, {}),
     )
-    ends = {name: part for name, part in variables.items() if name != BLOCKS}
-    return StageVariables(ends, blocks)
+    return StageVariables(_select_ends(variables), blocks)
+
+
+def _select_ends(tree: dict[str, Any]) -> dict[str, Any]:
+    """Returns the entries outside the blocks, such as the embedding and the head."""
+    return {name: subtree for name, subtree in tree.items() if name != BLOCKS}
 
 
 def _merge_variables(
@@ -184,8 +192,9 @@ def _merge_variables(
             delta = jax.lax.dynamic_update_slice_in_dim(zeros, delta, start, 0)
         return full + group.sum(delta)
 
-    old, new = (
-        local.ends | ({BLOCKS: local.blocks} if BLOCKS in variables else {})
-        for local in (before, after)
-    )
-    return jax.tree.map(add_updates, variables, old, new)
+    def to_dict(local: StageVariables) -> Any:
+        if BLOCKS not in variables:
+            return local.ends
+        return {**local.ends, BLOCKS: local.blocks}
+
+    return jax.tree.map(add_updates, variables, to_dict(before), to_dict(after))

@@ -57,7 +57,8 @@ class SequenceGroup(DeviceGroup):
 
     def select_local(self, rows: jax.Array) -> jax.Array:
         """Slices `[tokens, ...]` down to this device's `[tokens / N, ...]`."""
-        rank, num_chunks = self.rank, count_token_chunks(self.size, self.method)
+        rank = self.rank
+        num_chunks = count_token_chunks(self.size, self.method)
         length = len(rows) // num_chunks
 
         def take_chunk(index: jax.Array) -> jax.Array:
@@ -89,8 +90,8 @@ class SequenceGroup(DeviceGroup):
         return self.all_to_all(attend_locally(q, k, v), split_dim=1, concat_dim=2)
 
 
-def zigzag_order(num_tokens: int, size: int) -> NDArray[np.int64]:
-    """Returns the token permutation for a ring of `size` devices.
+def zigzag_order(num_tokens: int, num_devices: int) -> NDArray[np.int64]:
+    """Returns the token permutation for a ring of N = `num_devices` devices.
 
     Splitting the permuted sequence evenly gives device k the chunks k and 2N-1-k.
 
@@ -98,15 +99,16 @@ def zigzag_order(num_tokens: int, size: int) -> NDArray[np.int64]:
         >>> zigzag_order(8, 2).tolist()
         [0, 1, 6, 7, 2, 3, 4, 5]
     """
-    chunks = np.arange(num_tokens).reshape(2 * size, -1)
-    return np.concatenate([chunks[[k, 2 * size - 1 - k]].ravel() for k in range(size)])
+    chunks = np.arange(num_tokens).reshape(2 * num_devices, -1)
+    early, late = np.split(chunks, 2)
+    return np.concatenate([early, late[::-1]], axis=1).ravel()
 
 
-def count_token_chunks(size: int, method: str) -> int:
-    """Returns how many equal chunks a sequence is split into on `size` devices.
+def count_token_chunks(num_devices: int, method: str) -> int:
+    """Returns how many equal chunks a sequence is split into.
 
     Example:
         >>> count_token_chunks(4, "ring"), count_token_chunks(4, "all_to_all")
         (8, 4)
     """
-    return 2 * size if method == "ring" else size
+    return 2 * num_devices if method == "ring" else num_devices

@@ -8,13 +8,12 @@ The strategy of each mesh axis shards at most one dim of a parameter:
     tensor     the first divisible dim with a shardable name, such as `mlp`
     zero       the largest dim that is still divisible after the above
 
-A parameter with no suitable dim is replicated. The sharded is recorded in
+A parameter with no suitable dim is replicated. The result is recorded in
 `TensorSpec.cuts`, which lists the mesh axes of each dim like a `PartitionSpec`.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from itertools import repeat
 
 import jax
 import jax.numpy as jnp
@@ -37,55 +36,53 @@ def shard_tensors(
         >>> shard_tensors([tensor], [host])[0].cuts
         ((), ('host',))
     """
-    sizes = {axis.name: axis.size for axis in axes}
+    axis_sizes = {axis.name: axis.size for axis in axes}
     # ZeRO goes last because it subdivides the shards of the other strategies.
     ordered = sorted(axes, key=lambda axis: isinstance(axis.strategy, vocabulary.Zero))
     sharded = []
     for tensor in tensors:
         for axis in ordered:
-            dim = _select_dim(tensor, axis, sizes)
+            dim = _select_dim(tensor, axis, axis_sizes)
             if dim is not None:
-                cuts = list(tensor.cuts or ((),) * len(tensor.shape))
+                cuts = _list_axes_per_dim(tensor)
                 cuts[dim] = (*cuts[dim], axis.name)
                 tensor = replace(tensor, cuts=tuple(cuts))
         sharded.append(tensor)
     return tuple(sharded)
 
 
+def _list_axes_per_dim(tensor: TensorSpec) -> list[tuple[str, ...]]:
+    """Returns `tensor.cuts` with an entry for every dim, even if it is replicated."""
+    return list(tensor.cuts) if tensor.cuts else [()] * len(tensor.shape)
+
+
 def _select_dim(
-    tensor: TensorSpec, axis: MeshAxis, sizes: Mapping[str, int]
+    tensor: TensorSpec, axis: MeshAxis, axis_sizes: Mapping[str, int]
 ) -> int | None:
     """Returns the dim to shard over `axis`, or None to replicate the tensor."""
     if axis.size == 1:
         return None
-    candidates: list[int] = []
     match axis.strategy:
-        case vocabulary.Pipeline():
-            candidates = [0] if tensor.is_stacked else []
-        case vocabulary.Expert():
-            candidates = [i for i, name in enumerate(tensor.dims) if name == EXPERT_DIM]
-        case vocabulary.Features():
-            candidates = [
-                i for i, name in enumerate(tensor.dims) if name == FEATURES_DIM
-            ]
+        case vocabulary.Pipeline() if tensor.is_stacked:
+            return 0
+        case vocabulary.Expert() if EXPERT_DIM in tensor.dims:
+            return tensor.dims.index(EXPERT_DIM)
+        case vocabulary.Features() if FEATURES_DIM in tensor.dims:
+            return tensor.dims.index(FEATURES_DIM)
         case vocabulary.Tensor():
-            named_dims = enumerate(zip(tensor.dims, tensor.shape, strict=False))
-            candidates = [
-                i
-                for i, (name, size) in named_dims
-                if count_shards(name, size, axis.size) > 1
-            ]
+            named_sizes = zip(tensor.dims, tensor.shape, strict=False)
+            for dim, (name, size) in enumerate(named_sizes):
+                if count_shards(name, size, axis.size) > 1:
+                    return dim
         # Stages 1 and 2 shard only the update, and a frozen parameter has none.
         case vocabulary.Zero(stage=1 | 2) if tensor.is_frozen:
-            pass
+            return None
         case vocabulary.Zero():
-            shape = local_tensor(tensor, sizes).shape
-            divisible = [
-                i for i, size in enumerate(shape) if size and not size % axis.size
-            ]
-            # The sort is stable, so ties go to the first dim.
-            candidates = sorted(divisible, key=lambda i: -shape[i])
-    return candidates[0] if candidates else None
+            shape = local_tensor(tensor, axis_sizes).shape
+            dims = [dim for dim, n in enumerate(shape) if n > 0 and n % axis.size == 0]
+            # `max` breaks ties in favor of the first dim.
+            return max(dims, key=lambda dim: shape[dim], default=None)
+    return None
 
 
 def drop_gathered_axes(tensor: TensorSpec, axes: Sequence[MeshAxis]) -> TensorSpec:
@@ -104,14 +101,14 @@ def is_gathered_after_update(axis: MeshAxis) -> bool:
     return isinstance(axis.strategy, vocabulary.Zero) and axis.strategy.stage < 3
 
 
-def global_indices(tensor: TensorSpec, sizes: Mapping[str, int]) -> jax.Array:
+def global_indices(tensor: TensorSpec, axis_sizes: Mapping[str, int]) -> jax.Array:
     """Returns the flat index in the full tensor of each element of the local shard.
 
     Must run inside `shard_map` if the tensor is sharded.
 
     Args:
         tensor: Spec with the global shape and the sharding.
-        sizes: Size of each mesh axis, by name.
+        axis_sizes: Size of each mesh axis, by name.
 
     Returns:
         Row-major indices, as a `uint32` array with the shard's shape.
@@ -121,13 +118,15 @@ def global_indices(tensor: TensorSpec, sizes: Mapping[str, int]) -> jax.Array:
         [[0, 1, 2], [3, 4, 5]]
     """
     indices: jax.Array = jnp.uint32(0)
-    for size, axes in zip(tensor.shape, tensor.cuts or repeat(()), strict=False):
+    for size, axes in zip(tensor.shape, _list_axes_per_dim(tensor), strict=True):
         # Several axes may shard one dim. The first axis varies slowest.
-        rank, num_shards = jnp.int32(0), 1
+        rank = jnp.int32(0)
+        num_shards = 1
         for axis in axes:
-            rank = rank * sizes[axis] + jax.lax.axis_index(axis)
-            num_shards *= sizes[axis]
-        coords = rank * (size // num_shards) + jnp.arange(size // num_shards)
+            rank = rank * axis_sizes[axis] + jax.lax.axis_index(axis)
+            num_shards *= axis_sizes[axis]
+        shard_size = size // num_shards
+        coords = rank * shard_size + jnp.arange(shard_size)
         # Append this dim to the row-major index.
         indices = indices[..., None] * jnp.uint32(size) + coords.astype(jnp.uint32)
     return indices

@@ -4,9 +4,9 @@ Each of the N devices along the axis processes a different shard of the batch an
 one shard of every parameter. Only the owner updates a shard and stores its optimizer
 state.
 
-    stage 1, 2   g <- reduce-scatter of g/N; the shard is updated; x <- all-gather
-    stage 3      x stays sharded and is all-gathered in the forward and backward passes;
-                 the transposed all-gather is the reduce-scatter
+    stage 1, 2   reduce-scatter the gradients, update the shard, all-gather the result
+    stage 3      store only the shard, and all-gather it in the forward and backward
+                 passes; the transposed all-gather reduce-scatters the gradients
 
 A parameter is sharded along its largest dim divisible by N (the first, on ties). If
 there is none, the parameter is replicated and its gradient all-reduced. Stage 1
@@ -14,14 +14,9 @@ accumulates full gradients over microbatches, while stages 2 and 3 accumulate sh
 layer's parameters of one dtype are sent together as a bucket. Frozen parameters are
 sharded at stage 3 only, in separate buckets, and their gradients are never sent.
 
-With `compression`, a codec C encodes the gradients before they are sent. For the full
-local gradient g_i and the error-feedback residual e_i of device i,
-
-    p_i  = g_i + e_i        e_i <- p_i - C(p_i)
-    g[j] = (1/N) sum_i C(p_i)[j]  at the device that owns shard j
-
-Gradients are split by owner before encoding, so no codec block spans two shards. The
-owner decodes the pieces and sums them in rank order. Tensors in `exclude` or with
+With `compression` (see `zero_compressed.py`), each device splits its gradient by owner
+and encodes the pieces, optionally with error feedback. The owner decodes the pieces
+that it receives and averages them in rank order. Tensors in `exclude` or with
 shards smaller than a block are reduced uncompressed, and parameters are always gathered
 uncompressed. Only blockwise codecs (`cast`, `int8`, `int4`, `qsgd`, `sign`) are valid.
 
@@ -30,12 +25,16 @@ or `expert` axes. Each device therefore holds full gradients at every stage, plu
 equally large residual with `feedback`. If other strategies also shard a parameter,
 "full" refers to the device's shard under those strategies.
 
-Cost, for V values on a device and M microbatches: 2V(N-1)/N at stage 1, (M+1)V(N-1)/N
-at stage 2, and at most 3MV(N-1)/N at stage 3, since parameters that the backward pass
-does not need are gathered once. With `precision = bf16`, stage 3 gathers 2 bytes per
-value and reduces 4, while stages 1 and 2 gather fp32 parameters. A device stores
-optimizer state for V/N values, and at stage 3 only V/N parameters. Gradients encoded to
-p bytes cost p(N-1)/N per step, and 4V bytes of memory each for gradients and feedback.
+Cost, in values sent per step, for V parameter values on a device and M microbatches:
+
+    stage 1   2 V (N-1)/N
+    stage 2   (M+1) V (N-1)/N
+    stage 3   3 M V (N-1)/N, or less if the backward pass needs only some parameters
+
+With `precision = bf16`, stage 3 gathers 2 bytes per value and reduces 4, while stages 1
+and 2 gather fp32 parameters. A device stores optimizer state for V/N values, and at
+stage 3 only V/N parameters. Gradients encoded to p bytes cost p (N-1)/N per step, and
+4 V bytes of memory each for gradients and feedback.
 
 Special cases: the result equals single-device training, except for codec error.
 
@@ -49,6 +48,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import jax
@@ -91,6 +91,11 @@ class ZeroGroup(DeviceGroup):
     stage: int
     dims: tuple[int | None, ...]
     buckets: tuple[tuple[int, ...], ...]
+
+    def get_dims(self, indices: Sequence[int]) -> tuple[int, ...]:
+        """Returns the sharded dim of each parameter in a bucket."""
+        dims = [self.dims[index] for index in indices]
+        return tuple(dim for dim in dims if dim is not None)
 
     def select_shards(self, params: Tree) -> Tree:
         """Slices this device's shards from full parameters, without communication."""
@@ -168,13 +173,13 @@ class ZeroGroup(DeviceGroup):
         """Applies `collective(leaves, dims)` per bucket. Other leaves pass through."""
         leaves, treedef = jax.tree.flatten(params)
         for indices in self.buckets:
-            dims = [dim for i in indices if (dim := self.dims[i]) is not None]
-            results = collective([leaves[i] for i in indices], dims)
+            results = collective([leaves[i] for i in indices], self.get_dims(indices))
             for i, leaf in zip(indices, results, strict=True):
                 leaves[i] = leaf
         return jax.tree.unflatten(treedef, leaves)
 
     def _gather_bucket(self, shards: Leaves, dims: Sequence[int]) -> Leaves:
+        """All-gathers several shards in one collective, each along its dim."""
         if len(shards) == 1:
             return [self._gather(shards[0], axis=dims[0], tiled=True)]
         # Gathering the packed shards gives one row per device, `[N, values]`.
@@ -194,6 +199,7 @@ class ZeroGroup(DeviceGroup):
         return gather(shards)
 
     def _scatter_bucket(self, leaves: Leaves, dims: Sequence[int]) -> Leaves:
+        """Reduce-scatters several arrays in one collective, each along its dim."""
         if len(leaves) == 1:
             return [self._scatter(leaves[0], scatter_dimension=dims[0], tiled=True)]
         # Row j of the `[N, values]` operand packs all shards that device j owns.
@@ -202,8 +208,9 @@ class ZeroGroup(DeviceGroup):
         return list(_unpack(self._scatter(rows), [x.shape[1:] for x in stacks]))
 
     def _gather(self, x: jax.Array, **kwargs: Any) -> jax.Array:
+        all_gather = partial(jax.lax.all_gather, axis_name=self.axis, **kwargs)
         with jax.named_scope(self.scope):
-            return move_as_bits(lambda x: jax.lax.all_gather(x, self.axis, **kwargs), x)
+            return move_as_bits(all_gather, x)
 
     def _scatter(self, x: jax.Array, **kwargs: Any) -> Any:
         with jax.named_scope(self.scope):

@@ -15,7 +15,7 @@ half is not needed because ZeRO all-gathers the updated parameters, uncompressed
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -92,7 +92,7 @@ class CompressedReduceScatter(NamedTuple):
     buckets: tuple[TensorBucket, ...]
     uncompressed: Mapping[int, str]
 
-    def init(self, dtype: Any) -> ZeroCodecState:
+    def init(self, dtype: jax.typing.DTypeLike) -> ZeroCodecState:
         """Returns the initial state, with zero residuals of the given dtype."""
         sizes = [bucket.layout.elements * self.wire.size for bucket in self.buckets]
         has_feedback = self.codec.feedback
@@ -102,7 +102,7 @@ class CompressedReduceScatter(NamedTuple):
         )
 
     def mean(
-        self, gradients: Sequence[Any], state: ZeroCodecState
+        self, gradients: Leaves, state: ZeroCodecState
     ) -> tuple[Leaves, ZeroCodecState]:
         """Averages gradients across devices. Must run inside `shard_map`.
 
@@ -115,23 +115,21 @@ class CompressedReduceScatter(NamedTuple):
         """
         # Reduce the uncompressed tensors, which include all replicated ones. The other
         # leaves pass through and are replaced below.
-        shards: Leaves = self.zero.reduce_scatter(
-            [
-                g * (1 / self.wire.size) if index in self.uncompressed else g
-                for index, g in enumerate(gradients)
-            ]
-        )
+        scaled = list(gradients)
+        for index in sorted(self.uncompressed):
+            scaled[index] = gradients[index] * (1 / self.wire.size)
+        shards: Leaves = self.zero.reduce_scatter(scaled)
         residuals = []
         for bucket_index, (bucket, residual) in enumerate(
             zip(self.buckets, state.worker, strict=True)
         ):
             # Offset by N per bucket, so that each (bucket, rank) gets different noise.
-            key = rounding_key(
+            rng_key = rounding_key(
                 state.num_rounds, self.wire, bucket_index * self.wire.size
             )
             with jax.named_scope(self.zero.scope):
                 local_shards, residual = self._average_bucket(
-                    gradients, bucket, residual, key
+                    gradients, bucket, residual, rng_key
                 )
             residuals.append(residual)
             for index, shard in zip(bucket.indices, local_shards, strict=True):
@@ -142,10 +140,10 @@ class CompressedReduceScatter(NamedTuple):
 
     def _average_bucket(
         self,
-        gradients: Sequence[Any],
+        gradients: Leaves,
         bucket: TensorBucket,
         residual: jax.Array | None,
-        key: jax.Array,
+        rng_key: jax.Array,
     ) -> tuple[Leaves, jax.Array | None]:
         """Returns this device's shards of a bucket, and the new residual."""
         pieces = [
@@ -158,7 +156,9 @@ class CompressedReduceScatter(NamedTuple):
         if counts is not None:
             counts = jnp.tile(counts, self.wire.size)
         codec = with_block_counts(self.codec, counts)
-        payload, residual = encode_with_residual(rows.reshape(-1), residual, codec, key)
+        payload, residual = encode_with_residual(
+            rows.reshape(-1), residual, codec, rng_key
+        )
         local_shards, _ = average_local_chunk(
             payload, counts, self.codec, self.wire, rows.dtype
         )
@@ -166,18 +166,19 @@ class CompressedReduceScatter(NamedTuple):
 
     def equations(self) -> Iterator[str]:
         """Yields the update rule as lines of text for `Program.explain`."""
-        feedback, axis = self.codec.feedback, self.wire.axis
-        sent = "C(g + e)" if feedback else "C(g)"
+        sent = "C(g + e)" if self.codec.feedback else "C(g)"
         yield self.codec.equation
-        yield f"g <- this device's shard of mean over {axis} of {sent}"
-        if feedback:
+        yield f"g <- this device's shard of mean over {self.wire.axis} of {sent}"
+        if self.codec.feedback:
             yield f"e <- g + e - {sent}, of this device's own g"
         reasons = {
-            i: why for i, why in self.uncompressed.items() if why != _NO_GRADIENT
+            i: reason
+            for i, reason in self.uncompressed.items()
+            if reason != _NO_GRADIENT
         }
         if reasons:
-            num_sent = len(self.zero.dims) - len(self.uncompressed) + len(reasons)
-            yield describe_uncompressed(reasons, num_sent)
+            num_compressed = sum(len(bucket.indices) for bucket in self.buckets)
+            yield describe_uncompressed(reasons, num_compressed + len(reasons))
 
 
 def make_compressed_reduce_scatter(
@@ -206,22 +207,26 @@ def make_compressed_reduce_scatter(
         ([(0,)], {1: 'with pieces smaller than a block of 4'})
     """
     axis = next((axis for axis in axes if is_compressed_zero(axis)), None)
-    zero = None if axis is None else make_zero_group(axis, tensors)
-    if axis is None or zero is None:
+    if axis is None:
         return None
+    zero = make_zero_group(axis, tensors)
+    assert zero is not None
     assert isinstance(axis.strategy, vocabulary.Zero)
-    term, sizes = axis.strategy.compression, {a.name: a.size for a in axes}
-    codec = make_codec(term)
-    shards = [local_tensor(tensor, sizes) for tensor in tensors]
+    codec = make_codec(axis.strategy.compression)
+    excluded = getattr(axis.strategy.compression, "exclude", ())
+    axis_sizes = {a.name: a.size for a in axes}
+    shards = [local_tensor(tensor, axis_sizes) for tensor in tensors]
 
     def skip_reason(shape: tuple[int, ...]) -> str:
+        """Returns the reason not to compress a shard, or "" to compress it."""
+        reason = codec.skip_reason(shape)
         # Shards are padded to full blocks, which would inflate a small shard.
-        is_small = math.prod(shape) < codec.block
-        note = f"with pieces smaller than a block of {codec.block}" if is_small else ""
-        return codec.skip_reason(shape) or note
+        if not reason and math.prod(shape) < codec.block:
+            return f"with pieces smaller than a block of {codec.block}"
+        return reason
 
     shard_codec = codec._replace(skip_reason=skip_reason)
-    uncompressed = find_uncompressed(shards, shard_codec, getattr(term, "exclude", ()))
+    uncompressed = find_uncompressed(shards, shard_codec, excluded)
     uncompressed |= {i: "replicated" for i, dim in enumerate(zero.dims) if dim is None}
     for index, tensor in enumerate(tensors):
         # XLA eliminates an unused gradient, but a residual would keep it alive.
@@ -236,10 +241,9 @@ def make_compressed_reduce_scatter(
             plain_buckets.append(plain)
         indices = tuple(index for index in bucket if index not in uncompressed)
         if indices:
-            dims = tuple(d for index in indices if (d := zero.dims[index]) is not None)
             shapes = tuple(shards[index].shape for index in indices)
             layout = make_bucket(shapes, block=codec.block)
-            buckets.append(TensorBucket(indices, dims, layout))
+            buckets.append(TensorBucket(indices, zero.get_dims(indices), layout))
     replica_axes = tuple((a.name, a.size) for a in axes if a.holds_replicas)
     return CompressedReduceScatter(
         key=strategy_scope(axis),
@@ -253,7 +257,7 @@ def make_compressed_reduce_scatter(
 
 def is_compressed_zero(axis: MeshAxis) -> bool:
     """Whether `axis` uses ZeRO with gradient compression on more than one device."""
-    term = axis.strategy
-    if not isinstance(term, vocabulary.Zero) or axis.size == 1:
+    strategy = axis.strategy
+    if not isinstance(strategy, vocabulary.Zero) or axis.size == 1:
         return False
-    return not isinstance(term.compression, vocabulary.NoCompression)
+    return not isinstance(strategy.compression, vocabulary.NoCompression)

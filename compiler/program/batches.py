@@ -24,20 +24,22 @@ def check_batch_keys(batch: Mapping[str, Any], shapes: BatchShapes) -> None:
         )
 
 
-def check_batch(batch: Mapping[str, Any], shapes: BatchShapes, rows: slice) -> None:
+def check_batch(
+    batch: Mapping[str, Any], shapes: BatchShapes, local_rows: slice
+) -> None:
     """Checks a batch against the shapes that a program was compiled for.
 
     Args:
         batch: Arrays by name, with either all rows or only the local rows.
         shapes: Expected shapes of the global batch.
-        rows: The rows of the global batch that are local to this process.
+        local_rows: The rows of the global batch that are local to this process.
 
     Raises:
         ValueError: If an array is missing, unexpected, or has the wrong shape.
     """
     check_batch_keys(batch, shapes)
     for name, expected in shapes.items():
-        local_shape = (rows.stop - rows.start, *expected.shape[1:])
+        local_shape = (local_rows.stop - local_rows.start, *expected.shape[1:])
         if np.shape(batch[name]) not in (expected.shape, local_shape):
             raise ValueError(
                 f"`{name}` of the batch has shape {np.shape(batch[name])}, but the "
@@ -55,17 +57,17 @@ def put_batch(
     """
     arrays = {}
     for name, expected in shapes.items():
-        x = batch[name]
+        array = batch[name]
         # Avoid `np.asarray` on device arrays, since it would copy them to the host.
-        dtype = x.dtype if isinstance(x, jax.Array) else np.asarray(x).dtype
+        dtype = array.dtype if isinstance(array, jax.Array) else np.asarray(array).dtype
         if dtype != expected.dtype:
             if not jax.numpy.can_cast(dtype, expected.dtype, casting="same_kind"):
                 raise ValueError(
                     f"`{name}` of the batch has type {dtype}, but the program was "
                     f"compiled for {expected.dtype}"
                 )
-            x = np.asarray(x).astype(expected.dtype)
-        arrays[name] = put_global_array(x, expected.shape, shardings[name])
+            array = np.asarray(array).astype(expected.dtype)
+        arrays[name] = put_global_array(array, expected.shape, shardings[name])
     return arrays
 
 
@@ -89,8 +91,8 @@ def find_local_rows(shape: tuple[int, ...], sharding: Sharding) -> slice:
         slice(0, 4, None)
     """
     indices = sharding.addressable_devices_indices_map(shape).values()
-    spans = [index[0].indices(shape[0])[:2] for index in indices if index]
-    return slice(min(start for start, _ in spans), max(stop for _, stop in spans))
+    spans = [range(shape[0])[index[0]] for index in indices if index]
+    return slice(min(span.start for span in spans), max(span.stop for span in spans))
 
 
 def put_global_array(
@@ -112,13 +114,13 @@ def put_global_array(
     if sharding.is_fully_addressable or isinstance(array, jax.Array):
         global_array: jax.Array = jax.device_put(array, sharding)
         return global_array
-    rows = np.asarray(array)
-    # The callback receives global indices, which need shifting if `rows` is local.
-    offset = 0 if rows.shape == shape else find_local_rows(shape, sharding).start
+    host_array = np.asarray(array)
+    # The callback receives global indices, which must be shifted for local rows.
+    offset = 0 if host_array.shape == shape else find_local_rows(shape, sharding).start
 
     def read_shard(index: tuple[slice, ...] | None) -> np.ndarray[Any, Any]:
         assert index is not None
         start, stop, _ = index[0].indices(shape[0])
-        return rows[(slice(start - offset, stop - offset), *index[1:])]
+        return host_array[(slice(start - offset, stop - offset), *index[1:])]
 
     return jax.make_array_from_callback(shape, sharding, read_shard)

@@ -6,7 +6,6 @@ command line call `build_program`, which derives the plan (the intermediate
 representation) and assigns devices. XLA compilation is deferred until first use.
 """
 
-import math
 from collections.abc import Sequence
 
 import jax
@@ -49,12 +48,13 @@ def build_program(
         ValueError: If there are too few devices, the batch cannot be sharded evenly, or
             `overlap` is set but no communication can be overlapped.
     """
-    plan = plan or plan_scheme(scheme, task, batch_shapes)
+    if plan is None:
+        plan = plan_scheme(scheme, task, batch_shapes)
     if overlap and not can_overlap(plan):
         raise ValueError(
-            f"no exchange of `{plan.name}` can overlap with compute: this takes "
-            "`pipelined`, or `local` with a delay, an all-reduce, and no mesh axis "
-            "that XLA partitions"
+            f"no exchange of `{plan.name}` can overlap with compute: overlap requires "
+            "an all-reduce with `pipelined` or a delayed `local`, and no mesh axis "
+            "partitioned by XLA"
         )
     available = list(jax.devices() if devices is None else devices)
     num_required = plan.num_devices * (2 if overlap else 1)
@@ -63,8 +63,8 @@ def build_program(
         twin_note = ", each with a twin," if overlap else ""
         raise ValueError(
             f"the mesh ({mesh_text}){twin_note} needs {num_required} devices, "
-            f"but there are {len(available)}; for virtual ones on a CPU, set XLA_FLAGS="
-            f"--xla_force_host_platform_device_count={num_required} before jax starts"
+            f"but found {len(available)}; to simulate devices on a CPU, set XLA_FLAGS="
+            f"--xla_force_host_platform_device_count={num_required} before JAX starts"
         )
     if not overlap:
         mesh = _make_plan_mesh(plan, available)
@@ -78,7 +78,9 @@ def build_program(
 
 
 def _make_plan_mesh(plan: Plan, devices: list[jax.Device]) -> Mesh:
-    # A scheme without a mesh runs on one device, under a placeholder axis.
-    sizes = tuple(axis.size for axis in plan.axes) or (1,)
-    names = tuple(axis.name for axis in plan.axes) or ("device",)
-    return make_mesh(sizes, names, devices[: math.prod(sizes)])
+    if not plan.axes:
+        # A scheme without a mesh runs on one device, under a placeholder axis.
+        return make_mesh((1,), ("device",), devices[:1])
+    sizes = tuple(axis.size for axis in plan.axes)
+    names = tuple(axis.name for axis in plan.axes)
+    return make_mesh(sizes, names, devices[: plan.num_devices])

@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Any, NamedTuple
 
+from jax.stages import Compiled
+
 from diamond.compiler.plan import ITEM_BYTES, Message, Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.program.hlo import (
@@ -22,6 +24,7 @@ from diamond.compiler.program.hlo import (
     Collective,
     read_collectives,
 )
+from diamond.dsl.diagnostics.wording import format_count
 
 
 class CertificateError(Exception):
@@ -72,14 +75,15 @@ class Certificate(NamedTuple):
     chosen: tuple[CertificateRow, ...] = ()
 
     def __str__(self) -> str:
-        lines = [f"  {_format_row(row)}" for row in self.rows]
-        plural = "program" if self.programs == 1 else "programs"
-        head = f"certified: {self.programs} compiled {plural} and the plan agree"
-        if not self.rows:
-            lines = ["  nothing is sent"]
-            if self.chosen:
-                lines = ["  nothing is sent, except by XLA's partitioner"]
-        lines += [f"  left out: {text}" for text in self.left_out]
+        programs = format_count(self.programs, "compiled program")
+        lines = [f"certified: {programs} and the plan agree"]
+        if self.rows:
+            lines += [f"  {_format_row(row)}" for row in self.rows]
+        elif self.chosen:
+            lines.append("  nothing is sent, except by XLA's partitioner")
+        else:
+            lines.append("  nothing is sent")
+        lines += [f"  not checked: {note}" for note in self.left_out]
         if self.chosen:
             lines += ["counted, not certified: messages chosen by XLA's partitioner"]
             lines += [f"  {_format_row(row)}" for row in self.chosen]
@@ -87,7 +91,7 @@ class Certificate(NamedTuple):
             lines.append(
                 f"  temporary memory: {self.temporary_bytes:,} bytes per device"
             )
-        return "\n".join([head, *lines])
+        return "\n".join(lines)
 
 
 class _Channel(NamedTuple):
@@ -112,30 +116,26 @@ class _Transfer(NamedTuple):
     times: Fraction = Fraction(1)
 
 
-def certify(plan: Plan, programs: Mapping[DueExchanges, Sequence[Any]]) -> Certificate:
+def certify(
+    plan: Plan, programs: Mapping[DueExchanges, Sequence[Compiled]]
+) -> Certificate:
     """Compares the collectives of compiled steps with the plan's messages.
 
     Args:
         plan: The plan that the steps were compiled from.
-        programs: The `jax.stages.Compiled` executables of each distinct step, keyed by
+        programs: The executables of each distinct step, keyed by
             the `(exchange name, pattern index)` pairs that are due at that step.
 
     Raises:
         CertificateError: If a collective's opcode, axis, dtype, size or source-target
             pairs differ from the plan, or its replica groups cannot be parsed.
     """
-    axes = {axis.name: axis.size for axis in plan.axes}
     cyclic_exchanges = {e.name for e in plan.exchanges if len(set(e.cycle)) > 1}
-    # The partitioner is exempt only within its scope and over its axis.
-    exempt = {(t.name, (t.axis,)) for t in plan.traffic if t.by_partitioner}
     totals: dict[_Channel, int] = {}
     partitioner_totals: Counter[tuple[_Channel, bool]] = Counter()
     for due, pieces in programs.items():
         patterns = dict(due)
-        collectives = [c for p in pieces for c in read_collectives(p.as_text(), axes)]
-        _reject_unparsed(collectives)
-        unchecked = [c for c in collectives if (c.exchange, c.crossed) in exempt]
-        checked = [c for c in collectives if (c.exchange, c.crossed) not in exempt]
+        checked, unchecked = _read_step(plan, pieces)
         # The union of two counters takes the maximum of each entry.
         partitioner_totals |= _count_partitioner_elements(unchecked)
         planned = list(_iter_planned(plan, patterns))
@@ -143,25 +143,50 @@ def certify(plan: Plan, programs: Mapping[DueExchanges, Sequence[Any]]) -> Certi
         for channel, elements in _count_by_channel(planned).items():
             name = channel.exchange
             if name in cyclic_exchanges:
-                name += f", turn {patterns[name]}"  # Reports call a pattern a "turn".
+                name += f", pattern {patterns[name]}"
             totals[channel._replace(exchange=name)] = elements
 
     # Steps may share executables, which are counted once.
     executables = {id(p): p for pieces in programs.values() for p in pieces}
-    analyses = [executable.memory_analysis() for executable in executables.values()]
+    analyses: list[Any] = [e.memory_analysis() for e in executables.values()]
     temporary_bytes = None
     if analyses and all(analysis is not None for analysis in analyses):
         temporary_bytes = max(int(a.temp_size_in_bytes) for a in analyses)
+    reached = frozenset(entry for due in programs for entry in due)
     return Certificate(
         programs=len(executables),
         rows=tuple(channel.make_row(elements) for channel, elements in totals.items()),
         temporary_bytes=temporary_bytes,
-        left_out=tuple(_describe_unreached(plan, frozenset().union(*programs))),
+        left_out=tuple(_describe_unreached(plan, reached)),
         chosen=tuple(
             channel.make_row(elements, is_counted)
             for (channel, is_counted), elements in partitioner_totals.items()
         ),
     )
+
+
+def _read_step(
+    plan: Plan, executables: Sequence[Compiled]
+) -> tuple[list[Collective], list[Collective]]:
+    """Returns a step's collectives as `(explicit, inserted by XLA's partitioner)`."""
+    axis_sizes = {axis.name: axis.size for axis in plan.axes}
+    # The partitioner is exempt from the check only within its scope and over its axis.
+    exempt = {(t.name, (t.axis,)) for t in plan.traffic if t.by_partitioner}
+    explicit, inserted = [], []
+    for executable in executables:
+        hlo_text = executable.as_text()
+        assert hlo_text is not None
+        for collective in read_collectives(hlo_text, axis_sizes):
+            if UNPARSED_GROUPS in collective.anomalies:
+                raise CertificateError(
+                    f"exchange `{collective.exchange or 'no exchange'}`: cannot parse "
+                    f"the replica groups of\n{collective.line}"
+                )
+            if (collective.exchange, collective.spanned_axes) in exempt:
+                inserted.append(collective)
+            else:
+                explicit.append(collective)
+    return explicit, inserted
 
 
 def _compare(planned: Sequence[_Transfer], collectives: Sequence[Collective]) -> None:
@@ -189,21 +214,14 @@ def _compare(planned: Sequence[_Transfer], collectives: Sequence[Collective]) ->
             )
 
 
-def _reject_unparsed(collectives: Iterable[Collective]) -> None:
-    for collective in collectives:
-        if UNPARSED_GROUPS in collective.anomalies:
-            raise CertificateError(
-                f"exchange `{collective.exchange or 'no exchange'}`: cannot read "
-                f"which devices communicate in\n{collective.line}"
-            )
-
-
 def _iter_planned(plan: Plan, patterns: Mapping[str, int]) -> Iterator[_Transfer]:
     """Yields the messages of all sharding strategies and of the due exchanges."""
     for traffic in plan.traffic:
         # Pipeline stages do different work, so their traffic is compared separately.
         names = [f"{traffic.name} at stage {stage}" for stage in traffic.stages]
-        for name in names or [traffic.name]:
+        if not traffic.stages:
+            names = [traffic.name]
+        for name in names:
             yield from (_Transfer(name, traffic.axis, m) for m in traffic.messages)
     for exchange, messages in plan.messages_at(patterns):
         for message in messages:
@@ -221,11 +239,12 @@ def _iter_compiled(collectives: Iterable[Collective]) -> Iterator[_Transfer]:
 def _count_executions(collective: Collective) -> dict[str, Fraction]:
     """Returns the executions per step, keyed by the names `_iter_planned` uses."""
     name = collective.exchange or "no exchange"
-    per_stage = {
+    if not collective.stage_fractions:
+        return {name: Fraction(collective.times)}
+    return {
         f"{name} at stage {stage}": collective.times * fraction
         for stage, fraction in enumerate(collective.stage_fractions)
     }
-    return per_stage or {name: Fraction(collective.times)}
 
 
 def _count_by_channel(transfers: Iterable[_Transfer]) -> Counter[Any]:
@@ -246,6 +265,7 @@ def _count_by_route(transfers: Iterable[_Transfer]) -> Counter[Any]:
 
 
 def _sum_elements(items: Iterable[tuple[Any, _Transfer]]) -> Counter[Any]:
+    """Totals the elements sent per step by key, given `(key, transfer)` pairs."""
     totals: defaultdict[Any, Fraction] = defaultdict(Fraction)
     for key, transfer in items:
         totals[key] += transfer.message.elements * transfer.times
@@ -275,16 +295,18 @@ def _count_partitioner_elements(
 def _describe_unreached(plan: Plan, reached: DueExchanges) -> Iterator[str]:
     """Yields a note for each exchange or pattern that occurs in no compiled step."""
     for exchange in plan.exchanges:
-        name, step = exchange.name, exchange.first_due
+        name = exchange.name
         if name in dict(reached):
             for pattern in dict.fromkeys(exchange.cycle):
                 if (name, pattern) not in reached:
-                    yield f"{name}, turn {pattern}, which the run is too short to reach"
-        elif step is None:
+                    yield f"{name}, pattern {pattern}, which the run never reaches"
+        elif exchange.first_due is None:
             yield f"{name}, which is not due at any step of its phase"
         else:
-            length = f"{plan.steps:,} steps"
-            yield f"{name}, first due at step {step}, and the run has {length}"
+            yield (
+                f"{name}, first due at step {exchange.first_due}, but the run has "
+                f"{plan.steps:,} steps"
+            )
 
 
 def _format_row(row: CertificateRow) -> str:

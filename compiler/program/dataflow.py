@@ -10,7 +10,7 @@ step has thousands of operations, and Python sets would take seconds.
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from jax.extend import core
 
@@ -20,6 +20,8 @@ SizeFn = Callable[[Any], int]  # Maps a jaxpr variable to its size in bytes.
 _RESHAPES = {"reshape", "squeeze", "expand_dims"}
 _ALIASING = _RESHAPES | {"bitcast_convert_type", "copy", "name"}
 _ALIASING |= {"optimization_barrier", "stop_gradient"}
+# Parameters under which call primitives, such as `jit`, store their body.
+_BODY_PARAMS = ("jaxpr", "call_jaxpr", "fun_jaxpr")
 
 
 @dataclass(eq=False, slots=True)
@@ -57,7 +59,7 @@ class OpNode:
         params: Static parameters of the primitive, such as a loop's body.
         operands: All operands in order, with None for a literal.
         outputs: The arrays that the operation produces.
-        last_reads: Bitset of the operations during which the inputs are actually read:
+        runs_during: Bitset of the operations during which the inputs are read:
             this one if its output is materialized, and any that it is fused into.
     """
 
@@ -65,7 +67,7 @@ class OpNode:
     params: dict[str, Any]
     operands: list[ArrayNode | None]
     outputs: list[ArrayNode]
-    last_reads: int = 0
+    runs_during: int = 0
 
     @property
     def inputs(self) -> list[ArrayNode]:
@@ -73,15 +75,22 @@ class OpNode:
         return [operand for operand in self.operands if operand is not None]
 
 
-def build_graph(
-    jaxpr: core.Jaxpr, size_of: SizeFn
-) -> tuple[list[OpNode], dict[Any, ArrayNode], set[ArrayNode]]:
-    """Builds the dataflow graph of a jaxpr.
+class Graph(NamedTuple):
+    """The dataflow graph of a jaxpr.
 
-    Returns:
-        The operations in execution order, the node of each top-level variable, and the
-        results that are returned directly rather than through a reshape.
+    Attributes:
+        ops: The operations in execution order.
+        env: The node of each top-level jaxpr variable.
+        direct_results: Results that are returned without passing through a reshape.
     """
+
+    ops: list[OpNode]
+    env: dict[core.Var, ArrayNode]
+    direct_results: set[ArrayNode]
+
+
+def build_graph(jaxpr: core.Jaxpr, size_of: SizeFn) -> Graph:
+    """Builds the graph of a jaxpr, with array sizes given by `size_of`."""
     env: dict[Any, ArrayNode] = {var: ArrayNode() for var in jaxpr.invars}
     reshaped_vars: set[Any] = set()
     ops = _merge_all_reduces(_flatten(jaxpr, env, reshaped_vars, size_of))
@@ -93,7 +102,7 @@ def build_graph(
     results = [var for var in jaxpr.outvars if not isinstance(var, core.Literal)]
     for var in results:
         env[var].is_result = True
-    return ops, env, {env[var] for var in results if var not in reshaped_vars}
+    return Graph(ops, env, {env[var] for var in results if var not in reshaped_vars})
 
 
 def unwrap_jaxpr(jaxpr: Any) -> Any:
@@ -109,10 +118,8 @@ def _flatten(
     for eqn in jaxpr.eqns:
         name, params = eqn.primitive.name, eqn.params
         operands = [None if isinstance(v, core.Literal) else env[v] for v in eqn.invars]
-        inputs = [operand or ArrayNode() for operand in operands]
-        bodies = [
-            params[k] for k in ("jaxpr", "call_jaxpr", "fun_jaxpr") if k in params
-        ]
+        inputs = [ArrayNode() if node is None else node for node in operands]
+        bodies = [params[key] for key in _BODY_PARAMS if key in params]
         if bodies and name not in ("scan", "while", "cond"):
             # XLA inlines before it fuses, so a call boundary materializes nothing.
             body = unwrap_jaxpr(bodies[0])
@@ -134,6 +141,7 @@ def _flatten(
 
 
 def _merge_all_reduces(ops: Iterable[OpNode]) -> list[OpNode]:
+    """Combines adjacent, independent all-reduces into single operations."""
     merged: list[OpNode] = []
     for op in ops:
         is_psum = op.name in ("psum", "psum_invariant")

@@ -39,12 +39,10 @@ def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
     batch_shards = math.prod(axis.size for axis in plan.axes if axis.splits_batch)
     token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
     # Gradient coding processes every example `plan.repeats` times.
-    local_batch = {
-        name: jax.ShapeDtypeStruct(
-            (plan.repeats * x.shape[0] // batch_shards, *x.shape[1:]), x.dtype
-        )
-        for name, x in batch_shapes.items()
-    }
+    local_batch = {}
+    for name, x in batch_shapes.items():
+        num_examples = plan.repeats * x.shape[0] // batch_shards
+        local_batch[name] = jax.ShapeDtypeStruct((num_examples, *x.shape[1:]), x.dtype)
     params = jax.eval_shape(task.init, jax.eval_shape(lambda: jax.random.key(0)))
     lowered = jax.jit(jax.value_and_grad(task.loss)).lower(params, local_batch)
     cost = lowered.cost_analysis()
@@ -62,9 +60,11 @@ def add_activation_memory(plan: Plan, task: Task, batch_shapes: BatchShapes) -> 
     """
     if any(traffic.by_partitioner for traffic in plan.traffic):
         return plan
-    sizes = {axis.name: axis.size for axis in plan.axes} or {"device": 1}
+    # A plan without a mesh runs on one device, under a placeholder axis.
+    sizes = {a.name: a.size for a in plan.axes} if plan.axes else {"device": 1}
     lowering = lower(make_context(plan, task, make_abstract_mesh(sizes)))
-    state, batch = lowering.shapes(), repeat_shapes(plan.axes, batch_shapes)
+    state = lowering.shapes()
+    batch = repeat_shapes(plan.axes, batch_shapes)
     # Take the step that synchronizes the most as the worst case.
     due = max(distinct_due_exchanges(plan), key=len)
     jaxpr = jax.make_jaxpr(lowering.step(due))(state, batch).jaxpr

@@ -4,9 +4,10 @@ The plan is the compiler's intermediate representation. It lists the mesh, the e
 (averaging of gradients or parameters over an axis of replicas), the traffic within one
 sharded replica, and the memory per device. Each `_describe_*` function returns the
 lines of one section and each `_tabulate_*` function its table rows. Empty sections are
-omitted. The report calls a replica a "copy".
+omitted.
 """
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby
@@ -15,7 +16,14 @@ from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.table import draw_table
-from diamond.compiler.plan import ITEM_BYTES, TEMPORARIES, MeshAxis, Message, Plan
+from diamond.compiler.plan import (
+    ITEM_BYTES,
+    TEMPORARIES,
+    Exchange,
+    MeshAxis,
+    Message,
+    Plan,
+)
 from diamond.compiler.program.overlap_plan import (
     describe_hidden_time,
     find_overlapping,
@@ -34,7 +42,7 @@ from diamond.dsl.vocabulary import OneBit
 _TRAFFIC_PURPOSES = {
     CLIP_SCOPE: "sums the squared norms of all gradients",
     WEIGHT: "sums the weights that the loss is divided by",
-    EXAMPLES_SCOPE: "gathers what the loss compares, and sums its gradients",
+    EXAMPLES_SCOPE: "gathers the inputs of the loss and sums their gradients",
     STATISTICS_SCOPE: "computes batch statistics over the examples of all devices",
     VARIABLES_SCOPE: "averages the model's variables that are not parameters",
     FEATURES_DIM: "sums the products of each party's columns and the first layer",
@@ -64,19 +72,19 @@ def explain(plan: Plan) -> str:
     sections: dict[str, Sequence[str]] = {
         "mesh, outermost axis first": format_table(_tabulate_mesh(plan)),
         "frozen parameters": _describe_frozen(plan),
-        "sharding of one copy": _describe_sharding(plan),
+        "sharding of one replica": _describe_sharding(plan),
         "exchanges": _describe_exchanges(plan),
         **{f"pipeline over {a.name}": _describe_pipeline(a) for a in plan.axes},
         "one step": plan.equations,
-        "bytes that a device sends": format_table(_tabulate_bytes_sent(plan)),
+        "bytes sent per device": format_table(_tabulate_bytes_sent(plan)),
     }
     # If the members of an axis hold private data, itemize everything they send.
     for axis in plan.axes:
         if axis.examples or isinstance(axis.strategy, vocabulary.Features):
-            title = f"all that leaves a member of `{axis.name}` in its steps"
+            title = f"data sent by each member of `{axis.name}` during training"
             sections[title] = _describe_egress(plan, axis)
-    sections["memory that a device holds"] = format_table(_tabulate_memory(plan))
-    sections["with overlap, its twin holds"] = format_table(twin_rows)
+    sections["memory per device"] = format_table(_tabulate_memory(plan))
+    sections["memory per twin device, with overlap"] = format_table(twin_rows)
     sections["work"] = format_table(_tabulate_compute(plan))
     paragraphs = ["\n  ".join([name, *body]) for name, body in sections.items() if body]
     return "\n\n".join([heading, *paragraphs])
@@ -91,12 +99,12 @@ def _tabulate_mesh(plan: Plan) -> list[list[str]]:
             latency = f"{(axis.latency or 0) * 1e3:g} ms"
             link = f"{format_quantity(axis.bandwidth, 'bit/s', 1000)}, {latency}"
         if axis.strategy is not None:
-            members = "members train alone" if axis.holds_replicas else "one copy"
+            members = "members train alone" if axis.holds_replicas else "one replica"
             role = f"{format_term(axis.strategy)}, {members}"
         elif any(agreement.axis == axis.name for agreement in plan.agreements):
-            role = "replicas, tight: copies are equal between steps"
+            role = "replicas, tight: identical between steps"
             if axis.is_loose:
-                role = "replicas, loose: copies may differ between steps"
+                role = "replicas, loose: may differ between steps"
         else:
             role = link = ""
         rows.append([axis.name, str(axis.size), role, link])
@@ -124,18 +132,16 @@ def _abbreviate_paths(paths: Sequence[str], others: Sequence[str]) -> list[str]:
         >>> _abbreviate_paths(["a/0/b", "a/0/w", "a/1/b"], ["a/1/w"])
         ['a/0', 'a/1/b']
     """
-    subtrees: dict[str, None] = {}
+    prefixes = []
     for path in paths:
         names = path.split("/")
-        prefixes = ("/".join(names[:depth]) for depth in range(1, len(names) + 1))
-        shortest = next(
-            prefix
-            for prefix in prefixes
+        for depth in range(1, len(names) + 1):
+            prefix = "/".join(names[:depth])
             # The trailing slashes keep `a/1` from matching `a/10`.
-            if not any(f"{other}/".startswith(f"{prefix}/") for other in others)
-        )
-        subtrees[shortest] = None
-    return list(subtrees)
+            if not any(f"{other}/".startswith(f"{prefix}/") for other in others):
+                prefixes.append(prefix)
+                break
+    return list(dict.fromkeys(prefixes))
 
 
 def _describe_sharding(plan: Plan) -> list[str]:
@@ -143,27 +149,31 @@ def _describe_sharding(plan: Plan) -> list[str]:
     lines: list[str] = []
     for traffic in plan.traffic:
         num_sharded = sum(traffic.axis in tensor.axes for tensor in plan.tensors)
-        purpose = _TRAFFIC_PURPOSES.get(
-            traffic.name.rpartition(".")[2],
-            f"cuts {num_sharded} of {len(plan.tensors)} tensors",
-        )
+        sharding = f"shards {num_sharded} of {len(plan.tensors)} tensors"
+        purpose = _get_purpose(traffic.name, default=sharding)
         lines.append(f"{traffic.name}{traffic.stage_suffix}: {purpose}")
         if traffic.by_partitioner:
             lines.append("  messages are chosen by XLA's partitioner, and counted")
             lines.append("  in the compiled program")
-        for kind, dtype in dict.fromkeys((m.kind, m.dtype) for m in traffic.messages):
-            sizes = [
-                message.operand_bytes
-                for message in traffic.messages
-                if (message.kind, message.dtype) == (kind, dtype)
-            ]
+        sizes_by_type = defaultdict(list)
+        for message in traffic.messages:
+            sizes_by_type[message.kind, message.dtype].append(message.operand_bytes)
+        for (kind, dtype), sizes in sizes_by_type.items():
             total = format_quantity(sum(sizes), "B")
             lines.append(f"  {len(sizes)} x {kind} of {dtype} ({total} in all)")
     return lines
 
 
+def _get_purpose(scope: str, default: str) -> str:
+    """Describes the traffic in a named scope of the form `axis.purpose`."""
+    return _TRAFFIC_PURPOSES.get(scope.rpartition(".")[2], default)
+
+
 def _describe_exchanges(plan: Plan) -> list[str]:
     """Lists each exchange's algorithm, timing, route and messages."""
+    if not plan.exchanges:
+        subject = "each member" if find_ensemble_axis(plan.axes) else "one device"
+        return [f"none: {subject} trains alone"]
     lines: list[str] = []
     overlapping = find_overlapping(plan)
     for exchange in plan.exchanges:
@@ -173,27 +183,21 @@ def _describe_exchanges(plan: Plan) -> list[str]:
         if isinstance(codec, OneBit):
             # The two phases of 1-bit Adam differ only in `start`. Reset it to the
             # default, which is not printed, and name the phase instead.
-            stage = "plain Adam" if codec.start else "momentum as signs"
+            phase = "plain Adam" if codec.start else "momentum as signs"
             term = format_term(replace(codec, start=OneBit().start))
-            compression = f"{term}: {stage}"
-        topology, rule = format_term(agreement.centralization), agreement.consistency
+            compression = f"{term}: {phase}"
+        topology = format_term(agreement.centralization)
+        rule = agreement.consistency
         lines.append(f"{exchange.name}: {topology}, {format_term(rule)}, {compression}")
-        timing = (
-            "every step" if exchange.every == 1 else f"every {exchange.every} steps"
-        )
-        if exchange.delay:
-            timing += f", applied {exchange.delay} steps later"
-        if agreement.start or agreement.stop is not None:
-            last = "the end" if agreement.stop is None else agreement.stop - 1
-            timing += f", steps {agreement.start} to {last}"
+        timing = _format_timing(exchange)
         lines.append(f"  {timing}; {exchange.route}: {exchange.reason}")
         if exchange.name in overlapping:
             lines.append(f"  {describe_hidden_time(plan, exchange)}")
         # A model that is synchronized in fragments has one exchange per fragment.
         if isinstance(rule, vocabulary.Local) and rule.fragments > 1:
-            first = agreement.rule_start + exchange.offset
+            first_step = agreement.rule_start + exchange.offset
             paths = ", ".join(plan.tensors[index].path for index in exchange.leaves)
-            lines.append(f"  first at step {first}; of the model: {paths}")
+            lines.append(f"  first at step {first_step}; tensors: {paths}")
         # Some exchanges cycle through message patterns, such as gossip partners.
         patterns = list(dict.fromkeys(exchange.cycle))
         if len(patterns) == 1:
@@ -201,11 +205,23 @@ def _describe_exchanges(plan: Plan) -> list[str]:
             continue
         for pattern in patterns:
             count = f"{exchange.cycle.count(pattern)} of {len(exchange.cycle)}"
-            lines.append(f"  turn {pattern}, {count} exchanges:")
+            lines.append(f"  pattern {pattern}, {count} exchanges:")
             messages = exchange.messages_of(pattern)
             lines += [f"    {line}" for line in _format_messages(messages)]
-    subject = "each member" if find_ensemble_axis(plan.axes) else "one device"
-    return lines or [f"none: {subject} trains alone"]
+    return lines
+
+
+def _format_timing(exchange: Exchange) -> str:
+    """Formats an exchange's period, delay and range of active steps."""
+    text = "every step" if exchange.every == 1 else f"every {exchange.every} steps"
+    if exchange.delay:
+        text += f", applied {exchange.delay} steps later"
+    start, stop = exchange.agreement.start, exchange.agreement.stop
+    if stop is not None:
+        text += f", steps {start} to {stop - 1}"
+    elif start > 0:
+        text += f", steps {start} to the end"
+    return text
 
 
 def _format_messages(messages: Sequence[Message]) -> list[str]:
@@ -245,9 +261,9 @@ def _tabulate_bytes_sent(plan: Plan) -> list[list[str]]:
     """Returns the mean bytes per step over each axis, compared with an all-reduce."""
     precision = "fp64" if plan.precision == "fp64" else "fp32"
     seconds = plan.wire_seconds()
-    dense_name = f"of a dense {precision} all-reduce"
-    time_name = "time on its link" if seconds else ""
-    rows = [["axis", "per step, on average", dense_name, time_name]]
+    ratio_header = f"of a dense {precision} all-reduce"
+    time_header = "time on its link" if seconds else ""
+    rows = [["axis", "per step, on average", ratio_header, time_header]]
     partitioned_axes = {t.axis for t in plan.traffic if t.by_partitioner}
     for name, sent_bytes in plan.wire_bytes().items():
         axis = plan.axis(name)
@@ -267,10 +283,10 @@ def count_dense_bytes(plan: Plan, axis: MeshAxis) -> float:
     """
     if axis.strategy is not None:
         return 0.0
-    values = sum(tensor.elements for tensor in plan.local_tensors)
+    num_elements = sum(tensor.elements for tensor in plan.local_tensors)
     item_bytes = ITEM_BYTES["f64" if plan.precision == "fp64" else "f32"]
     # A ring all-reduce is a reduce-scatter and an all-gather of (N-1)/N each.
-    return 2 * (axis.size - 1) / axis.size * values * item_bytes
+    return 2 * (axis.size - 1) / axis.size * num_elements * item_bytes
 
 
 def format_ratio(sent_bytes: float, dense_bytes: float) -> str:
@@ -309,9 +325,7 @@ def _describe_egress(plan: Plan, axis: MeshAxis) -> list[str]:
         )
     for traffic in plan.traffic:
         if traffic.axis == axis.name:
-            purpose = _TRAFFIC_PURPOSES.get(
-                traffic.name.rpartition(".")[2], traffic.name
-            )
+            purpose = _get_purpose(traffic.name, default=traffic.name)
             rows.append([purpose, "", "", "every step", ""])
     total = plan.wire_bytes()[axis.name] * num_devices * plan.steps
     rows.append(["in the whole run", "", "", "", format_quantity(total, "B")])
@@ -329,13 +343,13 @@ def _tabulate_memory(plan: Plan) -> list[list[str]]:
 def _tabulate_compute(plan: Plan) -> list[list[str]]:
     rows = [["parameters", f"{plan.num_parameters:,}"]]
     if plan.repeats > 1:
-        cost = f"{plan.repeats} times the compute; a mesh only simulates lateness"
+        cost = f"{plan.repeats} times the compute; a mesh only simulates stragglers"
         rows.append(["gradient coding", cost])
     if plan.flops is not None:
         total = plan.flops * plan.num_batch_shards
         # `features` replicates most layers, so the work does not divide among devices.
         if any(isinstance(axis.strategy, vocabulary.Features) for axis in plan.axes):
-            return [*rows, ["all copies' step", format_quantity(total, "FLOP", 1000)]]
+            return [*rows, ["all replicas' step", format_quantity(total, "FLOP", 1000)]]
         per_device = total / plan.num_devices
         rows.append(["a device's step", format_quantity(per_device, "FLOP", 1000)])
         rows.append(["all devices' step", format_quantity(total, "FLOP", 1000)])

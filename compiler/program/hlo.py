@@ -64,9 +64,9 @@ class Collective(NamedTuple):
     Attributes:
         exchange: Innermost Diamond scope that it was traced in, e.g. `host.zero`, or
             None.
-        crossed: Names of the mesh axes that it spans, outermost first.
+        spanned_axes: Names of the mesh axes that it spans, outermost first.
         messages: Dtype and size of each operand on one device. For a permute, also the
-            source-target pairs as ranks along `crossed`.
+            source-target pairs as ranks along `spanned_axes`.
         line: Text of the instruction, for error messages.
         times: Executions per run of the module, assuming that every branch is taken.
         stage_fractions: For each pipeline stage, the fraction of `times` in which the
@@ -75,7 +75,7 @@ class Collective(NamedTuple):
     """
 
     exchange: str | None
-    crossed: tuple[str, ...]
+    spanned_axes: tuple[str, ...]
     messages: tuple[Message, ...]
     line: str
     times: int = 1
@@ -84,10 +84,10 @@ class Collective(NamedTuple):
 
     @property
     def axes(self) -> tuple[str, ...]:
-        """`crossed`, or a single label such as `part of chip` given anomalies."""
+        """`spanned_axes`, or a label such as `part of chip` if there are anomalies."""
         if not self.anomalies:
-            return self.crossed
-        return (" ".join([*self.anomalies, " x ".join(self.crossed)]),)
+            return self.spanned_axes
+        return (" ".join([*self.anomalies, " x ".join(self.spanned_axes)]),)
 
     @property
     def is_counted(self) -> bool:
@@ -95,12 +95,12 @@ class Collective(NamedTuple):
         return {UNCOUNTED_LOOP, UNCOUNTED_BRANCH}.isdisjoint(self.anomalies)
 
 
-def read_collectives(text: str, axes: dict[str, int]) -> tuple[Collective, ...]:
+def read_collectives(text: str, axis_sizes: dict[str, int]) -> tuple[Collective, ...]:
     """Parses all collectives that communicate between distinct devices.
 
     Args:
         text: HLO text, as returned by `jax.stages.Compiled.as_text`.
-        axes: Size of each mesh axis by name, outermost first.
+        axis_sizes: Size of each mesh axis by name, outermost first.
 
     Example:
         >>> text = "%y = f32[8] all-reduce(%x), replica_groups={{0,1},{2,3}}"
@@ -120,7 +120,8 @@ def read_collectives(text: str, axes: dict[str, int]) -> tuple[Collective, ...]:
         if "=%" in line or "={%" in line:
             _record_calls(graph, computation, line)
         has_opcode = any(opcode in line for opcode in _OPCODES)
-        if has_opcode and (collective := _parse_collective(line, axes)):
+        collective = _parse_collective(line, axis_sizes) if has_opcode else None
+        if collective is not None:
             instructions.append((computation, collective))
     return tuple(_add_execution_count(c, name, graph) for name, c in instructions)
 
@@ -129,10 +130,11 @@ def _record_calls(graph: CallGraph, caller: str, line: str) -> None:
     """Adds an edge to `graph` for each computation that an instruction calls."""
     for attribute, callees in _CALLEES.findall(line):
         times: int | None = 1
-        if attribute in ("body", "condition"):
-            # Only a loop body with a static trip count is counted.
-            trips = _TRIP_COUNT.search(line)
-            times = int(trips[1]) if trips and attribute == "body" else None
+        if attribute == "body":
+            trip_count = _TRIP_COUNT.search(line)
+            times = int(trip_count[1]) if trip_count else None
+        elif attribute == "condition":
+            times = None  # Only a loop's body is counted, never its condition.
         call = _CallSite(caller, times, is_branch=attribute in _BRANCH_ATTRIBUTES)
         for callee in re.findall(r"%([\w.\-]+)", callees):
             graph[callee].append(call)
@@ -142,7 +144,8 @@ def _add_execution_count(
     collective: Collective, computation: str, graph: CallGraph
 ) -> Collective:
     """Fills in how often a collective runs, or an anomaly if that is unknown."""
-    times, anomalies = _count_runs(computation, graph), collective.anomalies
+    times = _count_runs(computation, graph)
+    anomalies = collective.anomalies
     if times is None:
         return collective._replace(anomalies=(UNCOUNTED_LOOP, *anomalies))
     collective = collective._replace(times=times)
@@ -168,16 +171,18 @@ def _count_runs(computation: str, graph: CallGraph) -> int | None:
 
 
 def _is_in_branch(computation: str, graph: CallGraph) -> bool:
+    """Whether a computation is called, even indirectly, from a conditional."""
     calls = graph.get(computation, ())
     return any(call.is_branch or _is_in_branch(call.caller, graph) for call in calls)
 
 
-def _parse_collective(line: str, axes: dict[str, int]) -> Collective | None:
+def _parse_collective(line: str, axis_sizes: dict[str, int]) -> Collective | None:
     """Parses an instruction, or returns None if it involves no second device."""
     match = _COLLECTIVE.search(line)
     if match is None:
         return None
-    names, mesh_shape = tuple(axes), tuple(axes.values())
+    names = tuple(axis_sizes)
+    mesh_shape = tuple(axis_sizes.values())
     groups = hlo_groups.parse_groups(line, math.prod(mesh_shape))
     # Unless the groups can be parsed, assume that the collective spans every axis.
     pairs: Pairs = ()

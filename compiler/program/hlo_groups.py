@@ -51,7 +51,7 @@ def parse_groups(line: str, num_devices: int) -> Groups | None:
         return _to_groups(ids.reshape(group_shape).tolist())
     # HLO treats an empty list as one group of all devices.
     rows = _parse_rows(_LIST_GROUPS.search(line) or _PAIRS.search(line))
-    return _to_groups(rows or [range(num_devices)])
+    return _to_groups(rows) if rows else _to_groups([range(num_devices)])
 
 
 def find_spanned_axes(groups: Groups, mesh_shape: Shape) -> list[int]:
@@ -91,33 +91,41 @@ def parse_permute(
         frozenset((rank[src], rank[dst]) for src, dst in device_pairs if src in group)
         for group in groups
     }
-    return tuple(sorted(set().union(*patterns))), len(patterns) == 1
+    rank_pairs = {pair for pattern in patterns for pair in pattern}
+    return tuple(sorted(rank_pairs)), len(patterns) == 1
 
 
-def _parse_mesh_groups(mesh: str, axes: str, num_devices: int) -> Groups | None:
+def _parse_mesh_groups(
+    mesh_text: str, axes_text: str, num_devices: int
+) -> Groups | None:
     """Parses the two parts of `mesh[...] {...}`, or returns None if unsupported.
 
     A sub-axis such as `'chip':(2)4` reshapes the axis to `[2, 4, rest]` and
     communicates along the middle factor.
     """
-    if not (_SIZE_LIST.fullmatch(mesh) and _AXIS_LIST.fullmatch(axes)):
+    if not (_SIZE_LIST.fullmatch(mesh_text) and _AXIS_LIST.fullmatch(axes_text)):
         return None
-    sizes = {name: int(size) for name, size in re.findall(_SIZE, mesh)}
-    entries = re.findall(_AXIS, axes)
-    factors = {name: (outer, inner) for name, outer, inner in entries}
-    has_valid_names = len(factors) == len(entries) and set(factors) <= set(sizes)
-    if not has_valid_names or math.prod(sizes.values()) != num_devices:
+    sizes = {name: int(size) for name, size in re.findall(_SIZE, mesh_text)}
+    if math.prod(sizes.values()) != num_devices:
         return None
     # Factor every axis the same way. A full axis is [1, size, 1], and an axis without
     # communication is [size, 1, 1].
+    factors: dict[str, tuple[int, int]] = {}
+    for name, outer_text, inner_text in re.findall(_AXIS, axes_text):
+        if name not in sizes or name in factors:
+            return None
+        if outer_text:
+            factors[name] = (int(outer_text), int(inner_text))
+        else:
+            factors[name] = (1, sizes[name])
     shape: list[int] = []
     for name, size in sizes.items():
-        outer, inner = (int(n or 0) for n in factors.get(name, (size, 1)))
-        outer, inner = outer or 1, inner or size
-        if size % (outer * inner):
+        outer, inner = factors.get(name, (size, 1))
+        if outer * inner == 0 or size % (outer * inner):
             return None
         shape += [outer, inner, size // (outer * inner)]
-    return make_axis_groups(tuple(shape), range(1, len(shape), 3))
+    middle_factors = range(1, len(shape), 3)
+    return make_axis_groups(tuple(shape), middle_factors)
 
 
 def _to_groups(rows: Iterable[Iterable[int]]) -> Groups:

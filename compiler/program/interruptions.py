@@ -4,16 +4,8 @@ Two ways to run are compared. On a single mesh, any failure rolls all hosts back
 last checkpoint. With islands, each host trains a replica in separate processes, and a
 failed host loses only its work since the last synchronization.
 
-Each of H hosts fails at random after a mean time T and is down for a time A. A step
-takes t. If failures occur at rate r, discard the current interval of n steps, and cause
-a pause P, an interval takes (e^x - 1)(1/r + P) on average, with x = r n t. The fraction
-of time spent on steps that survive is
-
-    goodput = x / (e^x - 1) / (1 + r P),    about 1 / (1 + r (P + n t/2)) for small x
-
-                r      n                            P           other hosts wait
-    one mesh    H/T    steps between checkpoints    A           A
-    an island   1/T    steps between syncs          A + n t/2   0
+The main result is the goodput, the fraction of time spent on steps that are not rolled
+back. Hosts are assumed to fail independently and at a constant rate.
 
 The model ignores the time to write checkpoints and to detect a hung host, failures
 during a pause, and periods with too few islands to continue.
@@ -38,8 +30,8 @@ class InterruptionCost(NamedTuple):
 
     Attributes:
         wait_seconds: Time that the surviving hosts wait after each failure.
-        steps_lost: Mean steps discarded per failure, n/2. This is an overestimate if
-            failures are so frequent that few intervals complete.
+        steps_lost: Mean steps discarded per failure, half the interval between
+            checkpoints or syncs. This is an overestimate if few intervals complete.
         hosts_set_back: Number of hosts that lose these steps.
         useful_time: Goodput in [0, 1] for each step time in `STEP_SECONDS`.
     """
@@ -74,35 +66,48 @@ def estimate_interruptions(scheme: Scheme) -> dict[str, InterruptionCost]:
         {'mesh': 0.53, 'islands': 0.99}
     """
     assert scheme.interruptions is not None
-    mtbf, downtime = scheme.interruptions.every, scheme.interruptions.absence
-    hosts, steps = scheme.mesh[0].size if scheme.mesh else 1, scheme.train.steps
-    interval = min(scheme.train.checkpoint or steps, steps)
-    goodput = {
-        t: _compute_goodput(hosts / mtbf, interval * t, downtime) for t in STEP_SECONDS
-    }
-    costs = {"mesh": InterruptionCost(downtime, interval / 2, hosts, goodput)}
-    block = next((b for b in scheme.replicas if b.axis == scheme.mesh[0].name), None)
-    if block is None or hosts == 1:
+    mtbf = scheme.interruptions.every  # Mean seconds between failures of one host.
+    downtime = scheme.interruptions.absence
+    num_hosts = scheme.mesh[0].size if scheme.mesh else 1
+    steps = scheme.train.steps
+
+    # On a mesh, the failure of any host discards all steps since the last checkpoint.
+    checkpoint_every = scheme.train.checkpoint
+    interval = min(checkpoint_every, steps) if checkpoint_every else steps
+    rate = num_hosts / mtbf
+    goodput = {t: _compute_goodput(rate, interval * t, downtime) for t in STEP_SECONDS}
+    costs = {"mesh": InterruptionCost(downtime, interval / 2, num_hosts, goodput)}
+    replicas = next((r for r in scheme.replicas if r.axis == scheme.mesh[0].name), None)
+    if replicas is None or num_hosts == 1:
         return costs
 
     # If the sync period changes over time, use the longest, which favors the mesh.
-    rules = [p.value for p in phases_of(block.consistency) if p.start < steps]
+    rules = [p.value for p in phases_of(replicas.consistency) if p.start < steps]
     period = min(max(getattr(rule, "every", 1) for rule in rules), steps)
     # A restarted island waits for the next sync, half a period on average.
     goodput = {
         t: _compute_goodput(1 / mtbf, period * t, downtime + period * t / 2)
         for t in STEP_SECONDS
     }
-    if isinstance(block.redundancy, Coded):
+    if isinstance(replicas.redundancy, Coded):
         # Gradient coding loses no work while any island of a group is running.
-        group_size = block.redundancy.stragglers + 1
+        group_size = replicas.redundancy.stragglers + 1
         goodput = {t: 1 - (1 - g) ** group_size for t, g in goodput.items()}
         return costs | {"islands": InterruptionCost(0.0, 0.0, 0, goodput)}
     return costs | {"islands": InterruptionCost(0.0, period / 2, 1, goodput)}
 
 
 def _compute_goodput(rate: float, interval: float, pause: float) -> float:
-    """Evaluates the module's formula for r = `rate`, n t = `interval`, P = `pause`."""
+    """Returns the expected fraction of time spent on work that survives.
+
+    With x = rate * interval, completing an interval takes (e^x - 1) (1 / rate + pause)
+    seconds on average, retries included.
+
+    Args:
+        rate: Failures per second.
+        interval: Seconds of work that must be restarted if a failure interrupts them.
+        pause: Seconds from a failure until work resumes.
+    """
     x = rate * interval
     # This form of x / (e^x - 1) cannot overflow. The limit at x = 0 is 1.
     efficiency = x * math.exp(-x) / -math.expm1(-x) if x else 1.0
@@ -123,22 +128,22 @@ def describe_interruptions(scheme: Scheme) -> str:
     assert scheme.interruptions is not None
     by_engine = estimate_interruptions(scheme)
     costs = list(by_engine.values())
+    titles = {"mesh": "one mesh", "islands": "islands (--engine actors)"}
     rows = [
-        ["", *("one mesh", "islands (--engine actors)")[: len(costs)]],
-        ["the others wait", *(_format_time(cost.wait_seconds) for cost in costs)],
+        ["", *(titles[engine] for engine in by_engine)],
+        ["other hosts wait", *(_format_time(cost.wait_seconds) for cost in costs)],
         ["steps lost, on average", *map(_format_steps_lost, costs)],
     ]
     for t in STEP_SECONDS:
         label = f"  if a step takes {t:g} s" if t else "useful time, at most"
         rows.append([label, *(f"{cost.useful_time[t]:.1%}" for cost in costs)])
-    lines = [*format_table(rows), "the plan does not know how long a step takes"]
+    lines = [*format_table(rows), "the step time is unknown before the run"]
     if scheme.train.checkpoint is None:
-        lines.append("without `train.checkpoint`, a mesh goes back to its first step")
-    lines.append(
-        "a host that hangs is waited for until --heartbeat ends, or a quorum's grace"
-        if "islands" in by_engine
-        else "islands need several replicas over the outermost axis"
-    )
+        lines.append("without `train.checkpoint`, a mesh restarts from step 0")
+    if "islands" in by_engine:
+        lines.append("a hung host blocks for --heartbeat, or for a quorum's `grace`")
+    else:
+        lines.append("islands need several replicas over the outermost axis")
     title = (
         f"interruptions: {format_count(costs[0].hosts_set_back, 'host')}, each lost "
         f"every {_format_time(scheme.interruptions.every)} "
@@ -155,6 +160,6 @@ def _format_time(seconds: float) -> str:
 
 def _format_steps_lost(cost: InterruptionCost) -> str:
     if not cost.hosts_set_back:
-        return "none, if one of its group is left"
+        return "none, unless its entire group fails"
     steps = f"{cost.steps_lost:,.1f}".removesuffix(".0")
     return f"{steps} on {format_count(cost.hosts_set_back, 'host')}"

@@ -11,6 +11,7 @@ operations in jaxpr order and approximates XLA's buffer assignment:
 * A loop updates its carry in place. A loop body, or the largest branch of a `cond`,
   adds its internal peak.
 
+Sets of operations are integer bitsets, with bit i for operation i.
 `docs/fidelity.md` compares the estimates with XLA's numbers.
 """
 
@@ -83,7 +84,7 @@ def estimate_peak_bytes(
     ops, env, direct_results = build_graph(jaxpr, size_of)
     _mark_ancestors(ops)
     _mark_fused(ops, direct_results)
-    _mark_last_reads(ops)
+    _mark_run_times(ops)
 
     # Defensive copies of donated inputs are live from the start.
     freed_at: defaultdict[int, int] = defaultdict(int)
@@ -93,9 +94,9 @@ def estimate_peak_bytes(
     peak_bytes = live_bytes = sum(freed_at.values())
 
     for index, op in enumerate(ops):
-        for value in filter(_is_temporary, op.outputs):
-            live_bytes += value.bytes
-            freed_at[_find_last_read(ops, value)] += value.bytes
+        for array in filter(_is_temporary, op.outputs):
+            live_bytes += array.bytes
+            freed_at[_find_last_read(ops, array)] += array.bytes
         # Operands and outputs coexist during an operation, unless they share a buffer.
         body_bytes, carry = _analyze_body(op, size_of)
         reused_bytes = _count_reused_bytes(ops, index, carry)
@@ -104,9 +105,9 @@ def estimate_peak_bytes(
     return peak_bytes
 
 
-def _is_temporary(value: ArrayNode) -> bool:
+def _is_temporary(array: ArrayNode) -> bool:
     """Whether an array is materialized and is neither an argument nor a result."""
-    return value.defined_at >= 0 and not (value.is_fused or value.is_result)
+    return array.defined_at >= 0 and not (array.is_fused or array.is_result)
 
 
 def _is_on_host(var: Any) -> bool:
@@ -140,87 +141,91 @@ def _analyze_body(op: OpNode, size_of: SizeFn) -> tuple[int, list[ArrayNode | No
 
 
 def _mark_ancestors(ops: list[OpNode]) -> None:
-    """Sets `ancestors` and `stored_ancestors` of each value."""
+    """Sets `ancestors` and `stored_ancestors` of each array."""
     for index, op in enumerate(ops):
         ancestors = stored_ancestors = 0
-        for value in op.inputs:
-            ancestors |= value.ancestors
-            stored_ancestors |= value.stored_ancestors
-        for value in op.outputs:
+        for array in op.inputs:
+            ancestors |= array.ancestors
+            stored_ancestors |= array.stored_ancestors
+        for array in op.outputs:
             # This is an approximation, since `_mark_fused` needs these sets first.
-            is_stored = op.name not in _FUSIBLE or (
-                op.name in _EXPENSIVE and len(value.readers) > 1
-            )
-            value.ancestors = ancestors | 1 << index
-            value.stored_ancestors = ancestors if is_stored else stored_ancestors
+            is_reused = op.name in _EXPENSIVE and len(array.readers) > 1
+            is_stored = is_reused or op.name not in _FUSIBLE
+            array.ancestors = ancestors | (1 << index)
+            array.stored_ancestors = ancestors if is_stored else stored_ancestors
 
 
 def _mark_fused(ops: list[OpNode], direct_results: set[ArrayNode]) -> None:
     """Sets `is_fused` and `is_recomputed` on the outputs of fusible operations."""
     for op in ops:
-        for value in op.outputs if op.name in _FUSIBLE else ():
-            is_bulky = _has_large_operands(op, value)
-            value.is_recomputed = _can_fuse(ops, op, value, is_bulky)
+        if op.name not in _FUSIBLE:
+            continue
+        for array in op.outputs:
+            if not _can_fuse(ops, op, array):
+                continue
             # A result is stored even if its readers compute it again.
-            value.is_fused = value.is_recomputed and not value.is_result
-            value.is_recomputed &= not (is_bulky and value in direct_results)
+            array.is_fused = not array.is_result
+            is_loaded = array in direct_results and _has_large_operands(op, array)
+            array.is_recomputed = not is_loaded
 
 
-def _has_large_operands(op: OpNode, value: ArrayNode) -> bool:
-    """Whether `value` is computed from several arrays of at least half its size."""
-    num_large = sum(2 * operand.bytes >= value.bytes for operand in op.inputs)
+def _has_large_operands(op: OpNode, array: ArrayNode) -> bool:
+    """Whether `array` is computed from several arrays of at least half its size."""
+    large = [operand for operand in op.inputs if 2 * operand.bytes >= array.bytes]
     # Arguments are recorded with size 0, so assume that they are large.
     has_argument = any(operand.defined_at < 0 for operand in op.inputs)
-    return num_large > 1 or (has_argument and len(op.inputs) > 1)
+    return len(large) > 1 or (has_argument and len(op.inputs) > 1)
 
 
-def _can_fuse(ops: list[OpNode], op: OpNode, value: ArrayNode, is_bulky: bool) -> bool:
-    """Whether every reader of `value` can compute it inline instead of loading it."""
-    readers = [ops[index] for index in value.readers]
-    # A matrix product absorbs a transpose into its dimension numbers.
-    is_transpose = op.name == "transpose"
-    if not all(
-        r.name in _FUSIBLE or (is_transpose and r.name == "dot_general")
-        for r in readers
-    ):
-        return False
-    if len(readers) + value.is_result < 2:
+def _can_fuse(ops: list[OpNode], op: OpNode, array: ArrayNode) -> bool:
+    """Whether every reader of `array` can compute it inline instead of loading it."""
+    readers = [ops[index] for index in array.readers]
+    for reader in readers:
+        # A matrix product absorbs a transpose into its dimension numbers.
+        absorbs_transpose = op.name == "transpose" and reader.name == "dot_general"
+        if reader.name not in _FUSIBLE and not absorbs_transpose:
+            return False
+    num_uses = len(readers) + 1 if array.is_result else len(readers)
+    if num_uses <= 1:
         return True  # With a single use, fusion duplicates no work.
+    if op.name in _EXPENSIVE:
+        return False
     # Fusion keeps the operands alive until the last reader runs. If they are large and
-    # one reader depends on another, XLA materializes the value instead.
-    waits_for_other = any(
-        v.stored_ancestors >> value.defined_at & 1 for r in readers for v in r.inputs
-    )
-    return op.name not in _EXPENSIVE and not (is_bulky and waits_for_other)
+    # one reader depends on another, XLA materializes the array instead.
+    op_bit = 1 << array.defined_at
+    reader_inputs = [operand for reader in readers for operand in reader.inputs]
+    has_late_reader = any(x.stored_ancestors & op_bit for x in reader_inputs)
+    return not (has_late_reader and _has_large_operands(op, array))
 
 
-def _mark_last_reads(ops: list[OpNode]) -> None:
-    """Sets `last_reads`, in reverse order so that it propagates along fusion chains."""
+def _mark_run_times(ops: list[OpNode]) -> None:
+    """Sets `runs_during`, in reverse order to propagate it along fusion chains."""
     for index, op in reversed(list(enumerate(ops))):
-        for value in op.outputs:
-            if not value.is_fused:
-                op.last_reads |= 1 << index
-            for reader in value.readers:
-                recomputes = value.is_recomputed and ops[reader].name in _FUSIBLE
-                if value.is_fused or recomputes:
-                    op.last_reads |= ops[reader].last_reads
+        for array in op.outputs:
+            if not array.is_fused:
+                op.runs_during |= 1 << index
+            for reader in array.readers:
+                recomputes = array.is_recomputed and ops[reader].name in _FUSIBLE
+                if array.is_fused or recomputes:
+                    op.runs_during |= ops[reader].runs_during
 
 
-def _find_reads(ops: list[OpNode], value: ArrayNode) -> int:
-    """Returns the bitset of operations that load `value`, accounting for fusion."""
+def _find_reads(ops: list[OpNode], array: ArrayNode) -> int:
+    """Returns the bitset of operations that load `array`, accounting for fusion."""
     reads = 0
-    for reader in value.readers:
-        reads |= ops[reader].last_reads
+    for reader in array.readers:
+        reads |= ops[reader].runs_during
     return reads
 
 
-def _find_last_read(ops: list[OpNode], value: ArrayNode) -> int:
-    # The highest bit is the last reader; a value without one is freed at once.
-    return max(value.defined_at, _find_reads(ops, value).bit_length() - 1)
+def _find_last_read(ops: list[OpNode], array: ArrayNode) -> int:
+    """Returns the index of the operation after which `array` can be freed."""
+    # The highest bit is the last reader. An unread array is freed at once.
+    return max(array.defined_at, _find_reads(ops, array).bit_length() - 1)
 
 
 def _needs_copy(ops: list[OpNode], new: ArrayNode, old: ArrayNode) -> bool:
-    """Whether an operation may read the old value after the new one is written."""
+    """Whether an operation may read the old array after the new one is written."""
     # XLA may reorder operations. Only ancestors of `new` are certain to precede it.
     return new.defined_at >= 0 and bool(_find_reads(ops, old) & ~new.ancestors)
 
@@ -231,10 +236,10 @@ def _count_reused_bytes(
     """Returns the bytes of operands that operation `index` overwrites in place."""
     op = ops[index]
     temporaries = filter(_is_temporary, op.inputs)
-    expiring = {value for value in temporaries if _find_last_read(ops, value) == index}
+    expiring = {array for array in temporaries if _find_last_read(ops, array) == index}
     if carry:
-        return sum(value.bytes for value in expiring if value in carry)
+        return sum(array.bytes for array in expiring if array in carry)
     if op.name not in _FUSIBLE or not _is_temporary(op.outputs[0]):
         return 0
     size = op.outputs[0].bytes
-    return size if any(value.bytes == size for value in expiring) else 0
+    return size if any(array.bytes == size for array in expiring) else 0

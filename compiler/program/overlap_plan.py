@@ -27,21 +27,16 @@ def has_delayed_means(scheme: Scheme) -> bool:
     This necessary condition for `can_overlap` is available before the model is traced.
 
     Example:
-        >>> from diamond.dsl.vocabulary import Axis
-        >>> from diamond.dsl.vocabulary import Replicas
+        >>> from diamond.dsl.vocabulary import Axis, Replicas
         >>> replicas = (Replicas("host", consistency=Pipelined()),)
         >>> has_delayed_means(Scheme("two", mesh=(Axis("host", 2),), replicas=replicas))
         True
     """
-    rules = [
-        phase.value
-        for replicas in scheme.replicas
-        for phase in phases_of(replicas.consistency)
-    ]
-    return any(
-        isinstance(rule, Pipelined) or (isinstance(rule, Local) and rule.delay > 0)
-        for rule in rules
-    )
+    for replicas in scheme.replicas:
+        for phase in phases_of(replicas.consistency):
+            if isinstance(phase.value, Pipelined | Local) and phase.value.delay > 0:
+                return True
+    return False
 
 
 def can_overlap(plan: Plan) -> bool:
@@ -93,20 +88,21 @@ def list_twin_memory(plan: Plan) -> list[MemoryItem]:
     if not overlapping:
         return []
     mixer_keys = {bound.mixer_key for bound in overlapping.values()}
-    names = {
+    state_names = {
         name_mixer_state(bound)
         for bound in bind_exchanges(plan)
         if bound.mixer_key in mixer_keys
     }
-    states = [item for item in plan.memory if item.name in names]
+    states = [item for item in plan.memory if item.name in state_names]
     # Exchanges declared by the same clause alternate, so only the largest counts.
     max_elements: dict[str, int] = {}
     for bound in overlapping.values():
         agreement = bound.exchange.agreement
-        rule, clause = agreement.consistency, clause_key(agreement)
+        clause = clause_key(agreement)
         elements = sum(plan.local_tensors[i].elements for i in bound.exchange.leaves)
         # `pipelined` starts a mean at every step, so `delay` of them are in flight.
-        elements *= rule.delay if isinstance(rule, Pipelined) else 1
+        if isinstance(agreement.consistency, Pipelined):
+            elements *= agreement.consistency.delay
         max_elements[clause] = max(elements, max_elements.get(clause, 0))
     value_bytes = ITEM_BYTES["f64" if plan.precision == "fp64" else "f32"]
     num_bytes = 2 * sum(max_elements.values()) * value_bytes  # Inputs and means.

@@ -8,6 +8,7 @@ pending mean is an ordinary array that blocks only the executable that reads it.
 
 Each exchange consists of a mixer, which computes the mean, and a rule, which applies
 it. Mixer state is stored on the lane, and pending means are part of the rule state.
+`due` is the set of `(exchange name, pattern index)` pairs scheduled at a step.
 """
 
 from functools import cached_property
@@ -16,6 +17,7 @@ from typing import Any
 import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding
+from jax.stages import Compiled
 
 from diamond.compiler.compat import compiler_options
 from diamond.compiler.exchange.contract import Leaves, Tree
@@ -56,7 +58,10 @@ class OverlappedExecutables(Executables):
         self._twin_lane = WireLane(self._context._replace(mesh=twin_mesh), exchanges)
         self._twin_mesh = twin_mesh
         self._rules = {bound.rule_key: bound.rule for bound in exchanges.values()}
-        self._parts: dict[tuple[str, DueExchanges], Any] = {}
+        # Each part is compiled on first use.
+        self._before_lane: dict[DueExchanges, Compiled] = {}
+        self._on_lane: dict[DueExchanges, Compiled] = {}
+        self._after_lane: dict[DueExchanges, Compiled] = {}
         # The token is threaded through all lane executables to serialize them.
         zeros = np.zeros(twin_mesh.devices.shape, np.uint32)
         sharding = NamedSharding(twin_mesh, self._lane.device_spec)
@@ -79,7 +84,7 @@ class OverlappedExecutables(Executables):
     ) -> tuple[StateArrays, Metrics]:
         """Runs one step without waiting for the means it starts. Donates `arrays`."""
         lane = self._lane
-        if lane.needs_one_program(due):
+        if lane.must_run_unsplit(due):
             arrays = self._move_mixers(arrays, self._mesh)
             arrays, metrics = super().run(due, arrays, batch)
             return self._move_mixers(arrays, self._twin_mesh), metrics
@@ -88,9 +93,12 @@ class OverlappedExecutables(Executables):
         state, queues = self._detach_lane_state(arrays)
         due_means = self._select_due_means(due, queues)
         mixers = {key: arrays.mixers[key] for key in lane.mixer_specs}
+        new_queues = dict(queues)
 
         def start_mean(name: str, pattern: int, values: Leaves) -> None:
-            bound, average = lane.exchanges[name], self._compile_on_lane(name, pattern)
+            """Dispatches a mean on the lane, updating `mixers` and `new_queues`."""
+            bound = lane.exchanges[name]
+            average = self._compile_on_lane(name, pattern)
             values = self._transfer(values, self._twin_mesh)
             mean, mixers[bound.mixer_key], self._token = average(
                 values, arrays.mixers[bound.mixer_key], self._token
@@ -100,7 +108,6 @@ class OverlappedExecutables(Executables):
             new_queues[bound.rule_key] = (*queues[bound.rule_key][1:], mean)
 
         # Gradients are sent before the optimizer update, and parameters after it.
-        new_queues = dict(queues)
         partial, metrics = self._compile_before_lane(due)(state, batch)
         for name, pattern in lane.select_sent(due, "gradients").items():
             gradients = select_leaves(partial.gradients, lane.exchanges[name])
@@ -118,11 +125,11 @@ class OverlappedExecutables(Executables):
 
     def is_compiled(self, due: DueExchanges) -> bool:
         """Whether `run` can execute this step without compiling."""
-        return ("after lane", due) in self._parts or super().is_compiled(due)
+        return due in self._after_lane or super().is_compiled(due)
 
-    def compiled_pieces(self, due: DueExchanges) -> tuple[Any, ...]:
+    def compiled_pieces(self, due: DueExchanges) -> tuple[Compiled, ...]:
         """Returns a step's executables, with the lane's last, compiling as needed."""
-        if self._lane.needs_one_program(due):
+        if self._lane.must_run_unsplit(due):
             return super().compiled_pieces(due)
         patterns = self._lane.select_sent(due, "gradients")
         patterns |= self._lane.select_sent(due, "parameters")
@@ -148,10 +155,12 @@ class OverlappedExecutables(Executables):
 
     def _select_due_means(self, due: DueExchanges, queues: MeanQueues) -> Means:
         """Returns the oldest mean of each exchange that applies one at this step."""
-        exchanges, names = self._lane.exchanges, self._lane.select_applied(due)
+        exchanges = self._lane.exchanges
+        names = self._lane.select_applied(due)
         return {name: queues[exchanges[name].rule_key][0] for name in names}
 
     def _move_mixers(self, arrays: StateArrays, target: Mesh) -> StateArrays:
+        """Returns the state with the lane's mixer state copied to `target`."""
         mixers = {key: arrays.mixers[key] for key in self._lane.mixer_specs}
         return arrays._replace(mixers=arrays.mixers | self._transfer(mixers, target))
 
@@ -170,38 +179,40 @@ class OverlappedExecutables(Executables):
 
         return jax.tree.map(copy, tree)
 
-    def _compile_before_lane(self, due: DueExchanges) -> Any:
-        key = ("before lane", due)
-        if key not in self._parts:
+    def _compile_before_lane(self, due: DueExchanges) -> Compiled:
+        if due not in self._before_lane:
             # The state is not donated, because `after_lane` reads it too.
             state, _ = self._detach_lane_state(self.arrays)
             part = self._lane.before_lane(due)
-            self._parts[key] = self._compile(part, due, self._mesh, state, self.batch)
-        return self._parts[key]
+            compiled = self._compile(part, due, self._mesh, state, self.batch)
+            self._before_lane[due] = compiled
+        return self._before_lane[due]
 
-    def _compile_after_lane(self, due: DueExchanges) -> Any:
-        key = ("after lane", due)
-        if key not in self._parts:
-            part, args = self._lane.after_lane(due), self._infer_after_lane_args(due)
-            self._parts[key] = self._compile(part, due, self._mesh, *args, donate=(0,))
-        return self._parts[key]
+    def _compile_after_lane(self, due: DueExchanges) -> Compiled:
+        if due not in self._after_lane:
+            part = self._lane.after_lane(due)
+            args = self._infer_after_lane_args(due)
+            compiled = self._compile(part, due, self._mesh, *args, donate=(0,))
+            self._after_lane[due] = compiled
+        return self._after_lane[due]
 
-    def _compile_on_lane(self, name: str, pattern: int) -> Any:
+    def _compile_on_lane(self, name: str, pattern: int) -> Compiled:
         due = frozenset([(name, pattern)])
-        key = ("on lane", due)
-        if key not in self._parts:
+        if due not in self._on_lane:
             # Infer the input shapes from the part that produces the contribution.
-            bound, args = self._lane.exchanges[name], self._infer_after_lane_args(due)
+            bound = self._lane.exchanges[name]
+            state, partial, means = self._infer_after_lane_args(due)
             if bound.exchange.subject == "parameters":
-                _, contributions = jax.eval_shape(self._lane.after_lane(due).run, *args)
+                after_lane = self._lane.after_lane(due).run
+                _, contributions = jax.eval_shape(after_lane, state, partial, means)
                 values = contributions[name]
             else:
-                values = select_leaves(args[1].gradients, bound)
+                values = select_leaves(partial.gradients, bound)
             values = add_shardings(values, self._lane.device_spec, self._twin_mesh)
-            lane_args = values, self.arrays.mixers[bound.mixer_key], self._token
+            args = values, self.arrays.mixers[bound.mixer_key], self._token
             part = self._twin_lane.on_lane(name, pattern)
-            self._parts[key] = self._compile(part, due, self._twin_mesh, *lane_args)
-        return self._parts[key]
+            self._on_lane[due] = self._compile(part, due, self._twin_mesh, *args)
+        return self._on_lane[due]
 
     def _infer_after_lane_args(
         self, due: DueExchanges
@@ -220,7 +231,7 @@ class OverlappedExecutables(Executables):
         mesh: Mesh,
         *args: Any,
         donate: tuple[int, ...] = (),
-    ) -> jax.stages.Compiled:
+    ) -> Compiled:
         shardings = make_shardings(mesh, part.out_specs)
         function = name_program(part.run, self._context.plan, due)
         jitted = jax.jit(function, donate_argnums=donate, out_shardings=shardings)

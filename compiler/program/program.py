@@ -88,9 +88,10 @@ class Program:
 
     def init(self, key: jax.Array) -> State:
         """Returns the initial training state, a deterministic function of `key`."""
-        arrays, average = self.executables.init(key), self.executables.average
-        mean = average and average.start(arrays.params)
-        return State(np.asarray(0, np.int32), *arrays, mean)
+        arrays = self.executables.init(key)
+        averager = self.executables.average
+        average = None if averager is None else averager.start(arrays.params)
+        return State(np.asarray(0, np.int32), *arrays, average)
 
     def step(
         self, state: State, batch: Mapping[str, Any]
@@ -113,7 +114,8 @@ class Program:
         """
         # A `State` is (step, *arrays, average). The step is a NumPy value, so reading
         # it never waits for a device.
-        step, arrays = int(state.step), StateArrays(*state[1:-1])
+        step = int(state.step)
+        arrays = StateArrays(*state[1:-1])
         _check_not_donated(arrays)
         sharded = batch if isinstance(batch, ShardedBatch) else self.shard(batch)
         due = due_exchanges(self.plan, step)
@@ -125,10 +127,10 @@ class Program:
             arrays = self.executables.start_agreements(arrays, starting)
         arrays, metrics = self.executables.run(due, arrays, dict(sharded))
         self._steps_in_flight.append(metrics["loss"])
-        mean, average = state.average, self.executables.average
-        if average is not None:
-            mean = average.update(mean, arrays.params, step + 1)
-        return State(np.asarray(step + 1, np.int32), *arrays, mean), metrics
+        average = state.average
+        if self.executables.average is not None:
+            average = self.executables.average.update(average, arrays.params, step + 1)
+        return State(np.asarray(step + 1, np.int32), *arrays, average), metrics
 
     def shard(self, batch: Mapping[str, Any]) -> ShardedBatch:
         """Transfers a batch to the devices, e.g. to prefetch it for `step`.
@@ -150,10 +152,11 @@ class Program:
             # Gradient coding gives several members the same examples. Repeating them on
             # the host avoids sending them between devices.
             batch = {name: self._repeat_rows(array) for name, array in batch.items()}
-        expected, shardings = self.executables.batch, self.executables.batch_shardings
-        return ShardedBatch(put_batch(batch, expected, shardings))
+        shardings = self.executables.batch_shardings
+        return ShardedBatch(put_batch(batch, self.executables.batch, shardings))
 
     def _repeat_rows(self, array: Any) -> np.ndarray:
+        """Gathers `_row_indices` from a global batch or from this process's rows."""
         offset = 0 if len(array) == self.plan.batch else self.rows.start
         return np.take(np.asarray(array), self._row_indices - offset, axis=0)
 
@@ -186,11 +189,12 @@ class Program:
             A nested dict that `nnx.update` accepts, including batch statistics and
             other variables. For an ensemble, each array has a leading member dim.
         """
-        params, export = self._consolidate(state), self.task.export
-        is_ensemble = find_ensemble_axis(self.plan.axes) is not None
-        return jax.vmap(export)(params) if is_ensemble else export(params)
+        params = self._average_replicas(state)
+        if find_ensemble_axis(self.plan.axes) is not None:
+            return jax.vmap(self.task.export)(params)
+        return self.task.export(params)
 
-    def _consolidate(self, state: State) -> Params:
+    def _average_replicas(self, state: State) -> Params:
         _check_not_donated(state.params)
         return self.executables.consolidate(state)
 
@@ -203,7 +207,7 @@ class Program:
         Raises:
             ValueError: If the local devices do not hold a complete replica.
         """
-        return jax.tree.map(_assemble_local_shards, self._consolidate(state))
+        return jax.tree.map(_assemble_local_shards, self._average_replicas(state))
 
     def model(self, state: State, member: int | None = None) -> Any:
         """Builds a model, such as an nnx module, from the replica-averaged parameters.
@@ -218,13 +222,13 @@ class Program:
         """
         if self.task.module is None:
             raise ValueError("this task cannot build a model from parameters")
-        params = self._consolidate(state)
+        params = self._average_replicas(state)
         ensemble = find_ensemble_axis(self.plan.axes)
         name = self.plan.name
         if ensemble is not None and member is None:
-            raise ValueError(f"`{name}` has {ensemble.size} models: name a `member`")
+            raise ValueError(f"`{name}` has {ensemble.size} models: pass `member`")
         if ensemble is None and member is not None:
-            raise ValueError(f"`{name}` has one model")
+            raise ValueError(f"`{name}` has one model: omit `member`")
         if member is not None:
             params = jax.tree.map(lambda leaf: leaf[member], params)
         return self.task.module(params)
@@ -271,6 +275,24 @@ class Program:
             The overall metrics, followed by one dict per subset. Subsets include only
             the metrics that are means over examples.
         """
+        metrics = self._measure_examples(state, data)
+        predictions = metrics.pop(PREDICTED, None)
+
+        def report(rows: Any) -> dict[str, float]:
+            means = {key: x[rows].mean(dtype=np.float64) for key, x in metrics.items()}
+            return self.task.report({key: float(x) for key, x in means.items()})
+
+        overall = report(slice(None))
+        # Metrics that are not per-example means need all predictions at once.
+        if self.task.score is not None:
+            targets = np.asarray(data["y"])
+            overall = overall | self.task.score(predictions, targets, overall["loss"])
+        return [overall, *(report(rows) for rows in parts)]
+
+    def _measure_examples(
+        self, state: State, data: Mapping[str, Any]
+    ) -> dict[str, np.ndarray]:
+        """Evaluates `data` batch by batch, and returns each metric per example."""
         shapes = self.executables.batch_shapes
         check_batch_keys(data, shapes)
         sizes = {name: len(array) for name, array in data.items()}
@@ -278,44 +300,35 @@ class Program:
             raise ValueError(
                 f"all arrays need the same number of examples, at least one: {sizes}"
             )
-        params = self._consolidate(state)
-        size, chunk = len(next(iter(data.values()))), self.plan.batch
-        if self.task.is_joint and size % chunk:
+        params = self._average_replicas(state)
+        num_examples = max(sizes.values())
+        batch_size = self.plan.batch
+        if self.task.is_joint and num_examples % batch_size:
+            suggestion = max(1, num_examples // batch_size) * batch_size
             raise ValueError(
                 "the loss of a batch is not the mean of its examples' losses, so "
-                f"evaluation needs whole batches of {chunk}, not {size} examples: pass "
-                f"{size - size % chunk or chunk}, or return `diamond.Mean(sum, weight)`"
+                f"evaluation needs full batches of {batch_size}, not {num_examples} "
+                f"examples: pass {suggestion}, or return `diamond.Mean(sum, weight)`"
             )
         chunks: dict[str, list[np.ndarray]] = {}
-        for start in range(0, size, chunk):
-            part = {name: array[start : start + chunk] for name, array in data.items()}
+        for start in range(0, num_examples, batch_size):
+            rows = slice(start, start + batch_size)
             # Pad the last batch to the compiled shape, and trim its results below.
-            batch = {name: pad_examples(array, chunk) for name, array in part.items()}
+            batch = {key: pad_examples(x[rows], batch_size) for key, x in data.items()}
             check_batch(batch, shapes, self.rows)
             sharded = put_batch(batch, shapes, self.executables.examples_shardings)
             for name, value in self.executables.measure(params, sharded).items():
-                values = np.asarray(value)[: size - start]
+                values = np.asarray(value)[: num_examples - start]
                 chunks.setdefault(name, []).append(values)
-        metrics = {name: np.concatenate(values) for name, values in chunks.items()}
-        predictions = metrics.pop(PREDICTED, None)
-        overall, *by_part = (
-            self.task.report(
-                {n: float(v[part].mean(dtype=np.float64)) for n, v in metrics.items()}
-            )
-            for part in (slice(None), *parts)
-        )
-        # Metrics that are not per-example means need all predictions at once.
-        if self.task.score is not None:
-            targets = np.asarray(data["y"])
-            overall = overall | self.task.score(predictions, targets, overall["loss"])
-        return [overall, *by_part]
+        return {name: np.concatenate(values) for name, values in chunks.items()}
 
     @property
     def abstract_state(self) -> State:
         """A state of sharded `ShapeDtypeStruct`s, the target for restoring one."""
-        arrays, average = self.executables.arrays, self.executables.average
-        mean = average and average.shapes(arrays.params)
-        return State(np.asarray(0, np.int32), *arrays, mean)
+        arrays = self.executables.arrays
+        averager = self.executables.average
+        average = None if averager is None else averager.shapes(arrays.params)
+        return State(np.asarray(0, np.int32), *arrays, average)
 
     def explain(self) -> str:
         """Returns a report of the mesh, algorithms, communication, memory and FLOPs."""
@@ -339,9 +352,11 @@ class Program:
 
 def _assemble_local_shards(array: jax.Array) -> np.ndarray:
     """Copies a global array to the host without communicating between processes."""
-    full, is_filled = np.zeros(array.shape, array.dtype), np.zeros(array.shape, bool)
+    full = np.zeros(array.shape, array.dtype)
+    is_filled = np.zeros(array.shape, bool)
     for shard in array.addressable_shards:
-        full[shard.index], is_filled[shard.index] = np.asarray(shard.data), True
+        full[shard.index] = np.asarray(shard.data)
+        is_filled[shard.index] = True
     if not is_filled.all():
         raise ValueError(
             "each replica of the model is sharded across several processes"

@@ -103,16 +103,20 @@ class WireLane(NamedTuple):
 
     def before_lane(self, due: DueExchanges) -> StepPart:
         """Builds `(arrays, batch) -> (PartialStep, metrics per batch shard)`."""
-        context, active = self.context, self.context.select_due(due)
+        context = self.context
+        active = context.select_due(due)
         preceding = self._select_preceding(active)
         out_specs = (self._before_lane_specs(preceding), context.specs.losses)
 
         def body(arrays: StateArrays, batch: Batch) -> tuple[PartialStep, Any]:
-            local, model = context.drop_replica_dims(arrays), context.model
+            """Computes one device's gradients and runs the preceding exchanges."""
+            model = context.model
+            local = context.drop_replica_dims(arrays)
             loss, gradients, variables = compute_gradients(local, batch, model, active)
             values = reduce_compressed(local, gradients, model)
             values = exchange_gradients(values, local, model, preceding)
-            changed = local._replace(**self._select_changed(values, preceding))
+            rules, mixers = self._select_changed(values, preceding)
+            changed = local._replace(rules=rules, mixers=mixers)
             changed = context.add_replica_dims(changed)
             losses = add_dims(loss, len(context.specs.losses))
             # The gradients may differ on every device, so leaving the `shard_map`
@@ -133,13 +137,15 @@ class WireLane(NamedTuple):
         `means` has an entry for each exchange in `select_applied`. `contributions`
         holds the inputs of the parameter exchanges that start at this step.
         """
-        context, active = self.context, self.context.select_due(due)
+        context = self.context
+        active = context.select_due(due)
         preceding = self._select_preceding(active)
         sent = self.select_sent(due, "parameters")
 
         def body(
             arrays: StateArrays, partial: PartialStep, means: Means
         ) -> tuple[StateArrays, Means]:
+            """Finishes one device's step without communicating on lane exchanges."""
             rules = arrays.rules | partial.rules
             mixers = arrays.mixers | partial.mixers
             local = arrays._replace(
@@ -192,7 +198,7 @@ class WireLane(NamedTuple):
         out_specs = (self._mean_specs([name])[name], spec, self.device_spec)
         return StepPart(self.context.shard_map(body, in_specs, out_specs), out_specs)
 
-    def needs_one_program(self, due: DueExchanges) -> bool:
+    def must_run_unsplit(self, due: DueExchanges) -> bool:
         """Whether this step must run unsplit, with all state on the compute mesh.
 
         This is the case if a due exchange is not on the lane but shares compression
@@ -240,21 +246,21 @@ class WireLane(NamedTuple):
     def _before_lane_specs(self, preceding: ActiveExchanges) -> PartialStep:
         leaves: Any = self.device_spec
         state = self.context.specs.state
-        changed = self._select_changed(state, preceding)
-        return PartialStep(leaves, **changed, variables=state.variables)
+        rules, mixers = self._select_changed(state, preceding)
+        return PartialStep(leaves, rules, mixers, state.variables)
 
     def _select_changed(
         self, values: StepValues | StateArrays, preceding: ActiveExchanges
-    ) -> dict[str, dict[str, Tree]]:
+    ) -> tuple[dict[str, Tree], dict[str, Tree]]:
         """Returns the `rules` and `mixers` entries that `before_lane` updates."""
         exchange_keys = {bound.mixer_key for bound in self.context.exchanges}
-        keys = {bound.mixer_key for bound, _ in preceding}
         # A mixer entry that belongs to no exchange is ZeRO's compression state.
-        keys |= set(values.mixers) - exchange_keys
-        return {
-            "rules": {b.rule_key: values.rules[b.rule_key] for b, _ in preceding},
-            "mixers": {key: x for key, x in values.mixers.items() if key in keys},
-        }
+        mixers = {k: x for k, x in values.mixers.items() if k not in exchange_keys}
+        rules = {}
+        for bound, _ in preceding:
+            rules[bound.rule_key] = values.rules[bound.rule_key]
+            mixers[bound.mixer_key] = values.mixers[bound.mixer_key]
+        return rules, mixers
 
     def _select_preceding(self, active: ActiveExchanges) -> ActiveExchanges:
         """Returns the gradient exchanges that run before the first one on the lane."""
@@ -272,16 +278,18 @@ class WireLane(NamedTuple):
         """
         if bound.exchange.name not in self.exchanges:
             return bound
-        rule, pending = bound.rule, bound.rule.pending_means
+        rule = bound.rule
+        pending = rule.pending_means
         assert pending is not None
         mean = means.get(bound.exchange.name)
         if mean is not None:
             mean = drop_dims(mean, self._num_rule_dims(bound))
 
         def apply_mean(
-            values: Leaves, sent: Leaves, x: Leaves, state: Tree
+            values: Leaves, stub_mean: Leaves, params: Leaves, state: Tree
         ) -> tuple[Leaves, Tree]:
-            del sent, x
+            """Applies the due mean, or only records the send if the rule delays it."""
+            del stub_mean, params
             if rule.delay:
                 return values, pending.on_send(values, state)
             assert mean is not None

@@ -15,6 +15,7 @@ from diamond.dsl.vocabulary import scheme as families
 from diamond.dsl.vocabulary.tables import term_name
 
 _USE_SCHEME = "compile a scheme instead"
+_VARIES = "varies during training, which a standalone exchange does not support"
 
 
 def check_all_reduce(centralization: families.Centralization) -> None:
@@ -53,34 +54,23 @@ def check_unscheduled(replicas: vocabulary.Replicas) -> None:
         >>> codec = vocabulary.PowerSgd(start=10)
         >>> check_unscheduled(vocabulary.Replicas("site", compression=codec))
         Traceback (most recent call last):
-        ValueError: `powersgd(start = 10)` changes over the steps, and a ...
+        ValueError: `powersgd(start = 10)` varies during training, which ...
     """
     for term in (replicas.centralization, replicas.compression):
         if isinstance(term, vocabulary.Scheduled):
-            raise ValueError(_format_schedule_error("a schedule"))
+            raise ValueError(f"a schedule {_VARIES}: {_USE_SCHEME}")
     codec = replicas.compression
     if isinstance(codec, vocabulary.OneBit):
         raise ValueError(
-            "`onebit` works inside Adam: it takes Adam's constants, and after each "
-            "update it puts Adam's second moment back, which no transformation of "
-            f"gradients can: {_USE_SCHEME}, or give `compression=Sign()`"
+            "`onebit` needs Adam's hyperparameters and freezes its second moment, "
+            f"which a gradient transformation cannot do: {_USE_SCHEME}, or pass "
+            "`compression=Sign()`"
         )
     # A codec with a warmup or a delayed start is an implicit schedule.
     if len(expand_codec_phases(codec)) > 1:
-        name = "warmup" if isinstance(codec, vocabulary.Dgc) else "start"
-        raise ValueError(
-            _format_schedule_error(
-                f"`{term_name(codec)}({name} = {getattr(codec, name)})`"
-            )
-            + f", or give `{name}=0`"
-        )
-
-
-def _format_schedule_error(term: str) -> str:
-    return (
-        f"{term} changes over the steps, and a standalone exchange is the same at "
-        f"every update: {_USE_SCHEME}"
-    )
+        option = "warmup" if isinstance(codec, vocabulary.Dgc) else "start"
+        setting = f"`{term_name(codec)}({option} = {getattr(codec, option)})`"
+        raise ValueError(f"{setting} {_VARIES}: {_USE_SCHEME}, or pass `{option}=0`")
 
 
 def get_axis_size(axis: str) -> int:
@@ -92,29 +82,29 @@ def get_axis_size(axis: str) -> int:
     Example:
         >>> get_axis_size("data")
         Traceback (most recent call last):
-        ValueError: there is no axis `data` here: an exchange is used inside ...
+        ValueError: unbound axis `data`: call the exchange inside `jax.shard_map` ...
     """
     try:
         return jax.lax.axis_size(axis)
     except NameError:
         hint = _explain_missing_axis(axis)
-        raise ValueError(f"there is no axis `{axis}` here: {hint}") from None
+        raise ValueError(f"unbound axis `{axis}`: {hint}") from None
 
 
 def _explain_missing_axis(axis: str) -> str:
     """Distinguishes a non-manual axis, a wrong name, and a missing `shard_map`."""
     mesh = jax.sharding.get_abstract_mesh()
-    manual = list(mesh.manual_axes)
+    manual_axes = list(mesh.manual_axes)
     if axis in mesh.axis_names:
         return (
-            "the mesh has it, and `jax.shard_map` leaves it to jax: name it in "
-            "`axis_names`, or leave `axis_names` out"
+            "the axis is in the mesh but is not manual; add it to the `axis_names` of "
+            "`jax.shard_map`, or omit `axis_names`"
         )
-    if manual:
-        hint = did_you_mean(axis, manual)
-        message = f"the manual axes are {join_words(manual, 'and')}"
+    if manual_axes:
+        hint = did_you_mean(axis, manual_axes)
+        message = f"the manual axes are {join_words(manual_axes, 'and')}"
         return f"{message}; {hint}" if hint else message
     return (
-        "an exchange is used inside `jax.shard_map`, where its axis is manual; `init` "
-        "alone may be called outside, with `size` given"
+        "call the exchange inside `jax.shard_map` (only `init` works outside, and "
+        "requires `size`)"
     )

@@ -27,7 +27,10 @@ from diamond.dsl.vocabulary import scheme as families
 # Options of `diamond.Local` that need a compiled program, with the reason for each.
 _NO_STREAMING = "all parameters are synchronized in a single update"
 _SCHEME_ONLY = {
-    **dict.fromkeys(("fragments", "delay", "merge", "progress"), _NO_STREAMING),
+    "fragments": _NO_STREAMING,
+    "delay": _NO_STREAMING,
+    "merge": _NO_STREAMING,
+    "progress": _NO_STREAMING,
     "state": "the optimizer's state is not accessible",
     "correction": "the steps between synchronizations are not accessible",
 }

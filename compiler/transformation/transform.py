@@ -99,8 +99,8 @@ class StandaloneExchange:
     def __post_init__(self) -> None:
         if not isinstance(self.axis, str):
             raise TypeError(
-                f"an exchange runs over one axis, given by its name, not {self.axis!r}"
-                ": make an exchange for each axis"
+                f"expected a single axis name, got {self.axis!r}: create one exchange "
+                "per axis"
             )
         # Size 2 satisfies every size constraint. The actual size is checked on use.
         scheme = self._make_checked_scheme(2 if self.size is None else self.size)
@@ -138,8 +138,8 @@ class StandaloneExchange:
         size = get_axis_size(self.axis)
         if self.size not in (None, size):
             raise ValueError(
-                f"`size = {self.size}`, but axis `{self.axis}` has {size} members: "
-                f"leave `size` out, or give {size}"
+                f"`size = {self.size}`, but axis `{self.axis}` has size {size}: "
+                f"omit `size`, or pass {size}"
             )
         leaves, treedef = jax.tree.flatten(values)
         if rule.subject == "gradients":
@@ -162,17 +162,15 @@ class StandaloneExchange:
         # JAX accepts axis names that the language does not, such as `data-parallel`.
         name = self.axis if find_name_violation(self.axis) is None else "axis"
         options = self.centralization, self.consistency, self.compression
-        axis, replicas = (
-            vocabulary.Axis(name, size),
-            vocabulary.Replicas(name, *options),
-        )
+        axis = vocabulary.Axis(name, size)
+        replicas = vocabulary.Replicas(name, *options)
         scheme = vocabulary.Scheme("exchange", mesh=(axis,), replicas=(replicas,))
         raise_errors(check_legality(scheme))
         return scheme
 
     def _make_rule_and_mixer(self, tree: Tree) -> tuple[Rule, Mixer]:
         """Builds the algorithm at trace time, once shapes and axis size are known."""
-        size = self.size or get_axis_size(self.axis)
+        size = get_axis_size(self.axis) if self.size is None else self.size
         format_path = partial(jax.tree_util.keystr, simple=True, separator="/")
         tensors = tuple(
             TensorSpec(format_path(path), tuple(leaf.shape), str(leaf.dtype))
@@ -188,6 +186,7 @@ class StandaloneExchange:
             # A codec's scales and residuals may underflow in a 16-bit dtype.
             mixer = _with_common_dtype(mixer, jnp.float32)
         elif not (exact and isinstance(self.centralization, vocabulary.AllReduce)):
+            # Only an exact all-reduce accepts leaves of different dtypes.
             mixer = _with_common_dtype(mixer)
         rule = make_rule(self.consistency, self.centralization, context, is_exact=exact)
         return rule, mixer
@@ -211,15 +210,16 @@ def _with_common_dtype(mixer: Mixer, *min_dtypes: jax.typing.DTypeLike) -> Mixer
 
 
 def _check_params(rule: Rule, params: Tree) -> None:
+    """Rejects a `params` argument that the rule forbids, or needs but lacks."""
     if rule.subject == "parameters" and params is not None:
         raise ValueError(
-            "this exchange takes and returns parameters, so it cannot stand in "
+            "this exchange takes and returns parameters, so it cannot be used in "
             "`optax.chain`: apply the updates, then call "
             "`params, state = exchange.update(params, state)`"
         )
     if rule.view is not None and params is None:
         raise ValueError(
-            "this exchange keeps the parameters of past steps: call "
+            "this exchange requires `params` to track past parameters: call "
             "`gradients, state = exchange.update(gradients, state, params)`"
         )
 
@@ -230,9 +230,9 @@ def _check_not_summed(gradients: Leaves, axis: str) -> None:
     is_tracked = axis in varying_axes(jax.lax.axis_index(axis))
     if is_tracked and not any(axis in varying_axes(leaf) for leaf in gradients):
         raise ValueError(
-            f"these gradients are equal over `{axis}`: for parameters that all devices "
-            "share, `jax.grad` has summed them already, uncompressed; give `shard_map` "
-            "`check_vma=False`"
+            f"`jax.grad` has already summed these gradients over `{axis}`, without "
+            "compression, because the parameters are replicated: pass "
+            "`check_vma=False` to `shard_map`"
         )
 
 
@@ -242,6 +242,7 @@ def _exchange_if_due(
     """Returns the new `(values, state)`. `state.updates` already counts this update."""
 
     def run_pattern(pattern: int) -> tuple[Leaves, ExchangeState]:
+        """Runs one exchange with the mixer's given communication pattern."""
         contribution = rule.contribute(values, params, state.rule)
         mean, mixer_state = mixer.mean(contribution, state.mixer, pattern)
         new_values, rule_state = rule.apply_mean(values, mean, params, state.rule)

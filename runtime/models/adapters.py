@@ -4,7 +4,7 @@ Each linear layer keeps its kernel W frozen and trains two small factors A and B
 
     y = x W + (alpha / rank) (x A) B
 
-A starts random and B starts at zero, so adding adapters does not delta the model's
+A starts random and B starts at zero, so adding adapters does not change the model's
 output. Frozen parameters need no gradients, optimizer state or synchronization. Use
 `add_adapters` on the model, `train_adapters` on the optimizer, and `merge_adapters` to
 export plain weights.
@@ -39,14 +39,15 @@ class Adapter(nnx.Module):
     """
 
     def __init__(self, dense: Dense, config: Lora, key: jax.Array) -> None:
-        dims, num_in = dense.kernel.get_metadata("dims"), len(dense.inputs)
+        dims = dense.kernel.get_metadata("dims")
+        num_input_dims = len(dense.inputs)
         self.scale = config.alpha / config.rank
         std = 1 / math.sqrt(math.prod(dense.inputs))
         shape = (*dense.inputs, config.rank)
         a = std * jax.random.normal(key, shape, jnp.float32)
-        self.a = nnx.Param(a, dims=(*dims[:num_in], "rank"))
+        self.a = nnx.Param(a, dims=(*dims[:num_input_dims], "rank"))
         b = jnp.zeros((config.rank, *dense.outputs), jnp.float32)
-        self.b = nnx.Param(b, dims=("rank", *dims[num_in:]))
+        self.b = nnx.Param(b, dims=("rank", *dims[num_input_dims:]))
 
     def __call__(
         self,
@@ -104,6 +105,7 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
 
 
 def _mask_adapters(params: Any) -> Any:
+    """Returns a tree like `params` that is True for the adapter factors."""
     key = jax.tree_util.DictKey(ADAPTER_KEY)
     return jax.tree.map_with_path(lambda path, _: key in path, params)
 
@@ -139,14 +141,13 @@ def merge_adapters(
         ([2.0, 2.0, 2.0], ['up.kernel'])
     """
     merged = {name: x for name, x in tensors.items() if not is_adapter_param(name)}
-    for name in tensors.keys() - merged.keys():
-        path, _, factor = name.rpartition(f".{ADAPTER_KEY}.")
-        if factor == "a":
-            a, b = tensors[name], tensors[f"{path}.{ADAPTER_KEY}.b"]
-            product = a.reshape(-1, config.rank) @ b.reshape(config.rank, -1)
-            kernel = merged[f"{path}.kernel"]
-            delta = config.alpha / config.rank * product.reshape(kernel.shape)
-            merged[f"{path}.kernel"] = (kernel + delta).astype(kernel.dtype)
+    for name, kernel in merged.items():
+        adapter = f"{name.removesuffix('.kernel')}.{ADAPTER_KEY}"
+        if f"{adapter}.a" in tensors:
+            a = tensors[f"{adapter}.a"].reshape(-1, config.rank)
+            b = tensors[f"{adapter}.b"].reshape(config.rank, -1)
+            delta = config.alpha / config.rank * (a @ b).reshape(kernel.shape)
+            merged[name] = (kernel + delta).astype(kernel.dtype)
     return merged
 
 

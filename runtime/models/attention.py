@@ -5,8 +5,9 @@ grouped-query attention (Ainslie et al. 2023, arXiv 2305.13245), QK normalizatio
 sliding windows and document masks. Tensor parallelism shards the heads, and sequence
 parallelism shards the tokens.
 
-Einsum letters are b: examples, q/k: query/key tokens, h: key heads, g: query heads per
-key head, and d: head_dim.
+Einsum letters are b: examples, q/k: query/key tokens, h: key heads and d: head_dim. The
+ellipsis stands for the query heads per key head, a dim that only grouped-query
+attention has.
 """
 
 import functools
@@ -25,10 +26,7 @@ from diamond.compiler.parallelism.layers.ring_attention import split_heads
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
-from diamond.runtime.models.layers import (
-    Dense,
-    RmsNorm,
-)
+from diamond.runtime.models.layers import Dense, RmsNorm
 
 
 class Attention(nnx.Module):
@@ -52,7 +50,7 @@ class Attention(nnx.Module):
         self.freqs = tuple(rope_frequencies(config, head_dim)) if use_rope else None
         self.sequence = axes.sequence
         self.window = config.window
-        project = functools.partial(
+        make_projection = functools.partial(
             Dense,
             (width,),
             std=1 / math.sqrt(width),
@@ -65,18 +63,18 @@ class Attention(nnx.Module):
             local_heads = axes.local_size("heads", heads)
             local_kv_heads = axes.local_size("kv_heads", kv_heads)
             # Each device must hold the keys and values of all its queries.
-            is_even = local_heads * kv_heads == local_kv_heads * heads
-            if heads % kv_heads or not is_even:
+            is_aligned = local_heads * kv_heads == local_kv_heads * heads
+            if heads % kv_heads or not is_aligned:
                 raise ValueError(
-                    f"{heads} attention heads cannot share {kv_heads} heads of keys "
-                    "and values equally, on each device that holds some of them"
+                    f"cannot divide {heads} query heads evenly among {kv_heads} "
+                    "key/value heads on every device"
                 )
-            self.q = project((heads, head_dim), ("embed", "heads", "head_dim"))
-            self.kv = project(
+            self.q = make_projection((heads, head_dim), ("embed", "heads", "head_dim"))
+            self.kv = make_projection(
                 (2, kv_heads, head_dim), ("embed", "kv", "kv_heads", "head_dim")
             )
         else:
-            self.qkv = project(
+            self.qkv = make_projection(
                 (3, heads, head_dim), ("embed", "qkv", "heads", "head_dim")
             )
         self.out = Dense(
@@ -104,13 +102,15 @@ class Attention(nnx.Module):
                 within their document. Not supported with sequence parallelism.
         """
         if self.is_grouped:
-            q, (k, v) = self.q(x), unstack(self.kv(x), 2)
+            q = self.q(x)
+            k, v = unstack(self.kv(x), 2)
         else:
             q, k, v = unstack(self.qkv(x), 2)
         if self.q_norm is not None and self.k_norm is not None:
             q, k = self.q_norm(q), self.k_norm(k)
         if self.freqs is not None:
-            q, k = (apply_rope(x, self.sequence, self.freqs) for x in (q, k))
+            q = apply_rope(q, self.sequence, self.freqs)
+            k = apply_rope(k, self.sequence, self.freqs)
         attend = functools.partial(causal_attention, window=self.window)
         if self.sequence is not None:
             assert documents is None, "rejected by `check_separator`"
@@ -147,14 +147,13 @@ def causal_attention(
     Returns:
         An array shaped like `q`, in the dtype of `v`. The softmax uses at least fp32.
     """
-    tokens, head_dim = q.shape[1], q.shape[3]
+    _, num_tokens, _, head_dim = q.shape
     # Move heads before tokens once, so all products and gradients share one layout.
     q, k, v = (jnp.swapaxes(x, 1, 2) for x in (q / math.sqrt(head_dim), k, v))
-    group = ""
     if q.shape[1] != k.shape[1]:  # A group dim of size 1 would only slow XLA down.
-        q, group = split_heads(q, k.shape[1], 1), "g"
-    scores = fp32_einsum(f"bh{group}qd,bhkd->bh{group}qk", q, k)
-    is_visible: Any = np.tril(np.ones((tokens, tokens), bool))
+        q = split_heads(q, kv_heads=k.shape[1], dim=1)
+    scores = fp32_einsum("bh...qd,bhkd->bh...qk", q, k)
+    is_visible: Any = np.tril(np.ones((num_tokens, num_tokens), bool))
     if window is not None:
         is_visible &= ~np.tril(is_visible, -window)
     if documents is not None:
@@ -164,10 +163,10 @@ def causal_attention(
     scores = jnp.where(is_visible, scores, -jnp.inf)
     max_score = jax.lax.stop_gradient(jnp.max(scores, axis=-1, keepdims=True))
     weights = jnp.exp(scores - max_score)
-    output = fp32_einsum(f"bh{group}qk,bhkd->bh{group}qd", weights.astype(v.dtype), v)
+    output = fp32_einsum("bh...qk,bhkd->bh...qd", weights.astype(v.dtype), v)
     # Normalize after the product: there are usually fewer outputs than weights.
     output = (output / jnp.sum(weights, axis=-1, keepdims=True)).astype(v.dtype)
-    return jnp.swapaxes(output.reshape(len(q), -1, tokens, head_dim), 1, 2)
+    return jnp.swapaxes(output.reshape(len(q), -1, num_tokens, head_dim), 1, 2)
 
 
 def rope_frequencies(config: Transformer, head_dim: int) -> NDArray[np.float64]:
@@ -205,9 +204,9 @@ def apply_rope(
         sequence: Devices that split the tokens, or None if `x` is the full sequence.
         freqs: Frequencies from `rope_frequencies`.
     """
-    tokens = x.shape[1] * (sequence.size if sequence else 1)
+    num_tokens = x.shape[1] * (sequence.size if sequence else 1)
     # NumPy computes the `[tokens, 1, head_dim / 2]` table in fp64 at trace time.
-    angles = (np.arange(tokens)[:, None] * np.asarray(freqs))[:, None, :]
+    angles = (np.arange(num_tokens)[:, None] * np.asarray(freqs))[:, None, :]
     x32 = widen_to_fp32(x)
     cos = jnp.asarray(np.cos(angles), x32.dtype)
     sin = jnp.asarray(np.sin(angles), x32.dtype)

@@ -7,10 +7,11 @@ let losses treat dense and mixture-of-experts models uniformly.
 """
 
 import math
+from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import jax
+from flax import nnx
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.step.task import Params, TokenGroups
@@ -31,7 +32,7 @@ Shape = tuple[int, ...]
 
 def make_module_factory(
     config: Model,
-    inputs: Shape,
+    input_shape: Shape,
     outputs: int,
     *,
     tokens: bool = False,
@@ -45,7 +46,7 @@ def make_module_factory(
 
     Args:
         config: Architecture and hyperparameters.
-        inputs: Shape of one example, without the batch dim.
+        input_shape: Shape of one example, without the batch dim.
         outputs: Number of classes, vocabulary entries or regression targets.
         tokens: Whether an example is a token sequence with one target per token.
         axes: Device groups that shard the layers. The module holds one device's shards.
@@ -66,76 +67,86 @@ def make_module_factory(
     """
     name = term_name(config)
 
-    def make_factory(cls: Any, *args: Any, adapt: Lora | None = None) -> ModuleFactory:
+    def make_factory(
+        construct: Callable[[], nnx.Module], adapt: Lora | None = None
+    ) -> ModuleFactory:
+        """Extends a constructor with weight initialization and optional adapters."""
         # Adapters take their key last, so they do not change the base weights.
-        return lambda rngs: add_adapters(init_weights(cls(*args), rngs), adapt, rngs)
+        return lambda rngs: add_adapters(init_weights(construct(), rngs), adapt, rngs)
 
     if isinstance(config, Transformer):
-        _check_transformer(config, inputs, tokens)
+        _check_transformer(config, input_shape, tokens)
         if axes.features is not None:
             raise ValueError(f"the tokens of `{name}` have no columns to shard")
         if experts is not None:
-            mixture = partial(MixtureModule, remat=remat)
-            return make_factory(mixture, config, experts, outputs, axes)
-        transformer = partial(TransformerModule, remat=remat, separator=separator)
-        return make_factory(transformer, config, outputs, axes, adapt=adapt)
+            moe = partial(MixtureModule, config, experts, outputs, axes, remat=remat)
+            return make_factory(moe)
+        dense = partial(
+            TransformerModule, config, outputs, axes, remat=remat, separator=separator
+        )
+        return make_factory(dense, adapt)
 
     if experts is not None:
         raise ValueError("`expert` needs the feed-forward layers of a `transformer`")
     if remat != "none":
         raise ValueError(f"`remat = {remat}` needs the blocks of a `transformer`")
     if tokens:
-        raise ValueError("the data is made of tokens, which only `transformer` takes")
+        raise ValueError("token data requires a `transformer` model")
     if isinstance(config, Mlp):
-        num_features = math.prod(inputs)
-        return make_factory(MlpModule, config, num_features, outputs, axes, adapt=adapt)
+        mlp = partial(MlpModule, config, math.prod(input_shape), outputs, axes)
+        return make_factory(mlp, adapt)
 
     assert isinstance(config, ConvNet | ResNet)
     if axes != UNSHARDED:
         raise ValueError(f"the layers of `{name}` cannot be sharded over devices")
-    height, width, channels = _get_image_shape(config, inputs)
+    height, width, channels = _get_image_shape(config, input_shape)
     if isinstance(config, ResNet):
-        return make_factory(ResNetModule, config, channels, outputs)
-    return make_factory(ConvNetModule, config, (height, width, channels), outputs)
+        return make_factory(partial(ResNetModule, config, channels, outputs))
+    image_shape = (height, width, channels)
+    return make_factory(partial(ConvNetModule, config, image_shape, outputs))
 
 
-def _check_transformer(config: Transformer, inputs: Shape, tokens: bool) -> None:
+def _check_transformer(config: Transformer, input_shape: Shape, tokens: bool) -> None:
+    """Rejects non-token data, invalid head sizes and overlong sequences."""
     if not tokens:
         raise ValueError(
-            "`transformer` takes rows of tokens with a target each, such as `text`; "
-            f"an example of this data has shape {inputs}"
+            "`transformer` expects token sequences with one target per token, such as "
+            f"`text`, but the examples have shape {input_shape}"
         )
-    size = config.head_dim or config.width // config.heads
+    head_dim = config.head_dim or config.width // config.heads
     if config.head_dim is None and config.width % config.heads:
         raise ValueError(
             f"`width` of `transformer` must be a multiple of `heads`: "
-            f"{config.width} is no multiple of {config.heads}"
+            f"{config.width} is not a multiple of {config.heads}"
         )
     # RoPE rotates the channels of a head in pairs.
-    if config.positions == "rope" and size % 2:
-        raise ValueError(f"`positions = rope` needs an even width per head, not {size}")
-    if inputs[0] > config.context:
+    if config.positions == "rope" and head_dim % 2:
+        raise ValueError(f"`positions = rope` needs an even `head_dim`, got {head_dim}")
+    if input_shape[0] > config.context:
         raise ValueError(
-            f"`context` of `transformer` is {config.context}, and an example of the "
-            f"data has {inputs[0]} tokens"
+            f"`context` of `transformer` is {config.context}, but the examples have "
+            f"{input_shape[0]} tokens"
         )
 
 
-def _get_image_shape(config: ConvNet | ResNet, inputs: Shape) -> tuple[int, int, int]:
+def _get_image_shape(
+    config: ConvNet | ResNet, input_shape: Shape
+) -> tuple[int, int, int]:
     """Validates an image shape and returns `(height, width, channels)`."""
-    if len(inputs) not in (2, 3):
+    if len(input_shape) not in (2, 3):
         raise ValueError(
-            f"`{term_name(config)}` takes images, [height, width] or [height, width, "
-            f"channels]; an example of this data has shape {inputs}"
+            f"`{term_name(config)}` expects images of shape [height, width] or "
+            f"[height, width, channels], but the examples have shape {input_shape}"
         )
-    height, width, *rest = inputs
+    height, width = input_shape[:2]
+    channels = input_shape[2] if len(input_shape) == 3 else 1
     # Each stage halves the resolution, rounding down.
-    if isinstance(config, ConvNet) and min(height, width) >> config.stages == 0:
+    if isinstance(config, ConvNet) and min(height, width) < 2**config.stages:
         raise ValueError(
-            f"`stages = {config.stages}` of `convnet` halves an image of "
-            f"{height} x {width} to nothing"
+            f"`stages = {config.stages}` of `convnet` is too many for an image of "
+            f"{height} x {width}: each stage halves the resolution"
         )
-    return height, width, rest[0] if rest else 1
+    return height, width, channels
 
 
 def apply_with_penalty(
@@ -157,7 +168,8 @@ def apply_with_penalty(
         The outputs, and the weighted load-balancing loss to add to the mean loss. The
         latter is None unless the model is a mixture of experts.
     """
-    module, x = model.merge(params), model.cast_inputs(x)
+    module = model.merge(params)
+    x = model.cast_inputs(x)
     if not isinstance(module, MixtureModule):
         return module(x), None
     outputs, routing = module.apply_with_routing(x, groups)
@@ -172,7 +184,8 @@ def apply_with_metrics(
     A mixture of experts reports `dropped`, the fraction of routing choices that
     exceeded expert capacity. Other models report no metrics.
     """
-    module, x = model.merge(params), model.cast_inputs(x)
+    module = model.merge(params)
+    x = model.cast_inputs(x)
     if not isinstance(module, MixtureModule):
         return module(x), {}
     # Route examples separately, so that results do not depend on the rest of the batch.

@@ -13,11 +13,11 @@ from flax import nnx
 
 from diamond.dsl.vocabulary.models import ConvNet
 from diamond.runtime.models.layers import (
-    CHANNEL_NORMS,
-    HEAD_STD,
     Dense,
     add_broadcast,
     constant_param,
+    make_channel_norms,
+    make_head,
     normal_param,
 )
 
@@ -29,8 +29,8 @@ class Conv(nnx.Module):
     convolution, whose gradient is 2 to 4 times slower on CPU.
 
     Args:
-        inputs: Number of input channels.
-        outputs: Number of output channels.
+        in_channels: Number of input channels.
+        out_channels: Number of output channels.
         size: Height and width of the kernel. Must be odd.
         stride: Downsampling factor. The output resolution is rounded up.
         bias: Whether to add a per-channel bias.
@@ -38,27 +38,28 @@ class Conv(nnx.Module):
 
     def __init__(
         self,
-        inputs: int,
-        outputs: int,
+        in_channels: int,
+        out_channels: int,
         *,
         size: int = 3,
         stride: int = 1,
         bias: bool = True,
     ) -> None:
         dims = ("kernel_height", "kernel_width", "channels_in", "channels_out")
-        std = math.sqrt(2 / (size * size * inputs))  # He initialization.
-        self.size, self.stride = size, stride
-        self.kernel = normal_param((size, size, inputs, outputs), std, dims)
-        self.bias = constant_param((outputs,), 0.0, dims[3:]) if bias else None
+        std = math.sqrt(2 / (size * size * in_channels))  # He initialization.
+        self.size = size
+        self.stride = stride
+        self.kernel = normal_param((size, size, in_channels, out_channels), std, dims)
+        self.bias = constant_param((out_channels,), 0.0, dims[3:]) if bias else None
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """Maps `[batch, h, w, inputs]` to `[batch, h/stride, w/stride, outputs]`."""
+        """Maps `[batch, h, w, in]` to `[batch, h/stride, w/stride, out]`."""
         _, height, width, _ = x.shape
-        size, stride, padding = self.size, self.stride, self.size // 2
+        padding = self.size // 2
         padded = jnp.pad(x, ((0, 0), (padding, padding), (padding, padding), (0, 0)))
         patches = [
-            padded[:, i : i + height : stride, j : j + width : stride]
-            for i, j in itertools.product(range(size), repeat=2)
+            padded[:, i : i + height : self.stride, j : j + width : self.stride]
+            for i, j in itertools.product(range(self.size), repeat=2)
         ]
         # The last dim is ordered (row, column, channel), like the flattened kernel.
         stacked = jnp.concatenate(patches, axis=-1)
@@ -76,32 +77,29 @@ class ConvNetModule(nnx.Module):
 
     Args:
         config: Architecture hyperparameters.
-        image: Input `(height, width, channels)`.
-        outputs: Number of classes or regression targets.
+        image_shape: Input `(height, width, channels)`.
+        num_outputs: Number of classes or regression targets.
     """
 
     def __init__(
-        self, config: ConvNet, image: tuple[int, int, int], outputs: int
+        self, config: ConvNet, image_shape: tuple[int, int, int], num_outputs: int
     ) -> None:
-        height, width, channels = image
-        widths = [channels, *[config.channels * 2**i for i in range(config.stages)]]
-        pairs = itertools.pairwise(widths)
+        height, width, channels = image_shape
+        stage_channels = [config.channels * 2**i for i in range(config.stages)]
+        all_channels = [channels, *stage_channels]
+        pairs = itertools.pairwise(all_channels)
         has_norm = config.norm != "none"
         # A normalization layer supplies the bias, if there is one.
         self.stages = nnx.List(Conv(a, b, bias=not has_norm) for a, b in pairs)
-        self.norms = (
-            nnx.List(CHANNEL_NORMS[config.norm](n) for n in widths[1:])
-            if has_norm
-            else None
+        self.norms = make_channel_norms(config.norm, stage_channels)
+        downscale = 2**config.stages
+        num_features = (height // downscale) * (width // downscale) * all_channels[-1]
+        std = math.sqrt(2 / num_features)
+        self.hidden = Dense(
+            (num_features,), (config.width,), ("features", "mlp"), std=std
         )
-        size = (height >> config.stages) * (width >> config.stages) * widths[-1]
-        std = math.sqrt(2 / size)
-        self.hidden = Dense((size,), (config.width,), ("features", "mlp"), std=std)
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
-        std = HEAD_STD / math.sqrt(config.width)
-        self.head = Dense(
-            (config.width,), (outputs,), ("mlp", "classes"), std=std, fp32_output=True
-        )
+        self.head = make_head(config.width, num_outputs)
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, height, width, (channels)]` to `[examples, outputs]`."""

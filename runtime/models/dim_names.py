@@ -40,7 +40,8 @@ def read_dim_names(variable: nnx.Variable[Any]) -> tuple[str, ...]:
         return ()
     names = tuple(map(_parse_spec_entry, spec))
     # A partition spec may omit trailing dims.
-    return names + ("none",) * (len(variable.get_value().shape) - len(names))
+    num_omitted = len(variable.get_value().shape) - len(names)
+    return names + ("none",) * num_omitted
 
 
 def _parse_spec_entry(entry: Any) -> str:
@@ -54,8 +55,8 @@ def _parse_spec_entry(entry: Any) -> str:
         nearest = find_nearest(name, _DIM_NAMES) if isinstance(name, str) else None
         if nearest in SHARDED_DIMS:
             warnings.warn(
-                f"the model names a dim `{name}`, which no tensor axis cuts and which "
-                f"stays whole: did you mean `{nearest}`?",
+                f"unknown dim name `{name}` will not be sharded by a tensor axis: did "
+                f"you mean `{nearest}`?",
                 stacklevel=2,
             )
     return "none"

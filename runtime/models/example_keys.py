@@ -43,9 +43,7 @@ def make_example_keys(
         >>> bool((full[2:] == second_half).all())
         True
     """
-    index = jnp.broadcast_to(
-        jnp.asarray(first_index, jnp.uint32), (*keys.shape[:-1], 1)
-    )
+    index = jnp.full((*keys.shape[:-1], 1), first_index, jnp.uint32)
     data = jnp.concatenate([keys, index], axis=-1)
     wrapped: jax.Array = jax.random.wrap_key_data(data, impl=_define_impl(num_examples))
     return wrapped
@@ -58,7 +56,7 @@ def _define_impl(num_examples: int) -> Hashable:
     The result is cached because each new definition would trigger recompilation.
     """
 
-    def wrap(data: jax.Array) -> jax.Array:
+    def get_threefry_key(data: jax.Array) -> jax.Array:
         key: jax.Array = jax.random.wrap_key_data(data[:KEY_WORDS], impl="threefry2x32")
         return key
 
@@ -68,26 +66,26 @@ def _define_impl(num_examples: int) -> Hashable:
 
     # `fold_in` and `split` derive new threefry words and preserve the example index.
     def fold_in(data: jax.Array, value: Any) -> jax.Array:
-        folded = jax.random.key_data(jax.random.fold_in(wrap(data), value))
+        folded = jax.random.key_data(jax.random.fold_in(get_threefry_key(data), value))
         return jnp.concatenate([folded, data[KEY_WORDS:]])
 
     def split(data: jax.Array, shape: Shape) -> jax.Array:
-        keys = jax.random.key_data(jax.random.split(wrap(data), shape))
+        keys = jax.random.key_data(jax.random.split(get_threefry_key(data), shape))
         index = jnp.broadcast_to(data[KEY_WORDS:], (*shape, 1))
         return jnp.concatenate([keys, index], axis=-1)
 
     def random_bits(data: jax.Array, bit_width: int, shape: Shape) -> jax.Array:
+        """Samples each row from a key folded with its example's global index."""
         if shape[:1] != (num_examples,):
             raise ValueError(
-                f"the model draws a random array of shape {shape}, which does not "
-                f"begin with its {num_examples} examples: each example draws its own "
-                "numbers, so that these do not depend on how a batch is split; draw "
-                "an array `[examples, ...]`"
+                f"the model samples a random array of shape {shape}, but the leading "
+                f"dim must be its {num_examples} examples: sample `[examples, ...]`, "
+                "so that the values do not depend on how the batch is sharded"
             )
         dtype = jnp.dtype(f"uint{bit_width}")
 
         def sample_row(index: jax.Array) -> jax.Array:
-            key = jax.random.fold_in(wrap(data), index)
+            key = jax.random.fold_in(get_threefry_key(data), index)
             return jax.random.bits(key, shape[1:], dtype)
 
         indices = data[KEY_WORDS] + jnp.arange(num_examples, dtype=jnp.uint32)

@@ -89,8 +89,10 @@ def functionalize(model: nnx.Module | ModuleFactory) -> FunctionalModule:
         return _make_functional(parts, lambda key: _copy_parts(parts))
     factory = _with_positional_rngs(model)
     # Avoid materializing the parameters here: they may not fit on one device.
-    parts = _split_abstract(factory) or _split(factory(nnx.Rngs(0)))
-    return _make_functional(parts, lambda key: _split(factory(nnx.Rngs(key))))
+    template = _split_abstract(factory)
+    if template is None:
+        template = _split(factory(nnx.Rngs(0)))
+    return _make_functional(template, lambda key: _split(factory(nnx.Rngs(key))))
 
 
 def select_submodule(
@@ -146,7 +148,7 @@ def with_precision(model: FunctionalModule, precision: str) -> FunctionalModule:
 
 
 def call_in_training(
-    part: FunctionalModule,
+    submodule: FunctionalModule,
     params: Params,
     variables: Params | None,
     batch: Batch,
@@ -156,7 +158,7 @@ def call_in_training(
     """Runs `call` on a rebuilt submodule and captures its variable updates.
 
     Args:
-        part: The submodule, such as one block of a pipelined model.
+        submodule: The submodule, such as one block of a pipelined model.
         params: Parameters of the submodule.
         variables: Variables of the submodule. Other entries are passed through. None
             selects evaluation mode, and is also used for stateless models.
@@ -167,12 +169,12 @@ def call_in_training(
     Returns:
         The result of `call` and the updated variables.
     """
-    if variables is None or part.variables is None:
-        return call(part.merge(params)), variables
+    if variables is None or submodule.variables is None:
+        return call(submodule.merge(params)), variables
     example_indices = batch[EXAMPLE_INDICES]
-    module = part.variables.merge(params, variables, example_indices, axes)
+    module = submodule.variables.merge(params, variables, example_indices, axes)
     result = call(module)
-    return result, {**variables, **part.variables.read(module, variables)}
+    return result, {**variables, **submodule.variables.read(module, variables)}
 
 
 def _with_positional_rngs(factory: Callable[..., nnx.Module]) -> ModuleFactory:
@@ -185,19 +187,21 @@ def _with_positional_rngs(factory: Callable[..., nnx.Module]) -> ModuleFactory:
     # Inspecting a module class directly would give the signature of NNX's metaclass.
     function = getattr(factory, "__init__") if is_class else factory  # noqa: B009
     try:
-        parameters = list(inspect.signature(function).parameters.values())
+        arguments = list(inspect.signature(function).parameters.values())
     except (TypeError, ValueError):  # Some C callables have no signature.
-        parameters = []
+        arguments = []
+    if is_class:
+        arguments = arguments[1:]  # Skip `self`.
     has_rngs_keyword = any(
-        p.name == "rngs" and p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)
-        for p in parameters
+        arg.name == "rngs" and arg.kind in (arg.POSITIONAL_OR_KEYWORD, arg.KEYWORD_ONLY)
+        for arg in arguments
     )
     required = [
-        f"`{p.name}`"
-        for p in parameters[1 if is_class else 0 :]
-        if p.default is p.empty
-        and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
-        and p.name != "rngs"
+        f"`{arg.name}`"
+        for arg in arguments
+        if arg.default is arg.empty
+        and arg.kind not in (arg.VAR_POSITIONAL, arg.VAR_KEYWORD)
+        and arg.name != "rngs"
     ]
     if has_rngs_keyword and required:
         name = getattr(factory, "__name__", "the model")
@@ -285,16 +289,18 @@ def _make_functional(
         parts: Template for rebuilding the module. Its parameters may be abstract.
         make_parts: Maps a PRNG key to a freshly initialized split module.
     """
-    params = dict(nnx.to_flat_state(parts.params))
-    _check_float_params(params)
+    flat_params = dict(nnx.to_flat_state(parts.params))
+    _check_float_params(flat_params)
     variables = dict(nnx.to_flat_state(parts.variables))
-    initial = {path: variable.get_value() for path, variable in variables.items()}
+    initial_values = {
+        path: variable.get_value() for path, variable in variables.items()
+    }
     rng_paths = {p for p, v in variables.items() if isinstance(v, nnx.RngState)}
     # Map string paths back to NNX paths. RNG streams are stored as raw key data, which
     # NNX cannot use directly, so they are not exported.
     module_paths = {
         stringify_path(path): path
-        for path in (*params, *variables)
+        for path in (*flat_params, *variables)
         if path not in rng_paths
     }
 
@@ -304,27 +310,27 @@ def _make_functional(
             {module_paths[p]: x for p, x in leaves if p in module_paths}
         )
 
-    def merge_with(params: Params, values: Mapping[Path, Any]) -> Any:
-        state = unflatten_mapping(
-            {**initial, **flatten_mapping(export(params)), **values}
-        )
-        return nnx.merge(parts.graph, state, parts.constants)
+    def merge_with_variables(params: Params, values: Mapping[Path, Any]) -> Any:
+        """Rebuilds the module. `values` override `params` and the initial variables."""
+        leaves = {**initial_values, **flatten_mapping(export(params)), **values}
+        return nnx.merge(parts.graph, unflatten_mapping(leaves), parts.constants)
 
     def merge(params: Params) -> Any:
-        module = merge_with(params, {})
+        """Rebuilds the module in evaluation mode."""
+        module = merge_with_variables(params, {})
         if variables:
             module.eval()
         return module
 
     dims, dtypes = {}, {}
-    for path, variable in params.items():
+    for path, variable in flat_params.items():
         dims[stringify_path(path)] = read_dim_names(variable)
         dtypes[".".join(stringify_path(path))] = variable.get_value().dtype
     variable_fns = make_variable_functions(
         parts.variables,
         parts.statistics,
         init=lambda key: _to_dict(make_parts(key).variables),
-        merge=merge_with,
+        merge=merge_with_variables,
     )
     return FunctionalModule(
         init=lambda key: _to_dict(make_parts(key).params),

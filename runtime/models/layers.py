@@ -58,8 +58,8 @@ def init_weights(module: M, rngs: nnx.Rngs) -> M:
     state = nnx.state(module, nnx.Param)
     leaves = [leaf for _, leaf in nnx.to_flat_state(state)]
     weights = [leaf for leaf in leaves if "std" in leaf.get_metadata()]
-    total = sum(leaf.get_value().size for leaf in weights)
-    noise = jax.random.normal(rngs.params(), (total,), jnp.float32)
+    num_weights = sum(leaf.get_value().size for leaf in weights)
+    noise = jax.random.normal(rngs.params(), (num_weights,), jnp.float32)
     start = 0
     for leaf in weights:
         shape = leaf.get_value().shape
@@ -119,10 +119,11 @@ class Dense(nnx.Module):
         """Maps `[..., *inputs]` to `[..., *outputs]`."""
         if self.column_group is not None:
             x = self.column_group.copy_to_group(x)
-        batch_dims = x.shape[: x.ndim - len(self.inputs)]
+        batch_shape = x.shape[: x.ndim - len(self.inputs)]
         fan_in = math.prod(self.inputs)
         # XLA's CPU backend computes the weight gradient over twice as fast in 2D.
-        x, kernel = x.reshape(-1, fan_in), self.kernel[...].reshape(fan_in, -1)
+        x = x.reshape(-1, fan_in)
+        kernel = self.kernel[...].reshape(fan_in, -1)
         if fan_in > kernel.shape[1] and jax.default_backend() == "cpu":
             kernel = transpose_gradient(kernel)
         y = fp32_einsum("ij,jk->ik", x, kernel) if self.fp32_output else x @ kernel
@@ -133,7 +134,16 @@ class Dense(nnx.Module):
         # The bias follows the all-reduce, so that it is added only once.
         if self.bias is not None:
             y = add_broadcast(y, self.bias[...].reshape(-1))
-        return y.reshape(*batch_dims, *self.outputs)
+        return y.reshape(*batch_shape, *self.outputs)
+
+
+def make_head(
+    width: int, num_outputs: int, input_dim: str = "mlp", axes: ModelAxes = UNSHARDED
+) -> Dense:
+    """Creates an fp32 output layer whose input dim has the logical name `input_dim`."""
+    dims = (input_dim, "classes")
+    std = HEAD_STD / math.sqrt(width)
+    return Dense((width,), (num_outputs,), dims, std=std, fp32_output=True, axes=axes)
 
 
 @custom_vjp
@@ -174,7 +184,8 @@ class RmsNorm(nnx.Module):
     def __init__(
         self, width: int, *, eps: float = 1e-6, group: DeviceGroup | None = None
     ) -> None:
-        self.eps, self.group = eps, group
+        self.eps = eps
+        self.group = group
         self.scale = constant_param((width,), 1.0, ("embed",))
 
     def __call__(self, x: jax.Array) -> jax.Array:
@@ -231,3 +242,10 @@ class BatchNorm(nnx.BatchNorm):
 # Layers by `norm` setting: for transformers, and for MLPs and convolutional networks.
 NORMS = {"rmsnorm": RmsNorm, "layernorm": LayerNorm}
 CHANNEL_NORMS = {"batchnorm": BatchNorm, "layernorm": LayerNorm}
+
+
+def make_channel_norms(norm: str, widths: Sequence[int]) -> nnx.List[Any] | None:
+    """Creates one layer from `CHANNEL_NORMS` per width, or None for `"none"`."""
+    if norm == "none":
+        return None
+    return nnx.List(CHANNEL_NORMS[norm](width) for width in widths)

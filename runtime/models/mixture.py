@@ -59,11 +59,12 @@ class Mixture(nnx.Module):
     ) -> None:
         self.experts = experts
         self.gated = config.mlp == "swiglu"
-        width, hidden = config.width, max(1, round(config.width * config.expansion))
-        num_local = axes.local_size(EXPERT_DIM, experts.experts)
-        units = axes.local_size("mlp", hidden)
+        width = config.width
+        hidden = max(1, round(config.width * config.expansion))
+        local_experts = axes.local_size(EXPERT_DIM, experts.experts)
+        local_hidden = axes.local_size("mlp", hidden)
         self.expert_group = axes.expert
-        self.tensor_group = axes.tensor if units != hidden else None
+        self.tensor_group = axes.tensor if local_hidden != hidden else None
         self.router = Dense(
             (width,),
             (experts.experts,),
@@ -74,12 +75,12 @@ class Mixture(nnx.Module):
         )
         # SwiGLU stacks its gate and value projections along the `gate` dim.
         self.up = normal_param(
-            (num_local, width, 1 + self.gated, units),
+            (local_experts, width, 2 if self.gated else 1, local_hidden),
             1 / math.sqrt(width),
             (EXPERT_DIM, "embed", "gate", "mlp"),
         )
         self.down = normal_param(
-            (num_local, units, width),
+            (local_experts, local_hidden, width),
             1 / math.sqrt(2 * config.layers * hidden),
             (EXPERT_DIM, "mlp", "embed"),
         )
@@ -90,7 +91,8 @@ class Mixture(nnx.Module):
         Returns:
             The output, with the same shape as `x`, and the routing statistics.
         """
-        tokens, top_k = x.reshape(-1, x.shape[-1]), self.experts.top_k
+        tokens = x.reshape(-1, x.shape[-1])
+        top_k = self.experts.top_k
         logits = self.router(tokens)
         dtype = jnp.promote_types(logits.dtype, jnp.float32)
         probabilities = jax.nn.softmax(logits.astype(dtype), axis=-1)
@@ -101,9 +103,10 @@ class Mixture(nnx.Module):
         capacity = expert_capacity(self.experts, len(tokens))
         slots = assign_to_experts(choices, self.experts.experts, capacity)
         y = self._dispatch_and_combine(tokens, weights.astype(x.dtype), slots)
-        dropped = 1 - slots.has_slot.reshape(len(x), -1).mean(axis=1, dtype=dtype)
-        routing = RoutingStats(balance_loss(probabilities, choices), dropped)
-        return y.reshape(x.shape), routing
+        has_slot = slots.has_slot.reshape(len(x), -1)  # [examples, tokens * top_k]
+        dropped = 1 - has_slot.mean(axis=1, dtype=dtype)
+        stats = RoutingStats(balance_loss(probabilities, choices), dropped)
+        return y.reshape(x.shape), stats
 
     def route_groups(
         self, x: jax.Array, groups: TokenGroups
@@ -117,10 +120,11 @@ class Mixture(nnx.Module):
             x: Activations, `[examples, tokens, width]`.
             groups: A partition of the token positions into groups of equal size.
         """
-        outputs, routings = zip(*(self(x[:, np.array(g)]) for g in groups), strict=True)
+        results = [self(x[:, np.array(positions)]) for positions in groups]
+        outputs, all_stats = zip(*results, strict=True)
         # The inverse permutation restores the original token order.
         order = np.argsort(np.concatenate(groups))
-        return jnp.concatenate(outputs, axis=1)[:, order], _average_stats(routings)
+        return jnp.concatenate(outputs, axis=1)[:, order], _average_stats(all_stats)
 
     def _dispatch_and_combine(
         self, tokens: jax.Array, weights: jax.Array, slots: ExpertSlots
@@ -129,11 +133,12 @@ class Mixture(nnx.Module):
         if self.tensor_group is not None:
             tokens = self.tensor_group.copy_to_group(tokens)
             weights = self.tensor_group.copy_to_group(weights)
-        x, group = slots.dispatch(tokens), self.expert_group
-        if group is None:
+        x = slots.dispatch(tokens)
+        if self.expert_group is None:
             y = self._apply_experts(x)
         else:
-            y = group.from_experts(self._apply_experts(group.to_experts(x)))
+            x = self.expert_group.to_experts(x)
+            y = self.expert_group.from_experts(self._apply_experts(x))
         y = slots.combine(y, weights)
         # Under tensor parallelism these are partial sums. Reducing after the combine
         # sends one vector per token instead of one per slot.
@@ -141,8 +146,8 @@ class Mixture(nnx.Module):
 
     def _apply_experts(self, x: jax.Array) -> jax.Array:
         """Maps `[local experts, slots, width]` to the same shape."""
-        experts, width, gates, units = self.up.shape
-        kernel = self.up[...].reshape(experts, width, gates * units)
+        local_experts, width, _, _ = self.up.shape
+        kernel = self.up[...].reshape(local_experts, width, -1)
         up = jnp.einsum("esw,ewh->esh", x, kernel)
         if self.gated:
             gate, up = jnp.split(up, 2, axis=-1)
@@ -167,8 +172,8 @@ class MixtureBlock(BlockBase):
         """Returns the output, shaped like `x`, and the block's routing statistics."""
         x = self.attend(x)
         y = self.mlp_norm(x)
-        y, routing = self.mlp.route_groups(y, groups) if groups else self.mlp(y)
-        return x + y, routing
+        y, stats = self.mlp.route_groups(y, groups) if groups else self.mlp(y)
+        return x + y, stats
 
 
 class MixtureModule(EmbedAndHead):
@@ -192,7 +197,8 @@ class MixtureModule(EmbedAndHead):
         remat: str = "none",
     ) -> None:
         super().__init__(config, vocab, axes)
-        self.remat, self.experts = remat, experts
+        self.remat = remat
+        self.experts = experts
         blocks = (MixtureBlock(config, experts, axes) for _ in range(config.layers))
         self.blocks = nnx.List(blocks)
 
@@ -209,16 +215,17 @@ class MixtureModule(EmbedAndHead):
             tokens: Token ids, `[examples, tokens]`.
             groups: See `Mixture.route_groups`. None routes all tokens together.
         """
-        x, routings = self.embed_tokens(tokens), []
+        x = self.embed_tokens(tokens)
+        all_stats = []
         for block in self.blocks:
             apply = functools.partial(block, groups=groups)
-            x, routing = checkpoint_block(apply, self.remat)(x)
-            routings.append(routing)
-        return self.compute_logits(x), _average_stats(routings)
+            x, stats = checkpoint_block(apply, self.remat)(x)
+            all_stats.append(stats)
+        return self.compute_logits(x), _average_stats(all_stats)
 
 
-def _average_stats(routings: Sequence[RoutingStats]) -> RoutingStats:
+def _average_stats(all_stats: Sequence[RoutingStats]) -> RoutingStats:
     mean: RoutingStats = jax.tree.map(
-        lambda *values: jnp.mean(jnp.stack(values), axis=0), *routings
+        lambda *values: jnp.mean(jnp.stack(values), axis=0), *all_stats
     )
     return mean

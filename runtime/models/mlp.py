@@ -13,7 +13,7 @@ from flax import nnx
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.dsl.vocabulary.models import Mlp
-from diamond.runtime.models.layers import CHANNEL_NORMS, HEAD_STD, Dense
+from diamond.runtime.models.layers import Dense, make_channel_norms, make_head
 
 ACTIVATIONS = {
     "relu": jax.nn.relu,
@@ -31,17 +31,21 @@ class MlpModule(nnx.Module):
 
     Args:
         config: Depth, width, activation, and the optional norm and dropout.
-        inputs: Number of features in a flattened, unsharded example.
-        outputs: Number of classes or regression targets.
+        num_features: Number of features in a flattened, unsharded example.
+        num_outputs: Number of classes or regression targets.
         axes: Device groups that shard the layers. A sharded module must be called
             inside `shard_map`.
     """
 
     def __init__(
-        self, config: Mlp, inputs: int, outputs: int, axes: ModelAxes = UNSHARDED
+        self,
+        config: Mlp,
+        num_features: int,
+        num_outputs: int,
+        axes: ModelAxes = UNSHARDED,
     ) -> None:
         self.activation = config.activation
-        sizes = [inputs, *[config.width] * config.layers]
+        sizes = [num_features, *[config.width] * config.layers]
         # Tensor parallelism shards `mlp` dims but not `embed` dims. Alternating them
         # pairs each column-parallel layer with a row-parallel one.
         hidden_names = ["embed" if i % 2 else "mlp" for i in range(config.layers)]
@@ -57,26 +61,18 @@ class MlpModule(nnx.Module):
             )
             for i in range(config.layers)
         )
-        self.norms = (
-            nnx.List(CHANNEL_NORMS[config.norm](size) for size in sizes[1:])
-            if config.norm != "none"
-            else None
-        )
+        self.norms = make_channel_norms(config.norm, sizes[1:])
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
-        self.head = Dense(
-            sizes[-1:],
-            (outputs,),
-            (dim_names[-1], "classes"),
-            std=HEAD_STD / math.sqrt(sizes[-1]),
-            fp32_output=True,
-            axes=axes,
-        )
+        self.head = make_head(sizes[-1], num_outputs, dim_names[-1], axes)
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Flattens `[examples, ...]` and returns `[examples, outputs]`."""
         x = x.reshape(len(x), -1).astype(self.head.kernel.dtype)
         for index, layer in enumerate(self.hidden):
-            x = layer(x) if self.norms is None else self.norms[index](layer(x))
+            x = layer(x)
+            if self.norms is not None:
+                x = self.norms[index](x)
             x = ACTIVATIONS[self.activation](x)
-            x = x if self.drop is None else self.drop(x)
+            if self.drop is not None:
+                x = self.drop(x)
         return self.head(x)

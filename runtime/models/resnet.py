@@ -8,8 +8,6 @@ Reference: He, Zhang, Ren, Sun, "Deep residual learning for image recognition", 
 1512.03385, 2015.
 """
 
-import math
-
 import jax
 import jax.numpy as jnp
 from flax import nnx
@@ -17,7 +15,7 @@ from flax import nnx
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.dsl.vocabulary.models import ResNet
 from diamond.runtime.models.convnet import Conv
-from diamond.runtime.models.layers import CHANNEL_NORMS, HEAD_STD, Dense
+from diamond.runtime.models.layers import CHANNEL_NORMS, make_head
 
 
 class NormedConv(nnx.Module):
@@ -70,12 +68,13 @@ class ResNetModule(nnx.Module):
     Args:
         config: Architecture hyperparameters.
         channels: Number of channels of the input images.
-        outputs: Number of classes or regression targets.
+        num_outputs: Number of classes or regression targets.
     """
 
-    def __init__(self, config: ResNet, channels: int, outputs: int) -> None:
+    def __init__(self, config: ResNet, channels: int, num_outputs: int) -> None:
         self.stem = NormedConv(channels, config.channels, config.norm)
-        blocks, width = [], config.channels
+        blocks = []
+        width = config.channels
         for stage in range(config.stages):
             for block in range(config.blocks):
                 # Later stages start by halving the resolution and doubling the width.
@@ -84,10 +83,7 @@ class ResNetModule(nnx.Module):
                 width *= stride
         self.blocks = nnx.List(blocks)
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
-        std = HEAD_STD / math.sqrt(width)
-        self.head = Dense(
-            (width,), (outputs,), ("mlp", "classes"), std=std, fp32_output=True
-        )
+        self.head = make_head(width, num_outputs)
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, height, width, (channels)]` to `[examples, outputs]`."""

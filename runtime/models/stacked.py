@@ -55,17 +55,10 @@ def with_stacked_blocks(
     """
 
     def stack(params: Params) -> Params:
-        def stack_leaves(*leaves: jax.Array) -> jax.Array:
-            # Stack flattened arrays. Otherwise XLA's partitioner propagates the
-            # experts' sharding to the attention initializers, and has to gather them
-            # again.
-            flat = jnp.stack([leaf.reshape(-1) for leaf in leaves])
-            return flat.reshape(len(leaves), *leaves[0].shape)
-
         if BLOCKS not in params:  # A tree of variables may have no entry for blocks.
             return params
         blocks = [params[BLOCKS][str(layer)] for layer in order]
-        return {**params, BLOCKS: jax.tree.map(stack_leaves, *blocks)}
+        return {**params, BLOCKS: jax.tree.map(_stack_leaves, *blocks)}
 
     def unstack(params: Params) -> Params:
         if BLOCKS not in params:
@@ -79,22 +72,22 @@ def with_stacked_blocks(
     def merge(params: Params) -> Any:
         return model.merge(unstack(params))
 
-    variables = model.variables
-    if variables is not None:
-        inner, are_statistics = variables, dict(variables.are_statistics)
+    def stack_variables(inner: VariableFunctions) -> VariableFunctions:
+        """Wraps each function to take and return stacked trees."""
+        are_statistics = dict(inner.are_statistics)
         if BLOCKS in are_statistics:
+            # All blocks have the same structure, so the first stands for the stack.
             are_statistics[BLOCKS] = are_statistics[BLOCKS]["0"]
-        variables = VariableFunctions(
+        return VariableFunctions(
             init=lambda key: stack(inner.init(key)),
-            merge=lambda params, values, *rest: inner.merge(
-                unstack(params), unstack(values), *rest
+            merge=lambda params, tree, indices, axes: inner.merge(
+                unstack(params), unstack(tree), indices, axes
             ),
-            read=lambda module, before: stack(inner.read(module, unstack(before))),
-            start_next_step=lambda values: stack(
-                inner.start_next_step(unstack(values))
-            ),
+            read=lambda module, tree: stack(inner.read(module, unstack(tree))),
+            start_next_step=lambda tree: stack(inner.start_next_step(unstack(tree))),
             are_statistics=are_statistics,
         )
+
     # The logical dim name `LAYERS` marks the dim that the pipeline axis shards.
     block_dims = jax.tree.map(
         lambda names: (LAYERS, *names),
@@ -107,8 +100,15 @@ def with_stacked_blocks(
         merge=merge,
         export=lambda params: model.export(unstack(params)),
         dims={**model.dims, BLOCKS: block_dims},
-        variables=variables,
+        variables=None if model.variables is None else stack_variables(model.variables),
     )
+
+
+def _stack_leaves(*leaves: jax.Array) -> jax.Array:
+    # Stack flattened arrays. Otherwise XLA's partitioner propagates the experts'
+    # sharding to the attention initializers, and has to gather them again.
+    flat = jnp.stack([leaf.reshape(-1) for leaf in leaves])
+    return flat.reshape(len(leaves), *leaves[0].shape)
 
 
 def make_transformer_parts(
@@ -134,14 +134,14 @@ def make_transformer_parts(
     """
 
     def make_ends(rngs: nnx.Rngs) -> nnx.Module:
+        """Builds the layers before and after the blocks."""
         return init_weights(EmbedAndHead(config, vocab, axes), rngs)
 
     def make_block(rngs: nnx.Rngs) -> nnx.Module:
         if experts:
             return MixtureBlock(config, experts, axes)
-        return add_adapters(
-            init_weights(TransformerBlock(config, axes), rngs), train.adapt, rngs
-        )
+        module = init_weights(TransformerBlock(config, axes), rngs)
+        return add_adapters(module, train.adapt, rngs)
 
     # These modules serve as templates. The weights are passed in with each call.
     ends = with_precision(functionalize(make_ends), train.precision)
@@ -150,12 +150,15 @@ def make_transformer_parts(
     def embed(
         params: Params, variables: Params | None, batch: Batch
     ) -> tuple[jax.Array, Params | None]:
+        """Embeds a microbatch's tokens, on the first stage."""
         call = methodcaller("embed_tokens", batch["x"])
         return call_in_training(ends, params, variables, batch, statistics_axes, call)
 
     def apply_block(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
     ) -> tuple[BlockOutput, Params | None]:
+        """Applies one block. A mixture of experts also returns its balance loss."""
+
         def run(x: jax.Array) -> tuple[jax.Array, Params | None]:
             return call_in_training(
                 block, params, variables, batch, statistics_axes, lambda m: m(x)
@@ -175,6 +178,7 @@ def make_transformer_parts(
     def head_loss(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
     ) -> tuple[jax.Array, Params | None]:
+        """Computes a microbatch's loss from the last block's output."""
         logits = ends.merge(params).compute_logits(x)  # The head has no variables.
         loss = loss_fn(logits, batch["y"])
         if isinstance(loss, Mean):

@@ -55,11 +55,11 @@ class FeedForward(nnx.Module):
         # G and U are stacked on a separate dim, so that sharding `mlp` keeps each gate
         # on the same device as its value.
         outputs = (2, hidden) if self.gated else (hidden,)
-        names = ("embed", "gate", "mlp") if self.gated else ("embed", "mlp")
+        dims = ("embed", "gate", "mlp") if self.gated else ("embed", "mlp")
         std = 1 / math.sqrt(config.width)
         has_bias = config.bias == "all"
         self.up = Dense(
-            (config.width,), outputs, names, std=std, bias=has_bias, axes=axes
+            (config.width,), outputs, dims, std=std, bias=has_bias, axes=axes
         )
         self.down = Dense(
             (hidden,),
@@ -152,13 +152,14 @@ class EmbedAndHead(nnx.Module):
         std = TIED_STD if config.tied else 1.0
         self.embed = normal_param((local_vocab, width), std, ("vocab", "embed"))
         # Learned position embeddings. The name `places` is fixed by checkpoints.
-        is_learned, shape = config.positions == "learned", (config.context, width)
+        is_learned = config.positions == "learned"
+        shape = (config.context, width)
         self.places = (
             normal_param(shape, 0.1, ("context", "embed")) if is_learned else None
         )
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
         self.norm = NORMS[config.norm](width, eps=config.norm_eps)
-        head = functools.partial(
+        make_head = functools.partial(
             Dense,
             (width,),
             (vocab,),
@@ -168,7 +169,7 @@ class EmbedAndHead(nnx.Module):
             fp32_output=True,
             axes=axes,
         )
-        self.head = None if config.tied else head()
+        self.head = None if config.tied else make_head()
 
     def embed_tokens(self, tokens: jax.Array) -> jax.Array:
         """Maps tokens `[examples, tokens]` to `[examples, tokens, width]`."""
@@ -216,14 +217,16 @@ class TransformerModule(EmbedAndHead):
         separator: int | None = None,
     ) -> None:
         super().__init__(config, vocab, axes)
-        self.remat, self.separator = remat, separator
+        self.remat = remat
+        self.separator = separator
         self.blocks = nnx.List(
             TransformerBlock(config, axes) for _ in range(config.layers)
         )
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""
-        x, documents = self.embed_tokens(tokens), None
+        x = self.embed_tokens(tokens)
+        documents = None
         if self.separator is not None:
             is_separator = tokens == self.separator
             # The cumsum is exclusive, so a separator belongs to the document it ends.
@@ -235,12 +238,14 @@ class TransformerModule(EmbedAndHead):
     def _apply_block(
         self, block: TransformerBlock, x: jax.Array, documents: jax.Array | None
     ) -> jax.Array:
-        run = checkpoint_block(lambda x: block(x, documents), self.remat)
-        if self.drop is not None and self.remat != "none":
+        """Applies a block under the rematerialization policy `self.remat`."""
+        if self.drop is None or self.remat == "none":
+            run = checkpoint_block(lambda h: block(h, documents), self.remat)
+        else:
             # Dropout increments its RNG counter. Unlike `jax.checkpoint`, `nnx.remat`
             # propagates such mutations out of the wrapped function.
             checkpoint: Any = nnx.remat(
-                lambda block, x: block(checkpoint_name(x, BLOCK_INPUT), documents),
+                lambda module, h: module(checkpoint_name(h, BLOCK_INPUT), documents),
                 policy=checkpoint_policy(self.remat),
             )
             run = functools.partial(checkpoint, block)

@@ -2,7 +2,7 @@
 
 For each microbatch, the module is rebuilt from its parameters and from the variables
 that the previous microbatch produced. Two adjustments make an ordinary module train the
-same way on any count of devices:
+same way on any number of devices:
 
 * `nnx.BatchNorm` layers pool their statistics across devices.
 * RNG streams, as used by `nnx.Dropout`, derive each example's random numbers from its
@@ -45,7 +45,7 @@ class VariableFunctions(NamedTuple):
 
 
 def make_variable_functions(
-    variables: Any,
+    template: nnx.State[Any, Any],
     statistics: frozenset[Path],
     init: Callable[[jax.Array], Params],
     merge: Callable[[Params, Mapping[Path, Any]], Any],
@@ -53,17 +53,17 @@ def make_variable_functions(
     """Builds the `VariableFunctions` of a module.
 
     Args:
-        variables: NNX state of the non-parameter variables. Only paths and types are
-            used.
+        template: The non-parameter variables. Only their paths and types are used.
         statistics: Paths of the batch normalization running averages.
         init: Maps a PRNG key to the initial variables.
         merge: Rebuilds the module from `(params, {NNX path: variable value})`.
     """
-    classes = {path: type(variable) for path, variable in nnx.to_flat_state(variables)}
+    classes = {path: type(variable) for path, variable in nnx.to_flat_state(template)}
 
     def merge_for_training(
         params: Params, variables: Params, indices: jax.Array, axes: tuple[str, ...]
     ) -> Any:
+        """Rebuilds the module with per-example keys and pooled batch statistics."""
         values = _select_paths(variables, classes)
         for path, cls in classes.items():
             if issubclass(cls, nnx.RngKey):
@@ -80,6 +80,7 @@ def make_variable_functions(
         return module
 
     def read(module: Any, old_variables: Params) -> Params:
+        """Returns the module's updated variables, in their stored dtypes."""
         values = _select_paths(old_variables, classes)
         current = dict(nnx.to_flat_state(nnx.state(module, nnx.Variable)))
         for path, old in values.items():
@@ -99,7 +100,7 @@ def make_variable_functions(
     return VariableFunctions(init, merge_for_training, read, start_next_step, mask)
 
 
-def get_raw_array(variable: Any) -> Any:
+def get_raw_array(variable: nnx.Variable[Any]) -> Any:
     """Returns a variable's value, with PRNG keys unwrapped to `uint32[..., 2]`."""
     value = variable.get_value()
     if isinstance(variable, nnx.RngKey):
@@ -125,7 +126,8 @@ def nest_by_strings(values: Mapping[Path, Any]) -> Params:
 def _select_paths(tree: Params, paths: Iterable[Path]) -> dict[Path, Any]:
     """Inverts `nest_by_strings` for the given paths, skipping any that are absent."""
     leaves = flatten_mapping(tree)
-    return {p: leaves[key] for p in paths if (key := stringify_path(p)) in leaves}
+    keys = {path: stringify_path(path) for path in paths}
+    return {path: leaves[key] for path, key in keys.items() if key in leaves}
 
 
 def _fold_in(keys: jax.Array, counts: jax.Array) -> jax.Array:

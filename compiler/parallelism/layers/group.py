@@ -88,11 +88,12 @@ class DeviceGroup:
     def all_to_all(self, x: jax.Array, split_dim: int, concat_dim: int) -> jax.Array:
         """Reshards `x`: `split_dim` shrinks and `concat_dim` grows by `size` times."""
 
-        def send(x: jax.Array, *dims: int) -> jax.Array:
+        def send(array: jax.Array, split: int, concat: int) -> jax.Array:
+            def collective(bits: jax.Array) -> Any:
+                return jax.lax.all_to_all(bits, self.axis, split, concat, tiled=True)
+
             with jax.named_scope(self.scope):
-                return move_as_bits(
-                    lambda x: jax.lax.all_to_all(x, self.axis, *dims, tiled=True), x
-                )
+                return move_as_bits(collective, array)
 
         # The bitcast in `move_as_bits` has no gradient, so the VJP is spelled out.
         reshard = custom_vjp(lambda x: send(x, split_dim, concat_dim))

@@ -14,6 +14,7 @@ Kalamkar et al., "A study of BFLOAT16 for deep learning training", arXiv 1905.12
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import jax
@@ -62,9 +63,9 @@ def fp32_einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
     def forward(a: jax.Array, b: jax.Array) -> jax.Array:
         return jnp.einsum(subscripts, a, b, preferred_element_type=out_dtype)
 
-    def backward(residuals: Any, cotangent: jax.Array) -> Any:
+    def backward(residuals: tuple[jax.Array, jax.Array], cotangent: jax.Array) -> Any:
         a, b = residuals
-        _, vjp_fn = jax.vjp(lambda a, b: jnp.einsum(subscripts, a, b), a, b)
+        _, vjp_fn = jax.vjp(partial(jnp.einsum, subscripts), a, b)
         # Round the fp32 cotangent first, so that the backward products also run in the
         # operands' lower precision.
         return vjp_fn(cotangent.astype(a.dtype))

@@ -58,11 +58,14 @@ def checkpoint_policy(remat: str) -> Callable[..., Any] | None:
     if remat == "none":
         return None
     policies = jax.checkpoint_policies
-    names = () if remat == "full" else (COLLECTIVE_OUTPUT,)
-    policy: Callable[..., Any] = policies.save_only_these_names(BLOCK_INPUT, *names)
-    if remat == "offload":
+    policy: Callable[..., bool]
+    if remat == "full":
+        policy = policies.save_only_these_names(BLOCK_INPUT)
+    elif remat == "block":
+        policy = policies.save_only_these_names(BLOCK_INPUT, COLLECTIVE_OUTPUT)
+    else:
         policy = policies.save_and_offload_only_these_names(
-            names_which_can_be_saved=names,
+            names_which_can_be_saved=(COLLECTIVE_OUTPUT,),
             names_which_can_be_offloaded=(BLOCK_INPUT,),
             offload_src="device",
             offload_dst="pinned_host",

@@ -51,9 +51,10 @@ def vmap_over_blocks(
     def expand_blocks(tree: Tree) -> Tree:
         """Repeats a single block under the name of every block."""
         block = tree[BLOCKS]
-        if not isinstance(block, dict | _MaskedPerBlock):
+        if isinstance(block, _MaskedPerBlock):
+            block = optax.MaskedNode()
+        elif not isinstance(block, dict):
             return tree  # One `MaskedNode` already covers all blocks.
-        block = block if isinstance(block, dict) else optax.MaskedNode()
         return {**tree, BLOCKS: dict.fromkeys(names, block)}
 
     def collapse_blocks(tree: Tree) -> Tree:
@@ -68,10 +69,12 @@ def vmap_over_blocks(
         return map_param_trees(_vmap_axes, state, params, lambda _: None)
 
     def init_block(params: Tree) -> Tree:
+        """Initializes the state for one entry of the stack. Runs under `vmap`."""
         expanded = expand_blocks(params)
         return map_param_trees(collapse_blocks, optimizer.init(expanded), expanded)
 
     def update_block(gradients: Tree, state: Tree, params: Tree) -> tuple[Tree, Tree]:
+        """Updates one entry of the stack. Runs under `vmap`."""
         expanded = expand_blocks(gradients)
         state = map_param_trees(expand_blocks, state, gradients)
         updates, state = optimizer.update(expanded, state, expand_blocks(params))
@@ -87,13 +90,14 @@ def vmap_over_blocks(
         state_axes = find_state_axes(block_state, params)
         return jax.vmap(init_block, (_vmap_axes(params),), state_axes)(params)
 
-    def update(gradients: Tree, state: Tree, params: Tree) -> tuple[Tree, Tree]:
-        apply = optimizer.update
-        if isinstance(gradients, dict):
-            axes, state_axes = _vmap_axes(gradients), find_state_axes(state, gradients)
-            apply = jax.vmap(update_block, (axes, state_axes, axes), (axes, state_axes))
-        updates, state = apply(gradients, state, params)
-        return updates, state
+    def update(gradients: Tree, state: Tree, params: Tree) -> Tree:
+        if not isinstance(gradients, dict):
+            return optimizer.update(gradients, state, params)
+        param_axes = _vmap_axes(gradients)
+        state_axes = find_state_axes(state, gradients)
+        in_axes = (param_axes, state_axes, param_axes)
+        update_stack = jax.vmap(update_block, in_axes, (param_axes, state_axes))
+        return update_stack(gradients, state, params)
 
     return optax.GradientTransformation(init, update)
 
@@ -116,4 +120,5 @@ def _take_first_block(params: Tree) -> Tree:
 
 
 def _vmap_axes(tree: Tree) -> dict[str, int | None]:
+    """Returns `vmap` axes that map over the blocks and broadcast everything else."""
     return {name: 0 if name == BLOCKS else None for name in tree}

@@ -118,6 +118,7 @@ def zero_bubble(stages: int, microbatches: int) -> ScheduleTable:
     done: WorkKeys = set()
 
     def pop_next(stage: int) -> Work | None:
+        """Dequeues the stage's next F or B if it can run, otherwise a deferred W."""
         order = orders[stage]
         if order and is_ready(order[0], stage, stages, chunks=1, done=done):
             if order[0].kind == "B":
@@ -183,14 +184,16 @@ def make_table(config: vocabulary.Pipeline, stages: int) -> ScheduleTable:
 
 def find_pipeline_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
     """Returns the `pipeline` mesh axis, or None if it is absent or has size 1."""
-    return next(
-        (a for a in axes if isinstance(a.strategy, vocabulary.Pipeline) and a.size > 1),
-        None,
-    )
+    for axis in axes:
+        if isinstance(axis.strategy, vocabulary.Pipeline) and axis.size > 1:
+            return axis
+    return None
 
 
 def count_microbatches(axes: Sequence[MeshAxis]) -> int:
     """Returns the number of pipeline microbatches, or 1 without a pipeline."""
     axis = find_pipeline_axis(axes)
-    strategy = axis.strategy if axis else None
-    return strategy.microbatches if isinstance(strategy, vocabulary.Pipeline) else 1
+    if axis is None:
+        return 1
+    assert isinstance(axis.strategy, vocabulary.Pipeline)
+    return axis.strategy.microbatches

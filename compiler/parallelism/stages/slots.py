@@ -81,7 +81,8 @@ def assign_slots(table: ScheduleTable) -> SlottedTable:
 
     rows = [[StageTick()] * table.stages for _ in table.ticks]
     for tick, stage, work in table.iterate_work():
-        row, position = rows[tick], table.position(stage, work)
+        row = rows[tick]
+        position = table.position(stage, work)
         row[stage] = row[stage]._replace(
             kind=KINDS.index(work.kind),
             microbatch=work.microbatch,
@@ -123,18 +124,20 @@ def _allocate(
         (work.kind, work.microbatch, table.position(stage, work)): tick
         for tick, stage, work in table.iterate_work()
     }
-    lifetimes = sorted(
-        (tick_of[writer, microbatch, position - offset], stop, microbatch, position)
-        for (kind, microbatch, position), stop in tick_of.items()
-        if kind == reader and (writer, microbatch, position - offset) in tick_of
-    )
+    lifetimes = []
+    for (kind, microbatch, position), read_tick in tick_of.items():
+        write_tick = tick_of.get((writer, microbatch, position - offset))
+        if kind == reader and write_tick is not None:
+            lifetimes.append((write_tick, read_tick, microbatch, position))
+
     slots: SlotMap = {}
+    # For each stage, the tick at which each of its slots is last read.
     buffers: list[dict[int, int]] = [{} for _ in range(table.stages)]
-    for start, stop, microbatch, position in lifetimes:
+    for write_tick, read_tick, microbatch, position in sorted(lifetimes):
         busy_until = buffers[position % table.stages]
         # Reads precede writes within a tick, so a slot is free at its last read.
-        free_slots = (slot for slot, tick in busy_until.items() if tick <= start)
+        free_slots = (slot for slot, tick in busy_until.items() if tick <= write_tick)
         slot = next(free_slots, len(busy_until))
-        busy_until[slot] = stop
+        busy_until[slot] = read_tick
         slots[microbatch, position] = slot
     return slots, max(map(len, buffers))

@@ -59,32 +59,17 @@ def split_backward(
     # The flat jaxpr maps (*weights, x, *d_outputs) to (*outputs, dx, *d_weights).
     output_shapes = jax.eval_shape(function, weights, x)
     closed = jax.make_jaxpr(value_and_gradients)(weights, x, output_shapes)
-    jaxpr, output_tree = closed.jaxpr, jax.tree.structure(output_shapes)
-    leaves, weight_tree = jax.tree.flatten(weights)
-    weight_vars = jaxpr.invars[: len(leaves)]
-    x_var, *d_output_vars = jaxpr.invars[len(leaves) :]
-    outputs = jaxpr.outvars[: len(d_output_vars)]
-    dx, *d_weights = jaxpr.outvars[len(d_output_vars) :]
+    jaxpr = closed.jaxpr
+    weight_tree = jax.tree.structure(weights)
+    output_tree = jax.tree.structure(output_shapes)
+    weight_vars = jaxpr.invars[: weight_tree.num_leaves]
+    x_var, *d_output_vars = jaxpr.invars[weight_tree.num_leaves :]
+    outputs = jaxpr.outvars[: output_tree.num_leaves]
+    dx, *d_weights = jaxpr.outvars[output_tree.num_leaves :]
 
     # B computes what the input's gradient needs, and W everything else.
     b_eqns = _select_needed(jaxpr.eqns, [*outputs, dx])
-    w_eqns = [e for e in _select_needed(jaxpr.eqns, d_weights) if e not in b_eqns]
-    # Values that only depend on the weights, such as rounded copies, are recomputed in
-    # W. Keeping them would take as much memory as the weights, for each microbatch that
-    # waits for W.
-    static_vars = _find_computable(jaxpr.eqns, {*weight_vars, *jaxpr.constvars})
-    static_eqns = [e for e in b_eqns if _read_vars([e]) <= static_vars]
-    recomputed_eqns = _select_needed(static_eqns, _read_vars(w_eqns))
-    weight_eqns = [e for e in jaxpr.eqns if e in w_eqns or e in recomputed_eqns]
-
-    # The residuals are the values that W needs but cannot compute. They include any
-    # weight gradient that B produces as a by-product, which no W equation reads.
-    w_inputs = _read_vars(weight_eqns) | {v for v in d_weights if _is_var(v)}
-    w_outputs = {var for e in weight_eqns for var in e.outvars}
-    missing_vars = w_inputs - w_outputs - static_vars
-    # List them in jaxpr order, since set order would vary between runs.
-    all_vars = [*jaxpr.invars, *(var for e in jaxpr.eqns for var in e.outvars)]
-    residual_vars: list[Any] = [var for var in all_vars if var in missing_vars]
+    w_eqns, residual_vars = _plan_weight_pass(jaxpr, b_eqns, weight_vars, d_weights)
     # The forward pass is separate because the caller derives the output cotangents from
     # the outputs.
     forward_eqns = _select_needed(jaxpr.eqns, outputs)
@@ -107,18 +92,41 @@ def split_backward(
     def weight_vjp(weights: Any, residuals: Sequence[jax.Array]) -> Any:
         env = constants | dict(zip(weight_vars, jax.tree.leaves(weights), strict=True))
         env |= dict(zip(residual_vars, residuals, strict=True))
-        _evaluate(weight_eqns, env)
+        _evaluate(w_eqns, env)
         return jax.tree.unflatten(weight_tree, [_lookup(var, env) for var in d_weights])
 
     shapes = [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in residual_vars]
     return SplitBackward(shapes, forward, weight_vjp)
 
 
+def _plan_weight_pass(
+    jaxpr: core.Jaxpr,
+    b_eqns: Sequence[core.JaxprEqn],
+    weight_vars: Sequence[core.Var],
+    d_weights: Sequence[Any],
+) -> tuple[list[core.JaxprEqn], list[Any]]:
+    """Returns W's equations, and the variables that B must save as residuals."""
+    deferred = [e for e in _select_needed(jaxpr.eqns, d_weights) if e not in b_eqns]
+    # W recomputes values that depend only on the weights, such as bf16 copies. Saving
+    # them would take as much memory as the weights for each waiting microbatch.
+    weight_derived = _find_computable(jaxpr.eqns, {*weight_vars, *jaxpr.constvars})
+    recomputable = [e for e in b_eqns if _input_vars([e]).issubset(weight_derived)]
+    recomputed = _select_needed(recomputable, _input_vars(deferred))
+    w_eqns = [e for e in jaxpr.eqns if e in deferred or e in recomputed]
+
+    # W also needs any weight gradient that B produces as a by-product.
+    needed = _input_vars(w_eqns).union(filter(_is_var, d_weights))
+    available = weight_derived.union(var for e in w_eqns for var in e.outvars)
+    # List the residuals in jaxpr order, since set order would vary between runs.
+    all_vars = [*jaxpr.invars, *(var for e in jaxpr.eqns for var in e.outvars)]
+    return w_eqns, [var for var in all_vars if var in needed and var not in available]
+
+
 def _is_var(atom: Any) -> bool:
     return not isinstance(atom, core.Literal)
 
 
-def _read_vars(equations: Iterable[core.JaxprEqn]) -> Vars:
+def _input_vars(equations: Iterable[core.JaxprEqn]) -> Vars:
     return {atom for e in equations for atom in e.invars if _is_var(atom)}
 
 
@@ -126,8 +134,8 @@ def _find_computable(equations: Iterable[core.JaxprEqn], sources: Vars) -> Vars:
     """Returns `sources` and every variable that depends on them alone."""
     computable = set(sources)
     for equation in equations:
-        if _read_vars([equation]) <= computable:
-            computable |= set(equation.outvars)
+        if _input_vars([equation]).issubset(computable):
+            computable.update(equation.outvars)
     return computable
 
 
@@ -138,9 +146,9 @@ def _select_needed(
     needed = {atom for atom in results if _is_var(atom)}
     selected = []
     for equation in reversed(equations):
-        if needed & set(equation.outvars):
+        if any(var in needed for var in equation.outvars):
             selected.append(equation)
-            needed |= _read_vars([equation])
+            needed |= _input_vars([equation])
     return selected[::-1]
 
 

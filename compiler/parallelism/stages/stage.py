@@ -50,7 +50,7 @@ class StageBuffers(NamedTuple):
 
 
 class StageVariables(NamedTuple):
-    """Non-parameter state such as batch statistics. Fields are None without any."""
+    """Non-parameter state such as batch statistics. Both are None if stateless."""
 
     ends: Any
     blocks: Any
@@ -71,7 +71,7 @@ class Outbox(NamedTuple):
     gradient: jax.Array
 
 
-Result = tuple[StageCarry, Outbox]
+TickResult = tuple[StageCarry, Outbox]
 
 
 class Stage(NamedTuple):
@@ -81,8 +81,8 @@ class Stage(NamedTuple):
         table: The pipeline schedule.
         parts: The model's embedding, block and loss functions.
         grad_scale: Factor applied to all gradients.
-        ends: Parameters outside the blocks, replicated on all stages.
-        blocks: This stage's block parameters, stacked on a leading dim.
+        end_params: Parameters outside the blocks, replicated on all stages.
+        block_params: This stage's block parameters, stacked on a leading dim.
         microbatches: Batch arrays, reshaped to `[microbatches, examples, ...]`.
         variables: Non-parameter state at the start of the step.
         split_backward: A chunk's B and W functions, or None if the schedule has no W.
@@ -91,8 +91,8 @@ class Stage(NamedTuple):
     table: ScheduleTable
     parts: PipelineParts
     grad_scale: float
-    ends: Any
-    blocks: Any
+    end_params: Any
+    block_params: Any
     microbatches: dict[str, jax.Array]
     variables: StageVariables
     split_backward: SplitBackward | None = None
@@ -101,9 +101,13 @@ class Stage(NamedTuple):
         """Returns zero sums, and zero buffers with the sizes that `slots` requires."""
         x = self.activation_shape()
         residuals = self.split_backward.residual_shapes if self.split_backward else []
-        grads = jax.tree.map(jnp.zeros_like, (self.ends, self.blocks))
+        grads = jax.tree.map(jnp.zeros_like, (self.end_params, self.block_params))
         loss, _ = jax.eval_shape(
-            self.parts.head_loss, self.ends, self.variables.ends, x, self._microbatch(0)
+            self.parts.head_loss,
+            self.end_params,
+            self.variables.ends,
+            x,
+            self._microbatch(0),
         )
         buffers = StageBuffers(
             jnp.zeros((slots.num_inputs, *x.shape), x.dtype),
@@ -113,9 +117,10 @@ class Stage(NamedTuple):
         sums = StageSums(jnp.zeros((), loss.dtype), *grads)
         return StageCarry(sums, buffers, self.variables)
 
-    def make_branches(self, ticks: TickRange) -> list[Callable[..., Result]]:
+    def make_branches(self, ticks: TickRange) -> list[Callable[..., TickResult]]:
         """Returns a branch `(carry, tick) -> (carry, outbox)` per kind in `ticks`."""
-        ops = (self._idle, self._forward, self._backward, self._weights)  # As in KINDS.
+        # The order matches `slots.KINDS`.
+        ops = (self._idle, self._forward, self._backward, self._weight_backward)
         last_position = self.table.stages * self.table.chunks - 1
         branches = []
         for index, kind in enumerate(ticks.kinds):
@@ -127,7 +132,7 @@ class Stage(NamedTuple):
 
     def activation_shape(self) -> jax.ShapeDtypeStruct:
         """Returns the shape and dtype of the activations passed between stages."""
-        args = self.ends, self.variables.ends, self._microbatch(0)
+        args = self.end_params, self.variables.ends, self._microbatch(0)
         shape: jax.ShapeDtypeStruct = jax.eval_shape(self.parts.embed, *args)[0]
         return shape
 
@@ -135,16 +140,18 @@ class Stage(NamedTuple):
         """Applies stacked blocks that have no variables."""
         return self._apply_chunk(params, None, x, microbatch_index=0)[0]
 
-    def _idle(self, scopes: BranchScopes, carry: StageCarry, tick: StageTick) -> Result:
+    def _idle(
+        self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
+    ) -> TickResult:
         return carry, self._empty_outbox()
 
     def _forward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
-    ) -> Result:
+    ) -> TickResult:
         """Runs F: computes a chunk's output for the next stage."""
 
         def compute_output() -> jax.Array:
-            params = self._read_chunk(self.blocks, tick)
+            params = self._read_chunk(self.block_params, tick)
             variables = self._read_chunk(carry.variables.blocks, tick)
             x = self._read_input(scopes, carry, tick)
             # Discard the auxiliary loss and variable updates. B recomputes both, and
@@ -163,20 +170,21 @@ class Stage(NamedTuple):
 
     def _backward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
-    ) -> Result:
+    ) -> TickResult:
         """Runs B: recomputes a chunk and backpropagates through it."""
         x = self._read_input(scopes, carry, tick)
-        params = self._read_chunk(self.blocks, tick)
-        buffers, block_vars = carry.buffers, carry.variables.blocks
+        params = self._read_chunk(self.block_params, tick)
+        buffers = carry.buffers
+        block_vars = carry.variables.blocks
         if self.split_backward is None:
             chunk_vars = self._read_chunk(block_vars, tick)
-            output, vjp_fn, chunk_vars = jax.vjp(
+            output, vjp_fn, new_vars = jax.vjp(
                 lambda p, x: self._apply_chunk(p, chunk_vars, x, tick.microbatch),
                 params,
                 x,
                 has_aux=True,
             )
-            block_vars = _write_chunk(block_vars, chunk_vars, tick)
+            block_vars = _write_chunk(block_vars, new_vars, tick)
             sums, end_vars, d_output = self._backprop_loss(scopes, carry, tick, output)
             chunk_grads, dx = vjp_fn(d_output)
             sums = _add_chunk_gradients(sums, chunk_grads, tick)
@@ -195,27 +203,27 @@ class Stage(NamedTuple):
         def backprop_embedding() -> tuple[StageSums, Any]:
             _, vjp_fn, new_vars = jax.vjp(
                 lambda p: self.parts.embed(p, end_vars, microbatch),
-                self.ends,
+                self.end_params,
                 has_aux=True,
             )
             end_grads = jax.tree.map(jnp.add, sums.end_grads, *vjp_fn(dx))
             return sums._replace(end_grads=end_grads), new_vars
 
-        sums, end_vars = jax.lax.cond(
+        new_sums, new_end_vars = jax.lax.cond(
             tick.position == 0,
             scopes.on_first_chunk(backprop_embedding),
             lambda: (sums, end_vars),
         )
-        carry = StageCarry(sums, buffers, StageVariables(end_vars, block_vars))
+        carry = StageCarry(new_sums, buffers, StageVariables(new_end_vars, block_vars))
         return carry, self._empty_outbox()._replace(gradient=dx)
 
-    def _weights(
+    def _weight_backward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
-    ) -> Result:
+    ) -> TickResult:
         """Runs W: computes the weight gradients that B deferred."""
         assert self.split_backward is not None
         residuals = [_read_slot(b, tick.residual) for b in carry.buffers.residuals]
-        params = self._read_chunk(self.blocks, tick)
+        params = self._read_chunk(self.block_params, tick)
         chunk_grads = self.split_backward.weight_vjp(params, residuals)
         sums = _add_chunk_gradients(carry.sums, chunk_grads, tick)
         return carry._replace(sums=sums), self._empty_outbox()
@@ -231,36 +239,37 @@ class Stage(NamedTuple):
         Returns:
             The updated sums, the ends' updated variables, and the cotangent of `out`.
         """
-        sums, end_vars = carry.sums, carry.variables.ends
+        sums = carry.sums
+        end_vars = carry.variables.ends
         microbatch = self._microbatch(tick.microbatch)
-        weight = 1 / self.table.microbatches
+        fraction = 1 / self.table.microbatches  # Losses are averaged, not summed.
         y, aux_loss = out
 
         def backprop_head() -> tuple[StageSums, Any, jax.Array]:
             loss, vjp_fn, new_vars = jax.vjp(
                 lambda p, y: self.parts.head_loss(p, end_vars, y, microbatch),
-                self.ends,
+                self.end_params,
                 y,
                 has_aux=True,
             )
             # Scaling the seed cotangent scales the gradients of all stages.
-            grads, dy = vjp_fn(jnp.full_like(loss, weight * self.grad_scale))
+            grads, dy = vjp_fn(jnp.full_like(loss, fraction * self.grad_scale))
             grads = jax.tree.map(jnp.add, sums.end_grads, grads)
-            new_sums = sums._replace(loss=sums.loss + loss * weight, end_grads=grads)
+            new_sums = sums._replace(loss=sums.loss + loss * fraction, end_grads=grads)
             return new_sums, new_vars, dy
 
         def read_cotangent() -> tuple[StageSums, Any, jax.Array]:
             return sums, end_vars, _read_slot(carry.buffers.gradients, tick.gradient)
 
         is_last = tick.position == scopes.last_position
-        sums, end_vars, dy = jax.lax.cond(
+        new_sums, new_vars, dy = jax.lax.cond(
             is_last, scopes.on_last_chunk(backprop_head), read_cotangent
         )
         if aux_loss is None:
-            return sums, end_vars, (dy, None)
-        loss = sums.loss + (aux_loss * weight).astype(sums.loss.dtype)
-        d_aux_loss = jnp.full_like(aux_loss, weight * self.grad_scale)
-        return sums._replace(loss=loss), end_vars, (dy, d_aux_loss)
+            return new_sums, new_vars, (dy, None)
+        loss = new_sums.loss + (aux_loss * fraction).astype(new_sums.loss.dtype)
+        d_aux_loss = jnp.full_like(aux_loss, fraction * self.grad_scale)
+        return new_sums._replace(loss=loss), new_vars, (dy, d_aux_loss)
 
     def _read_input(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
@@ -270,7 +279,9 @@ class Stage(NamedTuple):
         @scopes.on_first_chunk
         def embed() -> jax.Array:
             microbatch = self._microbatch(tick.microbatch)
-            return self.parts.embed(self.ends, carry.variables.ends, microbatch)[0]
+            return self.parts.embed(self.end_params, carry.variables.ends, microbatch)[
+                0
+            ]
 
         read = functools.partial(_read_slot, carry.buffers.inputs, tick.input)
         x: jax.Array = jax.lax.cond(tick.position == 0, embed, read)
@@ -283,7 +294,8 @@ class Stage(NamedTuple):
         # Only blocks with variables read the batch, whose example indices seed dropout.
         batch = None if variables is None else self._microbatch(microbatch_index)
         aux_losses, new_vars = [], []
-        for index in range(len(jax.tree.leaves(params)[0])):
+        num_blocks = len(jax.tree.leaves(params)[0])
+        for index in range(num_blocks):
             block, block_vars = jax.tree.map(itemgetter(index), (params, variables))
             (x, aux_loss), block_vars = self.parts.block(block, block_vars, x, batch)
             aux_losses.append(aux_loss)

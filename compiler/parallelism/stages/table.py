@@ -60,7 +60,7 @@ class ScheduleTable:
     @property
     def bubble(self) -> float:
         """The idle fraction of the table, assuming that F, B and W take equal time."""
-        num_idle = sum(work is None for tick in self.ticks for work in tick)
+        num_idle = sum(column.count(None) for column in self.ticks)
         return num_idle / (len(self.ticks) * self.stages)
 
     def iterate_work(self) -> Iterator[tuple[int, int, Work]]:
@@ -79,14 +79,16 @@ class ScheduleTable:
 
         An input is live from F until B, or until W if the backward pass is split.
         """
-        last_kind, num_live, maximum = "W" if self.is_split else "B", 0, 0
-        for _, work_stage, work in self.iterate_work():
-            if work_stage == stage and work.kind == "F":
+        last_kind = "W" if self.is_split else "B"
+        num_live = peak = 0
+        for column in self.ticks:
+            work = column[stage]
+            if work and work.kind == "F":
                 num_live += 1
-                maximum = max(maximum, num_live)
-            elif work_stage == stage and work.kind == last_kind:
+                peak = max(peak, num_live)
+            elif work and work.kind == last_kind:
                 num_live -= 1
-        return maximum
+        return peak
 
 
 def schedule_work(
@@ -108,32 +110,31 @@ def schedule_work(
     ticks: list[Column] = []
     while any(remaining):
         # `done` is updated after the tick, so no stage sees a concurrent result.
-        column = tuple(
-            order.pop(0)
-            if order and is_ready(order[0], stage, stages, chunks, done)
-            else None
-            for stage, order in enumerate(remaining)
-        )
+        column: list[Work | None] = [None] * stages
+        for stage, order in enumerate(remaining):
+            if order and is_ready(order[0], stage, stages, chunks, done):
+                column[stage] = order.pop(0)
         if not any(column):
             raise ValueError(f"no stage can continue at tick {len(ticks)}")
         done |= collect_work_keys(column, stages)
-        ticks.append(column)
+        ticks.append(tuple(column))
     return ScheduleTable(stages, microbatches, chunks, tuple(ticks))
 
 
 def is_ready(work: Work, stage: int, stages: int, chunks: int, done: WorkKeys) -> bool:
     """Whether `done` contains every operation that `work` on `stage` depends on."""
-    position, last = work.chunk * stages + stage, stages * chunks - 1
+    position = work.chunk * stages + stage
     if work.kind == "F":
         return position == 0 or ("F", work.microbatch, position - 1) in done
     if work.kind == "W":
         return ("B", work.microbatch, position) in done
     # The last chunk takes its cotangent from the loss, not from a successor.
-    has_cotangent = position == last or ("B", work.microbatch, position + 1) in done
+    is_last = position == stages * chunks - 1
+    has_cotangent = is_last or ("B", work.microbatch, position + 1) in done
     return has_cotangent and ("F", work.microbatch, position) in done
 
 
-def collect_work_keys(column: Column, stages: int) -> WorkKeys:
+def collect_work_keys(column: Sequence[Work | None], stages: int) -> WorkKeys:
     """Returns the work of a tick, as (kind, microbatch, position)."""
     return {
         (work.kind, work.microbatch, work.chunk * stages + stage)
@@ -167,16 +168,16 @@ def _verify_counts(table: ScheduleTable) -> None:
         )
     kinds: tuple[Kind, ...] = ("F", "B", "W") if table.is_split else ("F", "B")
     counts = Counter((stage, work) for _, stage, work in table.iterate_work())
-    expected = {
+    expected = Counter(
         (stage, Work(kind, microbatch, chunk))
         for stage in range(table.stages)
         for kind in kinds
         for microbatch in range(table.microbatches)
         for chunk in range(table.chunks)
-    }
-    for stage, work in expected | set(counts):
+    )
+    for stage, work in (*expected, *counts):
         count = counts[stage, work]
-        if count != (1 if (stage, work) in expected else 0):
+        if count != expected[stage, work]:
             raise ValueError(f"stage {stage} does {_describe(work)} {count} times")
 
 
@@ -223,4 +224,5 @@ def _elide_middle(row: list[str], max_cells: int) -> list[str]:
     if len(row) <= max_cells:
         return row
     num_first = (max_cells - 1) // 2
-    return [*row[:num_first], "..", *row[len(row) - (max_cells - 1 - num_first) :]]
+    num_last = max_cells - 1 - num_first
+    return [*row[:num_first], "..", *row[-num_last:]]

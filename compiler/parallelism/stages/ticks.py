@@ -53,18 +53,20 @@ def split_ticks(table: SlottedTable) -> list[TickRange]:
     # GPipe has no steady state: its activations end before its gradients start.
     bounds = sorted({0, warmup_end, max(warmup_end, cooldown_start), len(table.rows)})
 
-    def make_range(start: int, stop: int) -> TickRange:
-        rows = fields._make(field[start:stop] for field in fields)
+    ranges = []
+    for start, stop in itertools.pairwise(bounds):
+        rows = StageTick._make(field[start:stop] for field in fields)
         # Renumber the kinds, so that only the branches in use are compiled.
         kinds = np.unique(rows.kind)
-        return TickRange(
-            rows=rows._replace(kind=np.searchsorted(kinds, rows.kind).astype(np.int32)),
+        branch_indices: Any = np.searchsorted(kinds, rows.kind).astype(np.int32)
+        tick_range = TickRange(
+            rows=rows._replace(kind=branch_indices),
             kinds=tuple(kinds.tolist()),
             sends_forward=bool(has_activation[start:stop].any()),
             sends_backward=bool(has_gradient[start:stop].any()),
         )
-
-    return [make_range(start, stop) for start, stop in itertools.pairwise(bounds)]
+        ranges.append(tick_range)
+    return ranges
 
 
 class BranchScopes(NamedTuple):
@@ -100,5 +102,7 @@ class BranchScopes(NamedTuple):
         return self._label(fn, self.rows.position != self.last_position)
 
     def _label(self, fn: Function, mask: NDArray[np.bool_] | bool) -> Function:
-        runs = np.equal(self.rows.kind, self.branch_index) & mask  # [ticks, stages]
-        return jax.named_scope(branch_scope(runs.sum(axis=0).tolist(), len(runs)))(fn)
+        """Labels a function that runs at the `[ticks, stages]` entries in `mask`."""
+        is_run = np.equal(self.rows.kind, self.branch_index) & mask
+        runs_per_stage = is_run.sum(axis=0).tolist()
+        return jax.named_scope(branch_scope(runs_per_stage, len(is_run)))(fn)

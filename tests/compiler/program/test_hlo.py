@@ -123,7 +123,7 @@ def test_a_permute_puts_in_what_it_gets(result: str) -> None:
 def test_a_group_that_is_not_a_whole_axis_is_marked(groups: str) -> None:
     [found] = read_collectives(f"%r = f32[8]{{0}} all-reduce(%p), {groups}", AXES)
     assert found.axes == ("part of chip",)
-    assert found.crossed == ("chip",)
+    assert found.spanned_axes == ("chip",)
 
 
 def test_a_part_of_an_axis_that_is_named_is_gathered_by_its_devices() -> None:
