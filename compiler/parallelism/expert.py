@@ -123,9 +123,8 @@ class ExpertSlots(NamedTuple):
             weights: Router weights, `[T, k]`. Dropped choices contribute zero.
         """
         slot_outputs = outputs.reshape(-1, outputs.shape[2])
-        gathered = _take_rows(
-            slot_outputs, self.slot_of_choice.reshape(-1), self.choice_in_slot[:, None]
-        )
+        slots = self.slot_of_choice.reshape(-1)
+        gathered = _take_rows(slot_outputs, slots, self.choice_in_slot[:, None])
         return jnp.einsum("tk,tkw->tw", weights, gathered.reshape(*weights.shape, -1))
 
 
@@ -138,10 +137,8 @@ def expert_capacity(config: Expert, num_tokens: int) -> int:
     """
     # Use exact decimal arithmetic: a float error just above an integer would be rounded
     # up to an extra slot.
-    capacity = (
-        Fraction(str(config.capacity)) * config.top_k * num_tokens / config.experts
-    )
-    return min(num_tokens, math.ceil(capacity))
+    total_slots = Fraction(str(config.capacity)) * config.top_k * num_tokens
+    return min(num_tokens, math.ceil(total_slots / config.experts))
 
 
 def assign_to_experts(choices: jax.Array, experts: int, capacity: int) -> ExpertSlots:
@@ -185,9 +182,7 @@ def balance_loss(probabilities: jax.Array, choices: jax.Array) -> jax.Array:
         1.0
     """
     num_experts = probabilities.shape[1]
-    one_hot = jax.nn.one_hot(
-        choices.reshape(-1), num_experts, dtype=probabilities.dtype
-    )
+    one_hot = jax.nn.one_hot(choices.ravel(), num_experts, dtype=probabilities.dtype)
     return num_experts * jnp.sum(one_hot.mean(axis=0) * probabilities.mean(axis=0))
 
 

@@ -107,17 +107,16 @@ def pipeline_value_and_grad(
         local_vars = _select_local_variables(group, variables, blocks)
         stage = Stage(table, parts, grad_scale, ends, blocks, microbatches, local_vars)
         if table.is_split:
-            split = split_backward(
-                stage.apply_stateless_chunk, blocks, stage.activation_shape()
-            )
+            x = stage.activation_shape()
+            split = split_backward(stage.apply_stateless_chunk, blocks, x)
             stage = stage._replace(split_backward=split)
 
         # Warmup, steady state and cooldown are separate scans, since the first and the
         # last communicate in one direction only.
         carry = stage.init_carry(slots)
-        for tick_range in split_ticks(slots):
-            run_tick = functools.partial(_run_tick, group, stage, tick_range)
-            carry, _ = jax.lax.scan(run_tick, carry, tick_range.rows)
+        for phase in split_ticks(slots):
+            run_tick = functools.partial(_run_tick, group, stage, phase)
+            carry, _ = jax.lax.scan(run_tick, carry, phase.rows)
 
         loss, end_grads = group.sum((carry.sums.loss, carry.sums.end_grads))
         if variables is not None:
@@ -128,14 +127,12 @@ def pipeline_value_and_grad(
 
 
 def _run_tick(
-    group: DeviceGroup, stage: Stage, tick_range: TickRange, carry: StageCarry, row: Any
+    group: DeviceGroup, stage: Stage, phase: TickRange, carry: StageCarry, row: Any
 ) -> tuple[StageCarry, None]:
     """Runs this stage's entry in a schedule row, then communicates the results."""
     rank = group.rank
     tick = StageTick(*(field[rank] for field in row))
-    carry, outbox = jax.lax.switch(
-        tick.kind, stage.make_branches(tick_range), carry, tick
-    )
+    carry, outbox = jax.lax.switch(tick.kind, stage.make_branches(phase), carry, tick)
 
     def transfer(x: jax.Array, offset: int, buffer: jax.Array, slot: int) -> Any:
         """Sends `x` to stage `rank + offset`, and stores any arrival in `slot`."""
@@ -148,9 +145,9 @@ def _run_tick(
     # The permutes must be outside the switch: a permute waits for the devices of all
     # stages, and these take different branches.
     inputs, gradients = carry.buffers.inputs, carry.buffers.gradients
-    if tick_range.sends_forward:
+    if phase.sends_forward:
         inputs = transfer(outbox.activation, 1, inputs, tick.arriving_input)
-    if tick_range.sends_backward:
+    if phase.sends_backward:
         gradients = transfer(outbox.gradient, -1, gradients, tick.arriving_gradient)
     buffers = carry.buffers._replace(inputs=inputs, gradients=gradients)
     return carry._replace(buffers=buffers), None

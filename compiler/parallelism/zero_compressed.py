@@ -124,12 +124,12 @@ class CompressedReduceScatter(NamedTuple):
             zip(self.buckets, state.worker, strict=True)
         ):
             # Offset by N per bucket, so that each (bucket, rank) gets different noise.
-            rng_key = rounding_key(
+            rng = rounding_key(
                 state.num_rounds, self.wire, bucket_index * self.wire.size
             )
             with jax.named_scope(self.zero.scope):
                 local_shards, residual = self._average_bucket(
-                    gradients, bucket, residual, rng_key
+                    gradients, bucket, residual, rng
                 )
             residuals.append(residual)
             for index, shard in zip(bucket.indices, local_shards, strict=True):
@@ -143,7 +143,7 @@ class CompressedReduceScatter(NamedTuple):
         gradients: Leaves,
         bucket: TensorBucket,
         residual: jax.Array | None,
-        rng_key: jax.Array,
+        rng: jax.Array,
     ) -> tuple[Leaves, jax.Array | None]:
         """Returns this device's shards of a bucket, and the new residual."""
         pieces = [
@@ -156,9 +156,7 @@ class CompressedReduceScatter(NamedTuple):
         if counts is not None:
             counts = jnp.tile(counts, self.wire.size)
         codec = with_block_counts(self.codec, counts)
-        payload, residual = encode_with_residual(
-            rows.reshape(-1), residual, codec, rng_key
-        )
+        payload, residual = encode_with_residual(rows.reshape(-1), residual, codec, rng)
         local_shards, _ = average_local_chunk(
             payload, counts, self.codec, self.wire, rows.dtype
         )

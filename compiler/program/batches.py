@@ -24,22 +24,20 @@ def check_batch_keys(batch: Mapping[str, Any], shapes: BatchShapes) -> None:
         )
 
 
-def check_batch(
-    batch: Mapping[str, Any], shapes: BatchShapes, local_rows: slice
-) -> None:
+def check_batch(batch: Mapping[str, Any], shapes: BatchShapes, rows: slice) -> None:
     """Checks a batch against the shapes that a program was compiled for.
 
     Args:
         batch: Arrays by name, with either all rows or only the local rows.
         shapes: Expected shapes of the global batch.
-        local_rows: The rows of the global batch that are local to this process.
+        rows: The rows of the global batch that are local to this process.
 
     Raises:
         ValueError: If an array is missing, unexpected, or has the wrong shape.
     """
     check_batch_keys(batch, shapes)
     for name, expected in shapes.items():
-        local_shape = (local_rows.stop - local_rows.start, *expected.shape[1:])
+        local_shape = (rows.stop - rows.start, *expected.shape[1:])
         if np.shape(batch[name]) not in (expected.shape, local_shape):
             raise ValueError(
                 f"`{name}` of the batch has shape {np.shape(batch[name])}, but the "

@@ -115,6 +115,10 @@ class _Transfer(NamedTuple):
     message: Message
     times: Fraction = Fraction(1)
 
+    @property
+    def channel(self) -> _Channel:
+        return _Channel(self.exchange, self.axis, self.message.kind, self.message.dtype)
+
 
 def certify(
     plan: Plan, programs: Mapping[DueExchanges, Sequence[Compiled]]
@@ -249,10 +253,7 @@ def _count_executions(collective: Collective) -> dict[str, Fraction]:
 
 def _count_by_channel(transfers: Iterable[_Transfer]) -> Counter[Any]:
     """Totals the elements by `_Channel`."""
-    return _sum_elements(
-        (_Channel(t.exchange, t.axis, t.message.kind, t.message.dtype), t)
-        for t in transfers
-    )
+    return _sum_elements((transfer.channel, transfer) for transfer in transfers)
 
 
 def _count_by_route(transfers: Iterable[_Transfer]) -> Counter[Any]:
@@ -277,19 +278,19 @@ def _count_partitioner_elements(
     collectives: Iterable[Collective],
 ) -> Counter[tuple[_Channel, bool]]:
     """Totals the elements by (channel, whether the execution count is known)."""
-    counted, uncounted = [], []
+    groups: dict[bool, list[Collective]] = {True: [], False: []}
     for collective in collectives:
-        if collective.is_counted:
-            counted.append(collective)
-        else:
+        is_counted = collective.is_counted
+        if not is_counted:
             # Report one execution, without the loop or branch prefix on the axis name.
             anomalies = tuple(a for a in collective.anomalies if a == PARTIAL_AXIS)
-            uncounted.append(collective._replace(times=1, anomalies=anomalies))
-    totals: Counter[tuple[_Channel, bool]] = Counter()
-    for is_counted, group in (True, counted), (False, uncounted):
-        for channel, elements in _count_by_channel(_iter_compiled(group)).items():
-            totals[channel, is_counted] = elements
-    return totals
+            collective = collective._replace(times=1, anomalies=anomalies)
+        groups[is_counted].append(collective)
+    return _sum_elements(
+        ((transfer.channel, is_counted), transfer)
+        for is_counted, group in groups.items()
+        for transfer in _iter_compiled(group)
+    )
 
 
 def _describe_unreached(plan: Plan, reached: DueExchanges) -> Iterator[str]:
@@ -303,10 +304,8 @@ def _describe_unreached(plan: Plan, reached: DueExchanges) -> Iterator[str]:
         elif exchange.first_due is None:
             yield f"{name}, which is not due at any step of its phase"
         else:
-            yield (
-                f"{name}, first due at step {exchange.first_due}, but the run has "
-                f"{plan.steps:,} steps"
-            )
+            note = f"but the run has {plan.steps:,} steps"
+            yield f"{name}, first due at step {exchange.first_due}, {note}"
 
 
 def _format_row(row: CertificateRow) -> str:

@@ -16,14 +16,8 @@ from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.table import draw_table
-from diamond.compiler.plan import (
-    ITEM_BYTES,
-    TEMPORARIES,
-    Exchange,
-    MeshAxis,
-    Message,
-    Plan,
-)
+from diamond.compiler.plan import ITEM_BYTES, TEMPORARIES, MeshAxis, Message, Plan
+from diamond.compiler.plan.plan import Exchange
 from diamond.compiler.program.overlap_plan import (
     describe_hidden_time,
     find_overlapping,
@@ -66,9 +60,6 @@ def explain(plan: Plan) -> str:
         f"{plan.name}: {devices}, {plan.steps:,} steps "
         f"of {plan.batch:,} examples, {plan.precision}"
     )
-    twin_rows = [
-        [i.name, format_quantity(i.bytes, "B")] for i in list_twin_memory(plan)
-    ]
     sections: dict[str, Sequence[str]] = {
         "mesh, outermost axis first": format_table(_tabulate_mesh(plan)),
         "frozen parameters": _describe_frozen(plan),
@@ -84,6 +75,7 @@ def explain(plan: Plan) -> str:
             title = f"data sent by each member of `{axis.name}` during training"
             sections[title] = _describe_egress(plan, axis)
     sections["memory per device"] = format_table(_tabulate_memory(plan))
+    twin_rows = [[m.name, _format_bytes(m.bytes)] for m in list_twin_memory(plan)]
     sections["memory per twin device, with overlap"] = format_table(twin_rows)
     sections["work"] = format_table(_tabulate_compute(plan))
     paragraphs = ["\n  ".join([name, *body]) for name, body in sections.items() if body]
@@ -159,7 +151,7 @@ def _describe_sharding(plan: Plan) -> list[str]:
         for message in traffic.messages:
             sizes_by_type[message.kind, message.dtype].append(message.operand_bytes)
         for (kind, dtype), sizes in sizes_by_type.items():
-            total = format_quantity(sum(sizes), "B")
+            total = _format_bytes(sum(sizes))
             lines.append(f"  {len(sizes)} x {kind} of {dtype} ({total} in all)")
     return lines
 
@@ -229,7 +221,7 @@ def _format_messages(messages: Sequence[Message]) -> list[str]:
     lines = []
     for _, group in groupby(messages, lambda m: (m.kind, m.dtype, m.elements, m.axis)):
         message, *repeats = group
-        size = format_quantity(message.operand_bytes, "B")
+        size = _format_bytes(message.operand_bytes)
         text = f"{message.kind} of {message.dtype}[{message.elements}]"
         if message.axis:
             text += f" over {message.axis}"
@@ -266,13 +258,12 @@ def _tabulate_bytes_sent(plan: Plan) -> list[list[str]]:
     rows = [["axis", "per step, on average", ratio_header, time_header]]
     partitioned_axes = {t.axis for t in plan.traffic if t.by_partitioner}
     for name, sent_bytes in plan.wire_bytes().items():
-        axis = plan.axis(name)
         if name in partitioned_axes:
             rows.append([name, "chosen by XLA's partitioner", "", ""])
             continue
-        ratio = format_ratio(sent_bytes, count_dense_bytes(plan, axis))
+        ratio = format_ratio(sent_bytes, count_dense_bytes(plan, plan.axis(name)))
         time = f"{seconds[name] * 1e3:.3g} ms" if name in seconds else ""
-        rows.append([name, format_quantity(sent_bytes, "B"), ratio, time])
+        rows.append([name, _format_bytes(sent_bytes), ratio, time])
     return rows if len(rows) > 1 else []
 
 
@@ -319,25 +310,24 @@ def _describe_egress(plan: Plan, axis: MeshAxis) -> list[str]:
         tensors = format_count(len(exchange.leaves), "tensor")
         codec = format_term(exchange.agreement.compression)
         encoding = "uncompressed" if codec == "none" else f"as {codec}"
-        size = format_quantity(sent_bytes * num_devices / num_rounds, "B")
-        rows.append(
-            [exchange.subject, tensors, encoding, f"{num_rounds:,} times", size]
-        )
+        size = _format_bytes(sent_bytes * num_devices / num_rounds)
+        count = f"{num_rounds:,} times"
+        rows.append([exchange.subject, tensors, encoding, count, size])
     for traffic in plan.traffic:
         if traffic.axis == axis.name:
             purpose = _get_purpose(traffic.name, default=traffic.name)
             rows.append([purpose, "", "", "every step", ""])
     total = plan.wire_bytes()[axis.name] * num_devices * plan.steps
-    rows.append(["in the whole run", "", "", "", format_quantity(total, "B")])
+    rows.append(["in the whole run", "", "", "", _format_bytes(total)])
     return format_table(rows)
 
 
 def _tabulate_memory(plan: Plan) -> list[list[str]]:
-    rows = [[item.name, format_quantity(item.bytes, "B")] for item in plan.memory]
+    rows = [[item.name, _format_bytes(item.bytes)] for item in plan.memory]
     total = sum(item.bytes for item in plan.memory)
     has_activations = any(item.name == TEMPORARIES for item in plan.memory)
     name = "together" if has_activations else "together, without activations"
-    return [*rows, [name, format_quantity(total, "B")]]
+    return [*rows, [name, _format_bytes(total)]]
 
 
 def _tabulate_compute(plan: Plan) -> list[list[str]]:
@@ -354,6 +344,10 @@ def _tabulate_compute(plan: Plan) -> list[list[str]]:
         rows.append(["a device's step", format_quantity(per_device, "FLOP", 1000)])
         rows.append(["all devices' step", format_quantity(total, "FLOP", 1000)])
     return rows
+
+
+def _format_bytes(num_bytes: float) -> str:
+    return format_quantity(num_bytes, unit="B")
 
 
 def format_quantity(value: float, unit: str, base: int = 1024) -> str:

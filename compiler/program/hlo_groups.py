@@ -95,23 +95,21 @@ def parse_permute(
     return tuple(sorted(rank_pairs)), len(patterns) == 1
 
 
-def _parse_mesh_groups(
-    mesh_text: str, axes_text: str, num_devices: int
-) -> Groups | None:
+def _parse_mesh_groups(mesh: str, axes: str, num_devices: int) -> Groups | None:
     """Parses the two parts of `mesh[...] {...}`, or returns None if unsupported.
 
     A sub-axis such as `'chip':(2)4` reshapes the axis to `[2, 4, rest]` and
     communicates along the middle factor.
     """
-    if not (_SIZE_LIST.fullmatch(mesh_text) and _AXIS_LIST.fullmatch(axes_text)):
+    if not (_SIZE_LIST.fullmatch(mesh) and _AXIS_LIST.fullmatch(axes)):
         return None
-    sizes = {name: int(size) for name, size in re.findall(_SIZE, mesh_text)}
+    sizes = {name: int(size) for name, size in re.findall(_SIZE, mesh)}
     if math.prod(sizes.values()) != num_devices:
         return None
     # Factor every axis the same way. A full axis is [1, size, 1], and an axis without
     # communication is [size, 1, 1].
     factors: dict[str, tuple[int, int]] = {}
-    for name, outer_text, inner_text in re.findall(_AXIS, axes_text):
+    for name, outer_text, inner_text in re.findall(_AXIS, axes):
         if name not in sizes or name in factors:
             return None
         if outer_text:

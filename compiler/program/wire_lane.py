@@ -146,12 +146,12 @@ class WireLane(NamedTuple):
             arrays: StateArrays, partial: PartialStep, means: Means
         ) -> tuple[StateArrays, Means]:
             """Finishes one device's step without communicating on lane exchanges."""
-            rules = arrays.rules | partial.rules
-            mixers = arrays.mixers | partial.mixers
-            local = arrays._replace(
-                rules=rules, mixers=mixers, variables=partial.variables
+            arrays = arrays._replace(
+                rules=arrays.rules | partial.rules,
+                mixers=arrays.mixers | partial.mixers,
+                variables=partial.variables,
             )
-            local = context.drop_replica_dims(local)
+            local = context.drop_replica_dims(arrays)
             # Reuse the ordinary step with the lane's mixers stubbed out. A stub returns
             # its input as its state, which is how the contributions are captured.
             stubbed = [(self._stub_communication(b, means), p) for b, p in active]
@@ -306,9 +306,7 @@ class WireLane(NamedTuple):
         )
 
 
-def find_lane_exchanges(
-    exchanges: Sequence[BoundExchange],
-) -> dict[str, BoundExchange]:
+def find_lane_exchanges(exchanges: Sequence[BoundExchange]) -> dict[str, BoundExchange]:
     """Selects the exchanges that can run on the lane.
 
     Args:

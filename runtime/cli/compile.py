@@ -124,7 +124,7 @@ def _format_steps(program: "Program", representation: str) -> str:
     steps = []
     for due in distinct_due_exchanges(program.plan):
         names = [
-            name + suffixes.get(pattern, f", turn {pattern}")
+            name + suffixes.get(pattern, f", pattern {pattern}")
             for name, pattern in sorted(due)
         ]
         if representation == "hlo":

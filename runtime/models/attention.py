@@ -10,9 +10,9 @@ ellipsis stands for the query heads per key head, a dim that only grouped-query
 attention has.
 """
 
-import functools
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import jax
@@ -50,13 +50,9 @@ class Attention(nnx.Module):
         self.freqs = tuple(rope_frequencies(config, head_dim)) if use_rope else None
         self.sequence = axes.sequence
         self.window = config.window
-        make_projection = functools.partial(
-            Dense,
-            (width,),
-            std=1 / math.sqrt(width),
-            bias=config.bias != "none",
-            axes=axes,
-        )
+        std = 1 / math.sqrt(width)
+        has_bias = config.bias != "none"
+        make_projection = partial(Dense, (width,), std=std, bias=has_bias, axes=axes)
         kv_heads = config.kv_heads or heads
         self.is_grouped = kv_heads != heads
         if self.is_grouped:
@@ -70,13 +66,11 @@ class Attention(nnx.Module):
                     "key/value heads on every device"
                 )
             self.q = make_projection((heads, head_dim), ("embed", "heads", "head_dim"))
-            self.kv = make_projection(
-                (2, kv_heads, head_dim), ("embed", "kv", "kv_heads", "head_dim")
-            )
+            dims = ("embed", "kv", "kv_heads", "head_dim")
+            self.kv = make_projection((2, kv_heads, head_dim), dims)
         else:
-            self.qkv = make_projection(
-                (3, heads, head_dim), ("embed", "qkv", "heads", "head_dim")
-            )
+            dims = ("embed", "qkv", "heads", "head_dim")
+            self.qkv = make_projection((3, heads, head_dim), dims)
         self.out = Dense(
             (heads, head_dim),
             (width,),
@@ -89,7 +83,7 @@ class Attention(nnx.Module):
         # All heads share the QK norm scales, so sharded heads give partial gradients.
         is_sharded = axes.local_size("heads", heads) != heads
         group = axes.tensor if is_sharded else None
-        norm = functools.partial(RmsNorm, head_dim, eps=config.norm_eps, group=group)
+        norm = partial(RmsNorm, head_dim, eps=config.norm_eps, group=group)
         self.q_norm = norm() if config.qk_norm else None
         self.k_norm = norm() if config.qk_norm else None
 
@@ -111,7 +105,7 @@ class Attention(nnx.Module):
         if self.freqs is not None:
             q = apply_rope(q, self.sequence, self.freqs)
             k = apply_rope(k, self.sequence, self.freqs)
-        attend = functools.partial(causal_attention, window=self.window)
+        attend = partial(causal_attention, window=self.window)
         if self.sequence is not None:
             assert documents is None, "rejected by `check_separator`"
             return self.out(self.sequence.attend(q, k, v, attend))

@@ -129,17 +129,15 @@ def _check_transformer(config: Transformer, input_shape: Shape, tokens: bool) ->
         )
 
 
-def _get_image_shape(
-    config: ConvNet | ResNet, input_shape: Shape
-) -> tuple[int, int, int]:
+def _get_image_shape(config: ConvNet | ResNet, shape: Shape) -> tuple[int, int, int]:
     """Validates an image shape and returns `(height, width, channels)`."""
-    if len(input_shape) not in (2, 3):
+    if len(shape) not in (2, 3):
         raise ValueError(
             f"`{term_name(config)}` expects images of shape [height, width] or "
-            f"[height, width, channels], but the examples have shape {input_shape}"
+            f"[height, width, channels], but the examples have shape {shape}"
         )
-    height, width = input_shape[:2]
-    channels = input_shape[2] if len(input_shape) == 3 else 1
+    height, width = shape[:2]
+    channels = shape[2] if len(shape) == 3 else 1
     # Each stage halves the resolution, rounding down.
     if isinstance(config, ConvNet) and min(height, width) < 2**config.stages:
         raise ValueError(

@@ -12,14 +12,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from diamond.dsl.vocabulary.models import ConvNet
-from diamond.runtime.models.layers import (
-    Dense,
-    add_broadcast,
-    constant_param,
-    make_channel_norms,
-    make_head,
-    normal_param,
-)
+from diamond.runtime.models import layers
 
 
 class Conv(nnx.Module):
@@ -49,8 +42,9 @@ class Conv(nnx.Module):
         std = math.sqrt(2 / (size * size * in_channels))  # He initialization.
         self.size = size
         self.stride = stride
-        self.kernel = normal_param((size, size, in_channels, out_channels), std, dims)
-        self.bias = constant_param((out_channels,), 0.0, dims[3:]) if bias else None
+        shape = (size, size, in_channels, out_channels)
+        self.kernel = layers.normal_param(shape, std, dims)
+        self.bias = layers.constant_param(shape[3:], 0.0, dims[3:]) if bias else None
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[batch, h, w, in]` to `[batch, h/stride, w/stride, out]`."""
@@ -66,7 +60,7 @@ class Conv(nnx.Module):
         flat = stacked.reshape(-1, stacked.shape[-1])
         product = flat @ self.kernel[...].reshape(flat.shape[1], -1)
         if self.bias is not None:
-            product = add_broadcast(product, self.bias[...])
+            product = layers.add_broadcast(product, self.bias[...])
         return product.reshape(*stacked.shape[:3], -1)
 
 
@@ -91,15 +85,14 @@ class ConvNetModule(nnx.Module):
         has_norm = config.norm != "none"
         # A normalization layer supplies the bias, if there is one.
         self.stages = nnx.List(Conv(a, b, bias=not has_norm) for a, b in pairs)
-        self.norms = make_channel_norms(config.norm, stage_channels)
+        self.norms = layers.make_channel_norms(config.norm, stage_channels)
         downscale = 2**config.stages
-        num_features = (height // downscale) * (width // downscale) * all_channels[-1]
-        std = math.sqrt(2 / num_features)
-        self.hidden = Dense(
-            (num_features,), (config.width,), ("features", "mlp"), std=std
-        )
+        fan_in = (height // downscale) * (width // downscale) * all_channels[-1]
+        std = math.sqrt(2 / fan_in)
+        dims = ("features", "mlp")
+        self.hidden = layers.Dense((fan_in,), (config.width,), dims, std=std)
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
-        self.head = make_head(config.width, num_outputs)
+        self.head = layers.make_head(config.width, num_outputs, ("mlp", "classes"))
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, height, width, (channels)]` to `[examples, outputs]`."""

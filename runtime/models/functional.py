@@ -292,9 +292,7 @@ def _make_functional(
     flat_params = dict(nnx.to_flat_state(parts.params))
     _check_float_params(flat_params)
     variables = dict(nnx.to_flat_state(parts.variables))
-    initial_values = {
-        path: variable.get_value() for path, variable in variables.items()
-    }
+    initial_values = {path: v.get_value() for path, v in variables.items()}
     rng_paths = {p for p, v in variables.items() if isinstance(v, nnx.RngState)}
     # Map string paths back to NNX paths. RNG streams are stored as raw key data, which
     # NNX cannot use directly, so they are not exported.

@@ -138,12 +138,13 @@ class Dense(nnx.Module):
 
 
 def make_head(
-    width: int, num_outputs: int, input_dim: str = "mlp", axes: ModelAxes = UNSHARDED
+    width: int, size: int, dims: Dims, axes: ModelAxes = UNSHARDED, *, bias: bool = True
 ) -> Dense:
-    """Creates an fp32 output layer whose input dim has the logical name `input_dim`."""
-    dims = (input_dim, "classes")
+    """Creates an output layer from `width` features to `size` fp32 logits."""
     std = HEAD_STD / math.sqrt(width)
-    return Dense((width,), (num_outputs,), dims, std=std, fp32_output=True, axes=axes)
+    return Dense(
+        (width,), (size,), dims, std=std, bias=bias, fp32_output=True, axes=axes
+    )
 
 
 @custom_vjp

@@ -51,19 +51,15 @@ class MlpModule(nnx.Module):
         hidden_names = ["embed" if i % 2 else "mlp" for i in range(config.layers)]
         dim_names = ["features", *hidden_names]
         gain = GAINS[config.activation]
-        self.hidden = nnx.List(
-            Dense(
-                (sizes[i],),
-                (sizes[i + 1],),
-                (dim_names[i], dim_names[i + 1]),
-                std=math.sqrt(gain / sizes[i]),
-                axes=axes,
-            )
-            for i in range(config.layers)
-        )
+        layers = []
+        for i in range(config.layers):
+            dims = (dim_names[i], dim_names[i + 1])
+            std = math.sqrt(gain / sizes[i])
+            layers.append(Dense((sizes[i],), (sizes[i + 1],), dims, std=std, axes=axes))
+        self.hidden = nnx.List(layers)
         self.norms = make_channel_norms(config.norm, sizes[1:])
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
-        self.head = make_head(sizes[-1], num_outputs, dim_names[-1], axes)
+        self.head = make_head(sizes[-1], num_outputs, (dim_names[-1], "classes"), axes)
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Flattens `[examples, ...]` and returns `[examples, outputs]`."""

@@ -83,7 +83,7 @@ class ResNetModule(nnx.Module):
                 width *= stride
         self.blocks = nnx.List(blocks)
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
-        self.head = make_head(width, num_outputs)
+        self.head = make_head(width, num_outputs, ("mlp", "classes"))
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, height, width, (channels)]` to `[examples, outputs]`."""

@@ -30,10 +30,10 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.attention import Attention, unstack
 from diamond.runtime.models.layers import (
-    HEAD_STD,
     NORMS,
     Dense,
     add_broadcast,
+    make_head,
     normal_param,
 )
 
@@ -56,20 +56,11 @@ class FeedForward(nnx.Module):
         # on the same device as its value.
         outputs = (2, hidden) if self.gated else (hidden,)
         dims = ("embed", "gate", "mlp") if self.gated else ("embed", "mlp")
-        std = 1 / math.sqrt(config.width)
-        has_bias = config.bias == "all"
-        self.up = Dense(
-            (config.width,), outputs, dims, std=std, bias=has_bias, axes=axes
-        )
-        self.down = Dense(
-            (hidden,),
-            (config.width,),
-            ("mlp", "embed"),
-            # Scale down by the number of residual branches, two per block, as in GPT-2.
-            std=1 / math.sqrt(2 * config.layers * hidden),
-            bias=has_bias,
-            axes=axes,
-        )
+        dense = functools.partial(Dense, bias=config.bias == "all", axes=axes)
+        self.up = dense((config.width,), outputs, dims, std=1 / math.sqrt(config.width))
+        # Scale down by the number of residual branches, two per block, as in GPT-2.
+        down_std = 1 / math.sqrt(2 * config.layers * hidden)
+        self.down = dense((hidden,), (config.width,), ("mlp", "embed"), std=down_std)
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, tokens, width]` to the same shape."""
@@ -159,17 +150,10 @@ class EmbedAndHead(nnx.Module):
         )
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
         self.norm = NORMS[config.norm](width, eps=config.norm_eps)
-        make_head = functools.partial(
-            Dense,
-            (width,),
-            (vocab,),
-            ("embed", "vocab"),
-            std=HEAD_STD / math.sqrt(width),
-            bias=False,
-            fp32_output=True,
-            axes=axes,
-        )
-        self.head = None if config.tied else make_head()
+        if config.tied:
+            self.head = None
+        else:
+            self.head = make_head(width, vocab, ("embed", "vocab"), axes, bias=False)
 
     def embed_tokens(self, tokens: jax.Array) -> jax.Array:
         """Maps tokens `[examples, tokens]` to `[examples, tokens, width]`."""

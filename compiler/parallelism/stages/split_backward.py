@@ -14,6 +14,7 @@ import jax
 from jax.extend import core
 
 Vars = set[Any]
+Equations = Sequence[core.JaxprEqn]
 InputVjp = Callable[[Any], tuple[jax.Array, list[jax.Array]]]
 
 
@@ -60,12 +61,12 @@ def split_backward(
     output_shapes = jax.eval_shape(function, weights, x)
     closed = jax.make_jaxpr(value_and_gradients)(weights, x, output_shapes)
     jaxpr = closed.jaxpr
-    weight_tree = jax.tree.structure(weights)
-    output_tree = jax.tree.structure(output_shapes)
-    weight_vars = jaxpr.invars[: weight_tree.num_leaves]
-    x_var, *d_output_vars = jaxpr.invars[weight_tree.num_leaves :]
-    outputs = jaxpr.outvars[: output_tree.num_leaves]
-    dx, *d_weights = jaxpr.outvars[output_tree.num_leaves :]
+    weight_leaves, weight_tree = jax.tree.flatten(weights)
+    output_leaves, output_tree = jax.tree.flatten(output_shapes)
+    weight_vars = jaxpr.invars[: len(weight_leaves)]
+    x_var, *d_output_vars = jaxpr.invars[len(weight_leaves) :]
+    outputs = jaxpr.outvars[: len(output_leaves)]
+    dx, *d_weights = jaxpr.outvars[len(output_leaves) :]
 
     # B computes what the input's gradient needs, and W everything else.
     b_eqns = _select_needed(jaxpr.eqns, [*outputs, dx])
@@ -100,11 +101,8 @@ def split_backward(
 
 
 def _plan_weight_pass(
-    jaxpr: core.Jaxpr,
-    b_eqns: Sequence[core.JaxprEqn],
-    weight_vars: Sequence[core.Var],
-    d_weights: Sequence[Any],
-) -> tuple[list[core.JaxprEqn], list[Any]]:
+    jaxpr: core.Jaxpr, b_eqns: Equations, weight_vars: list[Any], d_weights: list[Any]
+) -> tuple[Equations, list[Any]]:
     """Returns W's equations, and the variables that B must save as residuals."""
     deferred = [e for e in _select_needed(jaxpr.eqns, d_weights) if e not in b_eqns]
     # W recomputes values that depend only on the weights, such as bf16 copies. Saving
@@ -139,9 +137,7 @@ def _find_computable(equations: Iterable[core.JaxprEqn], sources: Vars) -> Vars:
     return computable
 
 
-def _select_needed(
-    equations: Sequence[core.JaxprEqn], results: Iterable[Any]
-) -> list[core.JaxprEqn]:
+def _select_needed(equations: Equations, results: Iterable[Any]) -> Equations:
     """Returns the equations that `results` depend on, in their original order."""
     needed = {atom for atom in results if _is_var(atom)}
     selected = []

@@ -71,7 +71,7 @@ class Outbox(NamedTuple):
     gradient: jax.Array
 
 
-TickResult = tuple[StageCarry, Outbox]
+Result = tuple[StageCarry, Outbox]
 
 
 class Stage(NamedTuple):
@@ -102,13 +102,8 @@ class Stage(NamedTuple):
         x = self.activation_shape()
         residuals = self.split_backward.residual_shapes if self.split_backward else []
         grads = jax.tree.map(jnp.zeros_like, (self.end_params, self.block_params))
-        loss, _ = jax.eval_shape(
-            self.parts.head_loss,
-            self.end_params,
-            self.variables.ends,
-            x,
-            self._microbatch(0),
-        )
+        head_args = self.end_params, self.variables.ends, x, self._microbatch(0)
+        loss, _ = jax.eval_shape(self.parts.head_loss, *head_args)
         buffers = StageBuffers(
             jnp.zeros((slots.num_inputs, *x.shape), x.dtype),
             jnp.zeros((slots.num_gradients, *x.shape), x.dtype),
@@ -117,7 +112,7 @@ class Stage(NamedTuple):
         sums = StageSums(jnp.zeros((), loss.dtype), *grads)
         return StageCarry(sums, buffers, self.variables)
 
-    def make_branches(self, ticks: TickRange) -> list[Callable[..., TickResult]]:
+    def make_branches(self, ticks: TickRange) -> list[Callable[..., Result]]:
         """Returns a branch `(carry, tick) -> (carry, outbox)` per kind in `ticks`."""
         # The order matches `slots.KINDS`.
         ops = (self._idle, self._forward, self._backward, self._weight_backward)
@@ -140,14 +135,12 @@ class Stage(NamedTuple):
         """Applies stacked blocks that have no variables."""
         return self._apply_chunk(params, None, x, microbatch_index=0)[0]
 
-    def _idle(
-        self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
-    ) -> TickResult:
+    def _idle(self, scopes: BranchScopes, carry: StageCarry, tick: StageTick) -> Result:
         return carry, self._empty_outbox()
 
     def _forward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
-    ) -> TickResult:
+    ) -> Result:
         """Runs F: computes a chunk's output for the next stage."""
 
         def compute_output() -> jax.Array:
@@ -170,7 +163,7 @@ class Stage(NamedTuple):
 
     def _backward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
-    ) -> TickResult:
+    ) -> Result:
         """Runs B: recomputes a chunk and backpropagates through it."""
         x = self._read_input(scopes, carry, tick)
         params = self._read_chunk(self.block_params, tick)
@@ -178,12 +171,11 @@ class Stage(NamedTuple):
         block_vars = carry.variables.blocks
         if self.split_backward is None:
             chunk_vars = self._read_chunk(block_vars, tick)
-            output, vjp_fn, new_vars = jax.vjp(
-                lambda p, x: self._apply_chunk(p, chunk_vars, x, tick.microbatch),
-                params,
-                x,
-                has_aux=True,
-            )
+
+            def apply_chunk(params: Any, x: jax.Array) -> tuple[BlockOutput, Any]:
+                return self._apply_chunk(params, chunk_vars, x, tick.microbatch)
+
+            output, vjp_fn, new_vars = jax.vjp(apply_chunk, params, x, has_aux=True)
             block_vars = _write_chunk(block_vars, new_vars, tick)
             sums, end_vars, d_output = self._backprop_loss(scopes, carry, tick, output)
             chunk_grads, dx = vjp_fn(d_output)
@@ -200,12 +192,11 @@ class Stage(NamedTuple):
         # For the first chunk, backpropagation continues into the embedding.
         microbatch = self._microbatch(tick.microbatch)
 
+        def embed(end_params: Any) -> tuple[jax.Array, Any]:
+            return self.parts.embed(end_params, end_vars, microbatch)
+
         def backprop_embedding() -> tuple[StageSums, Any]:
-            _, vjp_fn, new_vars = jax.vjp(
-                lambda p: self.parts.embed(p, end_vars, microbatch),
-                self.end_params,
-                has_aux=True,
-            )
+            _, vjp_fn, new_vars = jax.vjp(embed, self.end_params, has_aux=True)
             end_grads = jax.tree.map(jnp.add, sums.end_grads, *vjp_fn(dx))
             return sums._replace(end_grads=end_grads), new_vars
 
@@ -219,7 +210,7 @@ class Stage(NamedTuple):
 
     def _weight_backward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
-    ) -> TickResult:
+    ) -> Result:
         """Runs W: computes the weight gradients that B deferred."""
         assert self.split_backward is not None
         residuals = [_read_slot(b, tick.residual) for b in carry.buffers.residuals]
@@ -245,13 +236,11 @@ class Stage(NamedTuple):
         fraction = 1 / self.table.microbatches  # Losses are averaged, not summed.
         y, aux_loss = out
 
+        def head(end_params: Any, y: jax.Array) -> tuple[jax.Array, Any]:
+            return self.parts.head_loss(end_params, end_vars, y, microbatch)
+
         def backprop_head() -> tuple[StageSums, Any, jax.Array]:
-            loss, vjp_fn, new_vars = jax.vjp(
-                lambda p, y: self.parts.head_loss(p, end_vars, y, microbatch),
-                self.end_params,
-                y,
-                has_aux=True,
-            )
+            loss, vjp_fn, new_vars = jax.vjp(head, self.end_params, y, has_aux=True)
             # Scaling the seed cotangent scales the gradients of all stages.
             grads, dy = vjp_fn(jnp.full_like(loss, fraction * self.grad_scale))
             grads = jax.tree.map(jnp.add, sums.end_grads, grads)
@@ -279,9 +268,8 @@ class Stage(NamedTuple):
         @scopes.on_first_chunk
         def embed() -> jax.Array:
             microbatch = self._microbatch(tick.microbatch)
-            return self.parts.embed(self.end_params, carry.variables.ends, microbatch)[
-                0
-            ]
+            x, _ = self.parts.embed(self.end_params, carry.variables.ends, microbatch)
+            return x
 
         read = functools.partial(_read_slot, carry.buffers.inputs, tick.input)
         x: jax.Array = jax.lax.cond(tick.position == 0, embed, read)

@@ -189,7 +189,7 @@ def test_a_model_is_one_of_the_members() -> None:
         expected = program.task.module(params)(x)
         found = program.model(state, member)(x)
         np.testing.assert_allclose(found, expected, atol=1e-6)
-    with pytest.raises(ValueError, match="has 4 models: name a `member`"):
+    with pytest.raises(ValueError, match="has 4 models: pass `member`"):
         program.model(state)
     alone = columns_program(columns_scheme(precision="fp32"))
     with pytest.raises(ValueError, match="has one model"):

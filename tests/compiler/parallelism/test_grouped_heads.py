@@ -169,5 +169,5 @@ def test_heads_that_do_not_divide_are_refused(axes: Any, kv_heads: int, code) ->
 def test_a_model_cut_so_is_refused_without_the_checker_too() -> None:
     model = dataclasses.replace(MODEL, kv_heads=1)
     scheme: Scheme = cut_scheme(("chip", 2, Tensor()), model=model)
-    with pytest.raises(ValueError, match="4 attention heads cannot share 1 key/value"):
+    with pytest.raises(ValueError, match="4 query heads evenly among 1 key"):
         cut_program(scheme)

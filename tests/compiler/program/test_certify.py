@@ -111,7 +111,7 @@ class Unread(NamedTuple):
 @pytest.mark.parametrize("operation", ["f32[0]{0} all-reduce", "s8[8]{0} all-gather"])
 def test_a_collective_of_unknown_groups_is_an_error(operation) -> None:
     plan = Plan("tiny", 1, 8, "fp32", axes=(MeshAxis("chip", 4),))
-    with pytest.raises(CertificateError, match="which devices communicate in"):
+    with pytest.raises(CertificateError, match="cannot parse the replica groups of"):
         certify(plan, {frozenset(): [Unread(operation)]})
 
 
@@ -153,15 +153,15 @@ def test_what_the_run_does_not_reach_is_named() -> None:
     certificate = program.certify()
     assert certificate.programs == 1
     assert certificate.left_out == (
-        "chip.parameters, first due at step 12, and the run has 6 steps",
+        "chip.parameters, first due at step 12, but the run has 6 steps",
     )
-    assert f"left out: {certificate.left_out[0]}" in str(certificate)
+    assert f"not checked: {certificate.left_out[0]}" in str(certificate)
 
 
 def test_turns_that_the_run_does_not_reach_are_named() -> None:
     gossip = (8, Synchronous(), NoCompression(), Gossip("exponential"))
     assert program_of(scheme_over(gossip, steps=2)).certify().left_out == (
-        "chip.parameters, turn 2, which the run is too short to reach",
+        "chip.parameters, pattern 2, which the run never reaches",
     )
     assert program_of(scheme_over(gossip, steps=3)).certify().left_out == ()
 

@@ -28,8 +28,8 @@ from tests.compiler.programs import program_of, scheme_over
 def test_a_fragment_says_when_it_begins_and_what_it_holds() -> None:
     rule = Local(every=4, fragments=2)
     text = explain(program_of(scheme_over((2, rule, NoCompression()))).plan)
-    assert "first at step 1; of the model: hidden/b, hidden/w" in text
-    assert "first at step 3; of the model: out/b, out/w" in text
+    assert "first at step 1; tensors: hidden/b, hidden/w" in text
+    assert "first at step 3; tensors: out/b, out/w" in text
 
 
 def test_a_whole_model_is_not_listed() -> None:
@@ -86,7 +86,7 @@ def test_what_can_overlap_says_what_it_hides_and_what_a_twin_holds() -> None:
     text = explain(plan)
     assert text.count("during the next steps") == 1
     assert f"hides up to {busy:.3g} ms per step on the link of host" in text
-    _, twin = text.split("with overlap, its twin holds\n")
+    _, twin = text.split("memory per twin device, with overlap\n")
     held = {held.name: held.bytes for held in plan.memory}
     kept = format_quantity(held["host.gradients: state of compression"], "B")
     crossing = format_quantity(2 * held["gradients"], "B")

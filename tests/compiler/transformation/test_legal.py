@@ -141,16 +141,16 @@ def test_a_size_that_does_not_fit_is_refused_as_soon_as_it_is_known() -> None:
 
 
 def test_onebit_needs_the_optimizer_itself() -> None:
-    with pytest.raises(ValueError, match=r"inside Adam: .* scheme instead, or give"):
+    with pytest.raises(ValueError, match=r"needs Adam.* scheme instead, or pass"):
         exchange.synchronous(AXIS, compression=OneBit())
 
 
 @pytest.mark.parametrize(
     ("codec", "told"),
     [
-        (PowerSgd(start=10), r"`powersgd\(start = 10\)` changes .* give `start=0`"),
-        (Dgc(warmup=8), r"`dgc\(warmup = 8\)` changes over .* give `warmup=0`"),
-        (Scheduled(((Cast(), 5), (Int8(), None))), "a schedule changes over"),
+        (PowerSgd(start=10), r"`powersgd\(start = 10\)` varies .* pass `start=0`"),
+        (Dgc(warmup=8), r"`dgc\(warmup = 8\)` varies .* pass `warmup=0`"),
+        (Scheduled(((Cast(), 5), (Int8(), None))), "a schedule varies"),
     ],
 )
 def test_what_changes_over_the_steps_is_not_ignored(codec, told) -> None:
@@ -187,20 +187,20 @@ def _run_over(mesh, axis, **manual):
 
 def test_an_axis_that_is_not_there_is_told_with_those_that_are() -> None:
     mesh = Mesh(np.array(jax.devices()[:4]).reshape(2, 2), ("site", "chip"))
-    with pytest.raises(ValueError, match=r"no axis `host` .* are `site` and `chip`"):
+    with pytest.raises(
+        ValueError, match=r"unbound axis `host`.* are `site` and `chip`"
+    ):
         _run_over(mesh, "host")
     with pytest.raises(ValueError, match=r"`site` and `chip`; did you mean `chip`\?"):
         _run_over(mesh, "chips")
-    with pytest.raises(
-        ValueError, match=r"the mesh has it, .* name it in `axis_names`"
-    ):
+    with pytest.raises(ValueError, match=r"is not manual; add it to the `axis_names`"):
         _run_over(mesh, "chip", axis_names={"site"})
-    with pytest.raises(ValueError, match=r"is used inside `jax\.shard_map`"):
+    with pytest.raises(ValueError, match=r"call the exchange inside `jax\.shard_map`"):
         exchange.synchronous("chip").init(np.ones(3))
 
 
 def test_an_exchange_is_over_one_axis() -> None:
-    with pytest.raises(TypeError, match="make an exchange for each axis"):
+    with pytest.raises(TypeError, match="create one exchange per axis"):
         exchange.synchronous(("site", "chip"))
 
 

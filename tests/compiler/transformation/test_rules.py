@@ -161,7 +161,7 @@ def test_what_looks_back_stands_in_a_chain(made, term) -> None:
 def test_what_looks_back_needs_the_parameters() -> None:
     made = exchange.hogwild(AXIS, size=1)
     state = made.init(jnp.ones(3))
-    with pytest.raises(ValueError, match="keeps the parameters of past steps"):
+    with pytest.raises(ValueError, match="requires `params` to track past"):
         made.update(jnp.ones(3), state)
 
 
@@ -172,7 +172,7 @@ def test_what_exchanges_parameters_stands_in_no_chain(made) -> None:
     def body(wire, x):
         made.update(x, made.init(x), x)
 
-    with pytest.raises(ValueError, match="cannot stand in"):
+    with pytest.raises(ValueError, match="cannot be used in"):
         over_members(body, np.ones((2, 3), np.float32))
 
 

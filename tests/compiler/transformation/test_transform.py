@@ -88,7 +88,7 @@ def test_it_chains_with_an_optimizer_like_any_optax_piece() -> None:
 
 def test_a_local_exchange_refuses_to_stand_in_a_chain() -> None:
     chain = optax.chain(optax.sgd(0.5), local("data", every=2, size=2))
-    with pytest.raises(ValueError, match="cannot stand in"):
+    with pytest.raises(ValueError, match="cannot be used in"):
         chain.update(jnp.ones(3), chain.init(jnp.ones(3)), jnp.ones(3))
 
 

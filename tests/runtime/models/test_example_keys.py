@@ -33,7 +33,7 @@ def test_what_does_not_begin_with_the_examples_is_refused(
     shape: tuple[int, ...],
 ) -> None:
     key = make_example_keys(DATA, jnp.uint32(0), 6)
-    with pytest.raises(ValueError, match=r"does not begin with its 6 examples"):
+    with pytest.raises(ValueError, match=r"leading dim must be its 6 examples"):
         jax.jit(lambda key: jax.random.uniform(key, shape))(key)
 
 

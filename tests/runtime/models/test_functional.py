@@ -181,7 +181,9 @@ def _named(*names: Any) -> nnx.Module:
 
 @pytest.mark.parametrize("slip", ["mpl", ("data", "mpl")])
 def test_a_name_that_is_nearly_one_that_is_cut_is_warned_of(slip: Any) -> None:
-    with pytest.warns(UserWarning, match="`mpl`.* stays whole: did you mean `mlp`"):
+    with pytest.warns(
+        UserWarning, match="`mpl` will not be sharded .*: did you mean `mlp`"
+    ):
         assert functionalize(_named(slip, None)).dims == {"w": ("none", "none")}
 
 

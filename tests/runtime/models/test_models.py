@@ -120,13 +120,13 @@ def test_integers_are_taken_for_numbers() -> None:
 @pytest.mark.parametrize(
     ("model", "inputs", "tokens", "message"),
     [
-        (Transformer(**SMALL), (8, 8, 1), False, "takes rows of tokens"),
-        (Transformer(width=10, heads=4), (12,), True, "no multiple of 4"),
-        (Transformer(width=12, heads=4), (12,), True, "per head, not 3"),
-        (Transformer(**SMALL), (13,), True, "has 13 tokens"),
-        (Mlp(), (12,), True, "only `transformer` takes"),
-        (ConvNet(), (64,), False, "takes images"),
-        (ConvNet(stages=4), (8, 8), False, "to nothing"),
+        (Transformer(**SMALL), (8, 8, 1), False, "expects token sequences"),
+        (Transformer(width=10, heads=4), (12,), True, "not a multiple of 4"),
+        (Transformer(width=12, heads=4), (12,), True, "even `head_dim`, got 3"),
+        (Transformer(**SMALL), (13,), True, "have 13 tokens"),
+        (Mlp(), (12,), True, "token data requires a `transformer`"),
+        (ConvNet(), (64,), False, "expects images"),
+        (ConvNet(stages=4), (8, 8), False, "too many for an image"),
     ],
 )
 def test_what_does_not_fit_is_refused(

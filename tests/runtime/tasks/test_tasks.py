@@ -191,7 +191,7 @@ def test_fp64_without_x64_is_refused() -> None:
         (Scheme("s", Mlp(), None), "needs the shapes of its data"),
         (Scheme("s", Mlp(), Arrays(file="a.npz")), "needs the shapes of its data"),
         (Scheme("s", Mlp(), Text()), "only `transformer` supports"),
-        (Scheme("s", TOKENS, Digits()), "takes rows of tokens"),
+        (Scheme("s", TOKENS, Digits()), "expects token sequences"),
         (
             Scheme("s", Mlp(), Digits(), Train(optimizer=Call("adamm"))),
             "no optimizer `adamm`",

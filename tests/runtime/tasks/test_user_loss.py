@@ -197,7 +197,7 @@ def test_what_is_no_mean_is_told_where_a_batch_is_taken_in_parts(loss) -> None:
     state, data = program.init(jax.random.key(0)), batch_at(1)
     expected = float(loss(program.model(state), data))
     assert program.evaluate(state, data)["loss"] == pytest.approx(expected, rel=1e-5)
-    with pytest.raises(ValueError, match="whole batches of 16, not 11"):
+    with pytest.raises(ValueError, match="full batches of 16, not 11"):
         program.evaluate(state, {name: array[:11] for name, array in data.items()})
 
 
@@ -404,7 +404,7 @@ def test_a_loss_that_gathers_the_batch_trains_as_on_one_device(name) -> None:
             program.params(state),
             alone.params(expected),
         )
-        is_sent = "gathers what the loss compares" in program.explain()
+        is_sent = "gathers the inputs of the loss" in program.explain()
         assert is_sent == (name != "microbatches")
     program.certify()
 
