@@ -6,15 +6,17 @@ training loop without writing a scheme. Their `update` functions use collectives
 named mesh axis, so they must run inside `shard_map`.
 """
 
-from diamond.compiler.transformation import ExchangeState as ExchangeState
-from diamond.compiler.transformation import (
+from diamond.compiler.transformation.gradients import asynchronous as asynchronous
+from diamond.compiler.transformation.gradients import hogwild as hogwild
+from diamond.compiler.transformation.gradients import pipelined as pipelined
+from diamond.compiler.transformation.gradients import (
+    stale_synchronous as stale_synchronous,
+)
+from diamond.compiler.transformation.gradients import synchronous as synchronous
+from diamond.compiler.transformation.parameters import elastic as elastic
+from diamond.compiler.transformation.parameters import gossip as gossip
+from diamond.compiler.transformation.parameters import local as local
+from diamond.compiler.transformation.transform import ExchangeState as ExchangeState
+from diamond.compiler.transformation.transform import (
     TransformationWithView as TransformationWithView,
 )
-from diamond.compiler.transformation import asynchronous as asynchronous
-from diamond.compiler.transformation import elastic as elastic
-from diamond.compiler.transformation import gossip as gossip
-from diamond.compiler.transformation import hogwild as hogwild
-from diamond.compiler.transformation import local as local
-from diamond.compiler.transformation import pipelined as pipelined
-from diamond.compiler.transformation import stale_synchronous as stale_synchronous
-from diamond.compiler.transformation import synchronous as synchronous

@@ -17,7 +17,7 @@ from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.plan import ITEM_BYTES, TEMPORARIES, MeshAxis, Message, Plan
-from diamond.compiler.plan.plan import Exchange
+from diamond.compiler.plan.exchanges import Exchange
 from diamond.compiler.program.overlap_plan import (
     describe_hidden_time,
     find_overlapping,

@@ -6,8 +6,8 @@ import pytest
 from diamond.compiler.exchange.compression.gradiveq import gradiveq
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.random_bits import Stream, fold_in, make_key, uniform
-from diamond.compiler.transformation import synchronous
 from diamond.dsl.vocabulary import Gradiveq
+from diamond.exchange import synchronous
 from tests.compiler.exchange.members import AXIS, exchange_rounds
 from tests.compiler.exchange.rounds import drawn, exchanged, means_of, messages_of
 

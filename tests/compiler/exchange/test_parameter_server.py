@@ -12,7 +12,6 @@ from diamond.compiler.exchange.centralization.parameter_server import (
     send_to_owners,
 )
 from diamond.compiler.random_bits import Stream
-from diamond.compiler.transformation import synchronous
 from diamond.dsl.vocabulary import (
     Asynchronous,
     Call,
@@ -29,6 +28,7 @@ from diamond.dsl.vocabulary import (
     Sign,
     Synchronous,
 )
+from diamond.exchange import synchronous
 from tests.compiler.exchange.members import exchange_rounds, over_members
 from tests.compiler.exchange.mixers import SHAPES, alike, certified, mixer_for, sent
 from tests.compiler.exchange.numpy_codecs import mixed, seed_of, through, uniform

@@ -8,8 +8,8 @@ import pytest
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.compat import make_mesh
-from diamond.compiler.transformation import local, synchronous
 from diamond.dsl.vocabulary import Average, Cast, Int8, Nesterov, NoCompression
+from diamond.exchange import local, synchronous
 
 N = 4
 VALUES = np.random.default_rng(0).normal(size=(N, 12)).astype(np.float32)
