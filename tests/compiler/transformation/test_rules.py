@@ -224,5 +224,5 @@ def test_another_size_than_the_axis_s_is_refused() -> None:
     def run(wire, leaf):
         return mixing.update(leaf, mixing.init(leaf))[0]
 
-    with pytest.raises(ValueError, match="has 4 members"):
+    with pytest.raises(ValueError, match="has size 4"):
         over_members(run, np.ones((4, 3), np.float32))
