@@ -181,7 +181,7 @@ def test_stages_between_the_ends_send_alike() -> None:
     assert [flow.stages for flow in counted if flow.axis == "chip"] == [(0,)]
     sent = sum(m.operand_bytes for m in plan.traffic[0].messages)
     assert plan.wire_bytes()["chip"] == sent  # an all-reduce over two devices
-    assert "chip.tensor at stage 1, 2: cuts" in explain(plan)
+    assert "chip.tensor at stage 1, 2: shards" in explain(plan)
     assert parse_plan(format_plan(plan)) == plan
 
 
