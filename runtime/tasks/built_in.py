@@ -93,7 +93,9 @@ def make_built_in_task(
             )
         data = open_scheme_data(scheme, Path())
     shapes = data.example_shapes()
-    num_outputs = count_outputs(scheme, shapes, data.classes)
+    num_outputs = count_outputs(
+        scheme, shapes, data.classes, is_user_loss=loss is not None
+    )
     # Integer regression data can have the same shapes as tokens, so check the loss too.
     has_tokens = are_tokens(shapes) and not has_numeric_targets(train.loss)
 

@@ -77,7 +77,11 @@ def to_classes(
 
 
 def count_outputs(
-    scheme: Scheme, shapes: dict[str, jax.ShapeDtypeStruct], classes: int | None
+    scheme: Scheme,
+    shapes: dict[str, jax.ShapeDtypeStruct],
+    classes: int | None,
+    *,
+    is_user_loss: bool,
 ) -> int:
     """Returns the output width that a built-in model needs for the data.
 
@@ -85,6 +89,7 @@ def count_outputs(
         scheme: Training configuration with the model and the loss.
         shapes: Shapes and dtypes of a batch.
         classes: Class count or vocabulary size of the data, or None if it has none.
+        is_user_loss: Whether the loss is user-defined, which affects only errors.
 
     Raises:
         ValueError: If the targets are incompatible with the loss or the model.
@@ -106,13 +111,20 @@ def count_outputs(
             "nothing says how many classes there are: give `classes` to "
             "`diamond.dataset`"
         )
+    has_unsupported_tokens = are_tokens(shapes) and not is_transformer
+    if is_user_loss and (classes is None or has_unsupported_tokens):
+        raise ValueError(
+            "cannot infer the output width of a built-in model for a user-defined "
+            f"loss: {shape} and does not contain one class per example; use a plugin "
+            "model, or pass `model` from Python"
+        )
     if classes is None:
         raise ValueError(
             f"`cross_entropy` needs one class per example, but {shape} and type "
             f"{shapes['y'].dtype}, and its values are not classes: store classes as "
             f"integers, starting at 0; use `mean_squared_error` for numbers; {hint}"
         )
-    if are_tokens(shapes) and not is_transformer:
+    if has_unsupported_tokens:
         raise ValueError(
             f"{shape}, an integer for each input, so `cross_entropy` treats them as "
             f"tokens, which only `transformer` supports; {hint}"

@@ -9,6 +9,7 @@ shape and byte range, and the raw data in row-major, little-endian order.
 
 import json
 import math
+from collections import ChainMap
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -24,8 +25,11 @@ Tensors = dict[str, NDArray[Any]]
 SUFFIX = ".safetensors"
 INDEX = "model.safetensors.index.json"
 SINGLE_FILE = "model.safetensors"
-MAX_HEADER_BYTES = 100 * 2**20  # same limit as the reference implementation
+LENGTH_BYTES = 8  # width of the header length at the start of a file
+MAX_HEADER_BYTES = 100 * 2**20  # bounds the JSON parsed from an untrusted file
 METADATA = "__metadata__"
+# Valid JSON with the wrong structure raises one of the last three.
+READ_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError)
 DTYPES: dict[str, Any] = {
     "F64": np.float64,
     "F32": np.float32,
@@ -67,35 +71,51 @@ def read_tensors(path: Path) -> Tensors:
         return _read_file(path)
     if not (path / INDEX).exists():
         return _read_file(path / SINGLE_FILE)
-    try:
-        files = parse_json((path / INDEX).read_bytes())["weight_map"]
-        names = sorted({check_type(str, name) for name in files.values()})
-    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        raise DataError(f"{path / INDEX} is damaged: {format_reason(error)}") from error
-    # A downloaded index is untrusted, so allow only plain file names.
-    if any(Path(name).name != name for name in names):
-        raise DataError(f"{path / INDEX} names files outside of its folder")
-    tensors: Tensors = {}
-    for name in names:
-        tensors |= _read_file(path / name)
-    if missing := sorted(files.keys() - tensors.keys()):
-        raise DataError(f"{path}: no file has the tensor `{missing[0]}` of the index")
+    file_of_tensor = _read_index(path / INDEX)
+    file_names = sorted(set(file_of_tensor.values()))
+    files = {file_name: _read_file(path / file_name) for file_name in file_names}
+    # Keep tensors that the index omits, so that callers can report unexpected ones.
+    tensors = dict(ChainMap(*files.values()))
+    # If several files contain the same tensor, the index decides which one is used.
+    for name, file_name in file_of_tensor.items():
+        if name not in files[file_name]:
+            raise DataError(
+                f"{path / file_name} has no tensor `{name}`, which the index assigns "
+                "to it"
+            )
+        tensors[name] = files[file_name][name]
     return tensors
+
+
+def _read_index(path: Path) -> dict[str, str]:
+    """Returns the file name of each tensor of a multi-file checkpoint."""
+    try:
+        weight_map = parse_json(path.read_bytes())["weight_map"]
+        index = {name: check_type(str, file) for name, file in weight_map.items()}
+    except READ_ERRORS as error:
+        raise DataError(f"{path} is damaged: {format_reason(error)}") from error
+    # A downloaded index is untrusted, so allow only plain file names.
+    if any(Path(file).name != file for file in index.values()):
+        raise DataError(f"{path} names files outside of its folder")
+    return index
 
 
 def _read_file(path: Path) -> Tensors:
     try:
         data = np.memmap(path, np.uint8, mode="r")
-        size = int.from_bytes(data[:8].tobytes(), "little")
-        if size > min(MAX_HEADER_BYTES, len(data) - 8):
-            raise ValueError("its header is longer than the file")
-        header = parse_json(data[8 : 8 + size].tobytes())
+        header_size = int.from_bytes(data[:LENGTH_BYTES].tobytes(), "little")
+        body_start = LENGTH_BYTES + header_size
+        if body_start > len(data):
+            raise ValueError("header is longer than the file")
+        if header_size > MAX_HEADER_BYTES:
+            raise ValueError(f"header exceeds the limit of {MAX_HEADER_BYTES:,} bytes")
+        header = parse_json(data[LENGTH_BYTES:body_start].tobytes())
         header.pop(METADATA, None)
-        body = data[8 + size :]
+        body = data[body_start:]
         return {name: _view_tensor(body, entry) for name, entry in header.items()}
     except FileNotFoundError:
         raise DataError(f"there is no file {path.absolute()}") from None
-    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+    except READ_ERRORS as error:
         reason = format_reason(error)
         raise DataError(f"{path} is no file of safetensors: {reason}") from error
 
@@ -141,7 +161,7 @@ def write_tensors(
     text += b" " * (-len(text) % 8)
     partial = path.with_name(path.name + PARTIAL)
     with partial.open("wb") as file:
-        file.write(len(text).to_bytes(8, "little") + text)
+        file.write(len(text).to_bytes(LENGTH_BYTES, "little") + text)
         for name in names:
             file.write(np.ascontiguousarray(tensors[name]).tobytes())
     partial.replace(path)

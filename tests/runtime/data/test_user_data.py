@@ -64,3 +64,12 @@ def test_models_of_the_language_learn_how_many_classes_there_are() -> None:
 def test_what_does_not_fit_is_refused(source, others, words) -> None:
     with pytest.raises(ValueError, match=words):
         diamond.dataset(source, **others)
+
+
+@pytest.mark.parametrize("extra", [np.float32(1), np.zeros(0)], ids=["scalar", "empty"])
+def test_an_array_without_rows_is_rejected_among_valid_ones(extra) -> None:
+    arrays = {**TABLE, "extra": extra}
+    with pytest.raises(ValueError, match="a row for each example"):
+        diamond.dataset(arrays, batch=4)
+    with pytest.raises(ValueError, match="a row for each example"):
+        diamond.dataset(lambda step: arrays)

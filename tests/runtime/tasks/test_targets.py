@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary import (
     Scheme,
     Train,
 )
+from diamond.dsl.vocabulary.plugins import PluginLoss, make_term
 from diamond.runtime.data import DataError, open_data
 from diamond.runtime.tasks.targets import balance_classes, to_classes
 from diamond.runtime.tasks.task import make_task
@@ -125,3 +126,14 @@ def test_numbers_may_be_whole(tmp_path: Path) -> None:
     np.savez(tmp_path / "data.npz", x=X, y=-np.floor(X[:, 0]) * 100)
     term = Arrays(file="data.npz", batch=8)
     assert open_data(term, tmp_path).classes is None
+
+
+@pytest.mark.parametrize(("x", "y"), [(X, X[:, 0]), (BITS, BITS)], ids=["real", "bits"])
+def test_a_plugin_loss_is_not_mistaken(x: Any, y: Any, tmp_path: Path) -> None:
+    def absolute(model, batch):
+        return jnp.abs(model(batch["x"]) - batch["y"]).mean()
+
+    loss = make_term(absolute, PluginLoss)()
+    with pytest.raises(ValueError, match=r"user-defined loss.*plugin model") as raised:
+        make_task(*opened(tmp_path, loss, x=x, y=y), loss=loss.compute)
+    assert "cross_entropy" not in str(raised.value)

@@ -43,7 +43,7 @@ def test_a_folder_with_an_index(tmp_path) -> None:
     (tmp_path / INDEX).write_text(index % "")
     assert read_tensors(tmp_path).keys() == {"a", "b"}
     (tmp_path / INDEX).write_text(index % ', "c": "1.safetensors"')
-    with pytest.raises(DataError, match="no file has the tensor `c`"):
+    with pytest.raises(DataError, match=r"1\.safetensors has no tensor `c`"):
         read_tensors(tmp_path)
     (tmp_path / INDEX).write_text('{"weight_map": {"a": "../2.safetensors"}}')
     with pytest.raises(DataError, match="outside of its folder"):
@@ -66,3 +66,22 @@ def test_damaged_files(tmp_path) -> None:
         path.write_bytes(content)
         with pytest.raises(DataError, match="no file of safetensors"):
             read_tensors(path)
+
+
+def test_the_index_decides_which_file_supplies_a_tensor(tmp_path) -> None:
+    write_tensors(tmp_path / "1.safetensors", {"a": np.ones(1)})
+    write_tensors(tmp_path / "2.safetensors", dict.fromkeys("abc", np.zeros(1)))
+    index = '{"weight_map": {"a": "%d.safetensors", "b": "%d.safetensors"}}'
+    (tmp_path / INDEX).write_text(index % (1, 2))
+    values = {name: x.item() for name, x in read_tensors(tmp_path).items()}
+    assert values == {"a": 1, "b": 0, "c": 0}
+    (tmp_path / INDEX).write_text(index % (2, 1))
+    with pytest.raises(DataError, match=r"1\.safetensors has no tensor `b`"):
+        read_tensors(tmp_path)
+
+
+def test_an_oversized_header_is_not_called_truncated(tmp_path, monkeypatch) -> None:
+    write_tensors(tmp_path / "a.safetensors", TENSORS)
+    monkeypatch.setattr("diamond.runtime.weights.safetensors.MAX_HEADER_BYTES", 16)
+    with pytest.raises(DataError, match="header exceeds the limit of 16 bytes"):
+        read_tensors(tmp_path / "a.safetensors")
