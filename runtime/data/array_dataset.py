@@ -14,7 +14,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.runtime.data.blocks import BlockRows
-from diamond.runtime.data.dataset import ALL_ROWS, Batch, Dataset, Fingerprint
+from diamond.runtime.data.dataset import (
+    ALL_ROWS,
+    Batch,
+    Dataset,
+    Fingerprint,
+    with_batch_size,
+)
 from diamond.runtime.data.sampling import (
     Integers,
     PermutationFn,
@@ -73,8 +79,9 @@ class ArrayDataset:
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the slice `rows` of the batch for a zero-based step."""
-        size, start = len(self.train_rows), step * self.batch
-        indices = sample_indices(self.seed, size, start, self.batch, self._permute)
+        indices = sample_indices(
+            self.seed, self.num_examples, step * self.batch, self.batch, self._permute
+        )
         # Slice the indices rather than the batch, so that other rows are never read.
         return self._read(self.train_rows[indices[rows]])
 
@@ -84,11 +91,7 @@ class ArrayDataset:
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a batch."""
-        example = self._read(self.train_rows[:1])
-        return {
-            name: jax.ShapeDtypeStruct((self.batch, *array.shape[1:]), array.dtype)
-            for name, array in example.items()
-        }
+        return with_batch_size(self._read(self.train_rows[:1]), self.batch)
 
     def _read(self, rows: Integers) -> Batch:
         return {

@@ -1,6 +1,5 @@
 """Reads inputs and targets from NumPy `.npz` and `.npy` files.
 
-This implements `data arrays(...)` in a scheme (the user's training configuration).
 Arrays are validated when they are opened, so that bad data gives an error naming the
 file instead of a NaN loss later. The number of classes is inferred from the targets.
 Large `.npy` files stay on disk and are read through `BlockRows`.
@@ -11,9 +10,9 @@ import hashlib
 import math
 import zipfile
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -74,19 +73,23 @@ def open_arrays(
     """
     for finding in check_data_paths(term):
         raise DataError(f"{finding.message}: {finding.help}")
-    suffix = PurePath(term.file).suffix
-    names = (term.file, term.targets) if suffix == ".npy" else (term.file,)
-    paths = [find_file(root, name) for name in names]
-    inputs, targets = READERS[suffix](term, paths)
+    path = find_file(root, term.file)
+    if path.suffix == ".npy":
+        paths = [path, find_file(root, term.targets)]
+        inputs = _read_npy(term.file, paths[0])
+        targets = _read_npy(term.targets, paths[1])
+        array_by_path = {paths[0]: inputs, paths[1]: targets}
+    else:
+        paths = [path]
+        inputs, targets = _read_npz(term, path)
+        array_by_path = {path: inputs}  # both arrays carry the archive's digest
     _check_arrays(term.file, inputs, targets)
     num_rows = len(inputs.rows)
-    # Not strict: an .npz archive is one file, whose digest both arrays carry.
-    array_by_path = dict(zip(paths, (inputs, targets), strict=False))
 
     if isinstance(term.held_out, str):
         # The held-out rows come from a second archive and follow the training rows.
         path = find_file(root, term.held_out)
-        eval_inputs, eval_targets = _read_npz(replace(term, file=term.held_out), [path])
+        eval_inputs, eval_targets = _read_npz(replace(term, file=term.held_out), path)
         _check_arrays(term.held_out, eval_inputs, eval_targets)
         paths.append(path)
         array_by_path[path] = eval_inputs
@@ -105,25 +108,8 @@ def open_arrays(
             "more, or set `held_out = 0`"
         )
 
-    are_tokens = (
-        inputs.rows.dtype.kind in "iu" and inputs.rows.shape == targets.rows.shape
-    )
-    if not are_tokens and not isinstance(inputs.rows, BlockRows):
-        low, high = _find_range(inputs.rows)
-        if max(-low, high) > MAX_NORMALIZED_VALUE:
-            # Inputs are not rescaled. A user who assumes otherwise, and divides new
-            # pixels by 255, would get meaningless predictions.
-            log(f"{inputs.name} runs from {low:g} to {high:g}: so must new inputs")
-
-    digests, checksums, files = {}, {}, {}
-    for path, array in array_by_path.items():
-        key = digest_key(path, root)
-        digests[key] = array.digest
-        if isinstance(array.rows, BlockRows):
-            # Too large to hash up front, so processes compare a few blocks instead.
-            files[key] = array.rows.file
-            for start, checksum in array.rows.file.probe().items():
-                checksums[f"{key} from byte {start:,} on"] = f"{checksum:08x}"
+    _log_if_unnormalized(inputs, targets, log)
+    fingerprint = _make_fingerprint(array_by_path, root)
     return ArrayDataset(
         {"x": inputs.rows, "y": targets.rows},
         train_rows,
@@ -131,7 +117,7 @@ def open_arrays(
         term.batch,
         seed,
         _count_classes(term, loss, inputs.rows, targets),
-        Fingerprint(digests, checksums, files, lambda: legacy_digest(paths, root)),
+        replace(fingerprint, legacy_digest=lambda: legacy_digest(paths, root)),
     )
 
 
@@ -147,6 +133,31 @@ class NamedArray(NamedTuple):
     name: str
     rows: Rows
     digest: str
+
+
+def _log_if_unnormalized(inputs: NamedArray, targets: NamedArray, log: LogFn) -> None:
+    rows = inputs.rows
+    are_tokens = rows.dtype.kind in "iu" and rows.shape == targets.rows.shape
+    if are_tokens or isinstance(rows, BlockRows):
+        return
+    low, high = _find_range(rows)
+    if max(-low, high) > MAX_NORMALIZED_VALUE:
+        # Inputs are not rescaled. A user who assumes otherwise, and divides new pixels
+        # by 255, would get meaningless predictions.
+        log(f"{inputs.name} runs from {low:g} to {high:g}: so must new inputs")
+
+
+def _make_fingerprint(array_by_path: dict[Path, NamedArray], root: Path) -> Fingerprint:
+    digests, checksums, files = {}, {}, {}
+    for path, array in array_by_path.items():
+        key = digest_key(path, root)
+        digests[key] = array.digest
+        if isinstance(array.rows, BlockRows):
+            # Too large to hash up front, so processes compare a few blocks instead.
+            files[key] = array.rows.file
+            for start, checksum in array.rows.file.probe().items():
+                checksums[f"{key} from byte {start:,} on"] = f"{checksum:08x}"
+    return Fingerprint(digests, checksums, files)
 
 
 def _check_arrays(file: str, inputs: NamedArray, targets: NamedArray) -> None:
@@ -170,51 +181,37 @@ def _concat_rows(train: NamedArray, held_out: NamedArray) -> NamedArray:
     return train._replace(rows=rows)
 
 
-def _read_npz(term: Arrays, paths: Sequence[Path]) -> tuple[NamedArray, NamedArray]:
+def _read_npz(term: Arrays, path: Path) -> tuple[NamedArray, NamedArray]:
     """Reads inputs and targets from a single archive into memory."""
-    [path] = paths
     with _wrap_read_errors(path), path.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256").hexdigest()
         file.seek(0)
         archive = np.load(file, allow_pickle=False)
         if not isinstance(archive, np.lib.npyio.NpzFile):
             raise DataError(f"{path} is no .npz archive")
-        for key in (term.inputs, term.targets):
+
+        def read(key: str) -> NamedArray:
             if key not in archive.files:
-                raise DataError(
-                    f"{path} has no array `{key}`; it has "
-                    f"{', '.join(f'`{name}`' for name in archive.files)}"
-                )
-        return (
-            NamedArray(f"`{term.inputs}` of {term.file}", archive[term.inputs], digest),
-            NamedArray(
-                f"`{term.targets}` of {term.file}", archive[term.targets], digest
-            ),
-        )
+                available = ", ".join(f"`{name}`" for name in archive.files)
+                raise DataError(f"{path} has no array `{key}`; it has {available}")
+            return NamedArray(f"`{key}` of {term.file}", archive[key], digest)
+
+        return read(term.inputs), read(term.targets)
 
 
-def _read_npy(term: Arrays, paths: Sequence[Path]) -> tuple[NamedArray, NamedArray]:
-    """Opens one file of inputs and one of targets, lazily if they are large."""
-
-    def read(name: str, path: Path) -> NamedArray:
-        with _wrap_read_errors(path), path.open("rb") as file:
-            # The memory map only serves to parse the header.
-            header = np.lib.format.open_memmap(path, mode="r")
-            # Block-wise reading requires each row to be contiguous on disk.
-            if header.nbytes > MAX_EAGER_BYTES and header.flags.c_contiguous:
-                digest = f"{header.dtype}{list(header.shape)}"
-                return NamedArray(name, BlockRows(path, header), digest)
-            digest = hashlib.file_digest(file, "sha256").hexdigest()
-            file.seek(0)
-            array = np.lib.format.read_array(file, allow_pickle=False)
-            return NamedArray(name, array, digest)
-
-    inputs, targets = paths
-    return read(term.file, inputs), read(term.targets, targets)
-
-
-# To support another file type, also allow its suffix in `dsl/legality/data.py`.
-READERS = {".npz": _read_npz, ".npy": _read_npy}
+def _read_npy(name: str, path: Path) -> NamedArray:
+    """Opens a single array, lazily if it is large."""
+    with _wrap_read_errors(path), path.open("rb") as file:
+        # The memory map only serves to parse the header.
+        header = np.lib.format.open_memmap(path, mode="r")
+        # Block-wise reading requires each row to be contiguous on disk.
+        if header.nbytes > MAX_EAGER_BYTES and header.flags.c_contiguous:
+            digest = f"{header.dtype}{list(header.shape)}"
+            return NamedArray(name, BlockRows(path, header), digest)
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+        file.seek(0)
+        array = np.lib.format.read_array(file, allow_pickle=False)
+        return NamedArray(name, array, digest)
 
 
 @contextlib.contextmanager
@@ -273,7 +270,9 @@ def _find_range(array: Rows, ignore: int | None = None) -> tuple[float, float]:
     if ignore is not None:
         parts = (part[part != ignore] for part in parts)
     ranges = [(np.min(part).item(), np.max(part).item()) for part in parts if part.size]
-    lows, highs = zip(*ranges, strict=True) if ranges else ([0], [0])
+    if not ranges:
+        return 0, 0
+    lows, highs = zip(*ranges, strict=True)
     return min(lows), max(highs)
 
 
@@ -298,8 +297,8 @@ def _count_classes(
         return None
     are_integers = rows.dtype.kind in "iub"
     # Integer matrices of equal shape are token sequences, with one target per token.
-    are_tokens = inputs.shape == rows.shape and len(rows.shape) == 2
-    are_tokens &= are_integers and inputs.dtype.kind in "iub"
+    are_matching_matrices = inputs.shape == rows.shape and len(rows.shape) == 2
+    are_tokens = are_matching_matrices and are_integers and inputs.dtype.kind in "iub"
     if not are_tokens and math.prod(rows.shape[1:]) > 1:
         return rows.shape[1] if is_one_hot(rows) else None
     if not are_integers and not _is_integer_valued(rows):
@@ -311,8 +310,8 @@ def _count_classes(
         return None
     if are_tokens:
         # The vocabulary must also cover tokens that occur only in the inputs.
-        input_range = tuple(map(int, _find_range(inputs)))
-        lowest, highest = min(lowest, input_range[0]), max(highest, input_range[1])
+        lowest_input, highest_input = map(int, _find_range(inputs))
+        lowest, highest = min(lowest, lowest_input), max(highest, highest_input)
     hint = "use `mean_squared_error` if these are not classes"
     if lowest < 0:
         raise DataError(

@@ -64,7 +64,7 @@ class BlockChecksums:
         checksum = 0
         for part in parts:
             checksum = zlib.crc32(part, checksum)
-        checksum = checksum or 1  # 0 is reserved for unread blocks
+        checksum = max(checksum, 1)  # 0 is reserved for unread blocks
         if self.checksums[block] not in (0, checksum):
             raise self._make_change_error(block)
         self.checksums[block] = checksum
@@ -139,13 +139,14 @@ class BlockFile(BlockChecksums):
         Raises:
             DataError: If the block is unreadable or has changed.
         """
-        start = self.start + block * self.size
-        size = min(self.size, self._file_size - start)
-        data, descriptor = b"", self._file.fileno()
+        offset = self.start + block * self.size
+        num_bytes = min(self.size, self._file_size - offset)
+        descriptor = self._file.fileno()
+        data = b""
         try:
             # `pread` may return fewer bytes than requested.
-            while len(data) < size:
-                part = os.pread(descriptor, size - len(data), start + len(data))
+            while len(data) < num_bytes:
+                part = os.pread(descriptor, num_bytes - len(data), offset + len(data))
                 if not part:
                     end = os.fstat(descriptor).st_size
                     raise DataError(
@@ -155,7 +156,7 @@ class BlockFile(BlockChecksums):
                 data += part
         except OSError as error:
             raise DataError(
-                f"{self.path} cannot be read at byte {start:,}: {format_reason(error)}"
+                f"{self.path} cannot be read at byte {offset:,}: {format_reason(error)}"
             ) from error
         is_first_read = not self.checksums[block]
         self.check(block, data)
@@ -169,7 +170,8 @@ class BlockFile(BlockChecksums):
 
     def probe(self) -> dict[int, int]:
         """Reads a few evenly spaced blocks and returns their checksums by offset."""
-        last_block, checksums = len(self.checksums) - 1, {}
+        last_block = len(self.checksums) - 1
+        checksums = {}
         for block in np.linspace(0, last_block, NUM_PROBES).astype(int).tolist():
             self.read(block)
             checksums[self.start + block * self.size] = int(self.checksums[block])

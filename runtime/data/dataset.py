@@ -6,7 +6,8 @@ read only the rows that its devices need. Every dataset also has a `Fingerprint`
 checkpoints record so that a run is never resumed on different data.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -28,13 +29,17 @@ ALL_ROWS = slice(None)
 MAX_LISTED_CLASSES = 20
 # Batch key of the optional per-example weights, whose mean over the training set is 1.
 WEIGHT = "w"
-# Checkpoint key of a digest of all the data, and prefix of the keys of per-file
-# digests.
+# Checkpoint key of the digest of all data, and key prefix of per-file digests.
 CONTENTS = "data contents"
 
 
 def no_log(text: str) -> None:
     """Discards a message. This is the default `LogFn`."""
+
+
+def log_only_first(log: LogFn) -> Iterator[LogFn]:
+    """Yields `log` and then `no_log` forever, for calls that would log the same."""
+    return itertools.chain([log], itertools.repeat(no_log))
 
 
 def format_classes(names: Sequence[object]) -> str:
@@ -59,6 +64,16 @@ def select_rows(batch: Batch, rows: slice | Integers) -> Batch:
     if isinstance(rows, slice):
         return {name: array[rows] for name, array in batch.items()}
     return {name: np.take(array, rows, axis=0) for name, array in batch.items()}
+
+
+def with_batch_size(
+    arrays: Mapping[str, NDArray[np.generic] | jax.ShapeDtypeStruct], size: int
+) -> dict[str, jax.ShapeDtypeStruct]:
+    """Returns the shapes and dtypes that `arrays` would have with `size` examples."""
+    return {
+        name: jax.ShapeDtypeStruct((size, *array.shape[1:]), array.dtype)
+        for name, array in arrays.items()
+    }
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,11 +78,10 @@ class ImageDataset(ArrayDataset):
         # Sample bits for the global batch and then slice them, so that the result does
         # not depend on how rows are split among processes.
         shape = (self.batch, len(self.augment), 2)
-        bits = random_bits(self.seed, AUGMENT_STREAM + step, math.prod(shape)).reshape(
-            shape
-        )
+        bits = random_bits(self.seed, AUGMENT_STREAM + step, math.prod(shape))
+        bits = bits.reshape(shape)[rows]
         for i, term in enumerate(self.augment):
-            images = augment_images(images, term, bits[rows, i])
+            images = augment_images(images, term, bits[:, i])
         return {**batch, "x": images}
 
     def _read(self, rows: Integers) -> Batch:
@@ -110,8 +109,8 @@ def open_images(
     """
     folder = root / term.files
     paths = select_images(find_files(root, f"{term.files}/*/**/*"), folder, log)
-    class_names = [path.relative_to(folder).parts[0] for path in paths]
-    classes, labels = np.unique(class_names, return_inverse=True)
+    class_of_image = [path.relative_to(folder).parts[0] for path in paths]
+    classes, labels = np.unique(class_of_image, return_inverse=True)
     if not paths:
         raise DataError(f"{folder} has no folders of images, one for each class")
     log(format_classes(classes.tolist()))
@@ -119,9 +118,8 @@ def open_images(
     _log_if_upscaled(paths, (height, width), log)
     pixels = _decode_cached(paths, (height, width), root, log)
     train_rows, held_out_rows = split_held_out(len(paths), term.held_out)
-    digest = hashlib.sha256(
-        "\0".join([*class_names, *(p.name for p in paths)]).encode()
-    )
+    file_names = [path.name for path in paths]
+    digest = hashlib.sha256("\0".join(class_of_image + file_names).encode())
     # Pixels that stay on disk are checksummed block by block, as they are read.
     if not isinstance(pixels, BlockRows):
         digest.update(pixels.data)
@@ -176,7 +174,7 @@ def select_images(
     visible = [
         path
         for path in paths
-        if not any(part[0] == "." for part in path.relative_to(folder).parts)
+        if not any(part.startswith(".") for part in path.relative_to(folder).parts)
     ]
     if skipped := [path for path in visible if path.suffix.lower() not in suffixes]:
         log(
@@ -191,9 +189,8 @@ def _decode_cached(
 ) -> Pixels | BlockRows:
     """Decodes uncached images and returns all as `[images, height, width, 3]`."""
     # Touching any image changes the key, so a stale cache file is never reused.
-    key = make_cache_key(
-        repr((size, [(str(p), *stat_file(p)) for p in paths])).encode()
-    )
+    file_stats = [(str(path), *stat_file(path)) for path in paths]
+    key = make_cache_key(repr((size, file_stats)).encode())
     path = root / CACHE_DIR / f"{key}.npy"
     try:
         make_cache_dir(root)

@@ -1,8 +1,8 @@
 """Opens a scheme's data, including federated data that is spread over processes.
 
-A scheme (the user's training configuration) can distribute its data in two ways. With a
-`partition`, each *site*, an index along the outermost replica axis, has different
-examples. With a table `key`, each *party* has different columns of the same examples.
+Data can be distributed in two ways. With a `partition`, each *site*, an index along the
+outermost replica axis, has different examples. With a table `key`, each *party* has
+different columns of the same examples. With a table `key`, each *party* has different columns of the same examples.
 
 If sites have separate files, a process opens only the files of the sites that it hosts.
 Processes then exchange metadata such as counts, shapes and digests, but no examples.
@@ -12,7 +12,7 @@ import dataclasses
 import math
 from collections.abc import Callable, Container, Sequence
 from pathlib import Path
-from typing import Any, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 
 from diamond.dsl.legality.parallelism.features import PARTY, find_party_axis
 from diamond.dsl.legality.sites import SITE, count_sites
@@ -26,13 +26,18 @@ from diamond.runtime.data.dataset import (
     Fingerprint,
     GatherResults,
     LogFn,
+    log_only_first,
     no_log,
 )
 from diamond.runtime.data.open import explain_missing_library, open_data, scan_data
 from diamond.runtime.data.partition import partition_dataset
-from diamond.runtime.data.sites import SiteCounts, SiteDataset, count_site
+from diamond.runtime.data.sites import SiteCounts, SiteDataset, count_site_examples
 from diamond.runtime.failures import DataError
 
+if TYPE_CHECKING:
+    from diamond.runtime.data.table.open import ScannedTable
+
+MAX_LISTED_SITES = 8
 T = TypeVar("T")
 PerSite = tuple[T | None, ...]  # None for a site that another process has opened
 
@@ -123,8 +128,10 @@ def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
     term = scheme.data
     if isinstance(term, Table) and term.key is not None:
         # Parties have different columns, so none can substitute for another.
-        for party in _find_parties(scheme, 0, 1)[0]:
-            if _is_absent(root, pattern := term.files.replace(PARTY, str(party))):
+        parties, _ = _find_parties(scheme, rank=0, num_processes=1)
+        for party in parties:
+            pattern = term.files.replace(PARTY, str(party))
+            if _is_absent(root, pattern):
                 raise DataError(
                     f"no file matches `{pattern}` in {root.absolute()}, and the model "
                     f"depends on the columns of party {party}: put a table there with "
@@ -141,7 +148,7 @@ def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
     )
     if len(absent) in (0, len(sites)):
         return None
-    present = set(sites) - set(absent)
+    present = [site for site in sites if site not in absent]
     local_parts = _open_sites(scheme, present, root, no_log, gather_locally).parts
     substitute = next(part for part in local_parts if part is not None)
     parts = tuple(substitute if part is None else part for part in local_parts)
@@ -164,32 +171,42 @@ def _open_sites(
     gather_results: GatherResults,
 ) -> SiteDataset:
     """Opens the files of the given sites."""
-    num_sites, seed, loss = count_sites(scheme), scheme.train.seed, scheme.train.loss
+    num_sites = count_sites(scheme)
     terms = [
         _make_site_term(scheme.data, site, num_sites) if site in sites else None
         for site in range(num_sites)
     ]
-    if not isinstance(scheme.data, Table):
+    if isinstance(scheme.data, Table):
+        parts = _open_site_tables(scheme, terms, root, log, gather_results)
+    else:
         parts = _map_sites(lambda term: _open_term(scheme, term, root, log), terms)
-        return _combine_sites(parts, [_summarize_site(part) for part in parts])
+    return _combine_sites(parts, [_summarize_site(part) for part in parts])
 
-    # Tables must encode classes, categories and scales identically at all sites, so
-    # their column statistics are merged before any example is built.
-    tables: PerSite[Any] = ()
+
+def _open_site_tables(
+    scheme: Scheme,
+    terms: Sequence[Table | None],
+    root: Path,
+    log: LogFn,
+    gather_results: GatherResults,
+) -> PerSite[Dataset]:
+    """Opens tables with merged statistics, so that all sites encode rows alike."""
+    seed, loss = scheme.train.seed, scheme.train.loss
+    tables: PerSite[ScannedTable] = ()
 
     def scan_sites() -> list[Any]:
         # Files are read inside the gather, so that a failure reaches every process.
         nonlocal tables
         tables = _map_sites(lambda term: scan_data(term, root, seed, loss, log), terms)
-        return [table and table.to_json() for table in tables]
+        return [None if table is None else table.to_json() for table in tables]
 
     site_stats = _coalesce(gather_results(scan_sites))
-    first_table = next(filter(None, tables))
+    first_table = next(table for table in tables if table is not None)
     # Statistics are missing only for the absent sites of `open_present_sites`.
-    merged = first_table.merge_sites([s or first_table.to_json() for s in site_stats])
-    logs = iter([log])  # all sites have the same classes, so only the first logs them
-    parts = _map_sites(lambda table: table.open(merged, next(logs, no_log)), tables)
-    return _combine_sites(parts, [_summarize_site(part) for part in parts])
+    site_stats = [first_table.to_json() if s is None else s for s in site_stats]
+    merged = first_table.merge_sites(site_stats)
+    logs = log_only_first(log)  # all sites would log the same class names
+    return _map_sites(lambda table: table.open(merged, next(logs)), tables)
 
 
 def sync_site_metadata(
@@ -249,28 +266,28 @@ def _partition_table(
             "large that it is streamed: write files for each site, and use "
             "`partition = files`"
         )
-    num_sites, sites = count_sites(scheme), None
+    num_sites = count_sites(scheme)
+    site_of_row = None
     if isinstance(partition, ByColumn):
-        values, sites = table.factorize_column(partition.name)
-        entries = [f"{site} has `{value}`" for site, value in enumerate(values[:8])]
+        values, site_of_row = table.factorize_column(partition.name)
         if len(values) != num_sites:
             raise DataError(
                 f"column `{partition.name}` has {len(values):,} different values for "
                 f"{num_sites} sites, and each site has the rows with one: set the "
                 f"size of the mesh's axis to {len(values)}, or use `partition = even`"
             )
+        listed = values[:MAX_LISTED_SITES]
+        entries = [f"{site} has `{value}`" for site, value in enumerate(listed)]
         suffix = ", and so on" if len(values) > len(entries) else ""
         log(f"site {', '.join(entries)}{suffix}")
     data = table.open(log=log)
     assert isinstance(data, ArrayDataset)
-    return partition_dataset(data, partition, num_sites, sites)
+    return partition_dataset(data, partition, num_sites, site_of_row)
 
 
-def _find_site_patterns(term: Any) -> dict[str, str]:
+def _find_site_patterns(term: Data) -> dict[str, str]:
     """Returns the fields of a data term that contain the `{site}` placeholder."""
-    values = {
-        field.name: getattr(term, field.name) for field in dataclasses.fields(term)
-    }
+    values = dataclasses.asdict(term)
     return {k: v for k, v in values.items() if isinstance(v, str) and SITE in v}
 
 
@@ -297,7 +314,7 @@ def _map_sites(function: Callable[[Any], T], values: Sequence[Any]) -> PerSite[T
 def _summarize_site(part: Dataset | None) -> _SiteSummary | None:
     if part is None:
         return None
-    counts = count_site(part)
+    counts = count_site_examples(part)
     shapes = part.example_shapes()
     return _SiteSummary(
         num_train=counts.train,

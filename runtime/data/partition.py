@@ -11,8 +11,6 @@ sets, so a site is evaluated on the distribution that it trains on.
 * `dirichlet`: each row is sampled from a symmetric Dirichlet distribution.
 * `column`: each distinct value of a table column is assigned to one site.
 
-With `files`, nothing is split: each site opens separate files (see `open_sites`).
-
 References:
     H. B. McMahan et al., Communication-Efficient Learning of Deep Networks from
     Decentralized Data, arXiv 1602.05629, 2017 (two classes per site).
@@ -24,6 +22,7 @@ References:
     arXiv 1905.12022, 2019.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -82,11 +81,12 @@ def partition_dataset(
     if remainder:
         raise DataError(f"`batch = {data.batch}` does not divide by {num_sites} sites")
     classes = read_classes(data)
-    # All examples count as one class, unless the partition is by class.
-    groups, num_groups = np.zeros(len(data.arrays["y"]), np.int64), 1
+    # Each group of rows is split separately. With `even`, there is only one group.
+    group_of_row = np.zeros(len(data.arrays["y"]), np.int64)
+    num_groups = 1
     if isinstance(term, ByColumn):
         assert site_of_row is not None
-        groups, num_groups = site_of_row, num_sites
+        group_of_row, num_groups = site_of_row, num_sites
     elif not isinstance(term, Even):
         if classes is None:
             raise DataError(
@@ -94,12 +94,13 @@ def partition_dataset(
                 "classes, but the targets are not one class an example: use "
                 "`partition = even`"
             )
-        groups, num_groups = classes, data.classes or int(np.max(classes)) + 1
+        group_of_row = classes
+        num_groups = data.classes or int(np.max(classes)) + 1
 
     # Only `dirichlet` gives different fractions on a retry.
     for attempt in range(MAX_ATTEMPTS if isinstance(term, Dirichlet) else 1):
         fractions = FRACTIONS[type(term)](term, num_groups, num_sites, attempt)
-        train_rows = _assign_rows(data.train_rows, groups, fractions)
+        train_rows = _assign_rows(data.train_rows, group_of_row, fractions)
         if min(map(len, train_rows)) >= site_batch:
             break
     else:
@@ -109,7 +110,7 @@ def partition_dataset(
             + (", or a larger `alpha`" if isinstance(term, Dirichlet) else "")
         )
 
-    held_out_rows = _assign_rows(data.held_out_rows, groups, fractions)
+    held_out_rows = _assign_rows(data.held_out_rows, group_of_row, fractions)
     parts = tuple(
         replace(data, train_rows=train, held_out_rows=held_out, batch=site_batch)
         for train, held_out in zip(train_rows, held_out_rows, strict=True)
@@ -119,33 +120,30 @@ def partition_dataset(
 
 
 def _assign_rows(
-    rows: Integers, classes: Integers, fractions: Fractions
+    rows: Integers, group_of_row: Integers, fractions: Fractions
 ) -> list[Integers]:
-    """Splits `rows` among the sites, given the class of every row in the dataset."""
-    sites: list[list[Integers]] = [[] for _ in fractions[0]]
-    row_classes = classes[rows]
-    for label, class_fractions in enumerate(fractions):
-        class_rows = rows[row_classes == label]
-        # The seed is fixed so that sites keep their examples when the run's seed
-        # changes.
-        class_rows = class_rows[make_permutation(0, label, len(class_rows))]
-        bounds = np.rint(np.cumsum(class_fractions)[:-1] * len(class_rows)).astype(
-            np.int64
-        )
-        for site, part in zip(sites, np.split(class_rows, bounds), strict=True):
-            site.append(part)
-    return [np.sort(np.concatenate(parts)) for parts in sites]
+    """Returns each site's part of `rows`, given `fractions[group, site]`."""
+    groups = group_of_row[rows]
+    splits = []  # indexed by [group][site]
+    for group, site_fractions in enumerate(fractions):
+        group_rows = rows[groups == group]
+        # A fixed seed lets sites keep their examples when the run's seed changes.
+        shuffled = group_rows[make_permutation(0, group, len(group_rows))]
+        bounds = np.rint(np.cumsum(site_fractions)[:-1] * len(shuffled))
+        splits.append(np.split(shuffled, bounds.astype(np.int64)))
+    return [np.sort(np.concatenate(parts)) for parts in zip(*splits, strict=True)]
 
 
-def _assign_few_classes(
+def _cycle_classes(
     term: Labels, num_classes: int, num_sites: int, attempt: int
 ) -> Fractions:
     """Returns fractions that give each site exactly `term.classes` classes."""
     del attempt
     if not term.classes <= num_classes <= term.classes * num_sites:
+        min_classes = math.ceil(num_classes / num_sites)
         raise DataError(
             f"`labels(classes = {term.classes})` over {num_sites} sites cannot divide "
-            f"{num_classes} classes: take {-(-num_classes // num_sites)} to "
+            f"{num_classes} classes: take {min_classes} to "
             f"{num_classes} classes a site"
         )
     order = make_permutation(term.seed, 0, num_classes)
@@ -169,7 +167,7 @@ def _sample_dirichlet(
 FRACTIONS: dict[type, Callable[[Any, int, int, int], Fractions]] = {
     Even: lambda term, classes, sites, attempt: np.full((classes, sites), 1 / sites),
     ByColumn: lambda term, classes, sites, attempt: np.eye(sites),
-    Labels: _assign_few_classes,
+    Labels: _cycle_classes,
     Dirichlet: _sample_dirichlet,
 }
 check_implementations(

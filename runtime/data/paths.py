@@ -72,19 +72,19 @@ def find_files(root: Path, pattern: str) -> list[Path]:
     return paths
 
 
-def find_file(root: Path, name: str, *, may_link: bool = False) -> Path:
+def find_file(root: Path, name: str, *, allow_symlink: bool = False) -> Path:
     """Returns `root / name` after checking that it is safe to read.
 
     Args:
         root: Directory that must contain the file.
         name: Relative path of the file.
-        may_link: Whether to allow a symlink whose target is outside `root`.
+        allow_symlink: Whether to allow a symlink whose target is outside `root`.
 
     Raises:
         DataError: If the path escapes `root`, is missing, or is not a regular file.
     """
     _check_pattern(root, name)
-    _check_file(root.resolve(), root / name, may_link=may_link)
+    _check_file(root.resolve(), root / name, allow_symlink=allow_symlink)
     return root / name
 
 
@@ -93,7 +93,7 @@ def _check_pattern(root: Path, pattern: str) -> None:
         raise DataError(f"`{pattern}` {reason}; name files under {root.absolute()}")
 
 
-def _check_file(real_root: Path, path: Path, *, may_link: bool = False) -> None:
+def _check_file(real_root: Path, path: Path, *, allow_symlink: bool = False) -> None:
     try:
         real_path = path.resolve(strict=True)
         mode = real_path.stat().st_mode
@@ -101,7 +101,7 @@ def _check_file(real_root: Path, path: Path, *, may_link: bool = False) -> None:
         raise DataError(f"there is no file {path.absolute()}") from None
     except (OSError, RuntimeError) as error:
         raise DataError(f"{path} cannot be read: {error}") from error
-    if not may_link and not real_path.is_relative_to(real_root):
+    if not allow_symlink and not real_path.is_relative_to(real_root):
         raise DataError(
             f"{path} is a link to {real_path}, outside of the scheme's folder; copy "
             "the file instead"

@@ -48,7 +48,7 @@ class Prefetcher(Generic[T]):
         self.error: BaseException | None = None
         self._produce = produce
         self._steps = range(start, stop)
-        self._items: queue.Queue[tuple[T | None, BaseException | None]] = queue.Queue()
+        self._items: queue.Queue[T | BaseException] = queue.Queue()
         # The slot is acquired before an item is produced. A bounded queue would only
         # block afterwards, with one extra item in memory.
         self._free_slots = threading.Semaphore(depth)
@@ -74,16 +74,16 @@ class Prefetcher(Generic[T]):
             if self._is_closed.is_set():
                 return
             try:
-                self._items.put((self._produce(step), None))
+                self._items.put(self._produce(step))
             except BaseException as error:  # re-raised by the consumer
                 self.error = error
-                self._items.put((None, error))
+                self._items.put(error)
                 return
 
     def _read(self) -> Iterator[T]:
         for _ in self._steps:
-            item, error = self._items.get()
-            if error is not None:
-                raise error
+            item = self._items.get()
+            if isinstance(item, BaseException):
+                raise item
             self._free_slots.release()
-            yield item  # type: ignore[misc]
+            yield item

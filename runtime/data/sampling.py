@@ -67,7 +67,8 @@ def sample_indices(
     stop = start + count
     chunks = []
     for epoch in range(start // size, (stop - 1) // size + 1):
-        order, offset = permute(seed, epoch, size), epoch * size
+        order = permute(seed, epoch, size)
+        offset = epoch * size
         chunks.append(order[max(start - offset, 0) : stop - offset])
     return np.concatenate(chunks)
 

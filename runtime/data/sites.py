@@ -7,6 +7,7 @@ formats the summaries of federated data that `diamondc explain` prints.
 """
 
 import dataclasses
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ from diamond.runtime.data.dataset import (
     Dataset,
     Fingerprint,
     concat_batches,
+    with_batch_size,
 )
 from diamond.runtime.data.sampling import Integers
 
@@ -85,8 +87,9 @@ class SiteDataset:
         start, stop, _ = rows.indices(batch_size)
         slices = []
         # Visit only the sites whose slice overlaps [start, stop).
-        for site in range(start // site_batch, -(-stop // site_batch)):
-            part, offset = self.parts[site], site * site_batch
+        for site in range(start // site_batch, math.ceil(stop / site_batch)):
+            part = self.parts[site]
+            offset = site * site_batch
             assert part is not None, f"another process has the data of site {site}"
             site_rows = slice(max(start - offset, 0), min(stop - offset, site_batch))
             slices.append(part.batch_at(step, site_rows))
@@ -109,12 +112,8 @@ class SiteDataset:
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a global batch."""
         part = next(part for part in self.parts if part is not None)
-        return {
-            name: jax.ShapeDtypeStruct(
-                (shape.shape[0] * len(self.parts), *shape.shape[1:]), shape.dtype
-            )
-            for name, shape in part.example_shapes().items()
-        }
+        site_shapes = part.example_shapes()
+        return with_batch_size(site_shapes, len(site_shapes["x"]) * len(self.parts))
 
 
 def read_classes(data: ArrayDataset) -> Integers | None:
@@ -130,7 +129,7 @@ def read_classes(data: ArrayDataset) -> Integers | None:
     return np.asarray(targets.reshape(len(targets)), np.int64)
 
 
-def count_site(data: Dataset) -> SiteCounts:
+def count_site_examples(data: Dataset) -> SiteCounts:
     """Returns the example counts of an `ArrayDataset` or a `StreamedTable`."""
     if isinstance(data, ArrayDataset):
         return count_examples(data, read_classes(data))
@@ -173,11 +172,12 @@ def describe_sites(
             rows.append([str(index), "?", "?", "?", "?"])
             continue
         most_common = [
-            f"{label}: {number / site.train:.0%}".replace("%", " %")
-            for label, number in list(site.classes.items())[:MAX_LISTED_CLASSES]
+            f"{label}: {count / site.train * 100:.0f} %"
+            for label, count in list(site.classes.items())[:MAX_LISTED_CLASSES]
         ]
-        numbers = f"{site.train:,}", f"{site.held_out:,}", str(len(site.classes) or "")
-        rows.append([str(index), *numbers, ", ".join(most_common)])
+        sizes = f"{site.train:,}", f"{site.held_out:,}"
+        num_classes = str(len(site.classes)) if site.classes else ""
+        rows.append([str(index), *sizes, num_classes, ", ".join(most_common)])
     title = f"examples of each member of `{axis}`"
     return "\n  ".join([title, *format_table(rows), *(ABSENT_LEGEND if absent else ())])
 

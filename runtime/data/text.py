@@ -33,7 +33,7 @@ from diamond.runtime.failures import DataError
 
 BYTE_VOCAB_SIZE = 256
 # Bytes in the default corpus, small enough to load without noticeable delay.
-DEFAULT_SIZE = 8 * 2**20
+DEFAULT_CORPUS_BYTES = 8 * 2**20
 # Text is held out in chunks of this many tokens from across the corpus, because its end
 # may not be representative. Small corpora use smaller chunks, of at least one window.
 CHUNK_SIZE = 16 * 2**10
@@ -154,14 +154,7 @@ def open_text(
     unit = "bytes" if term.tokenizer is None else "tokens"
     _check_length(len(text), context, term.held_out, unit)
 
-    chunk_size = max(context + 1, min(CHUNK_SIZE, len(text) // MIN_CHUNKS))
-    # The last chunk absorbs the remainder.
-    chunks = np.split(text, np.arange(1, len(text) // chunk_size) * chunk_size)
-    train_text, held_out_text = (
-        # The empty slice keeps this valid if no chunk is held out.
-        np.concatenate([text[:0], *(chunks[i] for i in indices)])
-        for indices in split_held_out(len(chunks), term.held_out)
-    )
+    train_text, held_out_text = _split_text(text, context, term.held_out)
     digests = {CONTENTS: digest.hexdigest()}
     return TextDataset(
         train_text,
@@ -173,6 +166,20 @@ def open_text(
         classes=vocab_size,
         separator=separator,
     )
+
+
+def _split_text(text: Tokens, context: int, fraction: float) -> tuple[Tokens, Tokens]:
+    """Returns the training text and a held-out `fraction` of randomly chosen chunks."""
+    chunk_size = max(context + 1, min(CHUNK_SIZE, len(text) // MIN_CHUNKS))
+    # The last chunk absorbs the remainder.
+    chunks = np.split(text, np.arange(1, len(text) // chunk_size) * chunk_size)
+
+    def concat_chunks(indices: Integers) -> Tokens:
+        # The empty slice keeps this valid if no chunk is held out.
+        return np.concatenate([text[:0], *(chunks[i] for i in indices)])
+
+    train, held_out = split_held_out(len(chunks), fraction)
+    return concat_chunks(train), concat_chunks(held_out)
 
 
 def read_standard_library() -> Bytes:
@@ -193,8 +200,8 @@ def _read_sources(root: Path) -> Bytes:
             f"the standard library's source is not in {root}: name your own `files`"
         )
     sizes = np.cumsum([path.stat().st_size for path in paths])
-    num_files = int(np.searchsorted(sizes, DEFAULT_SIZE)) + 1
-    return np.concatenate(_read_files(paths[:num_files]))[:DEFAULT_SIZE]
+    num_files = int(np.searchsorted(sizes, DEFAULT_CORPUS_BYTES)) + 1
+    return np.concatenate(_read_files(paths[:num_files]))[:DEFAULT_CORPUS_BYTES]
 
 
 def _read_files(paths: list[Path]) -> list[Bytes]:

@@ -28,7 +28,7 @@ from diamond.runtime.data.paths import (
 from diamond.runtime.failures import DataError, format_reason
 
 PART_SIZE = 32 * 2**20  # bytes of text per cache file
-TEXT_SIZE = 2**16  # bytes per string that the tokenizer is given
+PIECE_SIZE = 2**16  # bytes per string that the tokenizer is given
 
 Bytes = NDArray[np.uint8]
 TokenIds = NDArray[np.unsignedinteger]
@@ -71,14 +71,13 @@ def encode_documents(
             not writable.
     """
     # Symlinks are allowed because the Hugging Face cache consists of them.
-    path = find_file(root, tokenizer, may_link=True)
+    path = find_file(root, tokenizer, allow_symlink=True)
     try:
         tokenizer_json = path.read_bytes()
         encoder = Tokenizer.from_buffer(tokenizer_json)
     except Exception as error:  # `tokenizers` raises plain `Exception`
         raise DataError(f"{path} is no tokenizer: {error}") from error
-    # A `tokenizer.json` may enable truncation or padding, which would corrupt the
-    # corpus.
+    # The file may enable truncation or padding, which would corrupt the corpus.
     encoder.no_truncation()
     encoder.no_padding()
     settings = encoder.to_str().encode()
@@ -102,13 +101,10 @@ def encode_documents(
         # Other processes wait, and then read what this one has encoded.
         with files.lock_folder(make_cache_dir(root)):
             for document in documents:
-                for start in range(0, len(document), PART_SIZE):
-                    first = _align_to_character(document, start)
-                    stop = _align_to_character(document, start + PART_SIZE)
-                    text = document[first:stop].tobytes()
+                for text in _split_into_parts(document):
                     key = make_cache_key(settings + b"\0" + text)
-                    path = root / CACHE_DIR / f"{key}.npy"
-                    parts.append(_encode_cached(encoder, text, dtype, path, log))
+                    cache_file = root / CACHE_DIR / f"{key}.npy"
+                    parts.append(_encode_cached(encoder, text, dtype, cache_file, log))
                 parts.append(suffix)
     except OSError as error:
         raise DataError(
@@ -123,12 +119,12 @@ def _encode_cached(
     encoder: Tokenizer, text: bytes, dtype: type, path: Path, log: LogFn
 ) -> TokenIds:
     """Loads tokens from `path`, or encodes `text` and stores them there."""
-    with contextlib.suppress(OSError, ValueError, EOFError):  # missing or damaged
+    with contextlib.suppress(OSError, ValueError, EOFError):  # missing or corrupt
         # The size limit allows one 4-byte token per byte of text, plus the header.
         data = files.read_regular(path.parent, path.name, 4 * PART_SIZE + 2**10)
         cached_tokens: TokenIds = np.load(io.BytesIO(data))
         return cached_tokens
-    if len(text) >= TEXT_SIZE:  # avoids one log line per small file
+    if len(text) >= PIECE_SIZE:  # avoids one log line per small file
         log(f"encoding {len(text) / 1e6:.1f} MB of text, once")
     encodings = encoder.encode_batch(
         list(_split_at_lines(text)), add_special_tokens=False
@@ -150,13 +146,21 @@ def _align_to_character(text: bytes | Bytes, offset: int) -> int:
     return offset  # invalid UTF-8
 
 
+def _split_into_parts(document: Bytes) -> Iterator[bytes]:
+    """Yields parts of about `PART_SIZE` bytes without splitting a character."""
+    for offset in range(0, len(document), PART_SIZE):
+        start = _align_to_character(document, offset)
+        stop = _align_to_character(document, offset + PART_SIZE)
+        yield document[start:stop].tobytes()
+
+
 def _split_at_lines(text: bytes) -> Iterator[str]:
-    """Yields pieces of at most `TEXT_SIZE` bytes, as long strings tokenize slowly."""
+    """Yields pieces of at most `PIECE_SIZE` bytes, as long strings tokenize slowly."""
     start = 0
     while start < len(text):
-        end = text.rfind(b"\n", start, start + TEXT_SIZE) + 1
+        end = text.rfind(b"\n", start, start + PIECE_SIZE) + 1
         if end <= start:
             # There is no newline in range, so split between two characters.
-            end = _align_to_character(text, start + TEXT_SIZE)
+            end = _align_to_character(text, start + PIECE_SIZE)
         yield text[start:end].decode("utf-8", "replace")
         start = end

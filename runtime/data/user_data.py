@@ -53,8 +53,8 @@ def dataset(
             is inferred from arrays if `y` is a vector of non-negative integers.
 
     Raises:
-        ValueError: If the arrays differ in length, or an argument does not apply to
-            this kind of source.
+        ValueError: If an array is scalar or empty, the arrays differ in length, or an
+            argument does not apply to this kind of source.
         DataError: If `batch` exceeds the size of the training set.
 
     Example:
@@ -73,35 +73,43 @@ def dataset(
                 "a function says itself how many examples a batch has, and keeps none "
                 "back: leave `batch` out, and give `held_out` as arrays"
             )
-        batch_fn, first_batch = source, _to_arrays(source(0))
-        fingerprint, num_examples = _make_fingerprint(first_batch), None
-    else:
-        if batch is None:
-            raise ValueError("arrays need `batch`, the number of examples a step")
-        arrays = _to_arrays(source)
-        # These settings determine the batches, so they must also match on resume.
-        settings = {"data.batch": batch, "data.held_out": fraction, "data.seed": seed}
-        fingerprint = _make_fingerprint(arrays, settings)
-        classes = classes or _count_classes(arrays)
-        num_rows = len(next(iter(arrays.values())))
-        train_rows, held_out_rows = split_held_out(num_rows, fraction)
-        data = ArrayDataset(
-            arrays, train_rows, held_out_rows, batch, seed, classes, fingerprint
+        first_batch = _to_arrays(source(0))
+        eval_batch = _to_held_out_batch(held_out, first_batch)
+        fingerprint = _make_fingerprint(first_batch)
+        return FunctionDataset(
+            source, first_batch, eval_batch, fingerprint, classes=classes
         )
-        if fraction or not held_out:
-            return data
-        # An `ArrayDataset` cannot take separate held-out arrays, so it is wrapped.
-        batch_fn, first_batch = data.batch_at, data.batch_at(0)
-        num_examples = data.num_examples
-    held_out_batch = _to_arrays(held_out) if isinstance(held_out, Mapping) else {}
-    if held_out_batch and set(held_out_batch) != set(first_batch):
-        raise ValueError(
-            f"`held_out` has {sorted(held_out_batch)}, and a batch has "
-            f"{sorted(first_batch)}"
-        )
-    return FunctionDataset(
-        batch_fn, first_batch, held_out_batch, fingerprint, num_examples, classes
+
+    if batch is None:
+        raise ValueError("arrays need `batch`, the number of examples per step")
+    arrays = _to_arrays(source)
+    # These settings determine the batches, so they must also match on resume.
+    settings = {"data.batch": batch, "data.held_out": fraction, "data.seed": seed}
+    fingerprint = _make_fingerprint(arrays, settings)
+    classes = classes or _count_classes(arrays)
+    num_rows = len(next(iter(arrays.values())))
+    train_rows, eval_rows = split_held_out(num_rows, fraction)
+    data = ArrayDataset(
+        arrays, train_rows, eval_rows, batch, seed, classes, fingerprint
     )
+    if fraction or not held_out:
+        return data
+    # An `ArrayDataset` cannot take separate held-out arrays, so it is wrapped.
+    eval_batch = _to_held_out_batch(held_out, arrays)
+    return FunctionDataset(
+        data.batch_at, data.batch_at(0), eval_batch, fingerprint, num_rows, classes
+    )
+
+
+def _to_held_out_batch(held_out: float | Arrays, train_batch: Batch) -> Batch:
+    """Validates held-out arrays. Without any, returns a batch of zero rows."""
+    if not isinstance(held_out, Mapping):
+        return select_rows(train_batch, slice(0))
+    if set(held_out) != set(train_batch):
+        raise ValueError(
+            f"`held_out` has keys {sorted(held_out)}, expected {sorted(train_batch)}"
+        )
+    return _to_arrays(held_out)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -111,7 +119,7 @@ class FunctionDataset:
     Attributes:
         batch_fn: Pure function `step -> batch`.
         first_batch: Batch of step 0. All batches must match its shapes and dtypes.
-        held_out_batch: Evaluation arrays, or an empty dict if there are none.
+        held_out_batch: Evaluation arrays, which may have zero rows.
         fingerprint: Digests that identify the data in checkpoints.
         num_examples: Examples per epoch, or None if there are no epochs.
         classes: Number of classes, or None if unknown.
@@ -140,7 +148,7 @@ class FunctionDataset:
 
     def held_out(self) -> Batch:
         """Returns the evaluation examples as one batch, which may have zero rows."""
-        return self.held_out_batch or select_rows(self.first_batch, slice(0))
+        return self.held_out_batch
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a batch."""

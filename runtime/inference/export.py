@@ -75,8 +75,7 @@ def export_weights(
             write_adapter(scheme, tensors, to)
         elif to.suffix == SUFFIX:
             if adapter:
-                names = filter(is_adapter_param, tensors)
-                tensors = {name: tensors[name] for name in names}
+                tensors = {k: v for k, v in tensors.items() if is_adapter_param(k)}
             write_tensors(to, tensors, {"scheme": scheme.name, "step": str(run.step)})
         elif to.suffix:
             raise SetupError(f"{to} is neither a {SUFFIX} file nor a folder")
@@ -116,7 +115,8 @@ def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:
     tokenizer = data.tokenizer if isinstance(data, Text) else None
     if tokenizer is None and not run.has_preprocessing:
         return {}
-    preprocessing, files = run.read_preprocessing(), {}
+    preprocessing = run.read_preprocessing()
+    files = {}
     originals = decode_files(preprocessing.get("pretrained", {}))
     if isinstance(data, Text) and tokenizer is not None:
         settings = {"tokenizer_class": "PreTrainedTokenizerFast"}

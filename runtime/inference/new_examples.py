@@ -71,17 +71,17 @@ def read_new_examples(run: TrainedRun, source: Source) -> NewExamples:
             "a list of paths is for a run on `images`: pass one file at a time, or the "
             "folder of a table"
         )
-    source = paths[0]
-    if len(paths) == 1 and source.suffix in (".npy", ".npz"):
-        name = data.inputs if isinstance(data, Arrays) else "x"
-        return _wrap_array(run, _read_array(source, name), f"{source}")
+    path = paths[0]
+    if len(paths) == 1 and path.suffix in (".npy", ".npz"):
+        key = data.inputs if isinstance(data, Arrays) else "x"
+        return _wrap_array(run, _read_array(path, key), str(path))
     if isinstance(data, Images):
         with explain_missing_library("images", "Pillow"):
             return _read_images(run, data, paths)
     if isinstance(data, Table):
         with explain_missing_library("table", "pyarrow"):
-            return _read_table(run, data, source)
-    raise DataError(f"{source} is neither a .npy nor a .npz file")
+            return _read_table(run, data, path)
+    raise DataError(f"{path} is neither a .npy nor a .npz file")
 
 
 def _wrap_array(run: TrainedRun, array: Array, name: str) -> NewExamples:
@@ -158,6 +158,7 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
 
 
 def _read_table(run: TrainedRun, data: Table, source: Path) -> NewExamples:
+    # These modules need the optional pyarrow.
     from diamond.runtime.data.table.inputs import InputEncoder, read_new_rows
     from diamond.runtime.data.table.layout import ColumnLayout
     from diamond.runtime.data.table.open import lists_to_tuples
@@ -168,13 +169,14 @@ def _read_table(run: TrainedRun, data: Table, source: Path) -> NewExamples:
     states = [preprocessing]
     if data.key is not None:
         states = _read_parties(run, preprocessing["parties"])
-    encoders, names = [], Counter[str]()
+    encoders = []
+    column_counts = Counter[str]()
     for state in states:
         layout = ColumnLayout(*lists_to_tuples(state["layout"]))
         stats = TableStats(*lists_to_tuples(state["survey"]))
         encoders.append(InputEncoder(data, layout, stats))
-        names.update({*layout.numbers, *layout.categories})
-    if duplicates := [name for name, count in names.items() if count > 1]:
+        column_counts.update({*layout.numbers, *layout.categories})
+    if duplicates := [name for name, count in column_counts.items() if count > 1]:
         raise DataError(
             f"several parties have a column `{min(duplicates)}`, which one table "
             "cannot tell apart: train with different names"
@@ -192,6 +194,7 @@ def _read_table(run: TrainedRun, data: Table, source: Path) -> NewExamples:
 
 def _read_parties(run: TrainedRun, parties: Sequence[Any]) -> list[Any]:
     """Returns each party's preprocessing, which is inline or in a private file."""
+    # Only the base name is used, so that a tampered run cannot point at other files.
     files = {i: Path(x).name for i, x in enumerate(parties) if isinstance(x, str)}
     missing = [name for name in files.values() if not (run.folder / name).exists()]
     if missing:

@@ -15,13 +15,13 @@ from numpy.typing import NDArray
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.runtime.failures import InvalidSchemeError, format_reason
 from diamond.runtime.inference.new_examples import Source, read_new_examples
-from diamond.runtime.inference.trained_run import build_model, read_run
+from diamond.runtime.inference.trained_run import UserModel, build_model, read_run
 
 BATCH_SIZE = 1024
 
 
 def predict_examples(
-    folder: Path, inputs: Source, model: Any = None
+    folder: Path, inputs: Source, model: UserModel | None = None
 ) -> dict[str, NDArray[Any]]:
     """Applies the model of a run to new examples.
 
@@ -49,8 +49,8 @@ def predict_examples(
     examples = read_new_examples(run, inputs)
     example = examples.read(slice(1))
     try:
-        functions, params = build_model(run, example.shape[1:], model)
-        apply = jax.jit(lambda params, x: functions.merge(params)(x))
+        pure_model, params = build_model(run, example.shape[1:], model)
+        apply = jax.jit(lambda params, x: pure_model.merge(params)(x))
         # Trace one example, to report a shape mismatch before compiling anything.
         jax.eval_shape(apply, params, example)
     except (ValueError, TypeError) as error:
@@ -68,17 +68,23 @@ def predict_examples(
     outputs = np.concatenate(batches)
 
     columns = {"files": np.array(examples.files)} if examples.files else {}
-    names, loss = np.array(examples.classes), run.scheme.train.loss
-    has_classes = isinstance(loss, CrossEntropy | BinaryCrossEntropy)
-    if run.has_user_loss or not has_classes:
-        return {**columns, "predictions": outputs}
-    if isinstance(loss, BinaryCrossEntropy):
-        if len(names):
-            columns["classes"] = names[(outputs[:, 0] > 0).astype(int)]
-            names = names[1:]  # the sigmoid is the probability of the second class
-        columns["probabilities"] = np.asarray(jax.nn.sigmoid(outputs))
-    else:
-        classes = outputs.argmax(-1)
-        columns["classes"] = names[classes] if len(names) else classes
-        columns["probabilities"] = np.asarray(jax.nn.softmax(outputs, axis=-1))
-    return {**columns, "names": names} if len(names) else columns
+    loss = run.scheme.train.loss
+    if run.has_user_loss or not isinstance(loss, CrossEntropy | BinaryCrossEntropy):
+        return columns | {"predictions": outputs}
+    is_binary = isinstance(loss, BinaryCrossEntropy)
+    return columns | _decode_logits(outputs, np.array(examples.classes), is_binary)
+
+
+def _decode_logits(
+    logits: NDArray[Any], names: NDArray[Any], is_binary: bool
+) -> dict[str, NDArray[Any]]:
+    """Converts logits to classes and probabilities. The class `names` may be empty."""
+    activation = jax.nn.sigmoid if is_binary else jax.nn.softmax
+    columns = {"probabilities": np.asarray(activation(logits))}
+    if not len(names):
+        return columns if is_binary else {"classes": logits.argmax(-1), **columns}
+    if is_binary:
+        # The sigmoid is the probability of the second class.
+        classes = np.where(logits[:, 0] > 0, 1, 0)
+        return {"classes": names[classes], **columns, "names": names[1:]}
+    return {"classes": names[logits.argmax(-1)], **columns, "names": names}

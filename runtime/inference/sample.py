@@ -17,6 +17,7 @@ import jax.numpy as jnp
 
 from diamond.compiler.parallelism.layers.precision import fp32_einsum
 from diamond.compiler.parallelism.layers.ring_attention import split_heads
+from diamond.compiler.step.task import Params
 from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.data.open import explain_missing_library
@@ -48,7 +49,9 @@ class CachedAttention:
 
     def __init__(self, position: jax.Array, cache: KVCache, window: int | None) -> None:
         self.size = cache.keys.shape[2]
-        self.position, self.cache, self.window = position, cache, window
+        self.position = position
+        self.cache = cache
+        self.window = window
         self._layer = 0
 
     def select_local(self, rows: Any) -> jax.Array:
@@ -68,10 +71,10 @@ class CachedAttention:
         )
         keys, values = (jnp.swapaxes(x[self._layer], 1, 2) for x in self.cache)
         self._layer += 1
-        q = jnp.swapaxes(q, 1, 2) / q.shape[3] ** 0.5
-        q, heads = split_heads(q, keys.shape[1], 1), q.shape[1]
-        # b: batch, h: KV heads, g: query heads per KV head, q and k: tokens, d:
-        # head_dim.
+        _, _, heads, head_dim = q.shape
+        q = jnp.swapaxes(q, 1, 2) / head_dim**0.5
+        q = split_heads(q, keys.shape[1], 1)
+        # b: batch, h: KV head, g: query head in its group, q/k: token, d: head_dim.
         scores = fp32_einsum("bhgqd,bhkd->bhgqk", q, keys)
         # The cache has a static shape, so slots that are not filled yet must be masked.
         distance = self.position - jnp.arange(self.size)
@@ -122,7 +125,7 @@ def sample_text(
         count,
         temperature=temperature,
         seed=seed,
-        num_tokens=tokenizer.vocab_size,
+        vocab_size=tokenizer.vocab_size,
     )
     try:
         # Start the generator, so that invalid arguments fail before any text is output.
@@ -159,13 +162,17 @@ class _SubwordTokenizer:
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
         self.vocab_size: int = self._tokenizer.get_vocab_size()
-        self._separator_id = separator and self._tokenizer.token_to_id(separator)
+        self._separator_id = None
+        if separator is not None:
+            self._separator_id = self._tokenizer.token_to_id(separator)
 
     def encode(self, text: str) -> list[int]:
         # Match training, which adds no special tokens. An empty prompt becomes the
         # separator, which precedes the start of a document there.
-        tokens = self._tokenizer.encode(text, add_special_tokens=False).ids
-        return tokens or ([] if self._separator_id is None else [self._separator_id])
+        ids: list[int] = self._tokenizer.encode(text, add_special_tokens=False).ids
+        if not ids and self._separator_id is not None:
+            return [self._separator_id]
+        return ids
 
     def decode(self, prompt_ids: list[int], tokens: Iterable[int]) -> Iterator[str]:
         """Yields the text that each token adds, up to the first separator."""
@@ -189,13 +196,13 @@ class _SubwordTokenizer:
 def sample_tokens(
     term: Transformer,
     model: FunctionalModule,
-    params: Any,
+    params: Params,
     prompt: Sequence[int],
     count: int,
     *,
     temperature: float = 1.0,
     seed: int = 0,
-    num_tokens: int | None = None,
+    vocab_size: int | None = None,
 ) -> Iterator[int]:
     """Yields sampled token IDs that continue a prompt.
 
@@ -207,7 +214,7 @@ def sample_tokens(
         count: Number of tokens to sample.
         temperature: Divisor of the logits. 0 selects greedy decoding.
         seed: Random seed for sampling.
-        num_tokens: If given, only IDs below this value are sampled. Use it if the
+        vocab_size: If given, only IDs below this value are sampled. Use it if the
             model's vocabulary is larger than the tokenizer's.
 
     Raises:
@@ -225,27 +232,30 @@ def sample_tokens(
 
     @jax.jit
     def step(
-        params: Any, token: jax.Array, position: jax.Array, cache: KVCache
+        params: Params, token: jax.Array, position: jax.Array, cache: KVCache
     ) -> tuple[jax.Array, KVCache]:
+        """Feeds one token, and returns the sampled next token and the new cache."""
         module = model.merge(params)
         attention = CachedAttention(position, cache, term.window)
         module.sequence = attention
         for block in module.blocks:
             block.attention.sequence = attention
-        logits = module(token[None, None])[0, 0, :num_tokens]
+        logits = module(token[None, None])[0, 0, :vocab_size]
         key = jax.random.fold_in(jax.random.key(seed), position)
         if temperature == 0:
             return jnp.argmax(logits), attention.cache
         return jax.random.categorical(key, logits / temperature), attention.cache
 
-    heads, size = term.kv_heads or term.heads, term.head_dim or term.width // term.heads
-    empty = jnp.zeros((term.layers, 1, length, heads, size), params["embed"].dtype)
-    params, cache = jax.device_put(params), KVCache(empty, empty)
+    kv_heads = term.kv_heads or term.heads
+    head_dim = term.head_dim or term.width // term.heads
+    shape = (term.layers, 1, length, kv_heads, head_dim)
+    empty = jnp.zeros(shape, params["embed"].dtype)
+    cache = KVCache(empty, empty)
+    params = jax.device_put(params)
     # The prompt is fed one token at a time too, so only one shape is compiled.
     token = prompt[0]
     for position in range(length - 1):
-        arguments = jnp.asarray(token, jnp.int32), jnp.asarray(position, jnp.int32)
-        next_token, cache = step(params, *arguments, cache)
+        next_token, cache = step(params, jnp.int32(token), jnp.int32(position), cache)
         if position + 1 < len(prompt):
             token = prompt[position + 1]
         else:

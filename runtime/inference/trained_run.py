@@ -3,8 +3,7 @@
 A checkpoint reflects how training was distributed: it may hold several diverged
 replicas of the model, and pipeline blocks stacked in stage order. `read_run` undoes
 both and returns plain NumPy weights. It needs neither the training data nor the
-original devices, because the checkpoint includes the scheme (the training
-configuration).
+original devices, because the checkpoint includes the training configuration.
 """
 
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+from flax import nnx
 from flax.nnx.traversals import unflatten_mapping
 from numpy.typing import NDArray
 
@@ -34,7 +34,7 @@ from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.adapters import merge_adapters
-from diamond.runtime.models.functional import FunctionalModule
+from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
 from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.training.evaluations import find_best
 from diamond.runtime.training.metrics import extract_evaluations, read_records
@@ -42,6 +42,7 @@ from diamond.runtime.training.run_folder import INPUTS, RunFolder
 from diamond.runtime.weights.safetensors import Tensors
 
 MAX_PREPROCESSING_BYTES = 256 * 2**20
+UserModel = nnx.Module | ModuleFactory
 
 
 class TrainedRun(NamedTuple):
@@ -100,7 +101,8 @@ def read_run(folder: Path) -> TrainedRun:
     if step is None:
         raise SetupError(f"{folder} holds no complete checkpoint")
     meta = reader.metadata(step)
-    if (engine := meta["fields"]["engine"]) == "reference":
+    engine = meta["fields"]["engine"]
+    if engine == "reference":
         raise SetupError(f"{folder} is a run of the reference engine: train it again")
     try:
         # The source name is deliberately not a real file. Settings must come from the
@@ -135,7 +137,8 @@ def _average_replicas(scheme: Scheme, array: NDArray[Any]) -> NDArray[Any]:
             "its student"
         )
     # There is one such dim per *loose* mesh axis, along which replicas may differ.
-    dims = tuple(range(sum(axis.is_loose for axis in axes)))
+    loose_axes = [axis for axis in axes if axis.is_loose]
+    dims = tuple(range(len(loose_axes)))
     return array.mean(dims, dtype=np.float64).astype(array.dtype) if dims else array
 
 
@@ -147,11 +150,13 @@ def _unstack_blocks(scheme: Scheme, path: str, array: NDArray[Any]) -> Tensors:
     axis, term = pipeline
     order = order_stacked_blocks(len(array), axis.size, term.chunks)
     suffix = path.removeprefix(f"{BLOCKS}/").replace("/", ".")
-    return {f"{BLOCKS}.{i}.{suffix}": array[j] for j, i in enumerate(order)}
+    return {f"{BLOCKS}.{block}.{suffix}": array[i] for i, block in enumerate(order)}
 
 
 def build_model(
-    run: TrainedRun, input_shape: tuple[int, ...] = (), user_model: Any = None
+    run: TrainedRun,
+    input_shape: tuple[int, ...] = (),
+    user_model: UserModel | None = None,
 ) -> tuple[FunctionalModule, Params]:
     """Rebuilds the model of a run, with any LoRA adapters merged.
 

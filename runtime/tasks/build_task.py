@@ -3,8 +3,7 @@
 A `Task` is the bundle of pure functions that the compiler distributes over devices:
 `init`, the scalar training `loss`, `measure` (per-example evaluation metrics) and
 `report` (post-processing of their means). Built-in and user-defined models both pass
-through `build_task`. The loss and optimizer come from the scheme, the user's training
-configuration, unless they are overridden from Python.
+through `build_task`.
 """
 
 import functools
@@ -37,6 +36,7 @@ from diamond.runtime.tasks.losses import (
     LossFn,
     apply_example_weights,
     make_example_losses,
+    map_over_examples,
     reduce_losses,
 )
 from diamond.runtime.tasks.metrics import add_metrics, perplexity
@@ -78,7 +78,7 @@ def build_task(
     Raises:
         ValueError: If the optimizer or precision is incompatible with the parameters.
     """
-    is_named = optimizer is None
+    is_from_scheme = optimizer is None
     if train.adapt is not None:
         # LoRA fine-tuning freezes everything except the adapters.
         base_optimizer = optimizer or build_optimizer(train.optimizer, train.steps)
@@ -96,14 +96,17 @@ def build_task(
         task = _build_with_scheme_loss(train, model, tx)
     else:
         task = _build_with_user_loss(model, loss, tx)
-        task = compute_in_bf16(task) if train.precision == "bf16" else task
-    task = compute_in_fp64(task) if train.precision == "fp64" else task
+        if train.precision == "bf16":
+            task = compute_in_bf16(task)
+    if train.precision == "fp64":
+        task = compute_in_fp64(task)
+    # A user-defined loss gets these two wrappers later, once its return type is known.
     if loss is None:
         if isinstance(train.loss, CrossEntropy) and train.loss.is_weighted:
             task = divide_by_weight(task)
         task = add_metrics(task, train)
     task = add_model_variables(task, train, model, loss, make_shard)
-    return task._replace(user_optimizer=optimizer, is_optimizer_named=is_named)
+    return task._replace(user_optimizer=optimizer, is_optimizer_named=is_from_scheme)
 
 
 def make_mean_loss(
@@ -141,9 +144,11 @@ def _build_with_scheme_loss(
         return apply_with_metrics(model, params, batch["x"])[0]
 
     def model_metrics(params: Params, batch: Batch) -> dict[str, jax.Array]:
+        """Returns the statistics that the model itself reports."""
         return apply_with_metrics(model, params, batch["x"])[1]
 
     def output_metrics(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
+        """Returns the loss and accuracy of each example."""
         per_example = apply_example_weights(losses(outputs, batch["y"]), batch)
         if isinstance(per_example, Mean):
             metrics = {"loss": per_example.sum, WEIGHT: per_example.weight}
@@ -179,11 +184,7 @@ def _build_with_user_loss(
         return user_loss(model.merge(params), batch)
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        # The loss reduces over a batch, so vmap it over batches of one example.
-        batches = jax.tree.map(lambda array: array[:, None], dict(batch))
-        per_example, aux = split_aux(
-            jax.vmap(lambda example: loss(params, example))(batches)
-        )
+        per_example, aux = split_aux(map_over_examples(loss, params, batch))
         return {"loss": per_example, **aux}
 
     return Task(
@@ -244,8 +245,7 @@ def _report_means(term: Loss, means: Metrics) -> Metrics:
     for prefix in ("", "member_"):  # ensembles also report per-member metrics
         for name, divisor in (("loss", WEIGHT), ("accuracy", COUNTED)):
             if prefix + divisor in metrics:
-                # The ratio of the two means is the weighted mean, or 0 without any
-                # weight.
+                # This gives the weighted mean, or 0 if all weights are 0.
                 metrics[prefix + name] /= metrics.pop(prefix + divisor) or 1.0
     if not isinstance(term, CrossEntropy) or "accuracy" in metrics:
         return metrics

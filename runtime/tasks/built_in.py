@@ -1,9 +1,9 @@
 """Builds the task for a built-in model, such as `mlp` or `transformer`.
 
-A task is the model, loss and optimizer as pure functions, and a scheme is the user's
-training configuration. Input and output sizes are inferred from the data. Built-in
-models can also be instantiated as one device's shard, so their tasks carry the extra
-functions for model parallelism: `sharded_loss`, or `pipeline_parts` in a pipeline.
+A `Task` holds the model, loss and optimizer as pure functions. Input and output sizes
+are inferred from the data. Built-in models can also be instantiated as one device's
+shard, so their tasks carry an extra function for model parallelism: `sharded_loss`, or
+`pipeline_parts` in a pipeline.
 """
 
 import functools
@@ -58,6 +58,11 @@ class _ModelSpec(NamedTuple):
     has_x64: bool  # part of the key, because it changes default dtypes
 
 
+class _PipelineShape(NamedTuple):
+    num_stages: int
+    chunks_per_stage: int
+
+
 def find_experts(scheme: Scheme) -> Expert | None:
     """Returns the scheme's mixture-of-experts settings, or None if it has none."""
     strategies = (clause.strategy for clause in scheme.parallelism)
@@ -82,7 +87,7 @@ def make_built_in_task(
     Raises:
         ValueError: If the model, data and parallelism are incompatible.
     """
-    term, train, experts = scheme.model, scheme.train, find_experts(scheme)
+    term, train = scheme.model, scheme.train
     if term is None:
         raise ValueError(f"scheme `{scheme.name}` names no model, and none was given")
     if data is None:
@@ -105,15 +110,16 @@ def make_built_in_task(
         num_outputs=num_outputs,
         has_tokens=has_tokens,
         remat=train.remat,
-        experts=experts,
+        experts=find_experts(scheme),
         separator=data.separator if isinstance(data, TextDataset) else None,
         adapt=train.adapt,
         has_x64=jax.config.read("jax_enable_x64"),
     )
-    pipelines = active_strategies(scheme, Pipeline)
-    stages = next(((axis.size, pipeline.chunks) for axis, pipeline in pipelines), None)
-    # User-defined functions may close over mutable state, so their tasks are not
-    # cached.
+    stages = None
+    if pipeline := next(active_strategies(scheme, Pipeline), None):
+        axis, strategy = pipeline
+        stages = _PipelineShape(axis.size, strategy.chunks)
+    # User-defined functions may close over mutable state, so they bypass the cache.
     build = _build_cached if loss is None and optimizer is None else _build_model_task
     return build(spec, train, stages, loss, optimizer)
 
@@ -138,12 +144,12 @@ def _build_shard(spec: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
 def _build_model_task(
     spec: _ModelSpec,
     train: Train,
-    stages: tuple[int, int] | None,
+    stages: _PipelineShape | None,
     loss: LossFn | None,
     optimizer: optax.GradientTransformation | None,
 ) -> Task:
-    """Builds the task. `stages` is (pipeline stages, chunks per stage), or None."""
-    term, num_outputs, experts = spec.term, spec.num_outputs, spec.experts
+    """Builds the task. `stages` is None unless the model is pipelined."""
+    term, num_outputs = spec.term, spec.num_outputs
     full_model = _build_shard(spec, UNSHARDED)
     if loss is not None:  # a user-defined loss always sees the unsharded model
         return build_task(train, full_model, loss, optimizer)
@@ -164,7 +170,7 @@ def _build_model_task(
         ) -> PipelineParts:
             losses = make_example_losses(train.loss, num_outputs, axes.tensor)
             return make_transformer_parts(
-                term, num_outputs, losses, train, axes, experts, statistics_axes
+                term, num_outputs, losses, train, axes, spec.experts, statistics_axes
             )
 
         stacked = with_stacked_blocks(full_model, order)
@@ -172,6 +178,7 @@ def _build_model_task(
         return task._replace(pipeline_parts=pipeline_parts)
 
     def sharded_loss(axes: ModelAxes) -> Callable[[Params, Batch], jax.Array]:
+        """Returns one device's loss as a function of its parameter shards."""
         shard = with_precision(_build_shard(spec, axes), train.precision)
         losses = make_example_losses(train.loss, num_outputs, axes.tensor)
         loss = make_mean_loss(shard, losses)
@@ -180,6 +187,7 @@ def _build_model_task(
         return loss
 
     def make_shard(axes: ModelAxes) -> tuple[FunctionalModule, LossFn]:
+        """Like `sharded_loss`, but for training with dropout or batch statistics."""
         shard = _build_shard(spec, axes)
         return shard, make_model_loss(train, num_outputs, axes.tensor)
 

@@ -45,7 +45,8 @@ class ModelProbe:
     __slots__ = ("_num_calls", "_on_call")
 
     def __init__(self, on_call: Callable[[ModelCall], Any]) -> None:
-        self._on_call, self._num_calls = on_call, 0
+        self._on_call = on_call
+        self._num_calls = 0
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Forwards the first call to `on_call` and rejects any further call."""
@@ -75,8 +76,7 @@ def find_model_call(loss: LossFn, batch: Batch) -> ModelCall:
     trace_state = get_opaque_trace_state(convention="nnx")
 
     def unwind(call: ModelCall) -> NoReturn:
-        # Arguments captured inside a nested `jax.vmap` or `jax.grad` would leak
-        # tracers.
+        # Capturing arguments inside `jax.vmap` or `jax.grad` would leak tracers.
         if get_opaque_trace_state(convention="nnx") != trace_state:
             raise UnsupportedLossError(
                 "calls the model inside a transformation of JAX's"

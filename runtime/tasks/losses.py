@@ -16,7 +16,7 @@ import optax
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import round_to_bf16, widen_to_fp32
-from diamond.compiler.step.task import Batch, Mean
+from diamond.compiler.step.task import Batch, Mean, Params
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Huber, Loss
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.dataset import WEIGHT
@@ -59,12 +59,12 @@ def make_example_losses(
     def losses(logits: jax.Array, targets: jax.Array) -> jax.Array | Mean:
         # Logits are replicated if the group size does not divide the number of classes.
         is_sharded = group is not None and logits.shape[-1] != num_outputs
-        shards = group if is_sharded else None
-        num_classes = logits.shape[-1] * (shards.size if shards else 1)
+        class_group = group if is_sharded else None
+        num_classes = logits.shape[-1] * (class_group.size if class_group else 1)
         classes = to_classes(targets, (*logits.shape[:-1], num_classes), term.ignore)
         if not term.is_weighted:
-            return cross_entropy(logits, classes, shards, term.smoothing)
-        per_target = _class_losses(logits, classes, shards, term.smoothing)
+            return cross_entropy(logits, classes, class_group, term.smoothing)
+        per_target = _class_losses(logits, classes, class_group, term.smoothing)
         weights = _class_weights(term, classes, num_classes).astype(per_target.dtype)
         # A zero weight is not enough, because the loss of an ignored target may be NaN.
         weighted = jnp.where(_are_ignored(term, classes), 0, weights * per_target)
@@ -92,6 +92,13 @@ def make_model_loss(
         return reduce_losses(apply_example_weights(losses(model(x), batch["y"]), batch))
 
     return loss
+
+
+def map_over_examples(loss: Callable[..., Any], params: Params, batch: Batch) -> Any:
+    """Evaluates `loss(params, batch)` on each example and stacks the results."""
+    # The loss reduces over a batch, so it is given batches of one example.
+    batches = jax.tree.map(lambda array: array[:, None], dict(batch))
+    return jax.vmap(lambda example: loss(params, example))(batches)
 
 
 def apply_example_weights(losses: jax.Array | Mean, batch: Batch) -> jax.Array | Mean:
@@ -165,9 +172,8 @@ def _class_losses(
     offset = 0 if group is None else group.rank.astype(targets.dtype) * num_local
     classes = offset + jnp.arange(num_local, dtype=targets.dtype)
     # Use a masked sum, because the gradient of a gather would be a scatter.
-    target_logits = jnp.sum(
-        jnp.where(classes == targets[..., None], logits, 0), axis=-1
-    )
+    is_target = classes == targets[..., None]
+    target_logits = jnp.sum(jnp.where(is_target, logits, 0), axis=-1)
     if smoothing:
         mean_logits = jnp.sum(logits, axis=-1) / num_classes
         target_logits = (1 - smoothing) * target_logits + smoothing * mean_logits
@@ -199,8 +205,9 @@ def _class_weights(
 
 
 def _are_ignored(term: CrossEntropy, classes: jax.Array) -> jax.Array:
-    ignored = jnp.zeros(classes.shape, bool)
-    return ignored if term.ignore is None else classes == term.ignore
+    if term.ignore is None:
+        return jnp.zeros(classes.shape, bool)
+    return classes == term.ignore
 
 
 def binary_cross_entropy(logits: jax.Array, targets: jax.Array) -> jax.Array:
@@ -266,5 +273,5 @@ def _flatten_pair(
             f"outputs have shape {outputs.shape} and targets {targets.shape}, but a "
             f"{name} needs one output per target"
         )
-    size = len(targets)
-    return widen_to_fp32(outputs.reshape(size, -1)), targets.reshape(size, -1)
+    num_rows = len(targets)
+    return widen_to_fp32(outputs.reshape(num_rows, -1)), targets.reshape(num_rows, -1)

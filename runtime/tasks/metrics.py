@@ -53,21 +53,7 @@ def add_metrics(task: Task, train: Train, *, is_user_loss: bool = False) -> Task
     if not train.metrics:
         return task
     if is_user_loss:
-        # A user-defined loss does not expose the outputs, so call the model separately.
-        make_module = task.module
-        assert make_module is not None
-
-        def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-            if not {"x", "y"} <= set(batch):
-                raise ValueError(
-                    "`metrics` compare the model's outputs for `x` with `y`, but a "
-                    f"batch has {sorted(batch)}"
-                )
-            outputs = make_module(params)(batch["x"])
-            return {**task.measure(params, batch), PREDICTED: outputs}
-
-        score = functools.partial(compute_metrics, train.metrics, None)
-        return task._replace(measure=measure, score=score)
+        return _add_user_loss_metrics(task, train.metrics)
     for metric in train.metrics:
         if not supports_loss(type(metric), train.loss):
             raise ValueError(
@@ -91,11 +77,29 @@ def add_metrics(task: Task, train: Train, *, is_user_loss: bool = False) -> Task
     )
 
 
-def name_metric(metric: Metric) -> str:
+def _add_user_loss_metrics(task: Task, metrics: Sequence[Metric]) -> Task:
+    """Calls the model separately, since a user-defined loss hides its outputs."""
+    make_module = task.module
+    assert make_module is not None
+
+    def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
+        if "x" not in batch or "y" not in batch:
+            raise ValueError(
+                "`metrics` compare the model's outputs for `x` with `y`, but a batch "
+                f"has {sorted(batch)}"
+            )
+        outputs = make_module(params)(batch["x"])
+        return {**task.measure(params, batch), PREDICTED: outputs}
+
+    score = functools.partial(compute_metrics, metrics, None)
+    return task._replace(measure=measure, score=score)
+
+
+def metric_name(metric: Metric) -> str:
     """Returns the key under which a metric is reported.
 
     Example:
-        >>> name_metric(F1()), name_metric(TopKAccuracy(k=3))
+        >>> metric_name(F1()), metric_name(TopKAccuracy(k=3))
         ('f1', 'top_3_accuracy')
     """
     if isinstance(metric, TopKAccuracy):
@@ -106,10 +110,9 @@ def name_metric(metric: Metric) -> str:
 def list_metrics(task: Task, train: Train, shapes: BatchShapes) -> list[str]:
     """Lists the metric names that an evaluation will report, by tracing only."""
     outputs = jax.eval_shape(task.measure, trace_model_state(task), dict(shapes))
-    # Sort the names, because set order differs between processes.
-    names = ["loss", *sorted(outputs.keys() - {"loss", PREDICTED})]
-    means = task.report(dict.fromkeys(names, 0.0))
-    return [*means, *map(name_metric, train.metrics)]
+    other_names = sorted(name for name in outputs if name not in ("loss", PREDICTED))
+    means = task.report(dict.fromkeys(["loss", *other_names], 0.0))
+    return [*means, *map(metric_name, train.metrics)]
 
 
 def compute_metrics(
@@ -136,13 +139,13 @@ def compute_metrics(
     """
     scores = {}
     for metric in metrics:
-        name = name_metric(metric)
+        name = metric_name(metric)
         if isinstance(metric, Perplexity):
             scores[name] = perplexity(mean_loss)
         elif isinstance(metric, MeanAbsoluteError | R2):
-            scores[name] = _score_numbers(metric, outputs, targets)
+            scores[name] = _score_regression(metric, outputs, targets)
         else:
-            scores[name] = _score_classes(metric, loss, outputs, targets)
+            scores[name] = _score_classification(metric, loss, outputs, targets)
     return scores
 
 
@@ -154,7 +157,7 @@ def perplexity(mean_loss: float) -> float:
         return math.inf
 
 
-def _score_numbers(
+def _score_regression(
     metric: MeanAbsoluteError | R2, outputs: Array, targets: Array
 ) -> float:
     from sklearn.metrics import mean_absolute_error, r2_score  # slow to import
@@ -164,7 +167,7 @@ def _score_numbers(
     return float(score_fn(targets.reshape(size, -1), outputs.reshape(size, -1)))
 
 
-def _score_classes(
+def _score_classification(
     metric: Accuracy | TopKAccuracy | F1 | Auroc,
     loss: Loss | None,
     logits: Array,
@@ -181,7 +184,8 @@ def _score_classes(
     # and `predicted`, each of shape [examples, classes or labels].
     if is_binary:
         scores = logits.reshape(len(logits), -1)
-        truth, predicted = targets.reshape(scores.shape) > 0.5, scores > 0
+        truth = targets.reshape(scores.shape) > 0.5
+        predicted = scores > 0
     else:
         ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
         classes = np.asarray(to_classes(jnp.asarray(targets), logits.shape, ignore))
@@ -196,11 +200,13 @@ def _score_classes(
         rank = np.sum(scores > scores[truth][:, None], axis=-1)
         return float(np.mean(rank < metric.k))
     if isinstance(metric, Accuracy):
-        return float(np.mean(truth == predicted if is_binary else truth[predicted]))
-    columns = zip(truth.T, predicted.T, scores.T, strict=True)
-    if isinstance(metric, F1):
-        # Skip classes that neither occur nor are predicted.
-        values = [f1_score(y, p, zero_division=0) for y, p, _ in columns if any(y | p)]
-    else:  # the curve is undefined if all labels are equal
-        values = [roc_auc_score(y, s) for y, _, s in columns if 0 < np.sum(y) < len(y)]
+        is_correct = (truth == predicted) if is_binary else truth[predicted]
+        return float(np.mean(is_correct))
+    values = []
+    for y_true, y_pred, y_score in zip(truth.T, predicted.T, scores.T, strict=True):
+        if isinstance(metric, F1):
+            if y_true.any() or y_pred.any():  # F1 is undefined without positives
+                values.append(f1_score(y_true, y_pred, zero_division=0))
+        elif y_true.any() and not y_true.all():  # the ROC curve needs both labels
+            values.append(roc_auc_score(y_true, y_score))
     return float(np.mean(values)) if values else math.nan

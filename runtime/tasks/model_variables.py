@@ -12,7 +12,13 @@ from typing import Any
 import jax
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
-from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, ModelVariables, Task
+from diamond.compiler.step.task import (
+    EXAMPLE_INDICES,
+    Batch,
+    ModelVariables,
+    Params,
+    Task,
+)
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
 from diamond.runtime.tasks.losses import LossFn, make_model_loss
@@ -46,19 +52,20 @@ def add_model_variables(
     casts = make_precision_casts(train.precision, is_user_loss=user_loss is not None)
     full_loss = make_model_loss(train) if user_loss is None else user_loss
 
-    def init(key: jax.Array) -> Any:
+    def init(key: jax.Array) -> Params:
         variables = full_fns.init(key)
         return widen_to_fp64(variables) if train.precision == "fp64" else variables
 
     def make_loss(
         stats_axes: tuple[str, ...], axes: ModelAxes = UNSHARDED
-    ) -> Callable[[Any, Any, Batch], Any]:
+    ) -> Callable[[Params, Params, Batch], Any]:
         """Builds the stateful loss, reducing batch statistics over `stats_axes`."""
         shard, loss = make_shard(axes) if make_shard else (model, full_loss)
         fns = shard.variables
         assert fns is not None
 
-        def training_loss(params: Any, variables: Any, batch: Batch) -> Any:
+        def training_loss(params: Params, variables: Params, batch: Batch) -> Any:
+            """Returns the loss in training mode and the updated variables."""
             examples = dict(batch)
             # Dropout is keyed by each example's index in the global batch, so that
             # masks do not depend on how the batch is sharded.

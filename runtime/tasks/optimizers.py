@@ -73,18 +73,18 @@ def make_mask_fn(patterns: str) -> Callable[[Any], Any]:
         {'b': False, 'head': {'b': True}, 'kernel': True}
     """
 
-    def matches(path: Any, _: Any) -> bool:
+    def matches(path: jax.tree_util.KeyPath, _: object) -> bool:
         name = _format_path(path)
         return any(fnmatchcase(name, pattern) for pattern in patterns.split())
 
     return functools.partial(jax.tree_util.tree_map_with_path, matches)
 
 
-def _format_path(path: Any) -> str:
+def _format_path(path: jax.tree_util.KeyPath) -> str:
     return jax.tree_util.keystr(path, simple=True, separator="/")
 
 
-def check_mask(call: Call, params: Any) -> None:
+def check_mask(call: Call, params: optax.Params) -> None:
     """Raises `ValueError` if the optimizer's `mask` matches none of `params`."""
     mask = dict(call.arguments).get("mask")
     if mask is None or any(jax.tree.leaves(make_mask_fn(str(mask))(params))):
@@ -106,7 +106,7 @@ def _build(
     arguments = _resolve_arguments(call, signature, total_steps)
     try:
         if signature.module == "diamond":
-            return SHORT_FORMS[call.name](**arguments, total_steps=total_steps)
+            return SHORTHAND_SCHEDULES[call.name](**arguments, total_steps=total_steps)
         module = contrib if signature.module == "optax.contrib" else optax
         return getattr(module, call.name)(**arguments)
     except (TypeError, ValueError) as error:
@@ -181,7 +181,7 @@ def cosine(peak: float, end: float = 0.0, *, total_steps: int) -> optax.Schedule
     return optax.cosine_decay_schedule(peak, total_steps, floor)
 
 
-SHORT_FORMS: dict[str, Callable[..., optax.Schedule]] = {
+SHORTHAND_SCHEDULES: dict[str, Callable[..., optax.Schedule]] = {
     "warmup_cosine": warmup_cosine,
     "warmup_linear": warmup_linear,
     "warmup_stable_decay": warmup_stable_decay,

@@ -29,6 +29,7 @@ from diamond.dsl.legality.parallelism.pipeline import (
     report_unsupported_loss,
 )
 from diamond.dsl.vocabulary.scheme import Axis
+from diamond.runtime.data.dataset import with_batch_size
 from diamond.runtime.models.functional import ModuleFactory
 from diamond.runtime.tasks.loss_probe import UnsupportedLossError, find_model_call
 from diamond.runtime.tasks.losses import LossFn
@@ -93,7 +94,7 @@ def _find_missing_parts(module: Any, name: str) -> Iterator[str]:
             yield f"`{part}` of `{name}` is a `{cls}`, which is no module"
 
 
-def _find_params(node: Any) -> dict[int, tuple[str, str]]:
+def _find_params(node: nnx.Module) -> dict[int, tuple[str, str]]:
     """Maps the `id` of each `nnx.Param` to its path and its formatted type."""
     params = {}
     for path, variable in nnx.iter_graph(node):
@@ -114,42 +115,38 @@ def find_unsupported_variable(model: nnx.Module | ModuleFactory) -> str | None:
         >>> find_unsupported_variable(nnx.Dict(count=nnx.Variable(0)))
         '`count` is a `Variable`'
     """
-
-    def read(module: Any) -> str | None:
-        parts = {name: getattr(module, name, None) for name in ("embed", "head")}
-        blocks = getattr(module, BLOCKS, ())
-        # Every block runs with the first block's code, so their settings must agree.
-        settings = [_list_training_settings(block) for block in blocks]
-        for index, block in enumerate(blocks):
-            name = f"{BLOCKS}/{index}"
-            parts[name] = block
-            if settings[index] != settings[0]:
-                return f"`{name}` drops or normalizes otherwise than `{BLOCKS}/0`"
-        # Parts may run on different devices, so they cannot share mutable state.
-        owners: dict[int, str] = {}
-        for name, part in parts.items():
-            for path, variable in nnx.iter_graph(part):
-                if isinstance(variable, nnx.RngState | nnx.BatchStat):
-                    owner = owners.setdefault(id(variable), name)
-                    if owner != name:
-                        label = _join_path(path)
-                        return f"`{label}` of `{name}` belongs to `{owner}`, too"
-        for path, variable in nnx.iter_graph(module):
-            is_param = isinstance(variable, nnx.Param)
-            if is_param or not isinstance(variable, nnx.Variable):
-                continue
-            if not isinstance(variable, nnx.RngState | nnx.BatchStat):
-                return f"`{_join_path(path)}` is a `{type(variable).__name__}`"
-            if id(variable) not in owners:
-                return (
-                    f"`{_join_path(path)}` is outside of `embed`, `blocks` and `head`"
-                )
-        return None
-
-    return inspect_module(model, read)
+    return inspect_module(model, _find_unsupported_variable)
 
 
-def _list_training_settings(block: Any) -> list[tuple[Any, ...]]:
+def _find_unsupported_variable(module: nnx.Module) -> str | None:
+    parts = {name: getattr(module, name, None) for name in ("embed", "head")}
+    blocks = getattr(module, BLOCKS, ())
+    # Every block runs with the first block's code, so their settings must agree.
+    settings = [_list_training_settings(block) for block in blocks]
+    for index, block in enumerate(blocks):
+        name = f"{BLOCKS}/{index}"
+        parts[name] = block
+        if settings[index] != settings[0]:
+            return f"`{name}` differs from `{BLOCKS}/0` in dropout or normalization"
+    # Parts may run on different devices, so they cannot share mutable state.
+    owners: dict[int, str] = {}
+    for name, part in parts.items():
+        for path, variable in nnx.iter_graph(part):
+            if isinstance(variable, nnx.RngState | nnx.BatchStat):
+                owner = owners.setdefault(id(variable), name)
+                if owner != name:
+                    return f"`{_join_path(path)}` of `{name}` is shared with `{owner}`"
+    for path, variable in nnx.iter_graph(module):
+        if isinstance(variable, nnx.Param) or not isinstance(variable, nnx.Variable):
+            continue
+        if not isinstance(variable, nnx.RngState | nnx.BatchStat):
+            return f"`{_join_path(path)}` is a `{type(variable).__name__}`"
+        if id(variable) not in owners:
+            return f"`{_join_path(path)}` is outside of `embed`, `blocks` and `head`"
+    return None
+
+
+def _list_training_settings(block: nnx.Module) -> list[tuple[Any, ...]]:
     """Lists the settings that an evaluation-mode comparison of outputs would miss."""
     settings: list[tuple[Any, ...]] = []
     for path, layer in nnx.iter_graph(block):
@@ -183,7 +180,7 @@ def check_stages(
         ValueError: If the loss is weighted or returns auxiliary values.
     """
     size = min(NUM_EXAMPLES, *(x.shape[0] for x in shapes.values()))
-    batch = {name: x.update(shape=(size, *x.shape[1:])) for name, x in shapes.items()}
+    batch = with_batch_size(shapes, size)
     params = trace_init(task.init)
     # Trace the unsplit loss first, so that its errors are not blamed on the pipeline.
     output = jax.eval_shape(task.loss, params, batch)
@@ -205,15 +202,15 @@ def check_stages(
 
 
 def _check_call(
-    module: SplitModule, loss: LossFn, params: Any, batch: BatchShapes, axis: Axis
+    module: SplitModule, loss: LossFn, params: Params, batch: BatchShapes, axis: Axis
 ) -> None:
     """Checks that calling the module equals applying its parts in sequence."""
 
-    def apply_full(params: Any, batch: Batch) -> Any:
+    def apply_full(params: Params, batch: Batch) -> Any:
         call = find_model_call(loss, batch)
         return module.full.merge(params)(*call.args, **call.kwargs)
 
-    def apply_parts(params: Any, batch: Batch) -> Any:
+    def apply_parts(params: Params, batch: Batch) -> Any:
         return module.apply_parts(params, find_model_call(loss, batch))
 
     with _report_errors(partial(report_unsupported_loss, axis)):
@@ -226,13 +223,13 @@ def _check_call(
 
 
 def _check_blocks(
-    name: str, parts: PipelineParts, params: Any, batch: BatchShapes, axis: Axis
+    name: str, parts: PipelineParts, params: Params, batch: BatchShapes, axis: Axis
 ) -> None:
     """Checks that blocks keep their input's shape, and that `head` feeds the loss."""
     ends, blocks = drop_blocks(params), params[BLOCKS]
     x, _ = jax.eval_shape(parts.embed, ends, None, batch)
     # Drop the leading dim, along which the blocks are stacked.
-    block = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), blocks)
+    block = jax.tree.map(lambda p: jax.ShapeDtypeStruct(p.shape[1:], p.dtype), blocks)
     y = jax.eval_shape(parts.block, block, None, x, batch)
     before, after = _format_types(x), _format_types(y)
     if not isinstance(x, jax.ShapeDtypeStruct) or before != after:
@@ -250,17 +247,17 @@ def _report_errors(make_finding: Callable[[str], Finding]) -> Iterator[None]:
     except UnsupportedLossError as error:
         raise LegalityError((make_finding(str(error)),)) from error
     except Exception as error:
-        [first_line, *_] = str(error).splitlines() or [""]
+        first_line = str(error).partition("\n")[0]
         reason = f"fails with {type(error).__name__}: {first_line}"
         raise LegalityError((make_finding(reason),)) from error
 
 
-def _are_equivalent(f: ApplyFn, g: ApplyFn, params: Any, batch: Any) -> bool:
+def _are_equivalent(f: ApplyFn, g: ApplyFn, params: Params, batch: BatchShapes) -> bool:
     """Compares two functions, given the shapes of their arguments."""
 
     def lower(function: ApplyFn) -> str:
         # The lowered text contains the function's name, so give both the same one.
-        def call(params: Any, batch: Any) -> Any:
+        def call(params: Params, batch: Batch) -> Any:
             return function(params, batch)
 
         return jax.jit(call).lower(params, batch).as_text()

@@ -53,10 +53,14 @@ def make_precision_casts(precision: str, is_user_loss: bool) -> PrecisionCasts:
     if precision == "bf16":
         # A built-in loss rounds the inputs itself and keeps the targets exact. For a
         # user-defined loss, inputs and targets cannot be told apart.
-        batch = (lambda b: round_to_bf16(dict(b))) if is_user_loss else identity
-        return PrecisionCasts(round_to_bf16, batch, widen_to_fp32)
+        cast_batch = _round_batch if is_user_loss else identity
+        return PrecisionCasts(round_to_bf16, cast_batch, widen_to_fp32)
     widen = widen_to_fp64 if precision == "fp64" else identity
     return PrecisionCasts(widen, widen, identity)
+
+
+def _round_batch(batch: Batch) -> Batch:
+    return {name: round_to_bf16(array) for name, array in batch.items()}
 
 
 def check_dtypes(model: FunctionalModule, precision: str) -> None:
@@ -75,7 +79,8 @@ def compute_in_fp64(task: Task) -> Task:
     """Returns a task that casts its initial parameters and every batch to float64."""
 
     def with_fp64_batch(function: Callable[..., Any]) -> Callable[..., Any]:
-        return lambda x, batch, *groups: function(x, widen_to_fp64(batch), *groups)
+        """Wraps a function whose second argument is a batch."""
+        return lambda first, batch, *rest: function(first, widen_to_fp64(batch), *rest)
 
     if predictions := task.predictions:
         predictions = predictions._replace(
@@ -88,7 +93,7 @@ def compute_in_fp64(task: Task) -> Task:
         loss=with_fp64_batch(task.loss),
         measure=with_fp64_batch(task.measure),
         predictions=predictions,
-        routed_loss=task.routed_loss and with_fp64_batch(task.routed_loss),
+        routed_loss=with_fp64_batch(task.routed_loss) if task.routed_loss else None,
     )
 
 
@@ -111,11 +116,11 @@ def compute_in_bf16(task: Task) -> Task:
     """Wraps a task with a user-defined loss to round parameters and batches to bf16."""
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        metrics = task.measure(round_to_bf16(params), round_to_bf16(dict(batch)))
+        metrics = task.measure(round_to_bf16(params), _round_batch(batch))
         return {name: widen_to_fp32(values) for name, values in metrics.items()}
 
     def loss(params: Params, batch: Batch) -> Any:
-        rounded = task.loss(round_to_bf16(params), round_to_bf16(dict(batch)))
+        rounded = task.loss(round_to_bf16(params), _round_batch(batch))
         value, aux = split_aux(rounded)
         if isinstance(value, Mean):
             # The weight may be a large count, which bf16 cannot hold exactly.

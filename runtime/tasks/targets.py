@@ -26,7 +26,7 @@ from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
 from diamond.runtime.data.sites import SiteDataset
 
-NO_CLASS = -(2**31)  # marks an invalid target, whose loss becomes NaN
+INVALID_CLASS = -(2**31)  # marks an invalid target, whose loss becomes NaN
 
 
 def to_classes(
@@ -41,7 +41,7 @@ def to_classes(
         ignore: Label that is passed through even if it is out of range.
 
     Returns:
-        Integers of shape `[examples, ...]`, with `NO_CLASS` for invalid targets.
+        Integers of shape `[examples, ...]`, with `INVALID_CLASS` for invalid targets.
 
     Raises:
         ValueError: If the shapes do not match.
@@ -54,9 +54,9 @@ def to_classes(
     """
     *leading, num_classes = logits_shape
     if targets.shape == logits_shape and num_classes > 1:
-        is_one_hot = jnp.all((targets == 0) | (targets == 1), axis=-1)
-        is_one_hot &= jnp.sum(targets != 0, axis=-1) == 1
-        return jnp.where(is_one_hot, jnp.argmax(targets, axis=-1), NO_CLASS)
+        is_valid_row = jnp.all((targets == 0) | (targets == 1), axis=-1)
+        is_valid_row &= jnp.sum(targets != 0, axis=-1) == 1
+        return jnp.where(is_valid_row, jnp.argmax(targets, axis=-1), INVALID_CLASS)
     if targets.shape == (*leading, 1):
         targets = targets[..., 0]
     if targets.shape != tuple(leading):
@@ -73,7 +73,7 @@ def to_classes(
     if jnp.issubdtype(targets.dtype, jnp.floating):
         # The cast would silently truncate a label such as 1.5.
         is_valid &= classes == targets
-    return jnp.where(is_valid, classes, NO_CLASS)
+    return jnp.where(is_valid, classes, INVALID_CLASS)
 
 
 def count_outputs(
@@ -94,7 +94,8 @@ def count_outputs(
     Raises:
         ValueError: If the targets are incompatible with the loss or the model.
     """
-    loss, dims = scheme.train.loss, shapes["y"].shape[1:]
+    loss = scheme.train.loss
+    target_shape = shapes["y"].shape[1:]
     is_transformer = isinstance(scheme.model, Transformer)
     if has_numeric_targets(loss):
         if is_transformer:
@@ -102,9 +103,9 @@ def count_outputs(
                 f"`{term_name(loss)}` cannot be combined with `transformer`, which "
                 "predicts tokens: use `cross_entropy`"
             )
-        return math.prod(dims)
+        return math.prod(target_shape)
     name = scheme.data.targets if isinstance(scheme.data, Arrays) else "y"
-    shape = f"`{name}` has shape [{', '.join(map(str, ('rows', *dims)))}]"
+    shape_text = f"`{name}` has shape [{', '.join(map(str, ('rows', *target_shape)))}]"
     hint = "use `binary_cross_entropy` for several labels, 0 or 1, per example"
     if classes is None and scheme.data is None and shapes["y"].dtype.kind in "iu":
         raise ValueError(
@@ -115,18 +116,18 @@ def count_outputs(
     if is_user_loss and (classes is None or has_unsupported_tokens):
         raise ValueError(
             "cannot infer the output width of a built-in model for a user-defined "
-            f"loss: {shape} and does not contain one class per example; use a plugin "
+            f"loss: {shape_text} and does not contain one class per example; use a plugin "
             "model, or pass `model` from Python"
         )
     if classes is None:
         raise ValueError(
-            f"`cross_entropy` needs one class per example, but {shape} and type "
+            f"`cross_entropy` needs one class per example, but {shape_text} and type "
             f"{shapes['y'].dtype}, and its values are not classes: store classes as "
             f"integers, starting at 0; use `mean_squared_error` for numbers; {hint}"
         )
     if has_unsupported_tokens:
         raise ValueError(
-            f"{shape}, an integer for each input, so `cross_entropy` treats them as "
+            f"{shape_text}, an integer for each input, so `cross_entropy` treats them as "
             f"tokens, which only `transformer` supports; {hint}"
         )
     if isinstance(scheme.model, Transformer) and scheme.model.vocabulary is not None:
@@ -161,7 +162,9 @@ def balance_classes(train: Train, data: Dataset | None) -> Train:
         return train
     if isinstance(data, SiteDataset):
         # Federated data may be in other processes, which share only their counts.
-        totals = sum((Counter(site.classes) for site in data.counts), Counter[int]())
+        totals = Counter[int]()
+        for site in data.counts:
+            totals.update(site.classes)
         counts = np.array([totals[label] for label in range(data.classes or 0)])
     elif isinstance(data, ArrayDataset):
         targets = np.asarray(data.arrays["y"][data.train_rows])

@@ -126,7 +126,9 @@ def _make_pipeline_task(
         raise ValueError("a model of your own in a pipeline needs the batch's `shapes`")
     if findings := tuple(check_module_parts(scheme, describe_parts(model))):
         raise LegalityError(findings)
-    train, module, (axis, term) = scheme.train, split_module(model), pipeline
+    train = scheme.train
+    axis, term = pipeline
+    module = split_module(model)
     if problem := find_unsupported_variable(model):
         raise ValueError(
             f"`pipeline over {axis.name}` takes dropout and batch statistics within "
@@ -145,6 +147,7 @@ def _make_pipeline_task(
     def pipeline_parts(
         axes: ModelAxes, statistics_axes: tuple[str, ...] = ()
     ) -> PipelineParts:
+        del axes  # a user-defined model is not sharded within a stage
         return make_stage_parts(module, loss_fn, casts, statistics_axes)
 
     task = task._replace(pipeline_parts=pipeline_parts)

@@ -25,6 +25,8 @@ from diamond.compiler.step.global_batch import find_gathered
 from diamond.compiler.step.task import Batch, BatchShapes, Mean, Params, Task, split_aux
 from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
 from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.data.dataset import with_batch_size
+from diamond.runtime.tasks.losses import map_over_examples
 from diamond.runtime.tasks.tracing import trace_init
 
 NUM_EXAMPLES = 4  # per test batch
@@ -33,12 +35,12 @@ NUM_DISTINCT = 16  # distinct examples to test, per array of a real batch
 SPECIAL_TARGETS = (2, -1, -100)  # labels that losses often mask or reweight
 MAX_PARAMETERS = 10**8  # larger models are not tested, as they may not fit one device
 # Test parameters tile this many random numbers. It is prime so that matrix rows differ.
-NUM_RANDOM = 4099
+NOISE_SIZE = 4099
 # Jaxpr fragments that prevent the test. A batch and its single examples would sample
 # different noise, and a while loop might never terminate on random parameters.
 UNTESTABLE_PRIMITIVES = ("random_bits", "threefry2x32", "random_seed", " while[")
 # Keys that `metrics.jsonl` and evaluations already use, and that `aux` must avoid.
-LOGGED_NAMES = (
+RESERVED_NAMES = (
     "evaluation",
     "examples_per_second",
     "loss",
@@ -88,9 +90,9 @@ def check_user_loss(
         _reject_learned_weights(task, params, shapes)
         task, exact_task = _with_weighted_loss(task), _with_weighted_loss(exact_task)
     elif getattr(output, "shape", None) != ():
-        is_array = isinstance(output, jax.ShapeDtypeStruct)
         name = type(output).__name__
-        name = f"an array of shape {output.shape}" if is_array else name
+        if isinstance(output, jax.ShapeDtypeStruct):
+            name = f"an array of shape {output.shape}"
         raise ValueError(
             "a loss must return one number, the mean over the batch's examples, or a "
             f"`diamond.Mean` of a sum and a weight, not {name}; it can also return "
@@ -147,7 +149,7 @@ def _check_aux(aux: Mapping[str, Any]) -> None:
             raise ValueError(
                 f"`{name}` in the `aux` of a loss must be one number, not {value}"
             )
-        if name in LOGGED_NAMES:
+        if name in RESERVED_NAMES:
             raise ValueError(
                 f"`{name}` in the `aux` of a loss is already used in the log: choose "
                 "another name"
@@ -169,8 +171,7 @@ def _with_weighted_loss(task: Task) -> Task:
     loss_and_aux: Callable[..., Any] = task.loss_and_aux or task.loss
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        batches = jax.tree.map(lambda array: array[:, None], dict(batch))
-        per_example = jax.vmap(lambda example: loss_and_aux(params, example))(batches)
+        per_example = map_over_examples(loss_and_aux, params, batch)
         (totals, weights), aux = split_aux(per_example)
         return {"loss": totals, WEIGHT: weights.astype(totals.dtype), **aux}
 
@@ -186,8 +187,7 @@ def _reject_learned_weights(task: Task, params: Params, shapes: BatchShapes) -> 
     """Rejects a `Mean` whose weight would need a gradient."""
     loss: Callable[..., Any] = task.loss
     traced = jax.make_jaxpr(lambda p, b: loss(p, b).weight)(params, dict(shapes))
-    # Dead code elimination reveals the inputs that the weight uses. Parameters come
-    # first.
+    # Dead code elimination reveals which inputs the weight uses, parameters first.
     _, is_input_used = dce_jaxpr(traced.jaxpr, [True])
     if any(is_input_used[: len(jax.tree.leaves(params))]):
         raise ValueError(
@@ -206,28 +206,26 @@ def _is_mean_over_examples(
     if sum(leaf.size for leaf in jax.tree.leaves(params)) > MAX_PARAMETERS:
         return True
 
-    def evaluate(numbers: jax.Array, batch: Batch) -> tuple[Any, Any]:
+    def evaluate(noise: jax.Array, batch: Batch) -> tuple[Any, Any]:
+        """Returns the batch loss and per-example metrics under random parameters."""
         random_params = jax.tree.map(
-            lambda leaf: jnp.resize(numbers, leaf.shape).astype(leaf.dtype), params
+            lambda leaf: jnp.resize(noise, leaf.shape).astype(leaf.dtype), params
         )
         return task.loss(random_params, batch), task.measure(random_params, batch)
 
-    shapes = {
-        name: jax.ShapeDtypeStruct((NUM_EXAMPLES, *shape.shape[1:]), shape.dtype)
-        for name, shape in shapes.items()
-    }
+    shapes = with_batch_size(shapes, NUM_EXAMPLES)
     rng = np.random.default_rng(0)
-    numbers = rng.uniform(-0.5, 0.5, NUM_RANDOM).astype(np.float32)
+    noise = rng.uniform(-0.5, 0.5, NOISE_SIZE).astype(np.float32)
     try:
         with jax.default_matmul_precision("highest"):
-            traced = jax.jit(evaluate).trace(numbers, dict(shapes))
+            traced = jax.jit(evaluate).trace(noise, dict(shapes))
     except Exception:  # e.g. a loss that hard-codes the batch size in a reshape
         return False
     if any(name in str(traced.jaxpr) for name in UNTESTABLE_PRIMITIVES):
         return True
     compiled = traced.lower().compile()
     for batch in _make_test_batches(rng, shapes, read_batch):
-        batch_loss, metrics = jax.tree.map(np.asarray, compiled(numbers, batch))
+        batch_loss, metrics = jax.tree.map(np.asarray, compiled(noise, batch))
         if not np.isfinite(batch_loss):
             continue  # inconclusive
         means = {n: float(np.mean(v, dtype=np.float64)) for n, v in metrics.items()}
@@ -250,12 +248,12 @@ def _make_test_batches(
     yield {name: _sample_array(rng, shape) for name, shape in shapes.items()}
     if read_batch is None:
         # One array at a time: special values in the inputs may make any loss infinite.
-        integers = [
+        integer_keys = [
             n for n, s in shapes.items() if jnp.issubdtype(s.dtype, jnp.integer)
         ]
-        for special, value in itertools.product(integers, SPECIAL_TARGETS):
+        for special_key, value in itertools.product(integer_keys, SPECIAL_TARGETS):
             yield {
-                name: _sample_array(rng, shape, value if name == special else 1)
+                name: _sample_array(rng, shape, value if name == special_key else 1)
                 for name, shape in shapes.items()
             }
 
@@ -277,13 +275,13 @@ def _select_distinct_examples(
         positions = np.linspace(0, len(distinct) - 1, NUM_DISTINCT).astype(int)
         selected.append(distinct[positions])
     indices = rng.permutation(np.unique(np.concatenate(selected)))
-    num_batches = -(-len(indices) // NUM_EXAMPLES)
+    num_batches = math.ceil(len(indices) / NUM_EXAMPLES)
     return np.resize(indices, (num_batches, NUM_EXAMPLES))
 
 
 def _sample_array(
     rng: np.random.Generator, shape: jax.ShapeDtypeStruct, nonzero: int = 1
-) -> Any:
+) -> np.ndarray:
     """Samples floats in (0, 1) or integers in {0, nonzero}, as most losses accept."""
     if jnp.issubdtype(shape.dtype, jnp.floating):
         return rng.uniform(0.05, 0.95, shape.shape).astype(shape.dtype)

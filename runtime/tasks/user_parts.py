@@ -9,7 +9,6 @@ different model, loss or optimizer can be detected.
 import functools
 import hashlib
 from dataclasses import dataclass, replace
-from typing import Any
 
 import jax
 import optax
@@ -69,8 +68,10 @@ class UserParts:
         Raises:
             ValueError: If the model, data, loss and optimizer are incompatible.
         """
-        parts: dict[str, Any] = {"model": self.model, "loss": self.loss}
-        task = make_task(scheme, data, **parts, optimizer=self.optimizer, shapes=shapes)
+        build = functools.partial(
+            make_task, data=data, model=self.model, loss=self.loss, shapes=shapes
+        )
+        task = build(scheme, optimizer=self.optimizer)
         if self.loss is None:
             if self.model is not None:
                 _check_batch(task, shapes)
@@ -78,8 +79,8 @@ class UserParts:
         # The numerical test of the loss needs more precision than bf16 offers.
         exact_task = task
         if scheme.train.precision == "bf16":
-            exact = replace(scheme, train=replace(scheme.train, precision="fp32"))
-            exact_task = make_task(exact, data, **parts, shapes=shapes)
+            fp32_train = replace(scheme.train, precision="fp32")
+            exact_task = build(replace(scheme, train=fp32_train))
         task = check_user_loss(task, exact_task, scheme, shapes, read_batch)
         return add_metrics(task, scheme.train, is_user_loss=True)
 
@@ -108,7 +109,7 @@ NO_USER_PARTS = UserParts()
 
 def _check_batch(task: Task, shapes: BatchShapes) -> None:
     """Checks that a user-defined model can be traced with the built-in loss."""
-    if not {"x", "y"} <= set(shapes):
+    if "x" not in shapes or "y" not in shapes:
         raise ValueError(
             "the scheme's loss compares the model's outputs for `x` with `y`, but a "
             f"batch has {join_words(sorted(shapes), 'and')}: use these "
@@ -153,7 +154,7 @@ def _describe(module: nnx.Module) -> str:
     return f"{type(module).__name__}({', '.join(settings)}) {digest}"
 
 
-def _describe_function(function: Any) -> str:
+def _describe_function(function: LossFn) -> str:
     """Returns a function's name with any keywords bound by `functools.partial`."""
     settings = []
     while isinstance(function, functools.partial):

@@ -107,6 +107,12 @@ def make_stage_parts(
         params = casts.params(params)
         return call_in_training(part, params, variables, batch, statistics_axes, fn)
 
+    def block(
+        params: Params, variables: Params | None, x: jax.Array, batch: Batch
+    ) -> tuple[BlockOutput, Params | None]:
+        y, variables = run(module.block, params, variables, batch, lambda m: m(x))
+        return (y, None), variables  # None: there is no auxiliary loss
+
     def embed(
         params: Params, variables: Params | None, batch: Batch
     ) -> tuple[jax.Array, Params | None]:
@@ -117,18 +123,12 @@ def make_stage_parts(
         )
         # `nnx.Embed` returns the dtype that it was constructed with, even if its
         # parameters were cast. All blocks need the same input dtype, so promote `x` to
-        # the dtype that a block returns.
+        # the dtype that a block returns. `check_stages` rejects anything but one array.
         (y, _), _ = jax.eval_shape(block, block_params, None, x, batch)
         dtypes = [leaf.dtype for leaf in jax.tree.leaves((x, y))]
         if len(dtypes) == 2 and jnp.promote_types(*dtypes) == dtypes[1]:
             x = x.astype(dtypes[1])
         return x, variables
-
-    def block(
-        params: Params, variables: Params | None, x: jax.Array, batch: Batch
-    ) -> tuple[BlockOutput, Params | None]:
-        y, variables = run(module.block, params, variables, batch, lambda m: m(x))
-        return (y, None), variables  # None: there is no auxiliary loss
 
     def head_loss(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch

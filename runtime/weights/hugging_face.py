@@ -40,7 +40,7 @@ IGNORED_TENSORS = re.compile(
 )
 
 
-class _Param(NamedTuple):
+class _ParamMap(NamedTuple):
     """The mapping of one Diamond parameter to one or more Hugging Face tensors.
 
     Attributes:
@@ -75,7 +75,7 @@ class _Param(NamedTuple):
         parts = [array] if self.dim is None else list(np.moveaxis(array, self.dim, 0))
         if self.fan_in is not None:
             parts = [part.reshape(self.fan_in, -1) for part in parts]
-        elif self.name not in ("embed", "places"):
+        elif self.name not in ("embed", "places"):  # embedding tables stay 2-D
             parts = [part.reshape(-1) for part in parts]
         parts = [part.T if self.is_transposed else part for part in parts]
         return dict(zip(self.hf_names, parts, strict=True))
@@ -95,22 +95,30 @@ def from_hugging_face(
         ValueError: If the architectures differ, or a tensor is missing, unexpected or
             of the wrong size.
     """
-    settings = read_settings(folder)
-    for name, *values in find_differences(term, replace(term, **settings), settings):
-        raise ValueError(
-            f"`{name}` of the model is {values[0]}, and of the weights {values[1]}: "
-            "take `diamond.read_transformer` for the model"
-        )
+    hint = ": build the model with `diamond.read_transformer`"
+    _check_settings(term, read_settings(folder), "the weights", hint)
     if "wte.weight" in tensors:  # a headless GPT-2 omits the prefix
         tensors = {f"transformer.{name}": array for name, array in tensors.items()}
     params = tuple(_map_params(term))
     expected = {name for param in params for name in param.hf_names}
-    missing, unknown = expected - tensors.keys(), tensors.keys() - expected
-    unknown = {name for name in unknown if not IGNORED_TENSORS.fullmatch(name)}
-    if missing or unknown:
-        problem = "has no" if missing else "has an unknown"
-        raise ValueError(f"the folder {problem} tensor `{min(missing or unknown)}`")
+    for name in sorted(expected):
+        if name not in tensors:
+            raise ValueError(f"the checkpoint has no tensor `{name}`")
+    for name in sorted(tensors):
+        if name not in expected and not IGNORED_TENSORS.fullmatch(name):
+            raise ValueError(f"the checkpoint has an unknown tensor `{name}`")
     return {param.name: param.read(tensors) for param in params}
+
+
+def _check_settings(
+    term: Transformer, settings: dict[str, Any], source: str, hint: str = ""
+) -> None:
+    """Raises `ValueError` for the first setting on which `term` and `source` differ."""
+    stored = replace(term, **settings)
+    for name, actual, expected in find_differences(term, stored, settings):
+        raise ValueError(
+            f"`{name}` of the model is {actual}, but {expected} in {source}{hint}"
+        )
 
 
 def write_hugging_face(
@@ -135,7 +143,7 @@ def write_hugging_face(
         config = _restore_config(term, original, config)
     else:
         # Without explicit nulls, these would default to the IDs of Llama or GPT-2.
-        config |= dict.fromkeys(("bos_token_id", "eos_token_id"))
+        config |= {"bos_token_id": None, "eos_token_id": None}
     hf_tensors: Tensors = {}
     for param in _map_params(term):
         hf_tensors |= param.write(tensors[param.name])
@@ -170,12 +178,8 @@ def _restore_config(
 ) -> dict[str, Any]:
     """Returns the base model's config, updated for the fine-tuned model."""
     config = parse_without_code(original)
-    settings = parse_settings(config, "the original `config.json`")
-    for name, *values in find_differences(term, replace(term, **settings), settings):
-        raise ValueError(
-            f"`{name}` of the model is {values[0]}, and of the original `config.json` "
-            f"{values[1]}"
-        )
+    source = "the original `config.json`"
+    _check_settings(term, parse_settings(config, source), source)
     config["architectures"] = generated["architectures"]  # the original may lack a head
     length = config.get("max_position_embeddings")
     if isinstance(length, int) and length < term.context:
@@ -227,20 +231,20 @@ def write_adapter(scheme: Scheme, tensors: Tensors, folder: Path) -> None:
     (folder / "adapter_config.json").write_text(text)
 
 
-def _map_params(term: Transformer) -> Iterator[_Param]:
+def _map_params(term: Transformer) -> Iterator[_ParamMap]:
     """Yields the mapping of every parameter of the model."""
     assert term.vocabulary is not None
     vocab, width = term.vocabulary, term.width
     # GPT-2 is the only supported architecture with learned position embeddings.
     if term.positions == "learned":
-        yield _Param("embed", ("transformer.wte.weight",), (vocab, width))
+        yield _ParamMap("embed", ("transformer.wte.weight",), (vocab, width))
         # `places` is the position embedding. Checkpoints fix that name.
-        yield _Param("places", ("transformer.wpe.weight",), (term.context, width))
+        yield _ParamMap("places", ("transformer.wpe.weight",), (term.context, width))
         for i in range(term.layers):
             yield from _map_gpt2_block(term, f"blocks.{i}", f"transformer.h.{i}")
         yield from _map_norm("norm", "transformer.ln_f", width, has_bias=True)
     else:
-        yield _Param("embed", ("model.embed_tokens.weight",), (vocab, width))
+        yield _ParamMap("embed", ("model.embed_tokens.weight",), (vocab, width))
         for i in range(term.layers):
             yield from _map_llama_block(term, f"blocks.{i}", f"model.layers.{i}")
         yield from _map_norm("norm", "model.norm", width)
@@ -250,10 +254,10 @@ def _map_params(term: Transformer) -> Iterator[_Param]:
 
 def _map_norm(
     name: str, hf: str, width: int, has_bias: bool = False
-) -> Iterator[_Param]:
-    yield _Param(f"{name}.scale", (f"{hf}.weight",), (width,))
+) -> Iterator[_ParamMap]:
+    yield _ParamMap(f"{name}.scale", (f"{hf}.weight",), (width,))
     if has_bias:
-        yield _Param(f"{name}.bias", (f"{hf}.bias",), (width,))
+        yield _ParamMap(f"{name}.bias", (f"{hf}.bias",), (width,))
 
 
 def _map_linear(
@@ -263,23 +267,25 @@ def _map_linear(
     outputs: tuple[int, ...],
     has_bias: bool = True,
     is_transposed: bool = True,
-) -> Iterator[_Param]:
+) -> Iterator[_ParamMap]:
     """Maps a linear layer to one Hugging Face layer, or to several that it fuses."""
     # Fused layers are stacked just before the output dims.
     kernel_dim, bias_dim = (len(inputs), 0) if len(hf_layers) > 1 else (None, None)
     weights = tuple(f"{layer}.weight" for layer in hf_layers)
     shape, fan_in = (*inputs, *outputs), math.prod(inputs)
-    yield _Param(f"{name}.kernel", weights, shape, fan_in, kernel_dim, is_transposed)
+    yield _ParamMap(f"{name}.kernel", weights, shape, fan_in, kernel_dim, is_transposed)
     if has_bias:
         biases = tuple(f"{layer}.bias" for layer in hf_layers)
-        yield _Param(f"{name}.bias", biases, outputs, dim=bias_dim)
+        yield _ParamMap(f"{name}.bias", biases, outputs, dim=bias_dim)
 
 
-def _map_llama_block(term: Transformer, block: str, hf: str) -> Iterator[_Param]:
+def _map_llama_block(term: Transformer, block: str, hf: str) -> Iterator[_ParamMap]:
     head_dim = term.head_dim or term.width // term.heads
     embed, hidden = (term.width,), (round(term.width * term.expansion),)
-    heads, kv_heads = (term.heads, head_dim), (term.kv_heads or term.heads, head_dim)
-    has_qkv_bias, has_bias = term.bias != "none", term.bias == "all"
+    heads = (term.heads, head_dim)
+    kv_heads = (term.kv_heads or term.heads, head_dim)
+    has_qkv_bias = term.bias != "none"
+    has_bias = term.bias == "all"
     attn = f"{block}.attention"
     q, k, v, out = (f"{hf}.self_attn.{name}_proj" for name in "qkvo")
     gate, up, down = (f"{hf}.mlp.{name}_proj" for name in ("gate", "up", "down"))
@@ -298,7 +304,7 @@ def _map_llama_block(term: Transformer, block: str, hf: str) -> Iterator[_Param]
     yield from _map_linear(f"{block}.mlp.down", [down], hidden, embed, has_bias)
 
 
-def _map_gpt2_block(term: Transformer, block: str, hf: str) -> Iterator[_Param]:
+def _map_gpt2_block(term: Transformer, block: str, hf: str) -> Iterator[_ParamMap]:
     width, hidden = term.width, round(term.width * term.expansion)
     heads = (term.heads, width // term.heads)
     for name, hf_name, inputs, outputs in (

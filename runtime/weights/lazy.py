@@ -44,7 +44,7 @@ class LazyStack:
 
     def __getitem__(self, index: tuple[slice, ...]) -> NDArray[Any]:
         """Reads a region. Trailing dims without a slice are read in full."""
-        slices = (*index, *[slice(None)] * (len(self.shape) - len(index)))
+        slices = index + (slice(None),) * (len(self.shape) - len(index))
         # The slice of the stacked dim selects parts, and the others apply within each.
         part_index = slices[: self.dim] + slices[self.dim + 1 :]
         parts = [part[part_index] for part in self.parts[slices[self.dim]]]

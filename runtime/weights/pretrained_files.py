@@ -58,7 +58,7 @@ def encode_files(scheme: Scheme, root: Path, tokenizer: str | None) -> dict[str,
     folder = root / name
     if not (folder / CONFIG).is_file():
         return {}
-    paths = [folder / name for name in ALLOWED_FILES]
+    paths = [folder / file_name for file_name in ALLOWED_FILES]
     try:
         files = {path.name: path.read_bytes() for path in paths if path.is_file()}
     except OSError as error:

@@ -3,7 +3,7 @@
 Loading has two steps, so that no device needs to hold the full model. The task's jitted
 `init` first creates correctly sharded placeholders. Its `start` hook, which runs
 outside `jit`, then replaces each placeholder, with every device reading only its shard
-from the memory-mapped file. (A `Task` bundles a model's pure functions.)
+from the memory-mapped file.
 """
 
 from collections.abc import Mapping
@@ -49,6 +49,7 @@ class _Slot:
     block: int | None = None
 
     def __getitem__(self, block: int) -> "_Slot":
+        """Selects one block of a stacked leaf, as indexing the array would."""
         return _Slot(self.path, self.shape[1:], block)
 
 
@@ -72,10 +73,11 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
         return task
     if reason := find_path_problem(name):
         raise DataError(f"`{name}` {reason}")
-    tensors = read_tensors(root / name)
-    if not isinstance(scheme.model, Transformer) or not (root / name / CONFIG).exists():
+    path = root / name
+    tensors = read_tensors(path)
+    if not isinstance(scheme.model, Transformer) or not (path / CONFIG).exists():
         # Hugging Face tensor names without a config suggest an incomplete download.
-        if (root / name).is_dir() and "model.embed_tokens.weight" in tensors:
+        if path.is_dir() and "model.embed_tokens.weight" in tensors:
             raise DataError(
                 f"`{name}` has no `{CONFIG}`, which says what its tensors are: copy or "
                 "download the whole folder"
@@ -83,39 +85,40 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
         return _replace_initial_values(task, tensors, name)
     data = scheme.data
     has_bytes = isinstance(data, Text) and data.tokenizer is None
-    if has_bytes and (root / name / TOKENIZER).exists():
+    if has_bytes and (path / TOKENIZER).exists():
         raise InvalidSchemeError(
             f"`{name}` was trained on tokens, and the data has bytes: set `tokenizer = "
             f'"{name}/{TOKENIZER}"` in `data text`'
         )
     try:
-        converted = from_hugging_face(scheme.model, root / name, tensors)
+        converted = from_hugging_face(scheme.model, path, tensors)
     except ValueError as error:
         raise InvalidSchemeError(f"`{name}`: {error}") from error
     return _replace_initial_values(task, converted, name)
 
 
 def _replace_initial_values(
-    task: Task, tensors: Mapping[str, LazyTensor], name: str
+    task: Task, tensors: Mapping[str, LazyTensor], source: str
 ) -> Task:
     """Returns a task whose `init` and `start` load the given tensors.
 
     Args:
         task: Task with random initialization.
         tensors: Parameters and batch statistics, by dotted path in the module.
-        name: Source of the tensors, for error messages.
+        source: Origin of the tensors, for error messages.
     """
     slots = {
-        path: slot
-        for path, slot in _find_slots(task, trace_model_state(task)).items()
+        name: slot
+        for name, slot in _find_slots(task, trace_model_state(task)).items()
         # LoRA adapters are optional, and keep their initial values if absent.
-        if path in tensors or not is_adapter_param(path)
+        if name in tensors or not is_adapter_param(name)
     }
-    _check_tensors(slots, tensors, name)
+    _check_tensors(slots, tensors, source)
 
     replaced = {slot.path for slot in slots.values()}
 
     def init(key: jax.Array) -> Params:
+        """Initializes the model, with placeholders for the pretrained parameters."""
         # Returning zeros lets XLA eliminate the random initialization of replaced
         # parameters, which takes minutes for a large model.
         flat = flatten_mapping(task.init(key))
@@ -125,6 +128,7 @@ def _replace_initial_values(
         return unflatten_mapping(flat | zeros)
 
     def start(initial: Params) -> Params:
+        """Replaces the placeholders with the stored tensors, keeping shardings."""
         parts: dict[tuple[str, ...], dict[int | None, LazyTensor]] = {}
         for name, slot in _find_slots(task, initial).items():
             if name in tensors:
@@ -141,7 +145,7 @@ def _replace_initial_values(
     return task._replace(init=init, start=start)
 
 
-def _load_sharded(tensor: LazyTensor, like: Any) -> jax.Array:
+def _load_sharded(tensor: LazyTensor, like: jax.Array) -> jax.Array:
     """Loads a tensor with the dtype and sharding of `like`, one shard at a time."""
 
     def read(index: tuple[slice, ...] | None) -> NDArray[Any]:
@@ -164,21 +168,20 @@ def _find_slots(task: Task, params: Params) -> dict[str, _Slot]:
 
 
 def _check_tensors(
-    slots: Mapping[str, _Slot], tensors: Mapping[str, LazyTensor], name: str
+    slots: Mapping[str, _Slot], tensors: Mapping[str, LazyTensor], source: str
 ) -> None:
     """Raises an error that lists missing, unexpected and misshapen tensors, if any."""
-    expected = {path: str(list(slot.shape)) for path, slot in slots.items()}
-    actual = {path: str(list(tensor.shape)) for path, tensor in tensors.items()}
+    expected = {name: str(list(slot.shape)) for name, slot in slots.items()}
+    actual = {name: str(list(tensor.shape)) for name, tensor in tensors.items()}
     lines = [
-        f"  {path}: the model has {expected.get(path, 'nothing')}, the file "
-        f"{actual.get(path, 'nothing')}"
-        for path in dict.fromkeys([*expected, *actual])
-        if expected.get(path) != actual.get(path)
+        f"  {name}: the model has {expected.get(name, 'nothing')}, the file "
+        f"{actual.get(name, 'nothing')}"
+        for name in dict.fromkeys([*expected, *actual])
+        if expected.get(name) != actual.get(name)
     ]
-    if len(lines) > MAX_LISTED_MISMATCHES:
-        lines[MAX_LISTED_MISMATCHES:] = [
-            f"  and {len(lines) - MAX_LISTED_MISMATCHES} more"
-        ]
+    num_omitted = len(lines) - MAX_LISTED_MISMATCHES
+    if num_omitted > 0:
+        lines[MAX_LISTED_MISMATCHES:] = [f"  and {num_omitted} more"]
     if lines:
-        title = f"the weights in `{name}` are those of another model:"
+        title = f"the weights in `{source}` are those of another model:"
         raise InvalidSchemeError("\n".join([title, *lines]))

@@ -2,8 +2,7 @@
 
 The many Arrow types are reduced to a few `ColumnKind`s, which determine how a column
 may be used. The `read_*` functions raise a `ValueError` with a sentence fragment, such
-as "misses values". Callers use `RowBlock.wrap_errors` to prefix the file and column
-name.
+as "has missing values". `RowBlock.wrap_errors` adds the file and column name.
 """
 
 import hashlib
@@ -17,7 +16,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
-from diamond.runtime.data.table.formats import SPARK_VECTOR_FIELDS, WIDTH_KEY
+from diamond.runtime.data.table.formats import SPARK_VECTOR_FIELDS, read_libsvm_width
 from diamond.runtime.data.table.source import RowBlock
 from diamond.runtime.failures import DataError
 
@@ -26,7 +25,7 @@ Floats = NDArray[np.float32]
 # Prefix of the index columns that pandas writes, which are never features.
 PANDAS_INDEX = "__index_level_"
 # Maximum number of column names in an error message.
-MAX_LISTED = 12
+MAX_LISTED_COLUMNS = 12
 
 
 def classify_type(dtype: pa.DataType) -> ColumnKind:
@@ -64,15 +63,11 @@ def list_columns(blocks: Sequence[RowBlock]) -> dict[str, set[ColumnKind]]:
     files = {id(block.file): block.file for block in blocks}.values()
     kinds: dict[str, set[ColumnKind]] = {}
     for file in files:
-        columns = {
-            field.name: classify_type(field.type) for field in file.reader.schema
-        }
-        constants = {
-            n: classify_type(value.type) for n, value in file.constants.items()
-        }
-        for name, kind in (columns | constants).items():
+        dtypes = {field.name: field.type for field in file.reader.schema}
+        dtypes |= {name: value.type for name, value in file.constants.items()}
+        for name, dtype in dtypes.items():
             if not name.startswith(PANDAS_INDEX):
-                kinds.setdefault(name, set()).add(kind)
+                kinds.setdefault(name, set()).add(classify_type(dtype))
     for file in files:
         names = {*file.reader.schema.names, *file.constants}
         if missing := [name for name in kinds if name not in names]:
@@ -99,27 +94,27 @@ def match_columns(
         >>> match_columns(["x*"], ["x1", "y", "x2"], "inputs")
         ['x1', 'x2']
     """
-    names, matches = list(names), {}
+    names = list(names)
+    matches = []
     for pattern in patterns:
         # Unlike `fnmatch`, this treats `?` and `[` in column names literally.
         expression = re.compile(re.escape(pattern).replace(r"\*", ".*"), re.DOTALL)
         matching = [name for name in names if expression.fullmatch(name)]
         if not matching:
             suggestion = did_you_mean(pattern, names)
-            listing = join_words(map(shorten, names[:MAX_LISTED]), "and")
-            suffix = ", among others" if len(names) > MAX_LISTED else ""
+            listing = join_words(map(shorten, names[:MAX_LISTED_COLUMNS]), "and")
+            suffix = ", among others" if len(names) > MAX_LISTED_COLUMNS else ""
             raise DataError(
                 f"`{setting}` names `{pattern}`, but the table has no such column; "
                 + (suggestion or f"it has {listing}{suffix}")
             )
-        matches.update(dict.fromkeys(matching))
-    return list(matches)
+        matches += matching
+    return list(dict.fromkeys(matches))
 
 
 def find_width(blocks: Sequence[RowBlock], name: str) -> int:
     """Returns the vector length of column `name`, from metadata or its first value."""
-    schemas = [block.file.reader.schema for block in blocks]
-    widths = [int((schema.metadata or {}).get(WIDTH_KEY, 0)) for schema in schemas]
+    widths = [read_libsvm_width(block.file.reader.schema) for block in blocks]
     # Each libsvm part records only the largest index that occurs in that part.
     if any(widths):
         return max(widths)
@@ -172,10 +167,11 @@ def read_vectors(column: pa.ChunkedArray, width: int) -> Floats:
 
 
 def _densify_vectors(column: pa.Array, width: int) -> Floats:
+    length_mismatch = f"has vectors of {width} values, and others"
     if not pa.types.is_struct(column.type):
         lengths = pc.list_value_length(column).to_numpy(zero_copy_only=False)
         if (lengths != width).any():
-            raise ValueError(f"has vectors of {width} values, and others")
+            raise ValueError(length_mismatch)
         return read_numbers(column.flatten()).reshape(-1, width)
     # A Spark column may mix sparse (type 0) and dense vectors. Compute a (row,
     # position) pair for every stored value, and scatter all values at once.
@@ -183,20 +179,20 @@ def _densify_vectors(column: pa.Array, width: int) -> Floats:
     values = column.field("values")
     lengths = pc.list_value_length(values).to_numpy(zero_copy_only=False)
     if (lengths[~is_sparse] != width).any():
-        raise ValueError(f"has vectors of {width} values, and others")
+        raise ValueError(length_mismatch)
     rows = np.repeat(np.arange(len(column)), lengths)
     # Dense vectors count 0, 1, 2, ... and sparse vectors use their stored indices.
     positions = np.arange(len(rows)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
     indices = column.field("indices").flatten().to_numpy(zero_copy_only=False)
     positions[np.repeat(is_sparse, lengths)] = indices
     if len(positions) and positions.max() >= width:
-        raise ValueError(f"has vectors of {width} values, and others")
+        raise ValueError(length_mismatch)
     dense = np.zeros((len(column), width), np.float32)
     dense[rows, positions] = read_numbers(values.flatten())
     return dense
 
 
-def read_texts(column: pa.ChunkedArray) -> pa.ChunkedArray:
+def read_strings(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Casts a column to strings, so that `3` and `"3"` compare equal across files."""
     if pa.types.is_dictionary(column.type):
         column = column.cast(column.type.value_type)
@@ -229,7 +225,7 @@ def hash_values(column: pa.ChunkedArray) -> NDArray[np.float64]:
         (True, False)
     """
     # Hash each distinct value once. A 48-bit hash is exact in float64.
-    texts = read_texts(column).combine_chunks()
+    texts = read_strings(column).combine_chunks()
     codes = texts.dictionary_encode(null_encoding="encode")
     digests = (
         hashlib.blake2b(str(value).encode(), digest_size=6).digest()

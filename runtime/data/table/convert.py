@@ -7,8 +7,7 @@ boundaries and converted to Arrow once, in parallel:
       3f2a8c61b0d9e574/          hash of the file's path, size and mtime
         0-16777201.arrow         records in this byte range
 
-Parts are written atomically, so an interrupted conversion resumes with the missing
-ones.
+Parts are written atomically, so an interrupted conversion can be resumed.
 """
 
 import collections
@@ -24,16 +23,16 @@ from diamond.runtime import files
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.paths import CACHE_DIR, make_cache_dir, make_cache_key
 from diamond.runtime.data.table.formats import (
-    WIDTH_KEY,
     ArrowReader,
     BlockReader,
     InMemoryReader,
     TextFormat,
+    read_libsvm_width,
 )
 from diamond.runtime.failures import DataError, format_reason
 
 # Text up to this many bytes parses in about a second, so it is not cached.
-MAX_PARSED = 64 * 2**20
+MAX_UNCACHED_BYTES = 64 * 2**20
 # Approximate bytes of text per Arrow file.
 PART_SIZE = 16 * 2**20
 # Upper bounds on a record batch, the unit in which training reads the table.
@@ -71,10 +70,8 @@ def open_text_blocks(
                     ArrowReader(part)
                 except pa.ArrowException:
                     part.unlink()
-            return [
-                ArrowReader(part)
-                for part in _convert_parts(path, text_format, folder, log)
-            ]
+            parts = _convert_parts(path, text_format, folder, log)
+            return [ArrowReader(part) for part in parts]
     except OSError as error:
         raise DataError(
             f"{path} cannot be converted in {folder}: {format_reason(error)}; large "
@@ -86,16 +83,12 @@ def _convert_parts(
     path: Path, text_format: TextFormat, folder: Path, log: LogFn
 ) -> list[Path]:
     """Converts any parts that are not cached yet and returns the paths of all parts."""
-    cached_parts = {
-        int(part.stem.split("-")[0]): part for part in folder.glob("*-*.arrow")
-    }
+    cached_parts = {_byte_range(part).start: part for part in folder.glob("*-*.arrow")}
     parts: list[Path] = []
     num_threads = os.cpu_count() or 1
     pending: collections.deque[Future[None]] = collections.deque()
 
-    def write(records: bytes, start: int, part: Path) -> None:
-        # Every part needs the header, and the first part already contains it.
-        data = header + records if start else records
+    def write(data: bytes, start: int, part: Path) -> None:
         table = _parse(path, text_format, data, start)
         files.write_atomic(folder, part.name, _to_arrow(table))
 
@@ -113,13 +106,21 @@ def _convert_parts(
                 part = folder / f"{start}-{start + len(records)}.arrow"
                 if len(pending) > num_threads:  # bounds the parts held in memory
                     pending.popleft().result()
-                pending.append(pool.submit(write, records, start, part))
+                # Every part needs the header, and the first part already contains it.
+                data = header + records if start else records
+                pending.append(pool.submit(write, data, start, part))
             parts.append(part)
-            start = int(part.stem.split("-")[1])
+            start = _byte_range(part).stop
         # Propagate any error from the remaining workers.
         for future in pending:
             future.result()
     return parts
+
+
+def _byte_range(part: Path) -> range:
+    """Returns the range of the original file that a cached part covers."""
+    start, stop = part.stem.split("-")[:2]
+    return range(int(start), int(stop))
 
 
 def _read_records(file: BinaryIO, has_quotes: bool) -> bytes:
@@ -151,8 +152,8 @@ def _parse(path: Path, text_format: TextFormat, data: bytes, start: int) -> pa.T
 def _to_arrow(table: pa.Table) -> bytes:
     """Serializes a table as an Arrow IPC file with bounded record batches."""
     # Sparse libsvm vectors are densified when read, so wide ones need smaller blocks.
-    width = int((table.schema.metadata or {}).get(WIDTH_KEY, 1))
-    num_rows = max(1, min(ROWS_PER_BLOCK, VALUES_PER_BLOCK // max(width, 1)))
+    width = max(read_libsvm_width(table.schema), 1)
+    num_rows = max(1, min(ROWS_PER_BLOCK, VALUES_PER_BLOCK // width))
     data = io.BytesIO()
     with pa.ipc.new_file(data, table.schema) as writer:
         writer.write_table(table.combine_chunks(), max_chunksize=num_rows)

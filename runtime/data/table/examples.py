@@ -21,10 +21,10 @@ from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.runtime.data.blocks import BlockChecksums
 from diamond.runtime.data.dataset import WEIGHT, Batch, Fingerprint
 from diamond.runtime.data.paths import digest_key
-from diamond.runtime.data.table.columns import read_numbers, read_texts
+from diamond.runtime.data.table.columns import read_numbers, read_strings
 from diamond.runtime.data.table.inputs import InputEncoder
 from diamond.runtime.data.table.layout import ColumnLayout
-from diamond.runtime.data.table.source import RowBlock, digest_ends
+from diamond.runtime.data.table.source import RowBlock, hash_file_ends
 from diamond.runtime.data.table.stats import (
     HeldOutSplit,
     TableStats,
@@ -45,6 +45,11 @@ class ClassEncoding(NamedTuple):
 
     num_classes: int | None = None
     values: tuple[str, ...] | tuple[float, ...] = ()
+
+    @property
+    def yields_indices(self) -> bool:
+        """Whether encoded targets are class indices rather than real numbers."""
+        return self.num_classes is not None or bool(self.values)
 
 
 def choose_class_encoding(
@@ -87,9 +92,10 @@ def choose_class_encoding(
         )
     if has_text:
         return ClassEncoding(len(targets), targets)
-    if any(target % 1 for target in targets):
+    fractional = [target for target in targets if target % 1]
+    if fractional:
         raise DataError(
-            f"the target `{name}` holds {next(t for t in targets if t % 1)}, which is "
+            f"the target `{name}` holds {fractional[0]}, which is "
             "no class: use `mean_squared_error` for numbers"
         )
     if targets[0] < 0:
@@ -127,7 +133,9 @@ class ExampleReader:
         self.num_held_out = split.counts
         self.inputs = InputEncoder(term, layout, stats)
         self._stats = stats
-        self._term, self._layout, self._split = term, layout, split
+        self._term = term
+        self._layout = layout
+        self._split = split
         self.classes = ClassEncoding()
         if layout.has_classes:
             targets = tuple(target for target, _ in stats.targets)
@@ -139,13 +147,13 @@ class ExampleReader:
         # A converted text file consists of several parts, each counting its blocks from
         # 0, so blocks are renumbered per original file.
         counts = Counter[Path]()
-        self._positions = []
+        self._index_in_file = []
         for block in blocks:
-            self._positions.append(counts[block.file.path])
+            self._index_in_file.append(counts[block.file.path])
             counts[block.file.path] += 1
         self._checksums = {path: BlockChecksums(path, n) for path, n in counts.items()}
         self.fingerprint = Fingerprint(
-            {digest_key(path, root): digest_ends(path) for path in counts},
+            {digest_key(path, root): hash_file_ends(path) for path in counts},
             files={digest_key(p, root): c for p, c in self._checksums.items()},
             # Saved with the run for inference, so these keys must not change.
             preprocessing={
@@ -157,14 +165,13 @@ class ExampleReader:
 
     def make_empty_batch(self) -> Batch:
         """Returns a batch of zero rows, with the shapes and dtypes of `read`."""
-        has_indices = self.classes.num_classes or self.classes.values
         batch: Batch = {
             "x": np.empty((0, self.inputs.width), np.float32),
-            "y": np.empty(0, np.int32 if has_indices else np.float32),
+            "y": np.empty(0, np.int32 if self.classes.yields_indices else np.float32),
         }
-        return (
-            {**batch, WEIGHT: np.empty(0, np.float32)} if self._term.weight else batch
-        )
+        if self._term.weight:
+            batch[WEIGHT] = np.empty(0, np.float32)
+        return batch
 
     def count_classes(self, targets: Iterable[tuple[Any, int]]) -> dict[int, int]:
         """Converts `(target value, count)` pairs to a count per class index.
@@ -172,7 +179,7 @@ class ExampleReader:
         Returns an empty dict if the targets are probabilities rather than classes.
         """
         are_binary = all(target in (0, 1) for target, _ in self._stats.targets)
-        if not (self.classes.num_classes or self.classes.values or are_binary):
+        if not (self.classes.yields_indices or are_binary):
             return {}
         indices = {value: index for index, value in enumerate(self.classes.values)}
         return {
@@ -196,7 +203,7 @@ class ExampleReader:
         targets = self._read_targets(block)
         # Checksum the raw values, since imputation and scaling depend on other blocks.
         checksums = self._checksums[block.file.path]
-        checksums.check(self._positions[index], numbers.data, targets.data)
+        checksums.check(self._index_in_file[index], numbers.data, targets.data)
         inputs = self.inputs.encode(block, numbers)
         is_held_out = make_held_out_mask(index, block, self._term, self._split)
         batch: Batch = {"x": inputs, "y": targets}
@@ -213,7 +220,7 @@ class ExampleReader:
             raise DataError(f"{block.file.path}: the target `{name}` misses values")
         with block.wrap_errors(name):
             if self._layout.has_text_target:
-                codes = pc.index_in(read_texts(column), value_set=pa.array(values))
+                codes = pc.index_in(read_strings(column), value_set=pa.array(values))
                 return np.asarray(codes.to_numpy(), np.int32)
             numbers = read_numbers(column)
         if not np.isfinite(numbers).all():

@@ -163,19 +163,23 @@ def parse_libsvm(data: bytes) -> pa.Table:
     matrix, labels = load_svmlight_file(io.BytesIO(data), zero_based=False)
     num_rows, width = matrix.shape
     offsets = pa.array(matrix.indptr.astype(np.int32))
+    indices = pa.array(matrix.indices.astype(np.int32))
     features = pa.StructArray.from_arrays(
         [
             pa.array(np.zeros(num_rows, np.int8)),  # type 0 means sparse
             pa.array(np.full(num_rows, width, np.int32)),
-            pa.ListArray.from_arrays(
-                offsets, pa.array(matrix.indices.astype(np.int32))
-            ),
+            pa.ListArray.from_arrays(offsets, indices),
             pa.ListArray.from_arrays(offsets, pa.array(matrix.data)),
         ],
         names=SPARK_VECTOR_FIELDS,
     )
     table = pa.table({"label": labels, "features": features})
     return table.replace_schema_metadata({WIDTH_KEY: str(width)})
+
+
+def read_libsvm_width(schema: pa.Schema) -> int:
+    """Returns the vector length that `parse_libsvm` recorded, or 0 for other tables."""
+    return int(schema.metadata.get(WIDTH_KEY, 0)) if schema.metadata else 0
 
 
 CSV = TextFormat(parse_csv, has_header=True, has_quotes=True)

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.vocabulary.data import Table
-from diamond.runtime.data.table.columns import Floats, list_columns, read_texts
+from diamond.runtime.data.table.columns import Floats, list_columns, read_strings
 from diamond.runtime.data.table.layout import ColumnLayout
 from diamond.runtime.data.table.source import RowBlock
 from diamond.runtime.data.table.stats import TableStats
@@ -64,15 +64,15 @@ class InputEncoder(NamedTuple):
         if is_finite.all():
             return
         if np.isinf(numbers).any():
-            _, column = np.argwhere(np.isinf(numbers))[0]
-            name = self.layout.find_column(column)
+            _, feature = np.argwhere(np.isinf(numbers))[0]
+            name = self.layout.find_column(feature)
             raise DataError(
                 f"{block.file.path}: column `{name}` holds a number that is not finite "
                 "in fp32"
             )
         if self.term.missing == "refuse":
-            row, column = np.argwhere(~is_finite)[0]
-            name = self.layout.find_column(column)
+            row, feature = np.argwhere(~is_finite)[0]
+            name = self.layout.find_column(feature)
             raise DataError(
                 f"{block.file.path}: column `{name}` misses a number in row {row:,} of "
                 f"block {block.position:,}: set `missing = mean`, or leave the "
@@ -92,7 +92,7 @@ class InputEncoder(NamedTuple):
                     f"{block.file.path}: column `{name}` misses a category: set "
                     "`missing = mean`, or leave the column out"
                 )
-            codes = pc.index_in(read_texts(column), value_set=pa.array(values))
+            codes = pc.index_in(read_strings(column), value_set=pa.array(values))
             # Missing and unseen values get the code -1, and hence a row of zeros.
             codes = codes.fill_null(-1).to_numpy()
             one_hot = codes[:, None] == np.arange(len(values))

@@ -27,7 +27,12 @@ from diamond.dsl.legality.parallelism.features import PARTY, list_shared_columns
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
 from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.dataset import Fingerprint, GatherResults, LogFn, no_log
+from diamond.runtime.data.dataset import (
+    Fingerprint,
+    GatherResults,
+    LogFn,
+    log_only_first,
+)
 from diamond.runtime.data.paths import (
     CACHE_DIR,
     digest_key,
@@ -38,23 +43,24 @@ from diamond.runtime.data.table.columns import (
     classify_type,
     list_columns,
     match_columns,
-    read_texts,
+    read_strings,
     read_times,
 )
 from diamond.runtime.data.table.formats import InMemoryReader
+from diamond.runtime.data.table.layout import count_row_bytes
 from diamond.runtime.data.table.open import MAX_IN_MEMORY, scan_blocks
 from diamond.runtime.data.table.source import (
     RowBlock,
     TableFile,
     count_rows,
-    digest_ends,
+    hash_file_ends,
     open_blocks,
 )
 from diamond.runtime.failures import DataError, format_reason
 from diamond.runtime.files import write_atomic
 
 # Bytes per key hash. A million keys collide with a probability of about 1e-17.
-DIGEST_SIZE = 12
+KEY_HASH_BYTES = 12
 MAX_LISTED_KEYS = 5  # skipped keys listed in the log
 
 
@@ -64,21 +70,29 @@ class PartyFiles(NamedTuple):
     Attributes:
         blocks: Row blocks of all files.
         keys: Join key of each row, as text.
-        digests: Hash of each key. Other parties see only these hashes.
+        key_hashes: Hash of each key. Other parties see only these hashes.
     """
 
     blocks: list[RowBlock]
     keys: list[str]
-    digests: list[str]
+    key_hashes: list[str]
 
     def read(self, columns: Sequence[str], order: Sequence[str]) -> pa.Table:
         """Reads `columns` of the rows whose key hashes are listed in `order`."""
         _check_size(len(self.keys), len(columns))
-        positions = {digest: row for row, digest in enumerate(self.digests)}
+        positions = {key_hash: row for row, key_hash in enumerate(self.key_hashes)}
         table = pa.concat_tables(
             [block.read(columns) for block in self.blocks], promote_options="permissive"
         )
-        return table.take([positions[digest] for digest in order])
+        return table.take([positions[key_hash] for key_hash in order])
+
+
+class _EncodedParty(NamedTuple):
+    """The description of its encoded features that a party sends in round 3."""
+
+    width: int
+    file_digests: dict[str, str]
+    preprocessing: Mapping[str, Any] | None  # None if it is private
 
 
 def join_tables(
@@ -134,16 +148,18 @@ def join_tables(
     # Round 1: find the keys that all parties have.
     files: dict[int, PartyFiles] = {}
 
-    def open_party(party: int) -> list[Any]:
+    def open_party(party: int) -> tuple[list[str], list[str]]:
+        """Returns the party's column names and key hashes."""
         pattern = term.files.replace(PARTY, str(party))
         files[party] = _open_files(root, pattern, key, log)
-        return [list(list_columns(files[party].blocks)), files[party].digests]
+        return list(list_columns(files[party].blocks)), files[party].key_hashes
 
-    names, digests = zip(*map_parties(open_party), strict=True)
-    owners = _find_owners(term, names)
-    common = set(digests[0]).intersection(*digests[1:])
-    order = [digest for digest in digests[owners[term.target]] if digest in common]
-    _log_skipped_rows(key, order, digests, files, log)
+    column_names, key_hashes = zip(*map_parties(open_party), strict=True)
+    owners = _find_owners(term, column_names)
+    common = set(key_hashes[0]).intersection(*key_hashes[1:])
+    target_owner = owners[term.target]
+    order = [key_hash for key_hash in key_hashes[target_owner] if key_hash in common]
+    _log_skipped_rows(key, order, key_hashes, files, log)
 
     # Round 2: the owner of each shared column sends its values for those keys.
     def share_columns(party: int) -> dict[str, list[Any]]:
@@ -152,12 +168,12 @@ def join_tables(
         return {name: _to_json_values(table[name]) for name in columns}
 
     shared = dict(ChainMap(*map_parties(share_columns)))
-    logs = iter([log])  # all parties have the same classes, so only one logs them
+    logs = log_only_first(log)  # all parties would log the same class names
     parts: dict[int, ArrayDataset] = {}
 
     # Round 3: each party encodes its features as if it had an ordinary table.
-    def encode_party(party: int) -> list[Any]:
-        party_term, columns = _select_party_columns(term, names, party, shared)
+    def encode_party(party: int) -> _EncodedParty:
+        party_term, columns = _select_party_columns(term, column_names, party, shared)
         table = files[party].read(columns, order)
         for name, values in shared.items():
             table = table.append_column(name, pa.array(values))
@@ -166,43 +182,52 @@ def join_tables(
         rows = [RowBlock(joined, 0, len(order), is_held_out=False)]
         scan = scan_blocks(rows, party_term, root, seed, loss)
         _check_size(len(order), scan.layout.numeric_width)
-        part = scan.open(log=next(logs, no_log))
+        part = scan.open(log=next(logs))
         assert isinstance(part, ArrayDataset)
         parts[party] = part
-        file_digests = {digest_key(path, root): digest_ends(path) for path in paths}
+        file_digests = {digest_key(path, root): hash_file_ends(path) for path in paths}
         # Means and categories reveal data, so they must not leave this process.
         is_private = scan.stats.means or scan.stats.categories
         may_share = len(parties) == num_parties or not is_private
         preprocessing = part.fingerprint.preprocessing if may_share else None
-        return [part.arrays["x"].shape[1], file_digests, preprocessing]
+        return _EncodedParty(part.arrays["x"].shape[1], file_digests, preprocessing)
 
     results = map_parties(encode_party, ", its rows in the order of the targets")
-    widths, file_digests, public = zip(*results, strict=True)
+    encoded = [_EncodedParty(*fields) for fields in results]  # JSON turns them to lists
+
     # Private preprocessing is replaced by a file name. The hash in the name prevents a
     # mix-up with a file from other data or settings.
+    file_digests = tuple(party.file_digests for party in encoded)
     identity = repr((dataclasses.replace(term, batch=1), file_digests, order))
-    digest = make_cache_key(identity.encode())
-    preprocessing = [
-        value or f"party{party}-{digest}.json" for party, value in enumerate(public)
-    ]
+    cache_key = make_cache_key(identity.encode())
+    preprocessing: list[Any] = [party.preprocessing for party in encoded]
+    for party in range(num_parties):
+        if preprocessing[party] is None:
+            preprocessing[party] = f"party{party}-{cache_key}.json"
+            if party in parts:
+                _save_preprocessing(parts[party], root, preprocessing[party], log)
+    return _concat_features(parts, encoded, preprocessing)
 
-    inputs = np.zeros((len(order), num_parties, max(widths)), np.float32)
-    for party, part in parts.items():
-        inputs[:, party, : widths[party]] = part.arrays["x"]
-        if public[party] is None:
-            _save_preprocessing(part, root, preprocessing[party], log)
+
+def _concat_features(
+    parts: dict[int, ArrayDataset],
+    encoded: list[_EncodedParty],
+    preprocessing: list[Any],
+) -> ArrayDataset:
+    """Places the local parties' features side by side, with zeros for remote ones."""
     # Targets and the held-out split are the same for all parties.
-    first = parts[parties[0]]
+    first = next(iter(parts.values()))
+    width = max(party.width for party in encoded)
+    inputs = np.zeros((len(first.arrays["x"]), len(encoded), width), np.float32)
+    for party, part in parts.items():
+        inputs[:, party, : encoded[party].width] = part.arrays["x"]
+    classes = first.fingerprint.preprocessing["classes"]
     fingerprint = Fingerprint(
-        dict(ChainMap(*file_digests)),
+        dict(ChainMap(*(party.file_digests for party in encoded))),
         files={k: v for p in parts.values() for k, v in p.fingerprint.files.items()},
-        preprocessing={
-            "parties": preprocessing,
-            "width": max(widths),
-            "classes": first.fingerprint.preprocessing["classes"],
-        },
+        preprocessing={"parties": preprocessing, "width": width, "classes": classes},
     )
-    arrays = {**first.arrays, "x": inputs.reshape(len(order), -1)}
+    arrays = {**first.arrays, "x": inputs.reshape(len(inputs), -1)}
     return dataclasses.replace(first, arrays=arrays, fingerprint=fingerprint)
 
 
@@ -219,7 +244,7 @@ def _save_preprocessing(data: ArrayDataset, root: Path, name: str, log: LogFn) -
 
 
 def _check_size(num_rows: int, num_columns: int) -> None:
-    if 4 * num_rows * (num_columns + 1) > MAX_IN_MEMORY:
+    if num_rows * count_row_bytes(num_columns) > MAX_IN_MEMORY:
         raise DataError(
             f"{num_rows:,} rows of {num_columns:,} numbers are too many to be joined: "
             f"they may take {MAX_IN_MEMORY // 2**20} MiB in fp32"
@@ -232,25 +257,25 @@ def _open_files(root: Path, pattern: str, key: str, log: LogFn) -> PartyFiles:
     if not blocks:
         raise DataError(f"the files of `{pattern}` have no rows")
     match_columns([key], list_columns(blocks), "key")
-    rows: dict[str, int] = {}
+    row_of_key: dict[str, int] = {}
     for block in blocks:
-        for value in read_texts(block.read_column(key)).to_pylist():
-            row = len(rows)
+        for value in read_strings(block.read_column(key)).to_pylist():
+            row = len(row_of_key)
             # Other parties see these errors, so they name rows and never key values.
             if value is None:
                 raise DataError(f"{_describe_row(blocks, row)} has no `{key}`")
-            if value in rows:
+            if value in row_of_key:
                 raise DataError(
-                    f"{_describe_row(blocks, rows[value])} and "
+                    f"{_describe_row(blocks, row_of_key[value])} and "
                     f"{_describe_row(blocks, row)} have the same `{key}`, but a party "
                     "has one row of an example"
                 )
-            rows[value] = row
-    digests = [
-        hashlib.blake2b(value.encode(), digest_size=DIGEST_SIZE).hexdigest()
-        for value in rows
+            row_of_key[value] = row
+    key_hashes = [
+        hashlib.blake2b(value.encode(), digest_size=KEY_HASH_BYTES).hexdigest()
+        for value in row_of_key
     ]
-    return PartyFiles(blocks, list(rows), digests)
+    return PartyFiles(blocks, list(row_of_key), key_hashes)
 
 
 def _describe_row(blocks: Sequence[RowBlock], row: int) -> str:
@@ -283,7 +308,7 @@ def _union_columns(names: Sequence[Sequence[str]]) -> list[str]:
 def _log_skipped_rows(
     key: str,
     order: Sequence[str],
-    digests: Sequence[Sequence[str]],
+    key_hashes: Sequence[Sequence[str]],
     files: Mapping[int, PartyFiles],
     log: LogFn,
 ) -> None:
@@ -294,19 +319,19 @@ def _log_skipped_rows(
             "and `007` differ"
         )
     common = set(order)
-    for party, party_digests in enumerate(digests):
-        num_missing = len(party_digests) - len(order)
+    for party, party_hashes in enumerate(key_hashes):
+        num_missing = len(party_hashes) - len(order)
         if not num_missing:
             continue
         listing = ""
         if party in files:
-            pairs = zip(files[party].keys, party_digests, strict=True)
-            missing = [value for value, digest in pairs if digest not in common]
+            pairs = zip(files[party].keys, party_hashes, strict=True)
+            missing = [value for value, key_hash in pairs if key_hash not in common]
             suffix = " and others" if num_missing > MAX_LISTED_KEYS else ""
             listing = f": {', '.join(missing[:MAX_LISTED_KEYS])}{suffix}"
         log(
             f"party {party} leaves out {format_count(num_missing, 'row')} of "
-            f"{len(party_digests):,}, whose `{key}` is not at all parties{listing}"
+            f"{len(party_hashes):,}, whose `{key}` is not at all parties{listing}"
         )
 
 
@@ -323,8 +348,8 @@ def _select_party_columns(
     # Test `term.inputs`, not `inputs`: if the patterns match only other parties'
     # columns, this party must not fall back to using all of its columns.
     selection = {*inputs, *categories} if term.inputs else set(names[party])
-    selection = selection - {term.key, *shared}
-    columns = [name for name in names[party] if name in selection]
+    reserved = {term.key, *shared}
+    columns = [n for n in names[party] if n in selection and n not in reserved]
     if not columns:
         raise DataError("it has no column for the inputs, and each party needs one")
     return dataclasses.replace(term, inputs=inputs, categories=categories), columns

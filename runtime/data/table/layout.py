@@ -78,6 +78,11 @@ class ColumnLayout(NamedTuple):
         return values
 
 
+def count_row_bytes(num_features: int) -> int:
+    """Returns the size of an example in memory: 32-bit features and one target."""
+    return 4 * (num_features + 1)
+
+
 def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> ColumnLayout:
     """Resolves the column settings of a table.
 
@@ -92,15 +97,16 @@ def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> Colum
     """
     kinds = list_columns(blocks)
     target = match_columns([term.target], kinds, "target")[0]
-    site = term.partition.name if isinstance(term.partition, ByColumn) else None
     roles = {"weight": term.weight, "group": term.group, "time": term.time}
-    for role, name in (roles | {"partition": site}).items():
+    if isinstance(term.partition, ByColumn):
+        roles["partition"] = term.partition.name
+    for role, name in roles.items():
         if name is not None:
             match_columns([name], kinds, role)  # raises if the column is missing
     categories = match_columns(term.categories, kinds, "categories")
     # A model would memorize a patient ID or a date, so such columns are inputs only if
     # `inputs` names them explicitly.
-    reserved = {target, site, *roles.values(), *categories}
+    reserved = {target, *roles.values(), *categories}
     if term.inputs:
         matches = match_columns(term.inputs, kinds, "inputs")
         inputs = [name for name in matches if name not in categories]
@@ -122,7 +128,8 @@ def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> Colum
             )
 
     has_classes = isinstance(loss, BinaryCrossEntropy) or not has_numeric_targets(loss)
-    if not kinds[target] <= ({"numbers", "text"} if has_classes else {"numbers"}):
+    allowed_kinds = {"numbers", "text"} if has_classes else {"numbers"}
+    if not kinds[target].issubset(allowed_kinds):
         contents = " and ".join(sorted(kinds[target]))
         raise DataError(f"the target `{target}` holds {contents}, and not numbers")
     widths = [find_width(blocks, n) if "vectors" in kinds[n] else 0 for n in inputs]

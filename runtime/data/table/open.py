@@ -35,9 +35,13 @@ from diamond.runtime.data.paths import (
     stat_file,
 )
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.data.table.columns import read_texts
+from diamond.runtime.data.table.columns import read_strings
 from diamond.runtime.data.table.examples import ExampleReader
-from diamond.runtime.data.table.layout import ColumnLayout, choose_columns
+from diamond.runtime.data.table.layout import (
+    ColumnLayout,
+    choose_columns,
+    count_row_bytes,
+)
 from diamond.runtime.data.table.source import RowBlock, count_rows, open_blocks
 from diamond.runtime.data.table.stats import (
     HeldOutSplit,
@@ -54,7 +58,7 @@ from diamond.runtime.files import parse_json, read_regular, write_atomic
 # Tables above this many bytes are streamed. Streaming shuffles differently, so changing
 # the limit would change the data order of existing runs.
 MAX_IN_MEMORY = 128 * 2**20
-MAX_STATS_BYTES = 256 * 2**20
+MAX_STATS_BYTES = 256 * 2**20  # size limit for a cached statistics file
 
 
 class ScannedTable(NamedTuple):
@@ -148,7 +152,7 @@ class ScannedTable(NamedTuple):
         Raises:
             DataError: If the column has missing values.
         """
-        columns = [read_texts(block.read_column(name)) for block in self.blocks]
+        columns = [read_strings(block.read_column(name)) for block in self.blocks]
         for block, column in zip(self.blocks, columns, strict=True):
             if column.null_count:
                 raise DataError(f"{block.file.path}: column `{name}` misses values")
@@ -216,15 +220,14 @@ def scan_blocks(
     except (OSError, ValueError, TypeError):  # missing or corrupt
         log(f"reading {sum(block_sizes):,} rows once, to compute column statistics")
         split, stats = scan_rows(blocks, term, layout)
+        text = json.dumps([split, stats])
         with contextlib.suppress(OSError):  # the next start simply scans again
-            write_atomic(
-                make_cache_dir(root), name, json.dumps([split, stats]).encode()
-            )
+            write_atomic(make_cache_dir(root), name, text.encode())
     return ScannedTable(term, root, seed, loss, blocks, layout, split, stats)
 
 
 def _is_large(blocks: Sequence[RowBlock], layout: ColumnLayout) -> bool:
-    row_bytes = 4 * (layout.numeric_width + 1)  # float32 inputs and one target
+    row_bytes = count_row_bytes(layout.numeric_width)
     return int(count_rows(blocks).sum()) * row_bytes > MAX_IN_MEMORY
 
 

@@ -18,10 +18,6 @@ block t - 1, and so on. Advancing a tick thus reads one new block, and seeking r
 
 The first ticks wrap around to the lane's last blocks. Each epoch skips a different
 remainder of less than one batch.
-
-Because files are often sorted by time or class, the block shuffle is stratified: the
-table is divided into `lanes * W` contiguous strata, with one block of each in use at
-any time.
 """
 
 import functools
@@ -33,16 +29,14 @@ from diamond.runtime.data.sampling import Integers, fast_permutation
 
 # Changing any of these constants would change the data order of resumed runs.
 MAX_LANES = 8
-# Memory budget in bytes for the interleaved blocks of all lanes, and the upper bound on
-# W.
-WINDOW = 160 * 2**20
-MAX_MIXED = 16
+SHUFFLE_BYTES = 160 * 2**20  # memory budget for the interleaved blocks of all lanes
+MAX_INTERLEAVED = 16  # upper bound on W
 # Tags that give each level of shuffling separate random streams.
 EPOCH, BLOCK, TICK = 1, 2, 3
 
 
-class BlockSlice(NamedTuple):
-    """A piece: a range of a block's shuffled rows.
+class Piece(NamedTuple):
+    """A range of a block's shuffled rows.
 
     Attributes:
         position: Index into `LaneEpoch.blocks`.
@@ -70,12 +64,12 @@ class LaneEpoch(NamedTuple):
     bounds: Integers
     tick_ends: Integers
 
-    def pieces(self, tick: int) -> list[BlockSlice]:
+    def pieces(self, tick: int) -> list[Piece]:
         """Returns the W pieces of a tick, starting with the newest block."""
         num_blocks, num_bounds = self.bounds.shape
         positions = [(tick - age) % num_blocks for age in range(num_bounds - 1)]
         return [
-            BlockSlice(position, *self.bounds[position, age : age + 2].tolist())
+            Piece(position, *self.bounds[position, age : age + 2].tolist())
             for age, position in enumerate(positions)
         ]
 
@@ -109,16 +103,21 @@ class BlockOrder:
         self._rows, self._seed = rows, seed
         self._nonempty_blocks = np.flatnonzero(rows)
         block_size = int(rows.sum()) * row_size // len(self._nonempty_blocks)
-        num_mixed = WINDOW // max(block_size * num_lanes, 1)
-        self._num_mixed = min(max(num_mixed, 1), MAX_MIXED)
+        num_interleaved = SHUFFLE_BYTES // max(block_size * num_lanes, 1)
+        self._num_interleaved = min(max(num_interleaved, 1), MAX_INTERLEAVED)
         self.lane_epoch = functools.lru_cache(4 * num_lanes)(self._find_lane_epoch)
         self._order_blocks = functools.lru_cache(4)(self._find_block_order)
 
     def _find_block_order(self, epoch: int) -> Integers:
-        """Returns an epoch's sequence of non-empty blocks, grouped by lane."""
+        """Returns an epoch's sequence of non-empty blocks, grouped by lane.
+
+        Because files are often sorted by time or class, the shuffle is stratified: the
+        table is divided into `lanes * W` contiguous strata, with about one block of
+        each in use at any time.
+        """
         num_blocks, num_lanes = len(self._nonempty_blocks), len(self.lane_bounds) - 1
-        num_strata = num_lanes * self._num_mixed
-        blocks = fast_permutation(self._seed, _make_stream_id(EPOCH, epoch), num_blocks)
+        num_strata = num_lanes * self._num_interleaved
+        blocks = self._permute(num_blocks, EPOCH, epoch)
         strata = blocks * num_strata // num_blocks
         # The stable sort groups blocks by stratum and keeps their random order within
         # it. `ranks` then numbers the blocks of each stratum from 0.
@@ -127,9 +126,7 @@ class BlockOrder:
         ranks = np.arange(num_blocks) - np.searchsorted(strata, strata)
         # A stratum rotates through the lanes but keeps its slot among the W interleaved
         # blocks, so each of its blocks starts as the previous one ends.
-        order = fast_permutation(
-            self._seed, _make_stream_id(EPOCH, epoch, 1), num_strata
-        )
+        order = self._permute(num_strata, EPOCH, epoch, index=1)
         slots, lanes = np.divmod(order[strata], num_lanes)
         lanes = (lanes + ranks) % num_lanes
         return self._nonempty_blocks[blocks[np.lexsort((slots, ranks, lanes))]]
@@ -137,39 +134,36 @@ class BlockOrder:
     def _find_lane_epoch(self, epoch: int, lane: int) -> LaneEpoch:
         """Computes the read schedule of a lane."""
         blocks = self._order_blocks(epoch)
-        ends = np.cumsum(self._rows[blocks])
+        block_ends = np.cumsum(self._rows[blocks])
         # The lane owns the rows [start, stop) of the concatenated blocks.
-        start, stop = (
-            self.lane_bounds[lane : lane + 2] * self.steps_per_epoch
-        ).tolist()
-        first = int(np.searchsorted(ends, start, "right"))
-        last = int(np.searchsorted(ends, stop, "left"))
+        start = int(self.lane_bounds[lane]) * self.steps_per_epoch
+        stop = int(self.lane_bounds[lane + 1]) * self.steps_per_epoch
+        first = int(np.searchsorted(block_ends, start, "right"))
+        last = int(np.searchsorted(block_ends, stop, "left"))
         span = slice(first, last + 1)
-        begins = ends[span] - self._rows[blocks[span]]
+        block_starts = block_ends[span] - self._rows[blocks[span]]
         # The first and last block may be shared with the neighboring lanes.
-        starts = np.maximum(start - begins, 0)
-        counts = np.minimum(stop, ends[span]) - begins - starts
-        num_pieces = min(self._num_mixed, len(counts))
+        first_rows = np.maximum(start - block_starts, 0)
+        counts = np.minimum(stop, block_ends[span]) - block_starts - first_rows
+        num_pieces = min(self._num_interleaved, len(counts))
         bounds = counts[:, None] * np.arange(num_pieces + 1) // num_pieces
-        sizes = np.diff(bounds, axis=1)
+        piece_sizes = np.diff(bounds, axis=1)
         # Piece `age` of block b belongs to tick b + age, cyclically.
-        tick_sizes = sum(np.roll(sizes[:, age], age) for age in range(num_pieces))
+        tick_sizes = sum(np.roll(piece_sizes[:, age], age) for age in range(num_pieces))
         return LaneEpoch(
-            first, blocks[span], starts[:, None] + bounds, np.cumsum(tick_sizes)
+            first, blocks[span], first_rows[:, None] + bounds, np.cumsum(tick_sizes)
         )
 
     def shuffle_block(self, epoch: int, block: int, size: int) -> Integers:
         """Returns the order of a block's rows in an epoch."""
-        return fast_permutation(self._seed, _make_stream_id(BLOCK, epoch, block), size)
+        return self._permute(size, BLOCK, epoch, block)
 
     def shuffle_tick(self, epoch: int, lane: int, tick: int, size: int) -> Integers:
         """Returns the order of a tick's rows."""
         position = self.lane_epoch(epoch, lane).offset + tick
-        return fast_permutation(
-            self._seed, _make_stream_id(TICK, epoch, position * MAX_LANES + lane), size
-        )
+        return self._permute(size, TICK, epoch, position * MAX_LANES + lane)
 
-
-def _make_stream_id(purpose: int, epoch: int, index: int = 0) -> int:
-    """Packs a purpose (2 bits), epoch (26 bits) and index (36 bits) into one ID."""
-    return (purpose << 62) | (epoch % 2**26 << 36) | index
+    def _permute(self, size: int, level: int, epoch: int, index: int = 0) -> Integers:
+        # The stream ID packs the level (2 bits), epoch (26 bits) and index (36 bits).
+        stream = (level << 62) | (epoch % 2**26 << 36) | index
+        return fast_permutation(self._seed, stream, size)

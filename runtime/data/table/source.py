@@ -23,7 +23,7 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.paths import find_files, stat_file
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.data.table.convert import MAX_PARSED, open_text_blocks
+from diamond.runtime.data.table.convert import MAX_UNCACHED_BYTES, open_text_blocks
 from diamond.runtime.data.table.formats import FORMATS, BlockReader, TextFormat
 from diamond.runtime.failures import DataError, format_reason
 
@@ -31,7 +31,7 @@ READ_ERRORS = (OSError, ValueError, KeyError, MemoryError, pa.ArrowException)
 # Hive-style partitioning: every row in `hospital=3/part-0.parquet` has `hospital` 3.
 PARTITION_DIR = re.compile(r"([^=]+)=(.*)")
 # Bytes hashed at each end of a file. The end of a Parquet file holds its metadata.
-DIGEST_SIZE = 64 * 2**10
+HASHED_BYTES = 64 * 2**10
 
 
 class TableFile(NamedTuple):
@@ -124,18 +124,20 @@ def open_blocks(
     paths = find_table_files(root, pattern)
     # The limit applies to the total size, because parsed text stays in memory.
     text_paths = [p for p in paths if isinstance(FORMATS[p.suffix], TextFormat)]
-    is_large = sum(path.stat().st_size for path in text_paths) > MAX_PARSED
+    is_large = sum(path.stat().st_size for path in text_paths) > MAX_UNCACHED_BYTES
 
     def open_file(path: Path) -> list[TableFile]:
-        reader = FORMATS[path.suffix]
+        file_format = FORMATS[path.suffix]
         constants = _parse_partition_columns(path.relative_to(root))
         try:
-            if isinstance(reader, TextFormat):
-                parts = open_text_blocks(path, reader, root, log, is_large=is_large)
+            if isinstance(file_format, TextFormat):
+                parts = open_text_blocks(
+                    path, file_format, root, log, is_large=is_large
+                )
                 opened_stat = None  # the original file is not read again
             else:
                 opened_stat = stat_file(path)
-                parts = [reader(path)]
+                parts = [file_format(path)]
         except DataError:
             raise
         except READ_ERRORS as error:
@@ -163,12 +165,15 @@ def find_table_files(root: Path, pattern: str) -> list[Path]:
     Raises:
         DataError: If there are no files or one has an unsupported extension.
     """
-    is_folder = not {"*", "?", "["} & set(pattern) and (root / pattern).is_dir()
+    has_wildcard = any(character in pattern for character in "*?[")
+    is_folder = not has_wildcard and (root / pattern).is_dir()
     paths = find_files(root, f"{pattern}/**/*" if is_folder else pattern)
 
+    explicit_names = PurePosixPath(pattern).parts
+
     def is_hidden(path: Path) -> bool:
-        parts = set(path.relative_to(root).parts) - set(PurePosixPath(pattern).parts)
-        return any(part.startswith(("_", ".")) for part in parts)
+        names = path.relative_to(root).parts
+        return any(n.startswith(("_", ".")) and n not in explicit_names for n in names)
 
     paths = [path for path in paths if not is_hidden(path)]
     if not paths:
@@ -182,7 +187,7 @@ def find_table_files(root: Path, pattern: str) -> list[Path]:
     return paths
 
 
-def digest_ends(path: Path) -> str:
+def hash_file_ends(path: Path) -> str:
     """Returns the SHA-256 of a file's size and its first and last bytes.
 
     This identifies a large file cheaply. Changes in the middle are detected later, by
@@ -191,9 +196,9 @@ def digest_ends(path: Path) -> str:
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         digest = hashlib.sha256(f"{size}\0".encode())
-        digest.update(file.read(DIGEST_SIZE))
-        file.seek(max(0, size - DIGEST_SIZE))
-        digest.update(file.read(DIGEST_SIZE))
+        digest.update(file.read(HASHED_BYTES))
+        file.seek(max(0, size - HASHED_BYTES))
+        digest.update(file.read(HASHED_BYTES))
     return digest.hexdigest()
 
 

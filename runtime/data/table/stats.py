@@ -23,7 +23,7 @@ from diamond.runtime.data.table.columns import (
     ColumnKind,
     hash_values,
     read_numbers,
-    read_texts,
+    read_strings,
     read_times,
 )
 from diamond.runtime.data.table.layout import ColumnLayout
@@ -33,7 +33,7 @@ from diamond.runtime.failures import DataError
 T = TypeVar("T")
 Mask = NDArray[np.bool_]
 # Longer tables are subsampled when estimating the time threshold of the split.
-MAX_TIMES = 10_000_000
+MAX_TIMESTAMPS = 10_000_000
 # Limits on distinct values. Each category adds one input, and each class one output.
 MAX_CATEGORIES = 1000
 MAX_CLASSES = 100_000
@@ -104,8 +104,8 @@ def split_rows(blocks: Sequence[RowBlock], term: Table) -> HeldOutSplit:
         ends = np.cumsum(count_rows(blocks)) * term.held_out
         ends = np.ceil(np.round(ends, 6)).astype(np.int64)
         return HeldOutSplit(tuple(np.diff(ends, prepend=0).tolist()))
-    total = int(count_rows(blocks).sum())
-    stride = 1 if term.group else math.ceil(total / MAX_TIMES)
+    num_rows = int(count_rows(blocks).sum())
+    stride = 1 if term.group else math.ceil(num_rows / MAX_TIMESTAMPS)
 
     # With `group`, the fraction refers to distinct groups rather than to rows.
     def read(block: RowBlock) -> NDArray[np.float64]:
@@ -173,13 +173,13 @@ def scan_rows(
         return _scan_block(blocks[index], term, layout, is_train, needs_means)
 
     # Merge incrementally, so that per-block statistics need not all stay in memory.
-    held_out: list[int] = []
+    held_out_counts: list[int] = []
     merged: TableStats | None = None
     for stats in map_blocks(scan, range(len(blocks))):
-        held_out.append(stats.num_rows - stats.num_train)
+        held_out_counts.append(stats.num_rows - stats.num_train)
         merged = stats if merged is None else merge_stats(merged, stats)
     assert merged is not None, "a table has a block"
-    return split._replace(counts=tuple(held_out)), merged
+    return split._replace(counts=tuple(held_out_counts)), merged
 
 
 def check_stats(stats: TableStats, term: Table, layout: ColumnLayout) -> None:
@@ -291,7 +291,7 @@ def _count_values(
     """Counts training rows per non-null value. Held-out-only values get count 0."""
     with block.wrap_errors(name):
         column = block.read_column(name)
-        column = read_texts(column) if kind == "text" else column
+        column = read_strings(column) if kind == "text" else column
         values = dict.fromkeys(pc.unique(column).drop_null().to_pylist(), 0)
         _check_count(name, len(values), limit)
         for pair in pc.value_counts(column.filter(pa.array(is_train)).drop_null()):

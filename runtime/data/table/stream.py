@@ -21,10 +21,12 @@ from diamond.runtime.data.dataset import (
     Fingerprint,
     concat_batches,
     select_rows,
+    with_batch_size,
 )
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteCounts
 from diamond.runtime.data.table.examples import ExampleReader
+from diamond.runtime.data.table.layout import count_row_bytes
 from diamond.runtime.data.table.order import BlockOrder
 from diamond.runtime.data.table.source import count_rows
 from diamond.runtime.data.table.stats import map_blocks
@@ -65,7 +67,7 @@ class StreamedTable:
         self._examples = examples
         rows = count_rows(examples.blocks) - np.array(examples.num_held_out)
         self.num_examples = int(rows.sum())
-        if batch > rows.sum():
+        if batch > self.num_examples:
             raise DataError(
                 f"`batch = {batch}` takes more than the {rows.sum():,} examples to "
                 "train on: make the batch smaller"
@@ -76,8 +78,8 @@ class StreamedTable:
             sum(examples.num_held_out[block] for block in self._held_out_blocks),
             dict(sorted(class_counts.items(), key=lambda pair: -pair[1])),
         )
-        # A row takes 4 bytes per input feature and 4 for the target.
-        self._order = BlockOrder(rows, batch, seed, 4 * (examples.inputs.width + 1))
+        row_size = count_row_bytes(examples.inputs.width)
+        self._order = BlockOrder(rows, batch, seed, row_size)
         pool = ThreadPoolExecutor(os.cpu_count(), "diamond-table")
         self._lanes = [
             _LaneReader(examples, self._order, lane, pool)
@@ -86,23 +88,25 @@ class StreamedTable:
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns `rows` of a step's batch, reading only the overlapping lanes."""
-        epoch, step = divmod(step, self._order.steps_per_epoch)
-        first, last, _ = rows.indices(self._order.batch)
-        edges = self._order.lane_bounds.tolist()
+        epoch, step_in_epoch = divmod(step, self._order.steps_per_epoch)
+        start, stop, _ = rows.indices(self._order.batch)
         reads = []
-        for lane, start, stop in zip(self._lanes, edges[:-1], edges[1:], strict=True):
-            low, high = max(first, start), min(last, stop)
-            if low < high:
+        for index, lane in enumerate(self._lanes):
+            lane_start, lane_stop = self._order.lane_bounds[index : index + 2].tolist()
+            overlap = range(max(start, lane_start), min(stop, lane_stop))
+            if overlap:
                 # Convert the batch row to an offset into this lane's epoch.
-                begin = step * (stop - start) + low - start
+                num_consumed = step_in_epoch * (lane_stop - lane_start)
+                offset = num_consumed + overlap.start - lane_start
                 # Start all lanes before waiting for any, so that they load in parallel.
-                lane.prefetch(epoch, begin)
-                reads.append((lane, begin, begin + high - low))
-        parts = [
-            part for lane, begin, end in reads for part in lane.read(epoch, begin, end)
-        ]
-        # A process has no rows if there are more processes than rows in a batch.
-        return concat_batches(parts or [self._examples.make_empty_batch()])
+                lane.prefetch(epoch, offset)
+                reads.append((lane, offset, len(overlap)))
+        if not reads:  # there are more processes than rows in a batch
+            return self._examples.make_empty_batch()
+        parts = []
+        for lane, offset, num_rows in reads:
+            parts += lane.read(epoch, offset, offset + num_rows)
+        return concat_batches(parts)
 
     def held_out(self) -> Batch:
         """Returns the held-out examples of evenly spaced blocks, read on first use."""
@@ -119,10 +123,7 @@ class StreamedTable:
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a batch, without reading a block."""
-        return {
-            name: jax.ShapeDtypeStruct((self._order.batch, *x.shape[1:]), x.dtype)
-            for name, x in self._examples.make_empty_batch().items()
-        }
+        return with_batch_size(self._examples.make_empty_batch(), self._order.batch)
 
 
 def _choose_eval_blocks(num_held_out: Integers) -> list[int]:
@@ -146,7 +147,9 @@ class _LaneReader:
         lane: int,
         pool: ThreadPoolExecutor,
     ) -> None:
-        self._examples, self._order, self._lane = examples, order, lane
+        self._examples = examples
+        self._order = order
+        self._lane = lane
         self._pool = pool
         # Keyed by (epoch, tick).
         self._ticks: dict[tuple[int, int], Future[Batch]] = {}
@@ -161,13 +164,16 @@ class _LaneReader:
 
     def read(self, epoch: int, start: int, stop: int) -> list[Batch]:
         """Returns the lane's rows [start, stop) of an epoch, one batch per tick."""
-        parts, ends = [], self._order.lane_epoch(epoch, self._lane).tick_ends
+        parts = []
+        tick_ends = self._order.lane_epoch(epoch, self._lane).tick_ends
         while start < stop:
-            tick = int(np.searchsorted(ends, start, "right"))
-            begin = int(ends[tick - 1]) if tick else 0
-            rows = slice(start - begin, min(stop, int(ends[tick])) - begin)
+            tick = int(np.searchsorted(tick_ends, start, "right"))
+            tick_start = int(tick_ends[tick - 1]) if tick else 0
+            rows = slice(
+                start - tick_start, min(stop, int(tick_ends[tick])) - tick_start
+            )
             parts.append(select_rows(self._await_tick(epoch, tick), rows))
-            start = begin + rows.stop
+            start = tick_start + rows.stop
         return parts
 
     def _await_tick(self, epoch: int, tick: int) -> Batch:
@@ -188,12 +194,11 @@ class _LaneReader:
         positions = [piece.position for piece in pieces]
         # Adjacent ticks share most blocks, so concurrent loads would read them twice.
         with self._lock:
-            # Evict before reading to limit peak memory: a new epoch replaces every
-            # block.
+            # Evict first to limit peak memory: a new epoch replaces every block.
             self._pieces = {
-                key: piece
-                for key, piece in self._pieces.items()
-                if key[0] == epoch and key[1] in positions
+                (piece_epoch, position, age): piece
+                for (piece_epoch, position, age), piece in self._pieces.items()
+                if piece_epoch == epoch and position in positions
             }
             parts = []
             for age, position in enumerate(positions):
@@ -208,7 +213,8 @@ class _LaneReader:
     def _read_block(self, epoch: int, position: int, first_age: int) -> None:
         """Reads and shuffles a block, and caches its pieces from `first_age` on."""
         lane = self._order.lane_epoch(epoch, self._lane)
-        block, bounds = int(lane.blocks[position]), lane.bounds[position].tolist()
+        block = int(lane.blocks[position])
+        bounds = lane.bounds[position].tolist()
         arrays, is_held_out = self._examples.read(block)
         train_rows = np.flatnonzero(~is_held_out)
         rows = train_rows[self._order.shuffle_block(epoch, block, len(train_rows))]

@@ -127,10 +127,10 @@ def size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
     if request.param == "streamed":
         for name in (
             "table.open.MAX_IN_MEMORY",
-            "table.source.MAX_PARSED",
+            "table.source.MAX_UNCACHED_BYTES",
             "arrays.MAX_EAGER_BYTES",
             "images.MAX_EAGER_BYTES",
-            "table.order.WINDOW",  # so that the first step reads only some blocks
+            "table.order.SHUFFLE_BYTES",  # so that the first step reads only some blocks
         ):
             monkeypatch.setattr(f"diamond.runtime.data.{name}", 0)
         monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_SIZE", 240)

@@ -10,7 +10,7 @@ from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data import DataError
 from diamond.runtime.data.text import (
     CHUNK_SIZE,
-    DEFAULT_SIZE,
+    DEFAULT_CORPUS_BYTES,
     MIN_CHUNKS,
     open_text,
     read_standard_library,
@@ -110,7 +110,7 @@ def test_the_digest_is_of_the_content_and_marks_of_the_files(tmp_path: Path) -> 
 
 def test_the_standard_library() -> None:
     text = read_standard_library()
-    assert len(text) == DEFAULT_SIZE
+    assert len(text) == DEFAULT_CORPUS_BYTES
     assert text[:200].tobytes().isascii()
     assert b"import " in text.tobytes()
     np.testing.assert_array_equal(text, read_standard_library())

@@ -84,7 +84,7 @@ def test_a_tokenizer_that_truncates_and_pads_loses_nothing(root: Path) -> None:
     assert opened(root).train_text.tolist() == whole
 
 
-@pytest.mark.parametrize("size", ["PART_SIZE", "TEXT_SIZE"])
+@pytest.mark.parametrize("size", ["PART_SIZE", "PIECE_SIZE"])
 def test_no_character_is_cut_in_two(
     root: Path, monkeypatch: pytest.MonkeyPatch, size: str
 ) -> None:

@@ -45,7 +45,7 @@ def test_draws_depend_on_the_seed_and_the_temperature() -> None:
     assert draw(seed=1) == draw(seed=1)
     assert draw(seed=1, temperature=9) != draw(seed=2, temperature=9)
     assert draw(temperature=1e-4) == draw(temperature=0)
-    assert max(draw(num_tokens=3, temperature=9)) < 3
+    assert max(draw(vocab_size=3, temperature=9)) < 3
 
 
 def test_positions_that_the_model_has_not_learned() -> None:

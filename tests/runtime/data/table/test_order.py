@@ -29,7 +29,7 @@ def read(order: BlockOrder, epoch: int, lane: int) -> list[tuple[int, int]]:
 def test_an_epoch_has_each_example_once(
     batch: int, window: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(order_module, "WINDOW", window)
+    monkeypatch.setattr(order_module, "SHUFFLE_BYTES", window)
     order = BlockOrder(ROWS, batch, seed=1, row_size=4)
     for epoch in (0, 1):
         lanes = [read(order, epoch, lane) for lane in range(len(order.lane_bounds) - 1)]

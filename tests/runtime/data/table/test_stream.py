@@ -39,7 +39,7 @@ KILLED = Table(files="t.csv", target="y", batch=16, scale="standard")
 def large(monkeypatch: pytest.MonkeyPatch) -> None:
     """Has every table count as large."""
     monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY", 0)
-    monkeypatch.setattr("diamond.runtime.data.table.order.WINDOW", 2**14)
+    monkeypatch.setattr("diamond.runtime.data.table.order.SHUFFLE_BYTES", 2**14)
 
 
 @pytest.fixture
@@ -148,7 +148,7 @@ def test_large_text_is_converted_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("diamond.runtime.data.table.convert.PART_SIZE", 500)
-    monkeypatch.setattr("diamond.runtime.data.table.source.MAX_PARSED", 0)
+    monkeypatch.setattr("diamond.runtime.data.table.source.MAX_UNCACHED_BYTES", 0)
     lines = [f'{i},"a\n{i % 3}",{i % 2}' for i in range(300)]
     (tmp_path / "t.csv").write_text("\n".join(["x,c,y", *lines]) + "\n")
     term = Table(files="t.csv", target="y", categories=("c",), batch=8, held_out=0.0)
@@ -186,8 +186,8 @@ def digest_batch(parts: Sequence[Any], step: int) -> str:
 
 def follow_batches(root: Path, log: Path, hosts: int) -> None:
     """Goes on where the log ends, as several hosts, and adds a line a step."""
-    order.WINDOW, convert.PART_SIZE = 2**14, 500
-    table.MAX_IN_MEMORY = source.MAX_PARSED = 0
+    order.SHUFFLE_BYTES, convert.PART_SIZE = 2**14, 500
+    table.MAX_IN_MEMORY = source.MAX_UNCACHED_BYTES = 0
     size = TERM.batch // hosts
     parts = [
         LocalDataset(opened(root, KILLED), slice(host * size, (host + 1) * size))
@@ -228,7 +228,7 @@ def test_the_same_batches_after_100_kills(
         assert process.exitcode == -signal.SIGKILL
         ends.append(log.stat().st_size)
     assert len(set(ends)) > kills / 2
-    monkeypatch.setattr(source, "MAX_PARSED", 0)
+    monkeypatch.setattr(source, "MAX_UNCACHED_BYTES", 0)
     monkeypatch.setattr(convert, "PART_SIZE", 500)
     calm = [opened(tmp_path, KILLED)]
     *found, _ = log.read_text().split("\n")
