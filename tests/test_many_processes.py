@@ -340,7 +340,7 @@ def test_data_that_one_host_loses_end_all_with_the_same_step_saved(tmp_path):
     assert [process.returncode for process in pair] == [3, 3]
     step = CheckpointStore(tmp_path / "run" / "checkpoints").latest_step()
     assert all(f"the checkpoint of step {step} is kept" in each for each in errors)
-    assert "x.npy was cut short" in errors[1]
+    assert "x.npy was truncated" in errors[1]
 
 
 CERTIFY = """

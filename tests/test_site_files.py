@@ -146,13 +146,13 @@ def test_one_process_opens_the_files_of_all_sites(folder):
 
 def test_a_site_without_its_file(folder):
     (folder / "site2/digits.npz").unlink()
-    with pytest.raises(DataError, match=r"site 2, .* there is no file .*site2"):
+    with pytest.raises(DataError, match=r"site 2, .* no such file: .*site2"):
         diamond.open_data(diamond.load(folder / "tiny.diamond"), folder)
 
 
 def test_sites_with_examples_of_other_shapes(folder):
     np.savez(folder / "site3/digits.npz", x=np.ones((90, 5)), y=np.ones(90, int))
-    with pytest.raises(DataError, match="the examples of site 3 are"):
+    with pytest.raises(DataError, match="site 3 has example shapes"):
         diamond.open_data(diamond.load(folder / "tiny.diamond"), folder)
 
 

@@ -67,9 +67,9 @@ class ArrayDataset:
     def __post_init__(self) -> None:
         if self.batch > len(self.train_rows):
             raise DataError(
-                f"`batch = {self.batch}` takes more than the {len(self.train_rows):,} "
-                f"examples to train on ({len(self.held_out_rows):,} are held out): "
-                "make the batch smaller"
+                f"`batch = {self.batch}` exceeds the {self.num_examples:,} training "
+                f"examples ({len(self.held_out_rows):,} are held out): reduce the "
+                "batch size"
             )
 
     @property

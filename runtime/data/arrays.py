@@ -100,11 +100,11 @@ def open_arrays(
         train_rows, held_out_rows = split_held_out(num_rows, term.held_out)
     if not len(train_rows):
         raise DataError(
-            f"`{term.file}` has {num_rows} examples: none is left to train on"
+            f"`{term.file}` has {num_rows} examples, leaving none for training"
         )
     if term.held_out and not len(held_out_rows):
         raise DataError(
-            f"`{term.file}` has {num_rows} example: none is left to hold out; add "
+            f"`{term.file}` has {num_rows} example, leaving none to hold out: add "
             "more, or set `held_out = 0`"
         )
 
@@ -144,7 +144,10 @@ def _log_if_unnormalized(inputs: NamedArray, targets: NamedArray, log: LogFn) ->
     if max(-low, high) > MAX_NORMALIZED_VALUE:
         # Inputs are not rescaled. A user who assumes otherwise, and divides new pixels
         # by 255, would get meaningless predictions.
-        log(f"{inputs.name} runs from {low:g} to {high:g}: so must new inputs")
+        log(
+            f"{inputs.name} ranges from {low:g} to {high:g}: use the same scale for "
+            "new inputs"
+        )
 
 
 def _make_fingerprint(array_by_path: dict[Path, NamedArray], root: Path) -> Fingerprint:
@@ -165,8 +168,8 @@ def _check_arrays(file: str, inputs: NamedArray, targets: NamedArray) -> None:
         _check_numbers(array.name, array.rows)
     if len(inputs.rows) != len(targets.rows):
         raise DataError(
-            f"inputs and targets of `{file}` must have as many rows: inputs have "
-            f"shape {inputs.rows.shape}, targets {targets.rows.shape}"
+            f"inputs and targets of `{file}` must have the same number of rows: inputs "
+            f"have shape {inputs.rows.shape}, targets {targets.rows.shape}"
         )
 
 
@@ -174,8 +177,8 @@ def _concat_rows(train: NamedArray, held_out: NamedArray) -> NamedArray:
     """Appends the held-out rows to the training rows."""
     if train.rows.shape[1:] != held_out.rows.shape[1:]:
         raise DataError(
-            f"{held_out.name} has rows of shape {list(held_out.rows.shape[1:])}, and "
-            f"{train.name} of {list(train.rows.shape[1:])}"
+            f"{held_out.name} has rows of shape {list(held_out.rows.shape[1:])}, but "
+            f"{train.name} has {list(train.rows.shape[1:])}"
         )
     rows = np.concatenate([np.asarray(train.rows), np.asarray(held_out.rows)])
     return train._replace(rows=rows)
@@ -188,7 +191,7 @@ def _read_npz(term: Arrays, path: Path) -> tuple[NamedArray, NamedArray]:
         file.seek(0)
         archive = np.load(file, allow_pickle=False)
         if not isinstance(archive, np.lib.npyio.NpzFile):
-            raise DataError(f"{path} is no .npz archive")
+            raise DataError(f"{path} is not an .npz archive")
 
         def read(key: str) -> NamedArray:
             if key not in archive.files:
@@ -230,18 +233,18 @@ def _wrap_read_errors(path: Path) -> Iterator[None]:
 def _check_numbers(name: str, array: Rows) -> None:
     """Checks that an array has numeric rows that survive the cast to 32 bits."""
     if array.dtype.kind not in "iubf":
-        raise DataError(f"{name} holds {array.dtype}, and not real numbers")
+        raise DataError(f"{name} has dtype {array.dtype}, expected real numbers")
     if not array.shape:
-        raise DataError(f"{name} holds one number, and not a row an example")
+        raise DataError(f"{name} is a scalar, expected one row per example")
     if len(array) and 0 in array.shape:
-        raise DataError(f"{name} has shape {array.shape}: its examples hold no value")
+        raise DataError(f"{name} has shape {array.shape}: its examples are empty")
     if array.dtype.kind in "iu" and not np.can_cast(array.dtype, np.int32):
         limit = np.iinfo(np.int32)
         lowest, highest = _find_range(array)
         if lowest < limit.min or highest > limit.max:
             raise DataError(
-                f"{name} holds integers from {lowest} to {highest}, which do not "
-                "fit into 32 bits: store real numbers instead"
+                f"{name} contains integers from {lowest} to {highest}, which do not "
+                "fit into 32 bits: store them as floats"
             )
     if array.dtype.kind == "f" and not isinstance(array, BlockRows):
         _check_finite(name, array)
@@ -259,8 +262,8 @@ def _check_finite(name: str, array: Array) -> None:
             row = array[start + index].ravel()
             number = row[~np.isfinite(rows[index].ravel())][0]
             raise DataError(
-                f"{name} holds {number} in row {start + index}, which is no finite "
-                "number in fp32"
+                f"{name} contains {number} in row {start + index}, which is not finite "
+                "in fp32"
             )
 
 
@@ -290,7 +293,7 @@ def _count_classes(
         lowest, highest = _find_range(rows)
         if lowest < 0 or highest > 1:
             raise DataError(
-                f"{targets.name} has numbers from {lowest} to {highest}, but "
+                f"{targets.name} has values from {lowest} to {highest}, but "
                 "`binary_cross_entropy` needs targets of 0 and 1"
             )
     if has_numeric_targets(loss) or not len(rows):
@@ -315,15 +318,15 @@ def _count_classes(
     hint = "use `mean_squared_error` if these are not classes"
     if lowest < 0:
         raise DataError(
-            f"classes of `{term.file}` must start at 0, but they run from {lowest} to "
+            f"classes of `{term.file}` must start at 0, but range from {lowest} to "
             f"{highest}; use `loss = cross_entropy(ignore = {lowest})` to ignore "
             f"targets of {lowest}; {hint}"
         )
     if not are_tokens and highest >= len(rows):
         raise DataError(
-            f"classes of `{term.file}` run up to {highest:,}, so there are "
-            f"{highest + 1:,} for {len(rows):,} examples: number them from 0 without "
-            f"gaps; {hint}"
+            f"classes of `{term.file}` range up to {highest:,}, implying "
+            f"{highest + 1:,} classes for {len(rows):,} examples: number them from 0 "
+            f"without gaps; {hint}"
         )
     return highest + 1
 

@@ -76,7 +76,7 @@ class BlockChecksums:
             DataError: If the block count differs, or a block read so far has changed.
         """
         if checksums.shape != self.checksums.shape:
-            raise DataError(f"{self.path} has another size than when it was first read")
+            raise DataError(f"{self.path} has changed size since it was first read")
         differs = (checksums != self.checksums) & (checksums > 0) & (self.checksums > 0)
         if differs.any():
             raise self._make_change_error(int(np.argmax(differs)))
@@ -89,8 +89,8 @@ class BlockChecksums:
 
     def _make_change_error(self, block: int) -> DataError:
         return DataError(
-            f"{self.describe_change(block)}: bring it back as it was, or begin anew in "
-            "another folder with --out"
+            f"{self.describe_change(block)}: restore the original file, or start a new "
+            "run in another directory with --out"
         )
 
     def describe_change(self, block: int) -> str:
@@ -150,8 +150,8 @@ class BlockFile(BlockChecksums):
                 if not part:
                     end = os.fstat(descriptor).st_size
                     raise DataError(
-                        f"{self.path} was cut short while it was read: it ends at byte "
-                        f"{end:,}, and had {self._file_size:,}"
+                        f"{self.path} was truncated while being read: it ends at byte "
+                        f"{end:,}, expected {self._file_size:,}"
                     )
                 data += part
         except OSError as error:
@@ -179,15 +179,15 @@ class BlockFile(BlockChecksums):
 
     def describe_block(self, block: int) -> str:
         """Describes a block by its byte range."""
-        return f"the {self.size:,} bytes from {self.start + block * self.size:,} on"
+        return f"the {self.size:,} bytes at offset {self.start + block * self.size:,}"
 
     def describe_change(self, block: int) -> str:
         """Returns the error text for a changed block, naming its source if known."""
         if not self.sources:
             return super().describe_change(block)
         return (
-            f"{self.sources[block]}, or a file soon after it, has changed since this "
-            "run first read it"
+            f"{self.sources[block]}, or one of the next few files, has changed since "
+            "this run first read it"
         )
 
 

@@ -112,7 +112,7 @@ def open_images(
     class_of_image = [path.relative_to(folder).parts[0] for path in paths]
     classes, labels = np.unique(class_of_image, return_inverse=True)
     if not paths:
-        raise DataError(f"{folder} has no folders of images, one for each class")
+        raise DataError(f"{folder} has no images: expected one subdirectory per class")
     log(format_classes(classes.tolist()))
     height, width = term.size
     _log_if_upscaled(paths, (height, width), log)
@@ -149,7 +149,7 @@ def _log_if_upscaled(paths: Sequence[Path], size: tuple[int, int], log: LogFn) -
             continue  # reported when the image is decoded
         if height < size[0] or width < size[1]:
             log(
-                f"images are enlarged to `size`, {size[0]} x {size[1]}: {path.name} "
+                f"images are upscaled to `size`, {size[0]} x {size[1]}: {path.name} "
                 f"has {height} x {width} pixels"
             )
             return
@@ -178,8 +178,8 @@ def select_images(
     ]
     if skipped := [path for path in visible if path.suffix.lower() not in suffixes]:
         log(
-            f"leaving out {format_count(len(skipped), 'file')} without the extension "
-            f"of an image, such as {skipped[0]}"
+            f"skipping {format_count(len(skipped), 'file')} without an image "
+            f"extension, such as {skipped[0]}"
         )
     return [path for path in visible if path.suffix.lower() in suffixes]
 
@@ -223,7 +223,7 @@ def _append_missing_images(
         file.write(header.getvalue())
     file.seek(header_size + num_written * image_size)
     if num_written < len(paths):
-        log(f"decoding {len(paths) - num_written:,} images, once")
+        log(f"decoding {len(paths) - num_written:,} images (first run only)")
     with ThreadPoolExecutor() as pool:
         for start in range(num_written, len(paths), DECODE_BATCH_SIZE):
             batch = paths[start : start + DECODE_BATCH_SIZE]

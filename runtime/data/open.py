@@ -136,8 +136,8 @@ def convert_epochs(scheme: Scheme, data: Dataset | None) -> Scheme:
         return scheme
     if data is None or data.num_examples is None:
         raise ValueError(
-            "the data has no epochs, since nothing says how many examples there are: "
-            "give numbers of steps instead"
+            "the data has no epochs because its size is unknown: specify durations in "
+            "steps"
         )
     batch = next(iter(data.example_shapes().values())).shape[0]
     scheme = replace_epochs(scheme, data.num_examples / batch)

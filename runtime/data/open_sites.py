@@ -2,7 +2,7 @@
 
 Data can be distributed in two ways. With a `partition`, each *site*, an index along the
 outermost replica axis, has different examples. With a table `key`, each *party* has
-different columns of the same examples. With a table `key`, each *party* has different columns of the same examples.
+different columns of the same examples.
 
 If sites have separate files, a process opens only the files of the sites that it hosts.
 Processes then exchange metadata such as counts, shapes and digests, but no examples.
@@ -134,8 +134,8 @@ def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
             if _is_absent(root, pattern):
                 raise DataError(
                     f"no file matches `{pattern}` in {root.absolute()}, and the model "
-                    f"depends on the columns of party {party}: put a table there with "
-                    "these columns, your keys and made-up values"
+                    f"depends on the columns of party {party}: add a table with these "
+                    "columns, your keys and dummy values"
                 )
     if term is None or not isinstance(getattr(term, "partition", None), Files):
         return None
@@ -262,8 +262,8 @@ def _partition_table(
     table = scan_data(term, root, scheme.train.seed, scheme.train.loss, log)
     if table.is_large:
         raise DataError(
-            f"`partition = {term_name(partition)}` cannot divide a table that is so "
-            "large that it is streamed: write files for each site, and use "
+            f"`partition = {term_name(partition)}` cannot split a table that is large "
+            "enough to be streamed: write separate files for each site and use "
             "`partition = files`"
         )
     num_sites = count_sites(scheme)
@@ -272,9 +272,9 @@ def _partition_table(
         values, site_of_row = table.factorize_column(partition.name)
         if len(values) != num_sites:
             raise DataError(
-                f"column `{partition.name}` has {len(values):,} different values for "
-                f"{num_sites} sites, and each site has the rows with one: set the "
-                f"size of the mesh's axis to {len(values)}, or use `partition = even`"
+                f"column `{partition.name}` has {len(values):,} distinct values for "
+                f"{num_sites} sites, expected one value per site: set the size of the "
+                f"mesh axis to {len(values)}, or use `partition = even`"
             )
         listed = values[:MAX_LISTED_SITES]
         entries = [f"{site} has `{value}`" for site, value in enumerate(listed)]
@@ -341,8 +341,8 @@ def _combine_sites(
     for site, summary in available:
         if summary["shapes"] != expected["shapes"]:
             raise DataError(
-                f"the examples of site {site} are {summary['shapes']}, and those of "
-                f"site {first_site} are {expected['shapes']}"
+                f"site {site} has example shapes {summary['shapes']}, but site "
+                f"{first_site} has {expected['shapes']}"
             )
         counts[site] = SiteCounts(
             summary["num_train"], summary["num_held_out"], dict(summary["class_counts"])

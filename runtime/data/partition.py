@@ -79,7 +79,7 @@ def partition_dataset(
     """
     site_batch, remainder = divmod(data.batch, num_sites)
     if remainder:
-        raise DataError(f"`batch = {data.batch}` does not divide by {num_sites} sites")
+        raise DataError(f"`batch = {data.batch}` is not divisible by {num_sites} sites")
     classes = read_classes(data)
     # Each group of rows is split separately. With `even`, there is only one group.
     group_of_row = np.zeros(len(data.arrays["y"]), np.int64)
@@ -90,9 +90,8 @@ def partition_dataset(
     elif not isinstance(term, Even):
         if classes is None:
             raise DataError(
-                f"`partition = {term_name(term)}` divides the examples by their "
-                "classes, but the targets are not one class an example: use "
-                "`partition = even`"
+                f"`partition = {term_name(term)}` requires targets with one class per "
+                "example: use `partition = even`"
             )
         group_of_row = classes
         num_groups = data.classes or int(np.max(classes)) + 1
@@ -106,7 +105,7 @@ def partition_dataset(
     else:
         raise DataError(
             f"`partition = {term_name(term)}` leaves a site with fewer examples than "
-            f"its {site_batch} of each batch: take a smaller batch, or fewer sites"
+            f"its {site_batch} per batch: use a smaller batch or fewer sites"
             + (", or a larger `alpha`" if isinstance(term, Dirichlet) else "")
         )
 
@@ -142,9 +141,9 @@ def _cycle_classes(
     if not term.classes <= num_classes <= term.classes * num_sites:
         min_classes = math.ceil(num_classes / num_sites)
         raise DataError(
-            f"`labels(classes = {term.classes})` over {num_sites} sites cannot divide "
-            f"{num_classes} classes: take {min_classes} to "
-            f"{num_classes} classes a site"
+            f"`labels(classes = {term.classes})` over {num_sites} sites cannot "
+            f"distribute {num_classes} classes: use {min_classes} to {num_classes} "
+            "classes per site"
         )
     order = make_permutation(term.seed, 0, num_classes)
     fractions = np.zeros((num_classes, num_sites))

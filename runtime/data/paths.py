@@ -63,7 +63,7 @@ def find_files(root: Path, pattern: str) -> list[Path]:
     try:
         paths = sorted(path for path in root.glob(pattern) if not path.is_dir())
     except (ValueError, OSError) as error:
-        raise DataError(f"`{pattern}` is no file pattern: {error}") from error
+        raise DataError(f"`{pattern}` is not a valid file pattern: {error}") from error
     if not paths:
         raise DataError(f"no file matches `{pattern}` in {root.absolute()}")
     real_root = root.resolve()  # once, since there may be thousands of files
@@ -90,7 +90,7 @@ def find_file(root: Path, name: str, *, allow_symlink: bool = False) -> Path:
 
 def _check_pattern(root: Path, pattern: str) -> None:
     if reason := find_path_problem(pattern):
-        raise DataError(f"`{pattern}` {reason}; name files under {root.absolute()}")
+        raise DataError(f"`{pattern}` {reason}; use a path under {root.absolute()}")
 
 
 def _check_file(real_root: Path, path: Path, *, allow_symlink: bool = False) -> None:
@@ -98,17 +98,17 @@ def _check_file(real_root: Path, path: Path, *, allow_symlink: bool = False) -> 
         real_path = path.resolve(strict=True)
         mode = real_path.stat().st_mode
     except FileNotFoundError:
-        raise DataError(f"there is no file {path.absolute()}") from None
+        raise DataError(f"no such file: {path.absolute()}") from None
     except (OSError, RuntimeError) as error:
         raise DataError(f"{path} cannot be read: {error}") from error
     if not allow_symlink and not real_path.is_relative_to(real_root):
         raise DataError(
-            f"{path} is a link to {real_path}, outside of the scheme's folder; copy "
+            f"{path} is a link to {real_path}, outside the scheme's directory; copy "
             "the file instead"
         )
     # Reading a FIFO or a device could block forever.
     if not stat.S_ISREG(mode):
-        raise DataError(f"{path} is no regular file")
+        raise DataError(f"{path} is not a regular file")
 
 
 def digest_key(path: Path, root: Path) -> str:

@@ -31,8 +31,8 @@ from diamond.runtime.data.sampling import Integers
 
 MAX_LISTED_CLASSES = 4  # per row of `describe_sites`
 ABSENT_LEGEND = (
-    "?: its files are not here, and figures assume those of the first site that is;",
-    "   further classes or categories there make the model and its messages larger",
+    "?: files not available here; estimates use the first available site instead;",
+    "   additional classes or categories would enlarge the model and its messages",
 )
 
 
@@ -189,16 +189,16 @@ def describe_parties(term: Table) -> str:
 
     Example:
         >>> print(describe_parties(Table("party{party}.csv", "sick", key="patient")))
-        what each party tells the others of its table, before the first step
-          names of its columns, and a digest of each file
-          a digest of each `patient`: who can guess one can look it up
+        data that each party discloses to the others before the first step
+          its column names and a digest of each file
+          a digest of each `patient`: anyone who guesses a key can confirm it
           all of `sick`, if it has this column
     """
     shared = join_words(dict.fromkeys(list_shared_columns(term).values()), "and")
     lines = [
-        "what each party tells the others of its table, before the first step",
-        "names of its columns, and a digest of each file",
-        f"a digest of each `{term.key}`: who can guess one can look it up",
+        "data that each party discloses to the others before the first step",
+        "its column names and a digest of each file",
+        f"a digest of each `{term.key}`: anyone who guesses a key can confirm it",
         f"all of {shared}, if it has this column",
     ]
     return "\n  ".join(lines)

@@ -197,7 +197,7 @@ def _read_sources(root: Path) -> Bytes:
     paths = sorted(path for path in paths if path.is_file())
     if not paths:
         raise DataError(
-            f"the standard library's source is not in {root}: name your own `files`"
+            f"the standard library's source is not in {root}: set `files` to a corpus"
         )
     sizes = np.cumsum([path.stat().st_size for path in paths])
     num_files = int(np.searchsorted(sizes, DEFAULT_CORPUS_BYTES)) + 1
@@ -215,12 +215,12 @@ def _check_length(size: int, context: int, held_out: float, unit: str) -> None:
     window = context + 1
     if size < window:
         raise DataError(
-            f"the text has {size:,} {unit} and a window needs {window:,}: name more "
-            "text, or make `context` smaller"
+            f"the text has {size:,} {unit}, but a window needs {window:,}: add more "
+            "text, or reduce `context`"
         )
     if held_out and size < 2 * window:
         raise DataError(
-            f"the text has {size:,} {unit}, and a window to train on and one to hold "
-            f"out need {2 * window:,}: name more text, make `context` smaller, or "
-            "set `held_out = 0`"
+            f"the text has {size:,} {unit}, but one training window and one held-out "
+            f"window need {2 * window:,}: add more text, reduce `context`, or set "
+            "`held_out = 0`"
         )

@@ -76,7 +76,7 @@ def encode_documents(
         tokenizer_json = path.read_bytes()
         encoder = Tokenizer.from_buffer(tokenizer_json)
     except Exception as error:  # `tokenizers` raises plain `Exception`
-        raise DataError(f"{path} is no tokenizer: {error}") from error
+        raise DataError(f"{path} is not a valid tokenizer: {error}") from error
     # The file may enable truncation or padding, which would corrupt the corpus.
     encoder.no_truncation()
     encoder.no_padding()
@@ -108,8 +108,8 @@ def encode_documents(
                 parts.append(suffix)
     except OSError as error:
         raise DataError(
-            f"{root / CACHE_DIR} cannot be written: {format_reason(error)}; tokens are "
-            "kept there, to be encoded once"
+            f"{root / CACHE_DIR} cannot be written: {format_reason(error)}; it is "
+            "needed to cache tokenized text"
         ) from error
     tokens = np.concatenate([suffix[:0], *parts])
     return EncodedCorpus(tokens, vocab_size, separator_id, tokenizer_json.decode())
@@ -125,7 +125,7 @@ def _encode_cached(
         cached_tokens: TokenIds = np.load(io.BytesIO(data))
         return cached_tokens
     if len(text) >= PIECE_SIZE:  # avoids one log line per small file
-        log(f"encoding {len(text) / 1e6:.1f} MB of text, once")
+        log(f"encoding {len(text) / 1e6:.1f} MB of text (first run only)")
     encodings = encoder.encode_batch(
         list(_split_at_lines(text)), add_special_tokens=False
     )

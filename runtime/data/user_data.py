@@ -70,8 +70,8 @@ def dataset(
     if callable(source):
         if batch is not None or fraction:
             raise ValueError(
-                "a function says itself how many examples a batch has, and keeps none "
-                "back: leave `batch` out, and give `held_out` as arrays"
+                "a function source determines the batch size and cannot be split: omit "
+                "`batch`, and pass `held_out` as arrays"
             )
         first_batch = _to_arrays(source(0))
         eval_batch = _to_held_out_batch(held_out, first_batch)
@@ -142,7 +142,7 @@ class FunctionDataset:
         shapes, expected = _format_shapes(batch), _format_shapes(self.first_batch)
         if shapes != expected:
             raise DataError(
-                f"the batch of step {step} has {shapes}, and that of step 0 {expected}"
+                f"the batch of step {step} has {shapes}, but step 0 had {expected}"
             )
         return select_rows(batch, rows)
 

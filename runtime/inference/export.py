@@ -65,7 +65,9 @@ def export_weights(
     scheme, tensors = run.scheme, run.tensors
     lora = scheme.train.adapt
     if lora is None and adapter:
-        raise SetupError(f"`{scheme.name}` has no `adapt`, and so no adapter")
+        raise SetupError(
+            f"`{scheme.name}` has no adapter to export: it was trained without `adapt`"
+        )
     if lora is not None and not adapter:
         tensors = merge_adapters(tensors, lora)
     if dtype is not None:  # cast after merging, so that values are rounded only once
@@ -78,7 +80,7 @@ def export_weights(
                 tensors = {k: v for k, v in tensors.items() if is_adapter_param(k)}
             write_tensors(to, tensors, {"scheme": scheme.name, "step": str(run.step)})
         elif to.suffix:
-            raise SetupError(f"{to} is neither a {SUFFIX} file nor a folder")
+            raise SetupError(f"{to} is neither a {SUFFIX} file nor a directory")
         elif isinstance(scheme.model, Transformer) and find_experts(scheme) is None:
             files = _collect_config_files(run)
             write_hugging_face(scheme.model, tensors, to, files.pop(CONFIG, None))
@@ -86,8 +88,8 @@ def export_weights(
                 (to / name).write_bytes(data)
         else:
             raise InvalidSchemeError(
-                "only a `transformer` without experts can be written as a folder for "
-                f"transformers: write a {SUFFIX} file"
+                "only a `transformer` without experts can be exported as a Hugging "
+                f"Face directory: write a {SUFFIX} file"
             )
     except ValueError as error:
         raise InvalidSchemeError(
@@ -105,7 +107,7 @@ def _cast_tensors(tensors: Tensors, dtype: str) -> Tensors:
             return {name: x.astype(DTYPES[dtype]) for name, x in tensors.items()}
     except FloatingPointError as error:
         raise InvalidSchemeError(
-            f"a weight is too large for {dtype}: take bf16, or the type of the run"
+            f"a weight is too large for {dtype}: use bf16, or keep the original dtype"
         ) from error
 
 

@@ -68,8 +68,8 @@ def read_new_examples(run: TrainedRun, source: Source) -> NewExamples:
         return _wrap_array(run, np.asarray(source), "`inputs`")
     if len(paths) > 1 and not isinstance(data, Images):
         raise DataError(
-            "a list of paths is for a run on `images`: pass one file at a time, or the "
-            "folder of a table"
+            "a list of paths is only supported for a run on `images`: pass one file at "
+            "a time, or a table's directory"
         )
     path = paths[0]
     if len(paths) == 1 and path.suffix in (".npy", ".npz"):
@@ -87,7 +87,7 @@ def read_new_examples(run: TrainedRun, source: Source) -> NewExamples:
 def _wrap_array(run: TrainedRun, array: Array, name: str) -> NewExamples:
     """Validates an array and serves its rows in the 32-bit dtypes of training."""
     if array.dtype.kind not in "iubf" or not array.ndim or not len(array):
-        raise DataError(f"{name} holds no rows of numbers")
+        raise DataError(f"{name} must be a numeric array with at least one row")
     data = run.scheme.data
     preprocessing = run.read_preprocessing() if run.has_preprocessing else {}
     classes = preprocessing.get("classes", ())
@@ -100,9 +100,9 @@ def _wrap_array(run: TrainedRun, array: Array, name: str) -> NewExamples:
     num_parties = len(preprocessing.get("parties", ()))
     if num_parties and array.shape[1:] != (num_parties * preprocessing["width"],):
         raise DataError(
-            f"{name} has shape {list(array.shape)}, and the model takes "
-            f"{preprocessing['width']} scaled inputs of each party, padded with zeros: "
-            "pass the file of a table with the columns of all parties instead"
+            f"{name} has shape {list(array.shape)}, but the model expects "
+            f"{preprocessing['width']} scaled inputs per party, padded with zeros: "
+            "pass a table file with the columns of all parties instead"
         )
     return NewExamples(len(array), lambda rows: cast_to_32_bits(array[rows]), classes)
 
@@ -112,7 +112,7 @@ def _check_pixels(array: Array, data: Images, name: str) -> None:
     height, width = data.size
     if array.shape[1:] != (height, width, 3):
         raise DataError(
-            f"{name} has shape {list(array.shape)}, and the model was trained on "
+            f"{name} has shape {list(array.shape)}, but the model was trained on "
             f"[images, {height}, {width}, 3]: resize them, or pass their files"
         )
     # Leave a margin around [0, 1], because resampling filters can overshoot.
@@ -178,8 +178,8 @@ def _read_table(run: TrainedRun, data: Table, source: Path) -> NewExamples:
         column_counts.update({*layout.numbers, *layout.categories})
     if duplicates := [name for name, count in column_counts.items() if count > 1]:
         raise DataError(
-            f"several parties have a column `{min(duplicates)}`, which one table "
-            "cannot tell apart: train with different names"
+            f"several parties have a column `{min(duplicates)}`, which is ambiguous in "
+            "a single table: retrain with distinct names"
         )
     source = source.resolve()  # `open_blocks` rejects symlinks that leave its root
     blocks = open_blocks(source.parent, glob.escape(source.name))
@@ -199,8 +199,8 @@ def _read_parties(run: TrainedRun, parties: Sequence[Any]) -> list[Any]:
     missing = [name for name in files.values() if not (run.folder / name).exists()]
     if missing:
         raise DataError(
-            "predictions need the means and categories that each party has kept to "
-            f"itself, in `{CACHE_DIR}` beside its scheme: if they agree, copy "
+            "predictions need each party's private means and categories, stored in "
+            f"`{CACHE_DIR}` next to its scheme: with the parties' consent, copy "
             f"{' and '.join(missing)} from there to {run.folder}"
         )
     return [

@@ -108,7 +108,7 @@ def sample_text(
     term, data = run.scheme.model, run.scheme.data
     if not isinstance(term, Transformer) or not isinstance(data, Text):
         raise InvalidSchemeError(
-            f"`{run.scheme.name}` is no `transformer` trained on `text`"
+            f"`{run.scheme.name}` is not a `transformer` trained on `text`"
         )
     tokenizer: _ByteTokenizer | _SubwordTokenizer = _ByteTokenizer()
     if data.tokenizer is not None:
@@ -223,11 +223,11 @@ def sample_tokens(
     """
     length = len(prompt) + count
     if not prompt:
-        raise ValueError("a prompt needs one token at least")
+        raise ValueError("a prompt needs at least one token")
     if term.positions == "learned" and length > term.context:
         raise ValueError(
-            f"the model knows {term.context} positions, and prompt and text have "
-            f"{length} tokens"
+            f"the model supports {term.context} positions, but the prompt and "
+            f"generated text have {length} tokens"
         )
 
     @jax.jit

@@ -81,8 +81,8 @@ class TrainedRun(NamedTuple):
             return files.check_type(dict, files.parse_json(data))
         except (OSError, ValueError, TypeError) as error:
             raise SetupError(
-                f"{self.folder / name} cannot be read: {format_reason(error)}; start "
-                "the run again, which writes it"
+                f"{self.folder / name} cannot be read: {format_reason(error)}; restart "
+                "the run to regenerate it"
             ) from error
 
 
@@ -99,18 +99,22 @@ def read_run(folder: Path) -> TrainedRun:
     reader = CheckpointReader(run.checkpoints)
     step = reader.latest_step()
     if step is None:
-        raise SetupError(f"{folder} holds no complete checkpoint")
+        raise SetupError(f"{folder} contains no complete checkpoint")
     meta = reader.metadata(step)
     engine = meta["fields"]["engine"]
     if engine == "reference":
-        raise SetupError(f"{folder} is a run of the reference engine: train it again")
+        raise SetupError(
+            f"{folder} was trained with the reference engine: retrain it with another "
+            "engine"
+        )
     try:
         # The source name is deliberately not a real file. Settings must come from the
         # saved text, not from any pretrained weights that are in the directory now.
         scheme, _ = load_text(meta["scheme"], f"{folder}/scheme")
     except SchemeError as error:
         raise SetupError(
-            f"{folder} has a scheme that cannot be read: {error}; name its --plugin"
+            f"{folder} has a scheme that cannot be read: {error}; pass its plugins "
+            "with --plugin"
         ) from error
     if scheme.train.keep is not None:
         evaluations = extract_evaluations(read_records(run.metrics))
@@ -176,7 +180,7 @@ def build_model(
     term, adapt = scheme.model, scheme.train.adapt
     if term is None and user_model is None:
         raise InvalidSchemeError(
-            f"`{scheme.name}` was trained with a model of your own: pass it to "
+            f"`{scheme.name}` was trained with a user-defined model: pass it to "
             "`diamond.predict` in Python"
         )
     if find_experts(scheme) is not None:

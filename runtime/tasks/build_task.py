@@ -216,9 +216,9 @@ def _check_optimizer_init(
         jax.eval_shape(optimizer.init, params)
     except (TypeError, ValueError) as error:
         raise ValueError(
-            f"the optimizer does not take the model's parameters: {error}\n"
-            "All keys of the parameter tree are strings, even list indices: give optax "
-            "a function that builds the mask or labels, not a ready-made tree"
+            f"the optimizer does not accept the model's parameters: {error}\nAll keys "
+            "of the parameter tree are strings, even list indices: give optax a "
+            "function that builds the mask or labels, not a ready-made tree"
         ) from error
 
 

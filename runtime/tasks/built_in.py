@@ -160,7 +160,7 @@ def _build_model_task(
             raise ValueError("`pipeline` needs the blocks of a `transformer`")
         if term.layers % (num_stages * num_chunks):
             raise ValueError(
-                f"{term.layers} blocks cannot be cut into {num_stages} stages of "
+                f"{term.layers} blocks cannot be split into {num_stages} stages of "
                 f"{num_chunks} equal chunks each"
             )
         order = order_stacked_blocks(term.layers, num_stages, num_chunks)

@@ -78,9 +78,7 @@ def find_model_call(loss: LossFn, batch: Batch) -> ModelCall:
     def unwind(call: ModelCall) -> NoReturn:
         # Capturing arguments inside `jax.vmap` or `jax.grad` would leak tracers.
         if get_opaque_trace_state(convention="nnx") != trace_state:
-            raise UnsupportedLossError(
-                "calls the model inside a transformation of JAX's"
-            )
+            raise UnsupportedLossError("calls the model inside a JAX transformation")
         raise _ModelCalled(call)
 
     try:

@@ -73,14 +73,14 @@ def make_mask_fn(patterns: str) -> Callable[[Any], Any]:
         {'b': False, 'head': {'b': True}, 'kernel': True}
     """
 
-    def matches(path: jax.tree_util.KeyPath, _: object) -> bool:
+    def matches(path: tuple[Any, ...], _: object) -> bool:
         name = _format_path(path)
         return any(fnmatchcase(name, pattern) for pattern in patterns.split())
 
     return functools.partial(jax.tree_util.tree_map_with_path, matches)
 
 
-def _format_path(path: jax.tree_util.KeyPath) -> str:
+def _format_path(path: tuple[Any, ...]) -> str:
     return jax.tree_util.keystr(path, simple=True, separator="/")
 
 
@@ -102,7 +102,7 @@ def _build(
     """Looks `call` up in a table of signatures and invokes its factory."""
     signature = next((row for row in table if row.name == call.name), None)
     if signature is None:
-        raise ValueError(f"there is no {family} `{call.name}`")
+        raise ValueError(f"unknown {family} `{call.name}`")
     arguments = _resolve_arguments(call, signature, total_steps)
     try:
         if signature.module == "diamond":
@@ -127,7 +127,7 @@ def _resolve_arguments(
                 f"`{call.name}` has no argument `{alias}`; it takes {names}"
             )
         if name in arguments:
-            raise ValueError(f"`{call.name}` is given `{name}` twice")
+            raise ValueError(f"`{call.name}` got the argument `{name}` twice")
         if isinstance(value, Call):
             arguments[name] = build_schedule(value, total_steps)
         elif name == "mask":
@@ -136,7 +136,7 @@ def _resolve_arguments(
             arguments[name] = value
     for parameter in signature.parameters:
         if parameter.is_required and parameter.name not in arguments:
-            raise ValueError(f"`{call.name}` needs its argument `{parameter.name}`")
+            raise ValueError(f"`{call.name}` requires the argument `{parameter.name}`")
     return arguments
 
 

@@ -89,9 +89,9 @@ def _find_missing_parts(module: Any, name: str) -> Iterator[str]:
         elif part == BLOCKS:
             is_list = isinstance(value, nnx.List | list | tuple) and len(value) > 0
             if not is_list or not all(isinstance(block, nnx.Module) for block in value):
-                yield f"`{part}` of `{name}` is a `{cls}`, and no list of modules"
+                yield f"`{part}` of `{name}` is a `{cls}`, expected a list of modules"
         elif isinstance(value, nnx.Variable) or not callable(value):
-            yield f"`{part}` of `{name}` is a `{cls}`, which is no module"
+            yield f"`{part}` of `{name}` is a `{cls}`, expected a module"
 
 
 def _find_params(node: nnx.Module) -> dict[int, tuple[str, str]]:
@@ -186,15 +186,14 @@ def check_stages(
     output = jax.eval_shape(task.loss, params, batch)
     if type(output) is tuple:  # not `isinstance`, since `Mean` is a tuple too
         raise ValueError(
-            "the last stage of a pipeline hands on the loss alone, and no `aux`: "
-            f"return the loss by itself, or use `zero over {axis.name}`"
+            "a pipeline does not support a loss that returns `aux`: return only the "
+            f"loss, or use `zero over {axis.name}`"
         )
     if task.weighted_loss is not None or isinstance(output, Mean):
         raise ValueError(
-            "the last stage of a pipeline takes the loss of each microbatch by itself, "
-            "and adds up no weights of a `diamond.Mean`, or of `weights` and `ignore` "
-            "of `cross_entropy`: take a mean over examples, "
-            f"or use `zero over {axis.name}`"
+            "a pipeline computes each microbatch's loss separately, so it cannot sum "
+            "the weights of a `diamond.Mean`, or of `cross_entropy` with `weights` or "
+            f"`ignore`: use a plain mean over examples, or use `zero over {axis.name}`"
         )
     _check_call(module, loss, trace_init(module.full.init), batch, axis)
     assert task.pipeline_parts is not None
@@ -219,7 +218,9 @@ def _check_call(
     with _report_errors(lambda reason: report_mismatch(f"that {reason}")):
         jax.eval_shape(apply_parts, params, batch)
     if not _are_equivalent(apply_full, apply_parts, params, batch):
-        raise LegalityError((report_mismatch("the same numbers give other outputs"),))
+        raise LegalityError(
+            (report_mismatch("the outputs differ for the same inputs"),)
+        )
 
 
 def _check_blocks(
@@ -233,7 +234,7 @@ def _check_blocks(
     y = jax.eval_shape(parts.block, block, None, x, batch)
     before, after = _format_types(x), _format_types(y)
     if not isinstance(x, jax.ShapeDtypeStruct) or before != after:
-        reason = f"a block of `{name}` makes {after} of {before}"
+        reason = f"a block of `{name}` maps {before} to {after}"
         raise LegalityError((report_unequal_blocks(axis, reason),))
     with _report_errors(partial(report_unsupported_loss, axis)):
         jax.eval_shape(parts.head_loss, ends, None, x, batch)

@@ -69,9 +69,9 @@ def check_dtypes(model: FunctionalModule, precision: str) -> None:
     for name, dtype in model.dtypes.items():
         if dtype not in allowed:
             raise ValueError(
-                f"parameter `{name}` of the model has type {dtype}, and the scheme "
-                f"asks for `precision = {precision}`: make it {allowed[0]}; parameters "
-                "of mixed precision are not in this release"
+                f"parameter `{name}` of the model has type {dtype}, but `precision = "
+                f"{precision}` requires {allowed[0]}; mixed parameter dtypes are not "
+                "supported"
             )
 
 
@@ -104,7 +104,7 @@ def _widen_init(
     def init(key: jax.Array) -> Params:
         if not jax.config.read("jax_enable_x64"):
             raise ValueError(
-                "the scheme asks for `precision = fp64`, and JAX is without it: set "
+                "`precision = fp64` requires JAX's 64-bit mode: call "
                 '`jax.config.update("jax_enable_x64", True)` first'
             )
         return widen_to_fp64(base_init(key))

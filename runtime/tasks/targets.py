@@ -64,7 +64,7 @@ def to_classes(
             f"outputs have shape {logits_shape} and targets {targets.shape}, but "
             f"`cross_entropy` needs classes of shape {tuple(leading)}, or one-hot "
             "targets; use `binary_cross_entropy` for several labels per example, and "
-            "`mean_squared_error` for numbers"
+            "`mean_squared_error` for regression"
         )
     classes = targets.astype(jnp.int32)
     is_valid = (classes >= 0) & (classes < num_classes)
@@ -109,32 +109,31 @@ def count_outputs(
     hint = "use `binary_cross_entropy` for several labels, 0 or 1, per example"
     if classes is None and scheme.data is None and shapes["y"].dtype.kind in "iu":
         raise ValueError(
-            "nothing says how many classes there are: give `classes` to "
-            "`diamond.dataset`"
+            "cannot infer the number of classes: pass `classes` to `diamond.dataset`"
         )
     has_unsupported_tokens = are_tokens(shapes) and not is_transformer
     if is_user_loss and (classes is None or has_unsupported_tokens):
         raise ValueError(
             "cannot infer the output width of a built-in model for a user-defined "
-            f"loss: {shape_text} and does not contain one class per example; use a plugin "
-            "model, or pass `model` from Python"
+            f"loss: {shape_text} and does not contain one class per example; use a "
+            "plugin model, or pass `model` from Python"
         )
     if classes is None:
         raise ValueError(
             f"`cross_entropy` needs one class per example, but {shape_text} and type "
             f"{shapes['y'].dtype}, and its values are not classes: store classes as "
-            f"integers, starting at 0; use `mean_squared_error` for numbers; {hint}"
+            f"integers, starting at 0; use `mean_squared_error` for regression; {hint}"
         )
     if has_unsupported_tokens:
         raise ValueError(
-            f"{shape_text}, an integer for each input, so `cross_entropy` treats them as "
-            f"tokens, which only `transformer` supports; {hint}"
+            f"{shape_text}, an integer for each input, so `cross_entropy` treats them "
+            f"as tokens, which only `transformer` supports; {hint}"
         )
     if isinstance(scheme.model, Transformer) and scheme.model.vocabulary is not None:
         if classes > scheme.model.vocabulary:
             raise ValueError(
-                f"the data has {classes} tokens, and the `vocabulary` of `transformer` "
-                f"{scheme.model.vocabulary}: make it as large"
+                f"the data has {classes} tokens, but `transformer` has `vocabulary = "
+                f"{scheme.model.vocabulary}`: increase it to at least {classes}"
             )
         # An explicit vocabulary, e.g. of a pretrained model, may exceed the data's.
         return scheme.model.vocabulary
@@ -174,9 +173,9 @@ def balance_classes(train: Train, data: Dataset | None) -> Train:
         counts = np.bincount(classes, minlength=data.classes or 0)
     else:
         raise ValueError(
-            "`weights = balanced` needs all training examples, to count those of each "
-            "class, but this data only has batches or tokens: use one number per "
-            "class, such as `weights = [1, 2.5]`"
+            "`weights = balanced` needs all training examples to count the classes, "
+            "but this data only has batches or tokens: use one number per class, such "
+            "as `weights = [1, 2.5]`"
         )
     # A class without examples gets the weight of a class with one example.
     weights = counts.sum() / (len(counts) * np.maximum(counts, 1))

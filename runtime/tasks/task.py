@@ -78,8 +78,8 @@ def make_task(
         scheme = replace(scheme, train=balance_classes(scheme.train, data))
     if (model is not None or loss is not None) and find_experts(scheme) is not None:
         raise ValueError(
-            "`expert` makes mixtures of the feed-forward layers of a built-in model, "
-            "and has a loss of its own: leave the model and the loss to the scheme"
+            "`expert` requires a built-in model and loss, because it replaces "
+            "feed-forward layers and adds an auxiliary loss: declare both in the scheme"
         )
     train = scheme.train
     if model is None:
@@ -102,14 +102,13 @@ def _reject_built_in_settings(train: Train) -> None:
     """Rejects settings that would have to rewrite a user-defined model's layers."""
     if train.adapt is not None:
         raise ValueError(
-            "`adapt` is for the models of the language: in a model of your own, put "
-            "`nnx.LoRA` beside its layers, and freeze the others with an optimizer "
-            "made by `optax.partition`"
+            "`adapt` only applies to built-in models: in a user-defined model, add "
+            "`nnx.LoRA` layers and freeze the other parameters with `optax.partition`"
         )
     if train.remat != "none":
         raise ValueError(
-            f"`remat = {train.remat}` is for the models of the language: in a model of "
-            "your own, put `nnx.remat` around its blocks"
+            f"`remat = {train.remat}` only applies to built-in models: in a "
+            "user-defined model, wrap the blocks in `nnx.remat`"
         )
 
 
@@ -123,7 +122,9 @@ def _make_pipeline_task(
 ) -> Task:
     """Builds the task of a user-defined model that is split into pipeline stages."""
     if shapes is None:
-        raise ValueError("a model of your own in a pipeline needs the batch's `shapes`")
+        raise ValueError(
+            "a user-defined model in a pipeline needs the batch's `shapes`"
+        )
     if findings := tuple(check_module_parts(scheme, describe_parts(model))):
         raise LegalityError(findings)
     train = scheme.train
@@ -131,9 +132,9 @@ def _make_pipeline_task(
     module = split_module(model)
     if problem := find_unsupported_variable(model):
         raise ValueError(
-            f"`pipeline over {axis.name}` takes dropout and batch statistics within "
-            "the parts of your own model, and no other variables beside parameters: "
-            f"{problem} in `{module.name}`; use `zero over {axis.name}`"
+            f"`pipeline over {axis.name}` supports only parameters, dropout state and "
+            f"batch statistics within the parts of a user-defined model: {problem} in "
+            f"`{module.name}`; use `zero over {axis.name}`"
         )
 
     # Stack the blocks' parameters in stage order, so that sharding the leading dim

@@ -107,8 +107,7 @@ def check_user_loss(
             raise ValueError(
                 "the loss gathers an array that depends on another gathered one, which "
                 f"`accumulate = {scheme.train.accumulate}` does not support: pass only "
-                "outputs of the model to `diamond.gather_batch`, or leave `accumulate` "
-                "out"
+                "outputs of the model to `diamond.gather_batch`, or remove `accumulate`"
             )
     elif _is_mean_over_examples(exact_task, params, shapes, read_batch):
         return task
@@ -281,7 +280,7 @@ def _select_distinct_examples(
 
 def _sample_array(
     rng: np.random.Generator, shape: jax.ShapeDtypeStruct, nonzero: int = 1
-) -> np.ndarray:
+) -> Any:
     """Samples floats in (0, 1) or integers in {0, nonzero}, as most losses accept."""
     if jnp.issubdtype(shape.dtype, jnp.floating):
         return rng.uniform(0.05, 0.95, shape.shape).astype(shape.dtype)

@@ -112,8 +112,8 @@ def _check_batch(task: Task, shapes: BatchShapes) -> None:
     if "x" not in shapes or "y" not in shapes:
         raise ValueError(
             "the scheme's loss compares the model's outputs for `x` with `y`, but a "
-            f"batch has {join_words(sorted(shapes), 'and')}: use these "
-            "names, or pass a `loss` of your own"
+            f"batch has {join_words(sorted(shapes), 'and')}: use these names, or pass "
+            "a custom `loss`"
         )
     params = trace_init(task.init)
     try:

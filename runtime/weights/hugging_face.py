@@ -164,7 +164,7 @@ def parse_without_code(data: bytes) -> dict[str, Any]:
     """
     settings = parse_json(data)
     if not isinstance(settings, dict):
-        raise ValueError("it is no JSON object")
+        raise ValueError("expected a JSON object")
     # Keys such as `attn_implementation` can name a remote repository of kernels.
     return {
         name: value

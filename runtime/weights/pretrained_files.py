@@ -88,4 +88,4 @@ def decode_files(encoded: Mapping[str, Any]) -> dict[str, bytes]:
             if name in encoded
         }
     except (TypeError, ValueError) as error:
-        raise ValueError(f"the files of `pretrained` are damaged: {error}") from error
+        raise ValueError(f"the files of `pretrained` are corrupt: {error}") from error

@@ -93,10 +93,10 @@ def _read_index(path: Path) -> dict[str, str]:
         weight_map = parse_json(path.read_bytes())["weight_map"]
         index = {name: check_type(str, file) for name, file in weight_map.items()}
     except READ_ERRORS as error:
-        raise DataError(f"{path} is damaged: {format_reason(error)}") from error
+        raise DataError(f"{path} is corrupt: {format_reason(error)}") from error
     # A downloaded index is untrusted, so allow only plain file names.
     if any(Path(file).name != file for file in index.values()):
-        raise DataError(f"{path} names files outside of its folder")
+        raise DataError(f"{path} refers to files outside its directory")
     return index
 
 
@@ -114,10 +114,10 @@ def _read_file(path: Path) -> Tensors:
         body = data[body_start:]
         return {name: _view_tensor(body, entry) for name, entry in header.items()}
     except FileNotFoundError:
-        raise DataError(f"there is no file {path.absolute()}") from None
+        raise DataError(f"no such file: {path.absolute()}") from None
     except READ_ERRORS as error:
         reason = format_reason(error)
-        raise DataError(f"{path} is no file of safetensors: {reason}") from error
+        raise DataError(f"{path} is not a valid safetensors file: {reason}") from error
 
 
 def _view_tensor(body: NDArray[Any], entry: dict[str, Any]) -> NDArray[Any]:
@@ -127,9 +127,9 @@ def _view_tensor(body: NDArray[Any], entry: dict[str, Any]) -> NDArray[Any]:
     dtype, shape = np.dtype(DTYPES[entry["dtype"]]), tuple(entry["shape"])
     start, end = entry["data_offsets"]
     if not 0 <= start <= end <= len(body):
-        raise ValueError("it ends before its tensors do")
+        raise ValueError("tensor data is out of bounds; the file may be truncated")
     if end - start != math.prod(shape) * dtype.itemsize:
-        raise ValueError("a tensor has another size than its shape")
+        raise ValueError("a tensor's byte size does not match its shape")
     # The format does not guarantee aligned offsets, which this constructor tolerates.
     return np.ndarray(shape, dtype, body, start)
 

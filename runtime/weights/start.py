@@ -79,15 +79,15 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
         # Hugging Face tensor names without a config suggest an incomplete download.
         if path.is_dir() and "model.embed_tokens.weight" in tensors:
             raise DataError(
-                f"`{name}` has no `{CONFIG}`, which says what its tensors are: copy or "
-                "download the whole folder"
+                f"`{name}` has no `{CONFIG}`, which describes the architecture: copy "
+                "or download the complete directory"
             )
         return _replace_initial_values(task, tensors, name)
     data = scheme.data
     has_bytes = isinstance(data, Text) and data.tokenizer is None
     if has_bytes and (path / TOKENIZER).exists():
         raise InvalidSchemeError(
-            f"`{name}` was trained on tokens, and the data has bytes: set `tokenizer = "
+            f"`{name}` was trained on tokens, but the data has bytes: set `tokenizer = "
             f'"{name}/{TOKENIZER}"` in `data text`'
         )
     try:
@@ -183,5 +183,5 @@ def _check_tensors(
     if num_omitted > 0:
         lines[MAX_LISTED_MISMATCHES:] = [f"  and {num_omitted} more"]
     if lines:
-        title = f"the weights in `{source}` are those of another model:"
+        title = f"the weights in `{source}` do not match the model:"
         raise InvalidSchemeError("\n".join([title, *lines]))

@@ -120,7 +120,7 @@ def find_width(blocks: Sequence[RowBlock], name: str) -> int:
         return max(widths)
     first = blocks[0].read_column(name).drop_null().slice(0, 1).to_pylist()
     if not first:
-        raise DataError(f"{blocks[0].file.path}: column `{name}` holds no vector")
+        raise DataError(f"{blocks[0].file.path}: column `{name}` contains no vectors")
     vector = first[0]
     if isinstance(vector, dict):
         # Spark stores `size` only for sparse vectors.
@@ -139,7 +139,7 @@ def read_numbers(column: pa.ChunkedArray) -> Floats:
         [1.0, nan, 3.0]
     """
     if classify_type(column.type) != "numbers":
-        raise ValueError(f"holds {column.type}, and not numbers")
+        raise ValueError(f"has type {column.type}, expected numbers")
     if pa.types.is_null(column.type):
         return np.full(len(column), np.nan, np.float32)
     if pa.types.is_dictionary(column.type):
@@ -167,7 +167,7 @@ def read_vectors(column: pa.ChunkedArray, width: int) -> Floats:
 
 
 def _densify_vectors(column: pa.Array, width: int) -> Floats:
-    length_mismatch = f"has vectors of {width} values, and others"
+    length_mismatch = f"has vectors of varying length, expected {width}"
     if not pa.types.is_struct(column.type):
         lengths = pc.list_value_length(column).to_numpy(zero_copy_only=False)
         if (lengths != width).any():
@@ -210,9 +210,9 @@ def read_times(column: pa.ChunkedArray) -> NDArray[np.float64]:
         # Arrow casts a temporal type only to the integer type of the same width.
         column = column.cast(pa.int32() if column.type.bit_width == 32 else pa.int64())
     elif kind != "numbers":
-        raise ValueError(f"holds {column.type}, and neither times nor numbers")
+        raise ValueError(f"has type {column.type}, expected times or numbers")
     if column.null_count:
-        raise ValueError("misses values")
+        raise ValueError("has missing values")
     return np.asarray(column.to_numpy(), np.float64)
 
 

@@ -75,7 +75,7 @@ def open_text_blocks(
     except OSError as error:
         raise DataError(
             f"{path} cannot be converted in {folder}: {format_reason(error)}; large "
-            "text is converted once: make room there, or convert it to Parquet yourself"
+            "text files are cached there: free up space, or convert the file to Parquet"
         ) from error
 
 
@@ -100,7 +100,10 @@ def _convert_parts(
             if part is None:
                 if not pending:
                     size_mb = (size - start) / 1e6
-                    log(f"converting {size_mb:,.0f} MB of {path.name} to Arrow, once")
+                    log(
+                        f"converting {size_mb:,.0f} MB of {path.name} to Arrow (first "
+                        "run only)"
+                    )
                 file.seek(start)
                 records = _read_records(file, text_format.has_quotes)
                 part = folder / f"{start}-{start + len(records)}.arrow"
@@ -142,7 +145,7 @@ def _parse(path: Path, text_format: TextFormat, data: bytes, start: int) -> pa.T
     try:
         # pyarrow would silently accept a last value that is truncated inside quotes.
         if text_format.has_quotes and not data.endswith(b"\n") and data.count(b'"') % 2:
-            raise ValueError("it ends within quotes, as a file does that was cut short")
+            raise ValueError("unterminated quote; the file may be truncated")
         return text_format.parse(data)
     except (ValueError, pa.ArrowException) as error:
         location = f" from byte {start:,} on" if start else ""

@@ -87,7 +87,7 @@ def choose_class_encoding(
         if len(targets) == 2:
             return ClassEncoding(values=targets)
         raise DataError(
-            f"the target `{name}` has {len(targets):,} different values, but "
+            f"the target `{name}` has {len(targets):,} distinct values, but "
             "`binary_cross_entropy` needs two: use `cross_entropy`"
         )
     if has_text:
@@ -95,15 +95,15 @@ def choose_class_encoding(
     fractional = [target for target in targets if target % 1]
     if fractional:
         raise DataError(
-            f"the target `{name}` holds {fractional[0]}, which is "
-            "no class: use `mean_squared_error` for numbers"
+            f"the target `{name}` contains {fractional[0]}, which is not a class "
+            "index: use `mean_squared_error` for regression"
         )
     if targets[0] < 0:
         return ClassEncoding(len(targets), targets)
     if targets[-1] >= num_rows:
         raise DataError(
-            f"the classes of `{name}` run up to {targets[-1]:,.0f}, for {num_rows:,} "
-            "rows: use `mean_squared_error` if they are numbers"
+            f"the classes of `{name}` range up to {targets[-1]:,.0f}, but there are "
+            f"only {num_rows:,} rows: use `mean_squared_error` for regression"
         )
     return ClassEncoding(int(targets[-1]) + 1)
 
@@ -217,7 +217,9 @@ class ExampleReader:
         name, values = self._layout.target, self.classes.values
         column = block.read_column(name)
         if column.null_count:
-            raise DataError(f"{block.file.path}: the target `{name}` misses values")
+            raise DataError(
+                f"{block.file.path}: the target `{name}` has missing values"
+            )
         with block.wrap_errors(name):
             if self._layout.has_text_target:
                 codes = pc.index_in(read_strings(column), value_set=pa.array(values))

@@ -67,16 +67,16 @@ class InputEncoder(NamedTuple):
             _, feature = np.argwhere(np.isinf(numbers))[0]
             name = self.layout.find_column(feature)
             raise DataError(
-                f"{block.file.path}: column `{name}` holds a number that is not finite "
-                "in fp32"
+                f"{block.file.path}: column `{name}` contains a value that is not "
+                "finite in fp32"
             )
         if self.term.missing == "refuse":
             row, feature = np.argwhere(~is_finite)[0]
             name = self.layout.find_column(feature)
             raise DataError(
-                f"{block.file.path}: column `{name}` misses a number in row {row:,} of "
-                f"block {block.position:,}: set `missing = mean`, or leave the "
-                "column out"
+                f"{block.file.path}: column `{name}` has a missing value in row "
+                f"{row:,} of block {block.position:,}: set `missing = mean`, or "
+                "exclude the column"
             )
         means = np.array(self.stats.means, np.float32)
         np.copyto(numbers, means, where=~is_finite)
@@ -89,8 +89,8 @@ class InputEncoder(NamedTuple):
             column = block.read_column(name)
             if column.null_count and self.term.missing == "refuse":
                 raise DataError(
-                    f"{block.file.path}: column `{name}` misses a category: set "
-                    "`missing = mean`, or leave the column out"
+                    f"{block.file.path}: column `{name}` has a missing category: set "
+                    "`missing = mean`, or exclude the column"
                 )
             codes = pc.index_in(read_strings(column), value_set=pa.array(values))
             # Missing and unseen values get the code -1, and hence a row of zeros.

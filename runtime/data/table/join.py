@@ -192,7 +192,7 @@ def join_tables(
         preprocessing = part.fingerprint.preprocessing if may_share else None
         return _EncodedParty(part.arrays["x"].shape[1], file_digests, preprocessing)
 
-    results = map_parties(encode_party, ", its rows in the order of the targets")
+    results = map_parties(encode_party, " (rows numbered in target order)")
     encoded = [_EncodedParty(*fields) for fields in results]  # JSON turns them to lists
 
     # Private preprocessing is replaced by a file name. The hash in the name prevents a
@@ -220,7 +220,7 @@ def _concat_features(
     width = max(party.width for party in encoded)
     inputs = np.zeros((len(first.arrays["x"]), len(encoded), width), np.float32)
     for party, part in parts.items():
-        inputs[:, party, : encoded[party].width] = part.arrays["x"]
+        inputs[:, party, : encoded[party].width] = np.asarray(part.arrays["x"])
     classes = first.fingerprint.preprocessing["classes"]
     fingerprint = Fingerprint(
         dict(ChainMap(*(party.file_digests for party in encoded))),
@@ -246,8 +246,8 @@ def _save_preprocessing(data: ArrayDataset, root: Path, name: str, log: LogFn) -
 def _check_size(num_rows: int, num_columns: int) -> None:
     if num_rows * count_row_bytes(num_columns) > MAX_IN_MEMORY:
         raise DataError(
-            f"{num_rows:,} rows of {num_columns:,} numbers are too many to be joined: "
-            f"they may take {MAX_IN_MEMORY // 2**20} MiB in fp32"
+            f"{num_rows:,} rows of {num_columns:,} values are too large to join: the "
+            f"limit is {MAX_IN_MEMORY // 2**20} MiB in fp32"
         )
 
 
@@ -267,8 +267,8 @@ def _open_files(root: Path, pattern: str, key: str, log: LogFn) -> PartyFiles:
             if value in row_of_key:
                 raise DataError(
                     f"{_describe_row(blocks, row_of_key[value])} and "
-                    f"{_describe_row(blocks, row)} have the same `{key}`, but a party "
-                    "has one row of an example"
+                    f"{_describe_row(blocks, row)} have the same `{key}`, but keys "
+                    "must be unique within a party"
                 )
             row_of_key[value] = row
     key_hashes = [
@@ -294,8 +294,8 @@ def _find_owners(term: Table, names: Sequence[Sequence[str]]) -> dict[str, int]:
         holders = [party for party, columns in enumerate(names) if name in columns]
         if len(holders) > 1:
             raise DataError(
-                f"parties {' and '.join(map(str, holders))} have a column "
-                f"`{name}`, and `{role}` needs one of them: rename the others"
+                f"parties {' and '.join(map(str, holders))} have a column `{name}`, so "
+                f"`{role}` is ambiguous: rename all but one"
             )
         owners[name] = holders[0]
     return owners
@@ -315,7 +315,7 @@ def _log_skipped_rows(
     """Logs the rows that the join drops, and raises `DataError` if none remain."""
     if not order:
         raise DataError(
-            f"no `{key}` is at all parties: keys are compared as text, in which `7` "
+            f"no `{key}` is common to all parties: keys are compared as text, so `7` "
             "and `007` differ"
         )
     common = set(order)
@@ -330,8 +330,9 @@ def _log_skipped_rows(
             suffix = " and others" if num_missing > MAX_LISTED_KEYS else ""
             listing = f": {', '.join(missing[:MAX_LISTED_KEYS])}{suffix}"
         log(
-            f"party {party} leaves out {format_count(num_missing, 'row')} of "
-            f"{len(party_hashes):,}, whose `{key}` is not at all parties{listing}"
+            f"party {party} skips {format_count(num_missing, 'row')} of "
+            f"{len(party_hashes):,}, whose `{key}` is not common to all "
+            f"parties{listing}"
         )
 
 
@@ -351,7 +352,7 @@ def _select_party_columns(
     reserved = {term.key, *shared}
     columns = [n for n in names[party] if n in selection and n not in reserved]
     if not columns:
-        raise DataError("it has no column for the inputs, and each party needs one")
+        raise DataError("no input columns; each party needs at least one")
     return dataclasses.replace(term, inputs=inputs, categories=categories), columns
 
 

@@ -112,26 +112,26 @@ def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> Colum
         inputs = [name for name in matches if name not in categories]
         if target in inputs:
             raise DataError(
-                f"`{target}` is both the target and one of the `inputs`: leave it out "
-                "of one of them"
+                f"`{target}` is both the target and one of the `inputs`: remove it "
+                "from `inputs`, or choose another target"
             )
     else:
         inputs = [name for name in kinds if name not in reserved]
     if not inputs and not categories:
-        raise DataError(f"the table has no column but `{target}`: there are no inputs")
+        raise DataError(f"the table has no input columns, only the target `{target}`")
     for name in inputs:
         if kinds[name] not in ({"numbers"}, {"vectors"}):
             contents = " and ".join(sorted(kinds[name]))
             raise DataError(
-                f"column `{name}` holds {contents}, and not numbers alone: "
-                "name it in `categories`, or list the columns to use in `inputs`"
+                f"column `{name}` contains {contents}, expected only numbers: add it "
+                "to `categories`, or list the columns to use in `inputs`"
             )
 
     has_classes = isinstance(loss, BinaryCrossEntropy) or not has_numeric_targets(loss)
     allowed_kinds = {"numbers", "text"} if has_classes else {"numbers"}
     if not kinds[target].issubset(allowed_kinds):
         contents = " and ".join(sorted(kinds[target]))
-        raise DataError(f"the target `{target}` holds {contents}, and not numbers")
+        raise DataError(f"the target `{target}` contains {contents}, expected numbers")
     widths = [find_width(blocks, n) if "vectors" in kinds[n] else 0 for n in inputs]
     return ColumnLayout(
         numbers=tuple(inputs),

@@ -142,7 +142,7 @@ class ScannedTable(NamedTuple):
                 if actual != expected:
                     raise DataError(
                         f"the columns of site {site} differ from those of site 0: "
-                        f"`{name}` is {actual}, and not {expected}"
+                        f"`{name}` is {actual}, expected {expected}"
                     )
         return functools.reduce(merge_stats, map(TableStats._make, site_stats))
 
@@ -155,7 +155,9 @@ class ScannedTable(NamedTuple):
         columns = [read_strings(block.read_column(name)) for block in self.blocks]
         for block, column in zip(self.blocks, columns, strict=True):
             if column.null_count:
-                raise DataError(f"{block.file.path}: column `{name}` misses values")
+                raise DataError(
+                    f"{block.file.path}: column `{name}` has missing values"
+                )
         column = pa.chunked_array([chunk for c in columns for chunk in c.chunks])
         values = column.unique().to_pylist()
         # Sort numeric IDs by value, so that "9" precedes "10".

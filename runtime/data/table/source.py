@@ -82,7 +82,8 @@ class RowBlock(NamedTuple):
             raise DataError(f"{path} cannot be read: {format_reason(error)}") from error
         if has_changed or table.num_rows != self.num_rows:
             raise DataError(
-                f"{path} has changed since this run opened it: bring it back as it was"
+                f"{path} has changed since this run opened it: restore the original "
+                "file"
             )
         for name in columns:
             if name in constants:
@@ -177,11 +178,11 @@ def find_table_files(root: Path, pattern: str) -> list[Path]:
 
     paths = [path for path in paths if not is_hidden(path)]
     if not paths:
-        raise DataError(f"`{pattern}` has no files of data in {root.absolute()}")
+        raise DataError(f"`{pattern}` matches no data files in {root.absolute()}")
     for path in paths:
         if path.suffix not in FORMATS:
             raise DataError(
-                f"{path} is no table: a table is made of "
+                f"{path} is not a supported table: expected "
                 f"{join_words(FORMATS, 'or')} files"
             )
     return paths

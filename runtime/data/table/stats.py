@@ -117,7 +117,7 @@ def split_rows(blocks: Sequence[RowBlock], term: Table) -> HeldOutSplit:
     if keys[0] == keys[-1]:
         name = term.group or term.time
         raise DataError(
-            f"`{name}` is the same in all rows, so it cannot decide which are held out"
+            f"`{name}` is the same in all rows, so it cannot define a held-out split"
         )
     num_held_out = math.ceil(round(len(keys) * term.held_out, 6))
     return HeldOutSplit(threshold=float(keys[-num_held_out]))
@@ -194,7 +194,7 @@ def check_stats(stats: TableStats, term: Table, layout: ColumnLayout) -> None:
     _check_count(layout.target, len(stats.targets), MAX_CLASSES)
     if 0 in stats.counts:
         name = layout.find_column(stats.counts.index(0))
-        raise DataError(f"column `{name}` holds no number to train on")
+        raise DataError(f"column `{name}` has no finite values in the training rows")
     if term.weight and not stats.weight:
         raise DataError(f"column `{term.weight}` gives all examples weight 0")
 
@@ -281,7 +281,7 @@ def read_weights(block: RowBlock, name: str) -> NDArray[np.float32]:
     with block.wrap_errors(name):
         weights = read_numbers(block.read_column(name))
         if not (np.isfinite(weights).all() and (weights >= 0).all()):
-            raise ValueError("must hold weights, which are finite and at least 0")
+            raise ValueError("must contain finite, non-negative weights")
         return weights
 
 
@@ -304,9 +304,9 @@ def _count_values(
 def _check_count(name: str, num_values: int, limit: int) -> None:
     if num_values > limit:
         raise DataError(
-            f"column `{name}` has more than {limit:,} different values, too many for "
-            "categories or classes: numbers belong into `inputs`, or need the loss "
-            "`mean_squared_error`"
+            f"column `{name}` has more than {limit:,} distinct values, too many for "
+            "categories or classes: list numeric features in `inputs`, and use "
+            "`mean_squared_error` for a numeric target"
         )
 
 

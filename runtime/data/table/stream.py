@@ -69,8 +69,8 @@ class StreamedTable:
         self.num_examples = int(rows.sum())
         if batch > self.num_examples:
             raise DataError(
-                f"`batch = {batch}` takes more than the {rows.sum():,} examples to "
-                "train on: make the batch smaller"
+                f"`batch = {batch}` exceeds the {self.num_examples:,} training "
+                "examples: reduce the batch size"
             )
         self._held_out_blocks = _choose_eval_blocks(np.array(examples.num_held_out))
         self.counts = SiteCounts(

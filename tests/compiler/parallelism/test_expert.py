@@ -366,7 +366,7 @@ def test_a_plan_says_so_and_reads_back() -> None:
 def test_a_model_or_a_loss_of_the_callers_own_is_refused() -> None:
     scheme = mixed(("lane", 1, EXPERT))
     for own in ({"model": lambda rngs: None}, {"loss": lambda model, batch: 0.0}):
-        with pytest.raises(ValueError, match="leave the model and the loss"):
+        with pytest.raises(ValueError, match="requires a built-in model and loss"):
             make_task(scheme, Tokens(), **own)
 
 

@@ -316,17 +316,21 @@ class Narrowing(Mlp):
 @pytest.mark.parametrize(
     ("model", "code", "words"),
     [
-        (NoHead, "D123", "`blocks` of `NoHead` is a `Linear`, and no list of modules"),
+        (
+            NoHead,
+            "D123",
+            "`blocks` of `NoHead` is a `Linear`, expected a list of modules",
+        ),
         (NoHead, "D123", "`NoHead` has no `head`"),
-        (Matrix, "D123", "`embed` of `Matrix` is a `Param`, which is no module"),
+        (Matrix, "D123", "`embed` of `Matrix` is a `Param`, expected a module"),
         (OneBlock, "D123", "`blocks/0/up/bias` and `blocks/1/up/bias`"),
         (Between, "D123", "`head/bias` and `blocks/1/down/bias`"),
         (Outside, "D123", "`scale` of `Outside` is outside the parts"),
-        (Twice, "D123", "the same numbers give other outputs"),
-        (Backwards, "D123", "the same numbers give other outputs"),
-        (Depths, "D123", "the same numbers give other outputs"),
+        (Twice, "D123", "the outputs differ for the same inputs"),
+        (Backwards, "D123", "the outputs differ for the same inputs"),
+        (Depths, "D123", "the outputs differ for the same inputs"),
         (Wider, "D124", "`blocks/1/down/kernel` is float32[24, 8]"),
-        (Summing, "D124", "makes float64[1, 8] of float64[2, 8]"),
+        (Summing, "D124", "maps float64[2, 8] to float64[1, 8]"),
         (functools.partial(Ladder, blocks=3), "D101", "3 blocks cannot be spread"),
     ],
 )
@@ -383,8 +387,8 @@ def mapped(model: Any, batch: Any) -> jax.Array:
         (decayed_whole, "your loss fails"),
         (doubled, "your loss calls the model more than once"),
         (uncalled, "your loss does not call the model"),
-        (mapped, "your loss calls the model inside a transformation of JAX's"),
-        (within, "your loss calls the model inside a transformation of JAX's"),
+        (mapped, "your loss calls the model inside a JAX transformation"),
+        (within, "your loss calls the model inside a JAX transformation"),
     ],
 )
 def test_a_loss_that_asks_for_more_is_refused(loss: Any, words: str) -> None:

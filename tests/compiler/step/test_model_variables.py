@@ -337,11 +337,11 @@ def test_stages_of_a_pipeline_are_the_whole_model(term: Pipeline) -> None:
         ),
         (
             lambda model, rngs: setattr(model.blocks[2].layers[3], "rate", 0.5),
-            "`blocks/2` drops or normalizes otherwise than `blocks/0`",
+            "`blocks/2` differs from `blocks/0` in dropout or normalization",
         ),
         (
             lambda model, rngs: setattr(model.head, "rngs", model.embed.layers[1].rngs),
-            "`rngs/count` of `head` belongs to `embed`, too",
+            "`rngs/count` of `head` is shared with `embed`",
         ),
     ],
 )

@@ -45,7 +45,7 @@ def test_what_is_wrong_with_a_module_is_shown_in_its_place(
     source = Source("own.diamond", TEXT)
     scheme, _, places = load_source(source)
     [(axis, _)] = active_strategies(scheme, Pipeline)
-    missing_parts = ("`blocks` of `Net` is a `Sequential`, and no list of modules",)
+    missing_parts = ("`blocks` of `Net` is a `Sequential`, expected a list of modules",)
     odd = ModuleParts(
         "Net",
         blocks=(BLOCK, BLOCK, ODD),
@@ -58,7 +58,7 @@ def test_what_is_wrong_with_a_module_is_shown_in_its_place(
         report_unequal_blocks(
             axis, "a block of `Net` makes float32[2, 16] of float32[2, 8]"
         ),
-        report_call_mismatch(axis, "Net", "the same numbers give other outputs"),
+        report_call_mismatch(axis, "Net", "the outputs differ for the same inputs"),
         report_unsupported_loss(axis, "reads `head` of the model"),
     ]
     shown = tuple(places.locate(each) for each in found)

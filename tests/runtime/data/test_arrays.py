@@ -37,7 +37,9 @@ def test_rows_stay_together(tmp_path: Path) -> None:
 def test_large_inputs_are_told(tmp_path: Path) -> None:
     notes: list[str] = []
     open_arrays(saved(tmp_path, x=X, y=Y), tmp_path, seed=0, log=notes.append)
-    assert notes == ["`x` of d.npz runs from 0 to 59: so must new inputs"]
+    assert notes == [
+        "`x` of d.npz ranges from 0 to 59: use the same scale for new inputs"
+    ]
     open_arrays(saved(tmp_path, x=X / 9, y=Y), tmp_path, seed=0, log=notes.append)
     open_arrays(
         saved(tmp_path, x=X.astype(int), y=X.astype(int)),
@@ -90,7 +92,7 @@ def test_classes_of_a_large_file_are_counted(
     term = Arrays(file="x.npy", targets="y.npy", batch=5)
     assert open_arrays(term, tmp_path, seed=0).classes == 4
     np.save(tmp_path / "y.npy", Y - 1)
-    with pytest.raises(DataError, match="run from -1 to 2"):
+    with pytest.raises(DataError, match="range from -1 to 2"):
         open_arrays(term, tmp_path, seed=0)
 
 
@@ -126,22 +128,25 @@ def test_digests_are_of_the_files(tmp_path: Path) -> None:
     [
         ({"x": X, "z": Y}, r"d.npz has no array `y`; it has `x`, `z`"),
         ({"x": X, "y": Y[:-1]}, r"shape \(20, 3\), targets \(19,\)"),
-        ({"x": X, "y": Y - 1}, "run from -1 to 2"),
-        ({"x": X, "y": np.array(["a"] * 20)}, "`y` of d.npz holds <U1"),
-        ({"x": X.astype(complex), "y": Y}, "`x` of d.npz holds complex128"),
-        ({"x": np.array(1.0), "y": Y}, "holds one number"),
+        ({"x": X, "y": Y - 1}, "range from -1 to 2"),
+        ({"x": X, "y": np.array(["a"] * 20)}, "`y` of d.npz has dtype <U1"),
+        ({"x": X.astype(complex), "y": Y}, "`x` of d.npz has dtype complex128"),
+        ({"x": np.array(1.0), "y": Y}, "is a scalar"),
         ({"x": X, "y": Y + 2**40}, "do not fit into 32 bits"),
         ({"x": X[:0], "y": Y[:0]}, "has 0 examples"),
-        ({"x": X[:1], "y": Y[:1]}, r"has 1 example: .*`held_out = 0`"),
+        ({"x": X[:1], "y": Y[:1]}, r"has 1 example, .*`held_out = 0`"),
         ({"x": X[:, :0], "y": Y}, r"`x` of d.npz has shape \(20, 0\)"),
-        ({"x": X, "y": Y + 17}, r"run up to 20, so there are 21 for 20 examples"),
-        ({"x": X[:5], "y": Y[:5]}, r"`batch = 5` takes more than the 4 .*1 are held"),
+        ({"x": X, "y": Y + 17}, r"up to 20, implying 21 classes for 20 examples"),
+        ({"x": X[:5], "y": Y[:5]}, r"`batch = 5` exceeds the 4 .*1 are held"),
         (
             {"x": np.where(X == 40, np.nan, X), "y": Y},
-            "`x` of d.npz holds nan in row 13",
+            "`x` of d.npz contains nan in row 13",
         ),
-        ({"x": X, "y": np.where(X == 3, -np.inf, X)}, "`y` of .* holds -inf in row 1"),
-        ({"x": X * 1e300, "y": Y}, r"holds 1e\+300 in row 0, .* in fp32"),
+        (
+            {"x": X, "y": np.where(X == 3, -np.inf, X)},
+            "`y` of .* contains -inf in row 1",
+        ),
+        ({"x": X * 1e300, "y": Y}, r"contains 1e\+300 in row 0, .* in fp32"),
         ({"x": np.array([None] * 20, object), "y": Y}, "cannot be read as an array"),
     ],
 )
@@ -202,7 +207,7 @@ def test_inputs_alone_ask_for_the_targets(tmp_path: Path) -> None:
 def test_npy_files_are_searched_for_nan_too(tmp_path: Path) -> None:
     np.save(tmp_path / "x.npy", np.where(X == 40, np.nan, X))
     np.save(tmp_path / "y.npy", Y)
-    with pytest.raises(DataError, match=r"x\.npy holds nan in row 13"):
+    with pytest.raises(DataError, match=r"x\.npy contains nan in row 13"):
         open_arrays(Arrays("x.npy", batch=5, targets="y.npy"), tmp_path, seed=0)
 
 
@@ -223,7 +228,7 @@ def test_a_file_is_held_out(tmp_path: Path) -> None:
     assert sorted(seen) == X[:, 0].tolist()
     assert len(data.fingerprint.digests) == 2
     np.savez(tmp_path / "others.npz", x=X[:, :2], y=Y)
-    with pytest.raises(DataError, match=r"rows of shape \[2\], and .* of \[3\]"):
+    with pytest.raises(DataError, match=r"rows of shape \[2\], but .* has \[3\]"):
         open_arrays(term, tmp_path, seed=0)
     with pytest.raises(DataError, match="use two "):
         open_arrays(replace(term, held_out="others.csv"), tmp_path, seed=0)

@@ -63,7 +63,9 @@ def test_a_block_that_changes_is_found_by_its_place(tmp_path: Path) -> None:
     np.testing.assert_array_equal(rows[everything], X)
     overwrite(path, 128 + 240 * 3 + 7, b"!")
     np.testing.assert_array_equal(rows[everything[:30]], X[:30])
-    with pytest.raises(DataError, match=r"x\.npy has changed .* 240 bytes from 848 on"):
+    with pytest.raises(
+        DataError, match=r"x\.npy has changed .* 240 bytes at offset 848"
+    ):
         rows[everything]
 
 
@@ -74,7 +76,7 @@ def test_a_file_that_is_cut_short_is_told_with_the_place(tmp_path: Path) -> None
     assert path.stat().st_size == 1000
     np.testing.assert_array_equal(rows[np.arange(30)], X[:30])
     with pytest.raises(
-        DataError, match=r"x\.npy was cut short .* byte 1,000, and had 2,528"
+        DataError, match=r"x\.npy was truncated .* byte 1,000, expected 2,528"
     ):
         rows[np.arange(40)]
 
@@ -114,5 +116,5 @@ def test_probes_are_spread_over_the_file(tmp_path: Path) -> None:
 def test_a_file_of_another_size_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(bytes(20))
     file = BlockFile(tmp_path / "a", size=5)
-    with pytest.raises(DataError, match="another size"):
+    with pytest.raises(DataError, match="has changed size"):
         file.expect(np.zeros(5, np.uint32))

@@ -130,7 +130,7 @@ def size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
             "table.source.MAX_UNCACHED_BYTES",
             "arrays.MAX_EAGER_BYTES",
             "images.MAX_EAGER_BYTES",
-            "table.order.SHUFFLE_BYTES",  # so that the first step reads only some blocks
+            "table.order.SHUFFLE_BYTES",  # so that step 1 reads only some blocks
         ):
             monkeypatch.setattr(f"diamond.runtime.data.{name}", 0)
         monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_SIZE", 240)

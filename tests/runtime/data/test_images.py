@@ -41,17 +41,17 @@ def test_other_files_are_left_out(root: Path) -> None:
     (root / "photos/cat/00.png").rename(root / "photos/cat/00.PNG")
     notes: list[str] = []
     assert open_data(TERM, root, log=notes.append).num_examples == 20
-    assert notes[0].startswith("leaving out 1 file without the extension of an image")
+    assert notes[0].startswith("skipping 1 file without an image extension")
 
 
 def test_enlarging_is_noted_once(root: Path) -> None:
     notes: list[str] = []
     open_data(replace(TERM, size=(12, 17)), root, log=notes.append)
-    [enlarged] = [text for text in notes if "enlarged" in text]
-    assert enlarged.endswith("12 x 17: 00.png has 12 x 16 pixels")
+    [upscaled] = [text for text in notes if "enlarged" in text]
+    assert upscaled.endswith("12 x 17: 00.png has 12 x 16 pixels")
     notes.clear()
     open_data(replace(TERM, size=(12, 16)), root, log=notes.append)
-    assert not [text for text in notes if "enlarged" in text]
+    assert not [text for text in notes if "upscaled" in text]
 
 
 def test_changes_are_random_by_seed_step_and_row(root: Path) -> None:
@@ -106,7 +106,10 @@ def test_images_are_decoded_once_and_go_on_where_they_were(
     assert not decoded
     notes: list[str] = []
     open_data(replace(TERM, size=(2, 2)), root, log=notes.append)
-    assert notes == ["class 0 is `cat`, 1 is `dog`", "decoding 20 images, once"]
+    assert notes == [
+        "class 0 is `cat`, 1 is `dog`",
+        "decoding 20 images (first run only)",
+    ]
     last.write_bytes(whole[:60])
     with pytest.raises(DataError, match=r"19.png cannot be read as an image"):
         open_data(TERM, root)

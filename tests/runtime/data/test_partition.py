@@ -102,10 +102,10 @@ def test_one_hot_classes_and_numbers(tmp_path):
 @pytest.mark.parametrize(
     ("partition", "sites", "message"),
     [
-        (Labels(classes=2), 4, "take 3 to 10 classes a site"),
-        (Labels(classes=11), 4, "take 3 to 10 classes a site"),
+        (Labels(classes=2), 4, "use 3 to 10 classes per site"),
+        (Labels(classes=11), 4, "use 3 to 10 classes per site"),
         (Dirichlet(alpha=0.01), 32, "larger `alpha`"),
-        (Even(), 5, "does not divide by 5 sites"),
+        (Even(), 5, "is not divisible by 5 sites"),
     ],
 )
 def test_partitions_that_cannot_be(partition, sites, message):

@@ -36,8 +36,11 @@ def test_patterns_find_files_in_order(root: Path) -> None:
         ("https://example.org/a.txt", "is a URL"),
         ("", "not a file name"),
         ("a\0b", "not a file name"),
-        ("absent.txt", "no file"),
-        ("x" * 5000, "no file|cannot be read"),
+        ("absent.txt", "no such file|no file matches"),
+        (
+            "x" * 5000,
+            "no such file|no file matches|not a valid file pattern|cannot be read",
+        ),
     ],
 )
 def test_ways_out_are_refused(
@@ -75,9 +78,9 @@ def test_broken_and_circular_links_are_refused(root: Path) -> None:
 def test_pipes_and_folders_are_refused_at_once(root: Path) -> None:
     os.mkfifo(root / "pipe.txt")
     for find in (find_file, find_files):
-        with pytest.raises(DataError, match="no regular file"):
+        with pytest.raises(DataError, match="not a regular file"):
             find(root, "pipe.txt")
-    with pytest.raises(DataError, match="no regular file"):
+    with pytest.raises(DataError, match="not a regular file"):
         find_file(root, "deep")
 
 

@@ -120,7 +120,7 @@ def test_a_short_text_is_refused_with_its_size(tmp_path: Path) -> None:
     (tmp_path / "t.txt").write_bytes(b"x" * 33)
     term = Text(files="t.txt", held_out=0)
     assert open_text(term, tmp_path, 0, context=32).batch_at(0)["x"].shape == (32, 32)
-    with pytest.raises(DataError, match="has 33 bytes and a window needs 34"):
+    with pytest.raises(DataError, match="has 33 bytes, but a window needs 34"):
         open_text(term, tmp_path, 0, context=33)
 
 

@@ -54,7 +54,7 @@ def test_tokenizers_that_cannot_be_used(root: Path) -> None:
     with pytest.raises(DataError, match=r"has no token `<eo>`.*did you mean `<eos>`"):
         opened(root, Text(files="*.txt", tokenizer="t.json", separator="<eo>"))
     (root / "t.json").write_text("{}")
-    with pytest.raises(DataError, match=r"t.json is no tokenizer"):
+    with pytest.raises(DataError, match=r"t.json is not a valid tokenizer"):
         opened(root)
 
 

@@ -46,7 +46,7 @@ def test_models_of_the_language_learn_how_many_classes_there_are() -> None:
     assert diamond.dataset({**labels, "y": np.ones(6)}, batch=2).classes is None
     assert diamond.dataset(lambda step: labels, classes=5).classes == 5
     scheme = diamond.Scheme("own", diamond.Mlp(width=4, layers=1))
-    with pytest.raises(InvalidSchemeError, match="give `classes`"):
+    with pytest.raises(InvalidSchemeError, match="pass `classes`"):
         diamond.run(scheme, "unused", data=diamond.dataset(lambda step: labels))
 
 
@@ -54,7 +54,7 @@ def test_models_of_the_language_learn_how_many_classes_there_are() -> None:
     ("source", "others", "words"),
     [
         (TABLE, {}, "need `batch`"),
-        (lambda step: TABLE, {"batch": 4}, "leave `batch` out"),
+        (lambda step: TABLE, {"batch": 4}, "omit `batch`"),
         (lambda step: TABLE, {"held_out": 0.5}, "as arrays"),
         ({**TABLE, "y": np.zeros(9)}, {"batch": 4}, "a row for each example"),
         ({"x": np.float32(1)}, {"batch": 4}, "a row for each example"),

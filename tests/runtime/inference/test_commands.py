@@ -94,7 +94,9 @@ def test_digits_are_no_text(tmp_path) -> None:
         "a", diamond.Mlp(width=8), diamond.Digits(), diamond.Train(steps=1)
     )
     diamond.run(scheme, tmp_path / "run")
-    with pytest.raises(InvalidSchemeError, match="no `transformer` trained on `text`"):
+    with pytest.raises(
+        InvalidSchemeError, match="not a `transformer` trained on `text`"
+    ):
         call("sample", tmp_path / "run")
 
 
@@ -137,7 +139,7 @@ def test_a_model_and_a_loss_of_ones_own(tmp_path) -> None:
     )
     found = diamond.predict(tmp_path / "run", x, model=Normalized)
     np.testing.assert_allclose(found["predictions"], result.load_model()(x), rtol=1e-5)
-    with pytest.raises(InvalidSchemeError, match="a model of your own"):
+    with pytest.raises(InvalidSchemeError, match="a user-defined model"):
         diamond.predict(tmp_path / "run", x)
 
 

@@ -59,7 +59,7 @@ def test_other_contents_of_equal_size_and_time_are_found(path):
     flip(path, 2000)
     # 128 bytes of header, and blocks of 160
     with pytest.raises(
-        RunError, match=r"x\.npy has changed .* 160 bytes from 1,888 on"
+        RunError, match=r"x\.npy has changed .* 160 bytes at offset 1,888"
     ):
         trained(path, 100)
 
@@ -73,7 +73,7 @@ def test_a_file_that_is_cut_short_midway_loses_no_step(path):
                 os.truncate(path, 1000)
             return super().step(state, batch)
 
-    with pytest.raises(RunError, match=r"x\.npy was cut short .* byte 1,000") as error:
+    with pytest.raises(RunError, match=r"x\.npy was truncated .* byte 1,000") as error:
         trained(path, 60, engine=Cutting())
     assert path.stat().st_size == 1000
     last = saved(path.parent / "run")[-1]

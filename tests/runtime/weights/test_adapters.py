@@ -147,7 +147,7 @@ def test_merged_or_alone(root, tmp_path) -> None:
 
 
 def test_a_run_without_adapters_has_none_to_write(root, tmp_path) -> None:
-    with pytest.raises(SetupError, match="has no `adapt`"):
+    with pytest.raises(SetupError, match="trained without `adapt`"):
         diamond.export(root / "run", tmp_path / "a.safetensors", adapter=True)
 
 

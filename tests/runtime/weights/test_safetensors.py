@@ -46,13 +46,13 @@ def test_a_folder_with_an_index(tmp_path) -> None:
     with pytest.raises(DataError, match=r"1\.safetensors has no tensor `c`"):
         read_tensors(tmp_path)
     (tmp_path / INDEX).write_text('{"weight_map": {"a": "../2.safetensors"}}')
-    with pytest.raises(DataError, match="outside of its folder"):
+    with pytest.raises(DataError, match="outside its directory"):
         read_tensors(tmp_path)
 
 
 def test_damaged_files(tmp_path) -> None:
     path = tmp_path / "a.safetensors"
-    with pytest.raises(DataError, match="there is no file"):
+    with pytest.raises(DataError, match="no such file"):
         read_tensors(path)
     write_tensors(path, TENSORS)
     whole = path.read_bytes()
@@ -64,7 +64,7 @@ def test_damaged_files(tmp_path) -> None:
         whole.replace(b"I8", b"Q8"),
     ):
         path.write_bytes(content)
-        with pytest.raises(DataError, match="no file of safetensors"):
+        with pytest.raises(DataError, match="not a valid safetensors file"):
             read_tensors(path)
 
 

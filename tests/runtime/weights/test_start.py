@@ -152,7 +152,7 @@ def test_bytes_are_refused_for_a_model_of_tokens(tmp_path) -> None:
     train = diamond.Train(pretrained="llama")
     scheme = diamond.Scheme("a", model, diamond.Text(batch=2), train)
     with pytest.raises(
-        InvalidSchemeError, match="trained on tokens, and the data has bytes"
+        InvalidSchemeError, match="trained on tokens, but the data has bytes"
     ):
         diamond.compile(scheme, root=tmp_path)
 

@@ -133,7 +133,7 @@ def test_new_rows_have_all_columns(root: Path, processes: int, scale: str) -> No
         shutil.copytree(root / ".diamond", root, dirs_exist_ok=True)
     found = read_new_examples(run, root / "joined.csv").read(slice(None))
     np.testing.assert_array_equal(found, diamond.open_data(scheme, root).arrays["x"])
-    with pytest.raises(DataError, match="takes 3 scaled inputs of each party"):
+    with pytest.raises(DataError, match="expects 3 scaled inputs per party"):
         read_new_examples(run, np.zeros((1, 5)))
 
 
@@ -154,8 +154,8 @@ def test_what_a_party_tells_is_explained(root: Path) -> None:
 def test_rows_that_not_all_parties_have_are_reported(root: Path) -> None:
     notes: list[str] = []
     open_scheme_data(scheme_of(TERM), root, log=notes.append)
-    assert notes[0].startswith("party 0 leaves out 10 rows of 50, whose `patient` is")
-    assert notes[1].startswith("party 1 leaves out 10 rows of 50, whose `patient` is")
+    assert notes[0].startswith("party 0 skips 10 rows of 50, whose `patient` is")
+    assert notes[1].startswith("party 1 skips 10 rows of 50, whose `patient` is")
     named = notes[0].partition("parties: ")[2].partition(" and others")[0].split(", ")
     assert len(named) == 5
     assert all(int(patient) < 10 for patient in named)
@@ -170,10 +170,10 @@ def test_rows_that_not_all_parties_have_are_reported(root: Path) -> None:
         ),
         ({"patient": [1, None, 3], "a": [1, 2, 3]}, r"party 0: row 2 of .* has no `p"),
         ({"a": [1, 2]}, r"party 0: .*more.csv has no column `patient`"),
-        ({"patient": [99], "a": [1]}, r"no `patient` is at all parties: keys are com"),
+        ({"patient": [99], "a": [1]}, r"no `patient` is common to all parties: keys"),
         (
             {"patient": [12, 13], "sick": [0, 1]},
-            r"parties 0 and 1 have a column `sick`, and `target` needs one of them",
+            r"parties 0 and 1 have a column `sick`, so `target` is ambiguous",
         ),
     ],
 )
@@ -198,7 +198,7 @@ def test_a_missing_number_is_found_among_the_joined_rows(root: Path) -> None:
     lines = (root / "party1" / "all.csv").read_text().split()
     there = [int(line.split(",")[0]) for line in lines[1:]]
     row = [patient for patient in there if patient < 50].index(12)
-    message = f"party 0, its rows in the order of the targets: .* in row {row} "
+    message = rf"party 0 \(rows numbered in target order\): .* in row {row} "
     with pytest.raises(DataError, match=message):
         diamond.open_data(scheme_of(replace(TERM, inputs=("a", "c"))), root)
 
@@ -207,7 +207,7 @@ def test_a_large_table_is_not_joined(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("diamond.runtime.data.table.join.MAX_IN_MEMORY", 100)
-    with pytest.raises(DataError, match=r"party 1: 50 rows of .* too many"):
+    with pytest.raises(DataError, match=r"party 1: 50 rows of .* too large to join"):
         diamond.open_data(scheme_of(TERM), root)
 
 
@@ -215,7 +215,7 @@ def test_a_large_table_is_not_joined(
     ("name", "message"),
     [
         ("e", "`inputs` names `e`"),
-        ("c", r"party 0, .*: it has no column for the inputs"),
+        ("c", r"party 0 \(.*\): no input columns"),
     ],
 )
 def test_inputs_that_a_party_lacks(root: Path, name: str, message: str) -> None:

@@ -138,7 +138,7 @@ def test_missing_numbers_are_refused_or_become_the_mean(tmp_path: Path) -> None:
     write(tmp_path / "t.parquet", {"x1": [1.0, None, 3.0], "label": [0, 1, 0]})
     term = replace(TERM, batch=1, held_out=0.0)
     with pytest.raises(
-        DataError, match=r"t.parquet: column `x1` misses a number in row"
+        DataError, match=r"t.parquet: column `x1` has a missing value in row"
     ):
         opened(tmp_path, term)
     x, _ = all_rows(opened(tmp_path, replace(term, missing="mean")))
@@ -200,9 +200,11 @@ def test_columns_without_numbers_or_with_too_many_values(tmp_path: Path) -> None
     nothing = pa.array([None] * 1200, pa.float64())
     columns = {"x1": nothing, "id": np.arange(1200), "label": np.zeros(1200, int)}
     write(tmp_path / "t.parquet", columns)
-    with pytest.raises(DataError, match="column `x1` holds no number to train on"):
+    with pytest.raises(
+        DataError, match="column `x1` has no finite values in the training rows"
+    ):
         opened(tmp_path, replace(TERM, missing="mean"))
-    with pytest.raises(DataError, match="`id` has more than 1,000 different values"):
+    with pytest.raises(DataError, match="`id` has more than 1,000 distinct values"):
         opened(tmp_path, replace(TERM, inputs=(), categories=("id",)))
 
 
@@ -215,19 +217,19 @@ def test_columns_without_numbers_or_with_too_many_values(tmp_path: Path) -> None
             "`target` names `labl`.*did you mean `label`",
         ),
         ({"inputs": ("z*",)}, CrossEntropy(), "it has `x1`, `x2`, `city` and `label`"),
-        ({"inputs": ()}, CrossEntropy(), "column `city` holds text.*`categories`"),
+        ({"inputs": ()}, CrossEntropy(), "column `city` contains text.*`categories`"),
         (
             {"inputs": ("label",)},
             CrossEntropy(),
             "both the target and one of the `inputs`",
         ),
-        ({"target": "city"}, MeanSquaredError(), "target `city` holds text"),
+        ({"target": "city"}, MeanSquaredError(), "target `city` contains text"),
         (
             {"target": "x1", "inputs": ("x2",)},
             CrossEntropy(),
-            "0.25, which is no class",
+            "0.25, which is not a class index",
         ),
-        ({"batch": 99}, CrossEntropy(), "takes more than the 36 examples"),
+        ({"batch": 99}, CrossEntropy(), "exceeds the 36 training examples"),
         ({"group": "x", "inputs": ("x1",)}, CrossEntropy(), "`group` names `x`"),
     ],
 )
@@ -251,7 +253,7 @@ def test_files_that_cannot_be_used(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"b.parquet has no column `x2`"):
         opened(tmp_path, term)
     (tmp_path / "c.xlsx").touch()
-    with pytest.raises(DataError, match=r"c.xlsx is no table"):
+    with pytest.raises(DataError, match=r"c.xlsx is not a supported table"):
         opened(tmp_path, replace(term, files="c.*"))
 
 
@@ -279,5 +281,5 @@ def test_an_infinite_value_is_blamed_on_its_own_column(tmp_path: Path) -> None:
     x1, x2 = np.ones((2, ROWS))
     x1[0], x2[1] = np.nan, np.inf
     write(tmp_path / "t.parquet", COLUMNS | {"x1": x1, "x2": x2})
-    with pytest.raises(DataError, match="`x2` holds a number that is not finite"):
+    with pytest.raises(DataError, match="`x2` contains a value that is not finite"):
         opened(tmp_path, replace(TERM, missing="mean"))

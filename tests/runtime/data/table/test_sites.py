@@ -199,9 +199,9 @@ def test_the_column_that_divides_the_rows_is_no_input(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("column", "sites", "message"),
     [
-        ("city", 4, r"`city` has 3 different values for 4 sites.* axis to 3"),
+        ("city", 4, r"`city` has 3 distinct values for 4 sites.* axis to 3"),
         ("cty", 3, r"`partition` names `cty`.*did you mean `city`"),
-        ("none", 3, r"column `none` misses values"),
+        ("none", 3, r"column `none` has missing values"),
     ],
 )
 def test_columns_that_cannot_divide_the_rows(
@@ -221,5 +221,5 @@ def test_rows_in_memory_are_divided_and_streamed_ones_are_not(
     rows = np.concatenate([part.train_rows for part in data.parts])
     assert sorted(rows) == list(range(SITES * ROWS))
     monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY", 0)
-    with pytest.raises(DataError, match=r"is streamed.* use `partition = files`"):
+    with pytest.raises(DataError, match=r"to be streamed.* use `partition = files`"):
         diamond.open_data(scheme, root)

@@ -154,7 +154,7 @@ def test_large_text_is_converted_once(
     term = Table(files="t.csv", target="y", categories=("c",), batch=8, held_out=0.0)
     notes: list[str] = []
     data = open_data(term, tmp_path, loss=CrossEntropy(), log=notes.append)
-    assert "converting 0 MB of t.csv to Arrow, once" in notes
+    assert "converting 0 MB of t.csv to Arrow (first run only)" in notes
     rows = np.concatenate([data.batch_at(step)["x"] for step in range(37)])
     assert len({row[0] for row in rows.tolist()}) == 37 * 8
     np.testing.assert_array_equal(rows[:, 1:].argmax(1), rows[:, 0] % 3)
