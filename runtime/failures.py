@@ -175,3 +175,16 @@ def explain_out_of_memory(get_plan: "Callable[[], Plan]") -> Iterator[None]:
             ),
         ]
         raise RunError("\n".join(lines)) from error
+
+
+@contextlib.contextmanager
+def as_data_error(
+    message: str, errors: tuple[type[Exception], ...] = (OSError,)
+) -> Iterator[None]:
+    """Re-raises any of `errors` as a `DataError` of the form `message: reason`."""
+    try:
+        yield
+    except DataError:  # already has a complete message
+        raise
+    except errors as error:
+        raise DataError(f"{message}: {format_reason(error)}") from error

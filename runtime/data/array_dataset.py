@@ -94,9 +94,7 @@ class ArrayDataset:
         return with_batch_size(self._read(self.train_rows[:1]), self.batch)
 
     def _read(self, rows: Integers) -> Batch:
-        return {
-            name: cast_to_32_bits(array[rows]) for name, array in self.arrays.items()
-        }
+        return {key: cast_to_32_bits(array[rows]) for key, array in self.arrays.items()}
 
 
 def cast_to_32_bits(array: Array) -> Array:

@@ -10,7 +10,6 @@ import hashlib
 import math
 import zipfile
 import zlib
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -32,7 +31,7 @@ from diamond.runtime.data.paths import (
     legacy_digest,
 )
 from diamond.runtime.data.sampling import split_held_out
-from diamond.runtime.failures import DataError
+from diamond.runtime.failures import DataError, as_data_error
 
 Array = NDArray[Any]
 Rows = Array | BlockRows
@@ -99,9 +98,7 @@ def open_arrays(
     else:
         train_rows, held_out_rows = split_held_out(num_rows, term.held_out)
     if not len(train_rows):
-        raise DataError(
-            f"`{term.file}` has {num_rows} examples, leaving none for training"
-        )
+        raise DataError(f"`{term.file}` has {num_rows} examples, too few to train on")
     if term.held_out and not len(held_out_rows):
         raise DataError(
             f"`{term.file}` has {num_rows} example, leaving none to hold out: add "
@@ -217,17 +214,8 @@ def _read_npy(name: str, path: Path) -> NamedArray:
         return NamedArray(name, array, digest)
 
 
-@contextlib.contextmanager
-def _wrap_read_errors(path: Path) -> Iterator[None]:
-    """Re-raises I/O and parsing errors as a `DataError` that names the file."""
-    try:
-        yield
-    except DataError:
-        raise
-    except READ_ERRORS as error:
-        raise DataError(
-            f"{path} cannot be read as an array of numbers: {error}"
-        ) from error
+def _wrap_read_errors(path: Path) -> contextlib.AbstractContextManager[None]:
+    return as_data_error(f"{path} cannot be read as an array of numbers", READ_ERRORS)
 
 
 def _check_numbers(name: str, array: Rows) -> None:

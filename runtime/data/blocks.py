@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.failures import DataError, format_reason
+from diamond.runtime.failures import DataError, as_data_error
 
 # Shuffling costs about one block read per example, so blocks should be small. Changing
 # the size would invalidate the checksums of saved runs.
@@ -143,7 +143,7 @@ class BlockFile(BlockChecksums):
         num_bytes = min(self.size, self._file_size - offset)
         descriptor = self._file.fileno()
         data = b""
-        try:
+        with as_data_error(f"{self.path} cannot be read at byte {offset:,}"):
             # `pread` may return fewer bytes than requested.
             while len(data) < num_bytes:
                 part = os.pread(descriptor, num_bytes - len(data), offset + len(data))
@@ -154,10 +154,6 @@ class BlockFile(BlockChecksums):
                         f"{end:,}, expected {self._file_size:,}"
                     )
                 data += part
-        except OSError as error:
-            raise DataError(
-                f"{self.path} cannot be read at byte {offset:,}: {format_reason(error)}"
-            ) from error
         is_first_read = not self.checksums[block]
         self.check(block, data)
         # A first read has no checksum to compare with, so fall back on the mtime. If

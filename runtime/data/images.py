@@ -44,7 +44,7 @@ from diamond.runtime.data.paths import (
     stat_file,
 )
 from diamond.runtime.data.sampling import Integers, random_bits, split_held_out
-from diamond.runtime.failures import DataError, format_reason
+from diamond.runtime.failures import DataError, as_data_error
 
 CHANNELS = 3
 # Images submitted to the decoding threads at a time, which bounds memory use.
@@ -168,9 +168,7 @@ def select_images(
     # Filter by extension rather than content, so that a corrupt image raises an error
     # later instead of being silently skipped.
     formats = Image.registered_extensions()
-    suffixes = {
-        suffix for suffix, name in formats.items() if name not in UNREADABLE_FORMATS
-    }
+    suffixes = {ext for ext, name in formats.items() if name not in UNREADABLE_FORMATS}
     visible = [
         path
         for path in paths
@@ -192,14 +190,12 @@ def _decode_cached(
     file_stats = [(str(path), *stat_file(path)) for path in paths]
     key = make_cache_key(repr((size, file_stats)).encode())
     path = root / CACHE_DIR / f"{key}.npy"
-    try:
+    with as_data_error(f"{path} cannot be written"):
         make_cache_dir(root)
         descriptor = files.open_regular(path.parent, path.name, os.O_RDWR | os.O_CREAT)
         with os.fdopen(descriptor, "r+b") as file:
             fcntl.flock(file, fcntl.LOCK_EX)  # other processes wait
             _append_missing_images(file, paths, size, log)
-    except OSError as error:
-        raise DataError(f"{path} cannot be written: {format_reason(error)}") from error
     array = np.lib.format.open_memmap(path, mode="r")
     # The memory map is not kept: truncating a mapped file would kill the process.
     is_large = array.nbytes > MAX_EAGER_BYTES
@@ -244,16 +240,12 @@ def decode_image(path: Path, size: tuple[int, int]) -> bytes:
     Raises:
         DataError: If the file cannot be decoded.
     """
-    try:
+    with as_data_error(f"{path} cannot be read as an image", READ_ERRORS):
         with Image.open(path) as image:
             upright = ImageOps.exif_transpose(image).convert("RGB")
             # Pillow expects (width, height).
             scaled = upright.resize(size[::-1], Image.Resampling.BILINEAR)
             return bytes(scaled.tobytes())
-    except READ_ERRORS as error:
-        raise DataError(
-            f"{path} cannot be read as an image: {format_reason(error)}"
-        ) from error
 
 
 def normalize_pixels(pixels: NDArray[np.generic]) -> NDArray[np.float32]:

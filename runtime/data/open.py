@@ -91,9 +91,9 @@ def open_data(
         case Table():
             return scan_data(term, root, seed, loss, log).open(log=log)
         case Text():
-            context = (
-                model.context if isinstance(model, Transformer) else DEFAULT_CONTEXT
-            )
+            context = DEFAULT_CONTEXT
+            if isinstance(model, Transformer):
+                context = model.context
             with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
                 return open_text(term, root, seed, context, log)
         case Images():

@@ -321,9 +321,7 @@ def _summarize_site(part: Dataset | None) -> _SiteSummary | None:
         num_held_out=counts.held_out,
         class_counts=list(counts.classes.items()),
         classes=part.classes,
-        shapes={
-            name: f"{list(x.shape[1:])} of {x.dtype}" for name, x in shapes.items()
-        },
+        shapes={key: f"{list(x.shape[1:])} of {x.dtype}" for key, x in shapes.items()},
         digests=dict(part.fingerprint.digests),
         checksums=dict(part.fingerprint.checksums),
     )

@@ -97,9 +97,8 @@ class SiteDataset:
 
     def held_out(self) -> Batch:
         """Returns the held-out examples of the local sites, in site order."""
-        return concat_batches(
-            [part.held_out() for part in self.parts if part is not None]
-        )
+        batches = [part.held_out() for part in self.parts if part is not None]
+        return concat_batches(batches)
 
     def held_out_by_site(self) -> tuple[Integers, ...]:
         """Returns each site's row indices in `held_out()`, empty for remote sites."""

@@ -126,9 +126,8 @@ def _encode_cached(
         return cached_tokens
     if len(text) >= PIECE_SIZE:  # avoids one log line per small file
         log(f"encoding {len(text) / 1e6:.1f} MB of text (first run only)")
-    encodings = encoder.encode_batch(
-        list(_split_at_lines(text)), add_special_tokens=False
-    )
+    pieces = list(_split_at_lines(text))
+    encodings = encoder.encode_batch(pieces, add_special_tokens=False)
     ids = [token for encoding in encodings for token in encoding.ids]
     tokens: TokenIds = np.array(ids, dtype)
     file = io.BytesIO()

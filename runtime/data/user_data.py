@@ -88,10 +88,8 @@ def dataset(
     fingerprint = _make_fingerprint(arrays, settings)
     classes = classes or _count_classes(arrays)
     num_rows = len(next(iter(arrays.values())))
-    train_rows, eval_rows = split_held_out(num_rows, fraction)
-    data = ArrayDataset(
-        arrays, train_rows, eval_rows, batch, seed, classes, fingerprint
-    )
+    split = split_held_out(num_rows, fraction)
+    data = ArrayDataset(arrays, *split, batch, seed, classes, fingerprint)
     if fraction or not held_out:
         return data
     # An `ArrayDataset` cannot take separate held-out arrays, so it is wrapped.
@@ -184,9 +182,7 @@ def _count_classes(arrays: Batch) -> int | None:
 
 
 def _format_shapes(batch: Batch) -> str:
-    return ", ".join(
-        f"`{name}` {a.dtype}{a.shape}" for name, a in sorted(batch.items())
-    )
+    return ", ".join(f"`{key}` {a.dtype}{a.shape}" for key, a in sorted(batch.items()))
 
 
 def _make_fingerprint(

@@ -92,9 +92,7 @@ def export_weights(
                 f"Face directory: write a {SUFFIX} file"
             )
     except ValueError as error:
-        raise InvalidSchemeError(
-            f"`{scheme.name}` cannot be written: {error}"
-        ) from error
+        raise InvalidSchemeError(f"cannot export `{scheme.name}`: {error}") from error
     except OSError as error:
         raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
     return run.step

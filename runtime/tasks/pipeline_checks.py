@@ -218,9 +218,8 @@ def _check_call(
     with _report_errors(lambda reason: report_mismatch(f"that {reason}")):
         jax.eval_shape(apply_parts, params, batch)
     if not _are_equivalent(apply_full, apply_parts, params, batch):
-        raise LegalityError(
-            (report_mismatch("the outputs differ for the same inputs"),)
-        )
+        finding = report_mismatch("the outputs differ for the same inputs")
+        raise LegalityError((finding,))
 
 
 def _check_blocks(

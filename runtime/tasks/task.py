@@ -122,9 +122,7 @@ def _make_pipeline_task(
 ) -> Task:
     """Builds the task of a user-defined model that is split into pipeline stages."""
     if shapes is None:
-        raise ValueError(
-            "a user-defined model in a pipeline needs the batch's `shapes`"
-        )
+        raise ValueError("pipelining a user-defined model needs the batch's `shapes`")
     if findings := tuple(check_module_parts(scheme, describe_parts(model))):
         raise LegalityError(findings)
     train = scheme.train

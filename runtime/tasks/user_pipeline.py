@@ -98,6 +98,7 @@ def make_stage_parts(
         casts: Dtype conversions for the configured precision.
         statistics_axes: Mesh axes over which batch statistics are reduced.
     """
+    ends = module.ends
     block_params = trace_init(module.block.init)
 
     def run(
@@ -118,9 +119,7 @@ def make_stage_parts(
     ) -> tuple[jax.Array, Params | None]:
         # The loss may preprocess the batch, so the model's inputs are taken from it.
         args = find_model_call(loss, casts.batch(batch)).positional
-        x, variables = run(
-            module.ends, params, variables, batch, lambda m: m.embed(*args)
-        )
+        x, variables = run(ends, params, variables, batch, lambda m: m.embed(*args))
         # `nnx.Embed` returns the dtype that it was constructed with, even if its
         # parameters were cast. All blocks need the same input dtype, so promote `x` to
         # the dtype that a block returns. `check_stages` rejects anything but one array.
@@ -133,9 +132,7 @@ def make_stage_parts(
     def head_loss(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
     ) -> tuple[jax.Array, Params | None]:
-        outputs, variables = run(
-            module.ends, params, variables, batch, lambda m: m.head(x)
-        )
+        outputs, variables = run(ends, params, variables, batch, lambda m: m.head(x))
         value = compute_loss_from_outputs(loss, outputs, casts.batch(batch))
         return casts.loss(value), variables
 

@@ -14,7 +14,7 @@ from typing import Any
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.failures import DataError, format_reason
+from diamond.runtime.failures import as_data_error
 from diamond.runtime.weights.start import TOKENIZER
 
 TOKENIZER_CONFIG = "tokenizer_config.json"
@@ -59,10 +59,8 @@ def encode_files(scheme: Scheme, root: Path, tokenizer: str | None) -> dict[str,
     if not (folder / CONFIG).is_file():
         return {}
     paths = [folder / file_name for file_name in ALLOWED_FILES]
-    try:
+    with as_data_error(f"{folder} cannot be read"):
         files = {path.name: path.read_bytes() for path in paths if path.is_file()}
-    except OSError as error:
-        raise DataError(f"{folder} cannot be read: {format_reason(error)}") from error
     if tokenizer is not None and TOKENIZER in files:
         # With a different tokenizer, the token IDs in these files would be wrong.
         if files[TOKENIZER] != tokenizer.encode():

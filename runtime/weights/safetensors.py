@@ -18,7 +18,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.runtime.failures import DataError, format_reason
+from diamond.runtime.failures import DataError, as_data_error, format_reason
 from diamond.runtime.files import PARTIAL, check_type, parse_json
 
 Tensors = dict[str, NDArray[Any]]
@@ -89,11 +89,9 @@ def read_tensors(path: Path) -> Tensors:
 
 def _read_index(path: Path) -> dict[str, str]:
     """Returns the file name of each tensor of a multi-file checkpoint."""
-    try:
+    with as_data_error(f"{path} is corrupt", READ_ERRORS):
         weight_map = parse_json(path.read_bytes())["weight_map"]
         index = {name: check_type(str, file) for name, file in weight_map.items()}
-    except READ_ERRORS as error:
-        raise DataError(f"{path} is corrupt: {format_reason(error)}") from error
     # A downloaded index is untrusted, so allow only plain file names.
     if any(Path(file).name != file for file in index.values()):
         raise DataError(f"{path} refers to files outside its directory")

@@ -122,10 +122,10 @@ def _replace_initial_values(
         # Returning zeros lets XLA eliminate the random initialization of replaced
         # parameters, which takes minutes for a large model.
         flat = flatten_mapping(task.init(key))
-        zeros = {
-            path: jnp.zeros_like(x) for path, x in flat.items() if path in replaced
-        }
-        return unflatten_mapping(flat | zeros)
+        for path, value in flat.items():
+            if path in replaced:
+                flat[path] = jnp.zeros_like(value)
+        return unflatten_mapping(flat)
 
     def start(initial: Params) -> Params:
         """Replaces the placeholders with the stored tensors, keeping shardings."""

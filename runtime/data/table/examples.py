@@ -217,16 +217,14 @@ class ExampleReader:
         name, values = self._layout.target, self.classes.values
         column = block.read_column(name)
         if column.null_count:
-            raise DataError(
-                f"{block.file.path}: the target `{name}` has missing values"
-            )
+            raise DataError(f"{block.file.path}: target `{name}` has missing values")
         with block.wrap_errors(name):
             if self._layout.has_text_target:
                 codes = pc.index_in(read_strings(column), value_set=pa.array(values))
                 return np.asarray(codes.to_numpy(), np.int32)
             numbers = read_numbers(column)
         if not np.isfinite(numbers).all():
-            raise DataError(f"{block.file.path}: the target `{name}` is not finite")
+            raise DataError(f"{block.file.path}: target `{name}` is not finite")
         if values:
             classes = np.searchsorted(np.array(values, np.float32), numbers)
             # Ignored targets keep their value, so that the loss recognizes them.

@@ -238,9 +238,7 @@ def _save_preprocessing(data: ArrayDataset, root: Path, name: str, log: LogFn) -
         write_atomic(make_cache_dir(root), name, text.encode())
     except OSError as error:
         path = root / CACHE_DIR / name
-        log(
-            f"{path}, which predictions need, cannot be written: {format_reason(error)}"
-        )
+        log(f"cannot write {path}, which predictions need: {format_reason(error)}")
 
 
 def _check_size(num_rows: int, num_columns: int) -> None:

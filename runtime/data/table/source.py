@@ -25,7 +25,7 @@ from diamond.runtime.data.paths import find_files, stat_file
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.convert import MAX_UNCACHED_BYTES, open_text_blocks
 from diamond.runtime.data.table.formats import FORMATS, BlockReader, TextFormat
-from diamond.runtime.failures import DataError, format_reason
+from diamond.runtime.failures import DataError, as_data_error
 
 READ_ERRORS = (OSError, ValueError, KeyError, MemoryError, pa.ArrowException)
 # Hive-style partitioning: every row in `hospital=3/part-0.parquet` has `hospital` 3.
@@ -73,13 +73,11 @@ class RowBlock(NamedTuple):
         """
         path, reader, constants, opened_stat = self.file
         file_columns = [name for name in columns if name not in constants]
-        try:
+        with as_data_error(f"{path} cannot be read", READ_ERRORS):
             table = reader.read(self.position, file_columns)
             # Checksums cannot catch a change before a block's first read. Comparing
             # after the read also catches a write that happened during it.
             has_changed = opened_stat is not None and opened_stat != stat_file(path)
-        except READ_ERRORS as error:
-            raise DataError(f"{path} cannot be read: {format_reason(error)}") from error
         if has_changed or table.num_rows != self.num_rows:
             raise DataError(
                 f"{path} has changed since this run opened it: restore the original "
@@ -130,7 +128,7 @@ def open_blocks(
     def open_file(path: Path) -> list[TableFile]:
         file_format = FORMATS[path.suffix]
         constants = _parse_partition_columns(path.relative_to(root))
-        try:
+        with as_data_error(f"{path} cannot be read as {path.suffix[1:]}", READ_ERRORS):
             if isinstance(file_format, TextFormat):
                 parts = open_text_blocks(
                     path, file_format, root, log, is_large=is_large
@@ -139,12 +137,6 @@ def open_blocks(
             else:
                 opened_stat = stat_file(path)
                 parts = [file_format(path)]
-        except DataError:
-            raise
-        except READ_ERRORS as error:
-            raise DataError(
-                f"{path} cannot be read as {path.suffix[1:]}: {format_reason(error)}"
-            ) from error
         return [TableFile(path, part, constants, opened_stat) for part in parts]
 
     with ThreadPoolExecutor() as pool:

@@ -116,9 +116,7 @@ def split_rows(blocks: Sequence[RowBlock], term: Table) -> HeldOutSplit:
     keys = np.unique(keys) if term.group else np.sort(keys)
     if keys[0] == keys[-1]:
         name = term.group or term.time
-        raise DataError(
-            f"`{name}` is the same in all rows, so it cannot define a held-out split"
-        )
+        raise DataError(f"`{name}` is constant, so it cannot define a held-out split")
     num_held_out = math.ceil(round(len(keys) * term.held_out, 6))
     return HeldOutSplit(threshold=float(keys[-num_held_out]))
 

@@ -169,11 +169,10 @@ class _LaneReader:
         while start < stop:
             tick = int(np.searchsorted(tick_ends, start, "right"))
             tick_start = int(tick_ends[tick - 1]) if tick else 0
-            rows = slice(
-                start - tick_start, min(stop, int(tick_ends[tick])) - tick_start
-            )
+            end = min(stop, int(tick_ends[tick]))
+            rows = slice(start - tick_start, end - tick_start)
             parts.append(select_rows(self._await_tick(epoch, tick), rows))
-            start = tick_start + rows.stop
+            start = end
         return parts
 
     def _await_tick(self, epoch: int, tick: int) -> Batch:
