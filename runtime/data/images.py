@@ -240,12 +240,12 @@ def decode_image(path: Path, size: tuple[int, int]) -> bytes:
     Raises:
         DataError: If the file cannot be decoded.
     """
-    with as_data_error(f"{path} cannot be read as an image", READ_ERRORS):
-        with Image.open(path) as image:
-            upright = ImageOps.exif_transpose(image).convert("RGB")
-            # Pillow expects (width, height).
-            scaled = upright.resize(size[::-1], Image.Resampling.BILINEAR)
-            return bytes(scaled.tobytes())
+    message = f"{path} cannot be read as an image"
+    with as_data_error(message, READ_ERRORS), Image.open(path) as image:
+        upright = ImageOps.exif_transpose(image).convert("RGB")
+        # Pillow expects (width, height).
+        scaled = upright.resize(size[::-1], Image.Resampling.BILINEAR)
+        return bytes(scaled.tobytes())
 
 
 def normalize_pixels(pixels: NDArray[np.generic]) -> NDArray[np.float32]:

@@ -56,7 +56,7 @@ def test_what_is_wrong_with_a_module_is_shown_in_its_place(
         *check_module_parts(scheme, odd),
         *check_module_parts(scheme_of(ALONE), ModuleParts("Net", missing_parts)),
         report_unequal_blocks(
-            axis, "a block of `Net` makes float32[2, 16] of float32[2, 8]"
+            axis, "a block of `Net` maps float32[2, 8] to float32[2, 16]"
         ),
         report_call_mismatch(axis, "Net", "the outputs differ for the same inputs"),
         report_unsupported_loss(axis, "reads `head` of the model"),

@@ -47,7 +47,7 @@ def test_other_files_are_left_out(root: Path) -> None:
 def test_enlarging_is_noted_once(root: Path) -> None:
     notes: list[str] = []
     open_data(replace(TERM, size=(12, 17)), root, log=notes.append)
-    [upscaled] = [text for text in notes if "enlarged" in text]
+    [upscaled] = [text for text in notes if "upscaled" in text]
     assert upscaled.endswith("12 x 17: 00.png has 12 x 16 pixels")
     notes.clear()
     open_data(replace(TERM, size=(12, 16)), root, log=notes.append)

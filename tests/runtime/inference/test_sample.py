@@ -49,7 +49,7 @@ def test_draws_depend_on_the_seed_and_the_temperature() -> None:
 
 
 def test_positions_that_the_model_has_not_learned() -> None:
-    with pytest.raises(ValueError, match="knows 12 positions"):
+    with pytest.raises(ValueError, match="supports 12 positions"):
         next(sample_tokens(*make({"positions": "learned"}), PROMPT, 10))
     with pytest.raises(ValueError, match="at least one token"):
         next(sample_tokens(*make({}), [], 10))

@@ -188,13 +188,16 @@ def test_a_schedule_moves_the_learning_rate() -> None:
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (Call("adamm"), "no optimizer `adamm`"),
-        (Call("lbfgs"), "no optimizer `lbfgs`"),
-        (Call("cosine", (("peak", 0.1),)), "no optimizer `cosine`"),
+        (Call("adamm"), "unknown optimizer `adamm`"),
+        (Call("lbfgs"), "unknown optimizer `lbfgs`"),
+        (Call("cosine", (("peak", 0.1),)), "unknown optimizer `cosine`"),
         (Call("adam"), "requires the argument `learning_rate`"),
         (Call("adam", (("lr", 0.1), ("beta", 1.0))), "`beta`; it takes lr, b1, b2"),
         (Call("adam", (("lr", 1.0), ("learning_rate", 1.0))), "twice"),
-        (Call("adam", (("lr", Call("sgd", (("lr", 0.1),))),)), "no schedule `sgd`"),
+        (
+            Call("adam", (("lr", Call("sgd", (("lr", 0.1),))),)),
+            "unknown schedule `sgd`",
+        ),
         (
             Call("muon", (("lr", 1.0), ("preconditioning", "nothing"))),
             "`muon` cannot be built: Unknown preconditioning nothing",

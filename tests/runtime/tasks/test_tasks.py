@@ -165,7 +165,7 @@ def test_parameters_of_another_precision_are_refused(precision: str) -> None:
     def narrow(rngs: nnx.Rngs) -> nnx.Module:
         return nnx.Linear(3, 2, param_dtype=jnp.bfloat16, rngs=rngs)
 
-    message = rf"parameter `bias` .* bfloat16, .*`precision = {precision}`: .*mixed"
+    message = rf"parameter `bias` .* bfloat16, .*`precision = {precision}` .*mixed"
     with pytest.raises(ValueError, match=message):
         own_task(narrow, CrossEntropy(), SGD, precision=precision)
 
@@ -194,7 +194,7 @@ def test_fp64_without_x64_is_refused() -> None:
         (Scheme("s", TOKENS, Digits()), "expects token sequences"),
         (
             Scheme("s", Mlp(), Digits(), Train(optimizer=Call("adamm"))),
-            "no optimizer `adamm`",
+            "unknown optimizer `adamm`",
         ),
     ],
 )

@@ -102,7 +102,7 @@ def test_files_of_a_run_are_not_trusted(root, tmp_path) -> None:
     assert not (tmp_path / "outside").exists()
     other = json.dumps({**read(root, "config.json"), "num_hidden_layers": 2})
     for config in ("!", 1, encode("[]"), encode("{}"), encode(other)):
-        with pytest.raises(InvalidSchemeError, match="`tiny` cannot be written"):
+        with pytest.raises(InvalidSchemeError, match="cannot export `tiny`"):
             export_changed(root, tmp_path, **{"config.json": config})
 
 
