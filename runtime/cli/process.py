@@ -107,7 +107,7 @@ class ProcessOptions:
                 raise
             # Another program took the port after `launch` chose it. Reporting a lost
             # peer makes `launch` retry with a new port.
-            raise PeerLostError("the coordinator's port is in use") from error
+            raise PeerLostError(f"address {self.coordinator} is in use") from error
 
 
 OPTIONS = (

@@ -129,5 +129,6 @@ def test_a_port_that_is_taken_is_worth_another_start_of_launch(
         command += ["--parent", str(os.getpid())] if is_launched else []
         done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == code
-    assert "the coordinator's port is in use" in done.stderr
+    subject = f"address {address}" if is_launched else "of this host"
+    assert f"{subject} is in use" in done.stderr
     assert ("--coordinator" in done.stderr) == (not is_launched)
