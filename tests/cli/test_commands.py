@@ -227,7 +227,7 @@ def test_what_is_late_crosses_on_twins(call, tmp_path, scheme):
     assert "exchanges over `site` cross beside the next steps" in err
     code, _, err = call("run", scheme, "--out", tmp_path / "other", "--overlap")
     assert code == 1
-    assert "it is for `pipelined`, and `local` with a delay" in err
+    assert "it needs `pipelined`, or `local` with a delay" in err
 
 
 ENSEMBLE = """\

@@ -90,7 +90,10 @@ def test_arguments_are_checked_and_suggested(call):
     ("text", "words"),
     [
         ("import diamond\n1 / 0\n", "words.py:2: ZeroDivisionError"),
-        ("import diamond\n@diamond.model\ndef mlp(rngs): ...\n", "has a model `mlp`"),
+        (
+            "import diamond\n@diamond.model\ndef mlp(rngs): ...\n",
+            "`mlp` is the name of a built-in model",
+        ),
         (
             "import diamond\n@diamond.loss\ndef one(model, batch, f): ...\n",
             "`f` of `one`",
