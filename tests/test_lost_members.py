@@ -66,8 +66,8 @@ def kill_and_stop(folder, size, clauses):
         process.terminate()
     _, errors = process.communicate(timeout=300)
     assert process.returncode == 128 + signal.SIGTERM, errors
-    assert "was killed by SIGKILL; another one starts" in errors
-    assert "all is saved" in errors
+    assert "was killed by SIGKILL; restarting" in errors
+    assert "checkpoint saved" in errors
     assert len(members) == size and not any(map(is_there, members))
     events = read_events(run)
     kinds = [event["event"] for event in events]
@@ -101,7 +101,7 @@ def test_a_run_of_four_processes_is_replayed(tmp_path, clauses) -> None:
 
     lines = (run.path / "events.jsonl").read_text().splitlines(keepends=True)
     (run.path / "events.jsonl").write_text("".join(lines[:20] + lines[21:]))
-    assert "missing or damaged" in replay().stderr
+    assert "missing or corrupt" in replay().stderr
 
 
 def test_a_member_that_hangs_ends_itself() -> None:

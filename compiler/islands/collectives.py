@@ -61,20 +61,20 @@ def evaluate_collective(contributions: Sequence[Contribution]) -> list[Array]:
     """
     first = contributions[0]
     operands = [contribution.operand for contribution in contributions]
-    if first.kind == "all-reduce":
-        # Reduce in rank order, not arrival order, so that a replay is bit-identical.
-        total = functools.reduce(np.maximum if first.is_max else np.add, operands)
-        return [total] * len(operands)
-    if first.kind == "all-gather":
-        return [np.stack(operands)] * len(operands)
-    if first.kind == "all-to-all":
-        return [np.stack(rows) for rows in zip(*operands, strict=True)]
-    if first.kind == "reduce-scatter":
-        return list(sum(operands[1:], start=operands[0]))
+    match first.kind:
+        case "all-reduce":
+            # Reduce in rank order, not arrival order, so that replays are exact.
+            total = functools.reduce(np.maximum if first.is_max else np.add, operands)
+            return [total] * len(operands)
+        case "all-gather":
+            return [np.stack(operands)] * len(operands)
+        case "all-to-all":
+            return [np.stack(rows) for rows in zip(*operands, strict=True)]
+        case "reduce-scatter":
+            return list(functools.reduce(np.add, operands))
     assert first.kind == "collective-permute"
     # As in `lax.ppermute`, a rank that is not the target of any pair receives zeros.
-    senders = {receiver: sender for sender, receiver in first.pairs}
-    return [
-        operands[senders[rank]] if rank in senders else np.zeros_like(operands[rank])
-        for rank in range(len(operands))
-    ]
+    results = [np.zeros_like(operand) for operand in operands]
+    for source, target in first.pairs:
+        results[target] = operands[source]
+    return results

@@ -6,14 +6,7 @@ has size 1. Its state is its slice of the global state, with the same structure 
 dims. Collectives over the outermost axis go through a callback (see `split_jaxpr`).
 
 Members can fail or be late, so a *group* of only m of the N members may synchronize.
-The group then takes the step of the same scheme planned for m members. Only the error
-feedback state depends on m: in a two-phase compressed mean, each member averages one
-chunk of the vector and keeps a residual s for that chunk, in addition to the residual e
-of the values it sends. Before and after a step in a smaller group,
-
-    e[chunk] <- e[chunk] + m s        s <- 0
-
-so that the next mean still compensates for s although the chunk boundaries move.
+The group then takes the step of the same scheme, planned for m members.
 """
 
 import math
@@ -84,7 +77,7 @@ class PendingStep(NamedTuple):
     gradients: Gradients | None
 
 
-class _Variant(NamedTuple):
+class _GroupStep(NamedTuple):
     """A step specialized to one group."""
 
     halves: StepHalves
@@ -130,12 +123,13 @@ class Island:
         )
         self.program = Program(scheme, task, member_plan, mesh, executables)
         self._halves = StepHalves(plan, task, mesh)
-        self._variants: dict[Group | int, _Variant] = {}
-        self._gradient_syncs = needs_sync(plan, frozenset())
+        self._group_steps: dict[Group | int, _GroupStep] = {}
+        # A step that syncs although no exchange is due does so in its gradient half.
+        self._gradient_syncs = needs_sync(plan, due=frozenset())
         # If replicas are kept identical, dropout is keyed by the rank within the group.
         # So are the simulated delays of inner axes.
         uses_rank = task.variables is not None and not self._axis.is_loose
-        self._needs_group = (
+        self._gradient_needs_group = (
             self._gradient_syncs or uses_rank or bool(self._halves.stale_exchanges)
         )
 
@@ -148,22 +142,21 @@ class Island:
             rank: The member's index along the outermost axis.
         """
         step = int(state.step)
-        state = self._start_agreements(state, step)
+        state = self._init_starting_exchanges(state, step)
         return self._begin(state, batch, rank, due_exchanges(self._plan, step))
 
     def postpone_step(self, pending: PendingStep, step: int) -> PendingStep:
         """Moves a late member's pending step to the `step` its group has reached."""
         state, start = pending.state, int(pending.state.step)
         for skipped in range(start + 1, step + 1):
-            state = self._start_agreements(state, skipped)
-        # Stochastic codecs derive their keys from a use counter. Count the skipped
+            state = self._init_starting_exchanges(state, skipped)
+        # Stochastic codecs derive their keys from a round counter. Count the skipped
         # exchanges too, because `randomk` must pick the same indices on all members.
         mixers = dict(state.mixers)
         for bound in self._halves.context.exchanges:
-            if count := bound.exchange.num_due(step) - bound.exchange.num_due(start):
-                mixers[bound.mixer_key] = _advance_round_counters(
-                    mixers[bound.mixer_key], count
-                )
+            exchange, key = bound.exchange, bound.mixer_key
+            if num_skipped := exchange.num_due(step) - exchange.num_due(start):
+                mixers[key] = _advance_round_counters(mixers[key], num_skipped)
         state = state._replace(step=np.asarray(step, np.int32), mixers=mixers)
         return pending._replace(state=state)
 
@@ -189,7 +182,7 @@ class Island:
         if not needs_sync(self._plan, due_exchanges(self._plan, step)):
             group, communicate = self.full_group, None
         # Use the group's plan, since fewer members have a shorter gossip cycle.
-        due = due_exchanges(self._get_variant(group).halves.context.plan, step)
+        due = due_exchanges(self._get_group_step(group).halves.context.plan, step)
         arrays, metrics = self._finish(pending, due, group, communicate)
         average, averager = state.average, self.program.executables.average
         if averager is not None:
@@ -202,7 +195,7 @@ class Island:
         due_sets: dict[Hashable, Sequence[DueExchanges]] = {}
         for group in groups:
             loopback = partial(_loop_back, len(group))
-            plan = self._get_variant(group).halves.context.plan
+            plan = self._get_group_step(group).halves.context.plan
             # Finding the distinct steps scans the whole run. Groups can share the scan
             # unless their cycles of message patterns differ, as they may in gossip.
             cycles = tuple((e.name, e.cycle) for e in plan.exchanges)
@@ -216,7 +209,7 @@ class Island:
                     arrays, _ = self._finish(pending, due, self.full_group, None)
                 state = State(state.step, *arrays, state.average)
 
-    def _start_agreements(self, state: State, step: int) -> State:
+    def _init_starting_exchanges(self, state: State, step: int) -> State:
         """Initializes the state of exchanges whose schedule phase starts at `step`."""
         starting = find_starting_exchanges(self._plan, step)
         if not starting:
@@ -229,10 +222,11 @@ class Island:
     def _begin(
         self, state: State, batch: Batch, rank: int, due: DueExchanges
     ) -> PendingStep:
+        """Runs the gradient half, unless it has to wait until the group is known."""
         batch, gradients = dict(self.program.shard(batch)), None
         # Too many steps in flight deadlock XLA on CPUs; see `Program`.
         jax.block_until_ready(state.params)
-        if not self._needs_group:
+        if not self._gradient_needs_group:
             gradient_fn = self._halves.gradient_fn(due)
             gradients = gradient_fn(rank, None, StateArrays(*state[1:-1]), batch)
         return PendingStep(state, batch, rank, gradients)
@@ -244,36 +238,40 @@ class Island:
         group: Group,
         communicate: CommunicateFn | None,
     ) -> tuple[StateArrays, Metrics]:
+        """Runs the gradient half if it is still outstanding, then the update half."""
         arrays = StateArrays(*pending.state[1:-1])
-        halves, mixer_shapes = self._get_variant(group)
-        group_rank, size = group.index(pending.rank), len(group)
+        halves, mixer_shapes = self._get_group_step(group)
+        index = group.index(pending.rank)  # the member's rank within the group
         if group != self.full_group:
-            arrays = self._fold_residuals(arrays, mixer_shapes, pending.rank, size)
+            arrays = self._fold_residuals(arrays, mixer_shapes, pending.rank, group)
 
-        # The update half follows, so no collective of the gradient half is the last.
-        communicate_early: CommunicateFn | None = None
-        if communicate is not None and self._gradient_syncs:
-            communicate_early = lambda _, parts: communicate(False, parts)  # noqa: E731
-        metrics, gradients, variables = pending.gradients or halves.gradient_fn(due)(
-            group_rank, communicate_early, arrays, pending.batch
-        )
+        def communicate_more(_: bool, parts: Sequence[Contribution]) -> Sequence[Array]:
+            """Communicates for the gradient half, which never sends the last batch."""
+            assert communicate is not None
+            return communicate(False, parts)
+
+        outputs = pending.gradients
+        if outputs is None:
+            callback = communicate_more if self._gradient_syncs else None
+            outputs = halves.gradient_fn(due)(index, callback, arrays, pending.batch)
+        metrics, gradients, variables = outputs
         arrays = arrays._replace(variables=variables)
-        arrays = halves.update_fn(due)(group_rank, communicate, arrays, gradients)
+        arrays = halves.update_fn(due)(index, communicate, arrays, gradients)
 
         # Between steps, the state always has the shapes of the full group.
         if group != self.full_group:
-            mixer_shapes = self._get_variant(self.full_group).mixer_shapes
-            arrays = self._fold_residuals(arrays, mixer_shapes, group_rank, size)
+            mixer_shapes = self._get_group_step(self.full_group).mixer_shapes
+            arrays = self._fold_residuals(arrays, mixer_shapes, index, group)
         return arrays, metrics
 
-    def _get_variant(self, group: Group) -> _Variant:
+    def _get_group_step(self, group: Group) -> _GroupStep:
         """Returns the step specialized to `group`, planning it on first use."""
         if group == self.full_group:
-            return _Variant(self._halves, self.program.executables.arrays.mixers)
+            return _GroupStep(self._halves, self.program.executables.arrays.mixers)
         program, exchanges = self.program, self._halves.context.exchanges
-        # Groups of equal size share a variant, unless the mean weights ranks unequally.
+        # Groups of equal size share a step, unless the mean weights ranks unequally.
         key = group if any(bound.wire.weights for bound in exchanges) else len(group)
-        if key not in self._variants:
+        if key not in self._group_steps:
             scheme, task = resize_members(program.scheme, len(group)), program.task
             if examples := task.site_examples:
                 task = task._replace(site_examples=tuple(examples[r] for r in group))
@@ -281,8 +279,8 @@ class Island:
             halves = StepHalves(plan, task, program.mesh)
             shapes, specs = lower(halves.context).shapes(), halves.context.specs.state
             mixers = add_shardings(shapes.mixers, specs.mixers, program.mesh)
-            self._variants[key] = _Variant(halves, mixers)
-        return self._variants[key]
+            self._group_steps[key] = _GroupStep(halves, mixers)
+        return self._group_steps[key]
 
     def _resize_batch(self, num_members: int) -> BatchShapes:
         """Returns the shapes of a batch made of `num_members` batch shards."""
@@ -295,40 +293,48 @@ class Island:
         }
 
     def _fold_residuals(
-        self, arrays: StateArrays, shapes: Any, chunk: int, size: int
+        self, arrays: StateArrays, shapes: Any, chunk: int, group: Group
     ) -> StateArrays:
-        """Folds residual s into e and resizes both; see the module docstring.
+        """Adapts the error feedback state to a change of group size.
+
+        In a two-phase compressed mean, each member keeps a `worker` residual for the
+        vector it sends and a `server` residual for the chunk it averages. Chunk
+        boundaries depend on the group size, so the server residual is folded into the
+        worker residual, through which the next mean still compensates for it.
 
         Args:
-            arrays: State in which `FeedbackState.worker` is e and `.server` is s.
+            arrays: The member's state, before or after a step in an incomplete group.
             shapes: Shapes and shardings that `arrays.mixers` should have afterwards.
-            chunk: Index of the chunk that s currently belongs to.
-            size: Number of members in the smaller group, m.
+            chunk: Index of the chunk that the server residual currently belongs to.
+            group: The incomplete group.
         """
 
+        def is_leaf(node: Any) -> bool:
+            return isinstance(node, FeedbackState)
+
         def fold(state: Any, target: Any) -> Any:
-            if not isinstance(state, FeedbackState) or state.worker is None:
+            if not is_leaf(state) or state.worker is None:
                 return state
             # The vector is padded to whole chunks, so its length changes, too.
             *device_dims, new_length = target.worker.shape
-            old_length, dtype = state.worker.shape[-1], target.worker.dtype
-            e = np.zeros((*device_dims, max(old_length, new_length)), dtype)
-            e[..., :old_length] = state.worker
+            old_length = state.worker.shape[-1]
+            shape = (*device_dims, max(old_length, new_length))
+            worker = np.zeros(shape, target.worker.dtype)
+            worker[..., :old_length] = state.worker
             if state.server is not None:
-                start, stop = (n * state.server.shape[-1] for n in (chunk, chunk + 1))
-                e[..., start:stop] += size * np.asarray(state.server)
-            s = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), target.server)
-            e, s = jax.device_put((e[..., :new_length], s), target.worker.sharding)
-            return state._replace(worker=e, server=s)
+                chunk_length = state.server.shape[-1]
+                span = slice(chunk * chunk_length, (chunk + 1) * chunk_length)
+                # The factor offsets the division in the mean over members.
+                worker[..., span] += len(group) * np.asarray(state.server)
+            server = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), target.server)
+            residuals = {"worker": worker[..., :new_length], "server": server}
+            return state._replace(**jax.device_put(residuals, target.worker.sharding))
 
-        folded = {
-            key: jax.tree.map(
-                fold, state, shapes[key], is_leaf=lambda n: isinstance(n, FeedbackState)
-            )
-            for key, state in arrays.mixers.items()
-            if key.startswith(f"{self._axis.name}.")
-        }
-        return arrays._replace(mixers=arrays.mixers | folded)
+        mixers = dict(arrays.mixers)
+        for key, state in arrays.mixers.items():
+            if key.startswith(f"{self._axis.name}."):
+                mixers[key] = jax.tree.map(fold, state, shapes[key], is_leaf=is_leaf)
+        return arrays._replace(mixers=mixers)
 
 
 def _advance_round_counters(state: Any, count: int) -> Any:

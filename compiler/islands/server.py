@@ -1,27 +1,10 @@
 """Wire format and update rule of the parameter server of `--engine actors`.
 
-The server holds the only parameters x and optimizer state. A member (worker process)
-pulls parameters r, computes the gradient g of its batch shard at r, and pushes it
-through a codec C with error feedback e:
-
-    p = C(g + e)        e <- g + e - p
-
-Under `asynchronous`, `stale_synchronous` and `hogwild`, every push is one update. With
-N members, and staleness tau = (updates since r was pulled) / N:
-
-    damped:  p <- p / max(tau, 1)
-    dc:      p <- p + strength p p (x - r)
-    x <- x + optimizer_update(p) / N
-
-N such updates count as one step of the optimizer's schedules. Under `synchronous`, one
-undivided update is made from the mean of a step's pushes.
-
-Cost: a push is one compressed gradient, and a pull is the uncompressed trainable
-parameters. Both include the non-parameter variables. The server retains r per member.
-Special cases: N pushes at the same r under plain `sgd` equal one synchronous step.
-Pitfalls: momentum decays on every update, which is N times as often as on a mesh.
-
-References: see the individual rules in `compiler/exchange/consistency/`.
+The server holds the only parameters and optimizer state. A member (worker process)
+pulls the parameters, computes the gradient of its batch shard, and pushes it back in
+compressed form. This module compiles both sides: `build_worker` the gradient
+computation, `WireFormat` the messages, and `make_update` the server's optimizer step.
+The protocol that connects them is in `runtime/islands/server/`.
 """
 
 from collections.abc import Callable, Sequence
@@ -46,6 +29,7 @@ from diamond.compiler.exchange.payloads.uncompressed import (
 )
 from diamond.compiler.exchange.tables import CODECS, make_codec
 from diamond.compiler.exchange.wire import mesh_wire
+from diamond.compiler.islands.collectives import Array
 from diamond.compiler.islands.island import Island
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan
@@ -67,7 +51,7 @@ NUM_HOGWILD_CHUNKS = 4
 
 # A no-op optimizer that stores the gradient as its state. It lets a worker reuse the
 # ordinary training step to compute gradients.
-KEEP_GRADIENT = optax.GradientTransformation(
+STORE_GRADIENT = optax.GradientTransformation(
     optax.tree.zeros_like,
     lambda gradients, state, params=None: (optax.tree.zeros_like(gradients), gradients),
 )
@@ -79,12 +63,12 @@ class Push(NamedTuple):
     Attributes:
         arrays: The message payload, from `WireFormat.encode`.
         pulled: The model's leaves at the time of the member's first pull.
-        staleness: Steps since that pull, possibly fractional (tau).
+        staleness: Steps since that pull, possibly fractional.
         rank: The member's index along the outermost mesh axis.
     """
 
-    arrays: Sequence[Any]
-    pulled: Sequence[Any]
+    arrays: Sequence[Array]
+    pulled: Sequence[Array]
     staleness: float
     rank: int
 
@@ -98,6 +82,7 @@ class WireFormat:
     Attributes:
         pull_chunks: Leaf indices for each pull message. There is a single chunk except
             under `hogwild`. Frozen parameters are in no chunk.
+        pull_order: The concatenation of `pull_chunks`.
         push_bytes: Payload size of one push.
         pull_bytes: Total payload size of the pulls for one gradient.
     """
@@ -119,12 +104,14 @@ class WireFormat:
         encoded, _ = jax.eval_shape(self._encode, self._shapes, None, 0)
         self._treedef: Any = jax.tree.structure(encoded)
 
-        count = NUM_HOGWILD_CHUNKS if isinstance(replicas.consistency, Hogwild) else 1
+        # Parameters are spread over the chunks round-robin. Variables go in the first.
+        stride = NUM_HOGWILD_CHUNKS if isinstance(replicas.consistency, Hogwild) else 1
         self.pull_chunks = [
-            [i for i in range(chunk, len(tensors), count) if tensors[i].is_updated]
-            for chunk in range(count)
+            [i for i in range(chunk, len(tensors), stride) if tensors[i].is_updated]
+            for chunk in range(stride)
         ]
         self.pull_chunks[0] += range(len(tensors), len(tensors) + len(plan.variables))
+        self.pull_order = [index for chunk in self.pull_chunks for index in chunk]
         self.push_bytes = _count_bytes([*jax.tree.leaves(encoded), *plan.variables])
         trained = [tensor for tensor in tensors if tensor.is_updated]
         self.pull_bytes = _count_bytes([*trained, *plan.variables])
@@ -136,9 +123,9 @@ class WireFormat:
         return np.zeros(self._bucket.elements, self._shapes[0].dtype)
 
     def encode(
-        self, gradients: Tree, variables: Tree, residual: Any, shard_id: Any
+        self, gradients: Tree, variables: Tree, residual: Any, shard_id: int
     ) -> tuple[Leaves, Any]:
-        """Compresses a gradient for sending.
+        """Compresses a gradient plus its residual for sending.
 
         Args:
             gradients: Pytree with the structure of the parameters.
@@ -152,7 +139,7 @@ class WireFormat:
         encoded, residual = self._encode(jax.tree.leaves(gradients), residual, shard_id)
         return jax.tree.leaves((encoded, variables)), residual
 
-    def decode(self, arrays: Sequence[Any]) -> tuple[Leaves, Leaves]:
+    def decode(self, arrays: Sequence[Array]) -> tuple[Leaves, Leaves]:
         """Returns the gradient leaves (zero if frozen) and variables of a push."""
         num_encoded = self._treedef.num_leaves
         payload, gradients = jax.tree.unflatten(self._treedef, arrays[:num_encoded])
@@ -167,8 +154,9 @@ class WireFormat:
         return gradients, list(arrays[num_encoded:])
 
     def _encode(
-        self, gradients: Leaves, residual: Any, shard_id: Any
+        self, gradients: Leaves, residual: Any, shard_id: int
     ) -> tuple[Any, Any]:
+        """Returns `((compressed payload, uncompressed leaves), new residual)`."""
         payload = None
         if self._compressed:
             payload, residual = encode_with_residual(
@@ -189,8 +177,8 @@ def describe_pushes(scheme: Scheme, plan: Plan) -> str:
         return ""
     wire_format = WireFormat(scheme, plan)
     return (
-        "with --engine actors, a real server replaces all that crosses "
-        f"{replicas.axis}; for each gradient\n"
+        "with --engine actors, a parameter server replaces all traffic over "
+        f"{replicas.axis}; per gradient:\n"
         f"  pushed to the server  {wire_format.push_bytes:,} B\n"
         f"  pulled from it        {wire_format.pull_bytes:,} B"
     )
@@ -215,89 +203,97 @@ def build_worker(
     exchanges = tuple(e for e in plan.exchanges if e.agreement.axis != outermost.name)
     # Clipping and parameter averaging happen on the server.
     plan = replace(plan, exchanges=exchanges, clip=None, average_decay=None)
-    task = task._replace(optimizer=KEEP_GRADIENT)
+    task = task._replace(optimizer=STORE_GRADIENT)
     return Island(scheme, task, plan, batch_shapes, devices)
 
 
 def make_update(
     scheme: Scheme, task: Task, plan: Plan, wire_format: WireFormat
-) -> Callable[[StateArrays, Sequence[Push], Any], StateArrays]:
-    """Builds the server's update rule, as given in the module docstring.
+) -> Callable[[StateArrays, Sequence[Push], int], StateArrays]:
+    """Builds the server's optimizer step.
+
+    Under `synchronous`, the mean of a step's pushes makes one ordinary update. Under
+    `asynchronous`, `stale_synchronous` and `hogwild`, every push is an update scaled by
+    1 / N, for N members. With plain SGD, N pushes computed at the same parameters then
+    equal one synchronous step. Momentum, however, decays N times per step. See
+    `compiler/exchange/consistency/` for the rules and their references.
 
     Returns:
         A jittable function `(state, pushes, step) -> state`. `pushes` are averaged into
         one update, and `step` is the position in the optimizer's schedules.
     """
-    replicas, size = find_outer_replicas(scheme), scheme.mesh[0].size
+    replicas, num_members = find_outer_replicas(scheme), scheme.mesh[0].size
     rule: Any = replicas.consistency
-    weight = 1 / size if isinstance(rule, STALE_RULES) else 1.0
+    update_scale = 1 / num_members if isinstance(rule, STALE_RULES) else 1.0
     compensation = getattr(rule, "compensation", "none")
     has_gradient = [tensor.needs_gradient for tensor in plan.tensors]
     optimizer = with_clipping(task.optimizer, scheme.train.clip, (), has_gradient)
-    rank_weights = np.ones(size)
+    rank_weights = np.ones(num_members)
     if getattr(replicas.centralization, "weights", "equal") == "examples":
-        rank_weights = size * np.array(task.site_examples) / sum(task.site_examples)
+        examples = np.array(task.site_examples)
+        rank_weights = num_members * examples / examples.sum()
 
-    def correct(g: jax.Array, x: jax.Array, r: jax.Array, push: Push) -> jax.Array:
-        """Applies staleness compensation and the member's weight to one leaf."""
-        if compensation == "damped":
-            g = g / jnp.maximum(push.staleness, 1).astype(g.dtype)
-        if compensation == "dc":
-            g = g + rule.strength * g * g * (x - r)
-        return g * jnp.asarray(rank_weights, g.dtype)[push.rank]
+    def compensate(gradients: Leaves, params: Leaves, push: Push) -> Leaves:
+        """Applies staleness compensation and the member's weight to a gradient."""
+        compensated = []
+        for i, grad in enumerate(gradients):
+            if compensation == "damped":
+                grad = grad / jnp.maximum(push.staleness, 1).astype(grad.dtype)
+            elif compensation == "dc":
+                # DC-ASGD: a Taylor step, with grad * grad in place of the Hessian.
+                grad = grad + rule.strength * grad * grad * (params[i] - push.pulled[i])
+            compensated.append(grad * jnp.asarray(rank_weights, grad.dtype)[push.rank])
+        return compensated
 
-    def merge(value: jax.Array, r: jax.Array, *pushed: jax.Array) -> jax.Array:
+    def merge(value: jax.Array, pulled: jax.Array, *pushed: jax.Array) -> jax.Array:
         """Merges the members' values of a non-parameter variable into the server's."""
         # Counters advance by the member's increment. Batch statistics move towards the
-        # members' mean, with the same weight as the parameter update.
+        # members' mean, scaled like the parameter update.
         if not jnp.issubdtype(value.dtype, jnp.floating):
-            return value + (pushed[0] - r)
-        return value + weight * (sum(pushed) / len(pushed) - value)
+            return value + (pushed[0] - pulled)
+        return value + update_scale * (sum(pushed) / len(pushed) - value)
 
-    def update(state: StateArrays, pushes: Sequence[Push], step: Any) -> StateArrays:
-        x, tree = jax.tree.flatten(state.params)
-        decoded = [wire_format.decode(push.arrays) for push in pushes]
-        gradients, pushed = zip(*decoded, strict=True)
-        pairs = list(zip(gradients, pushes, strict=True))
-        mean = [
-            sum(correct(g[i], x[i], push.pulled[i], push) for g, push in pairs)
-            / len(pairs)
-            for i in range(len(x))
-        ]
+    def update(state: StateArrays, pushes: Sequence[Push], step: int) -> StateArrays:
+        param_leaves, params_treedef = jax.tree.flatten(state.params)
+        gradients, pushed_variables = [], []
+        for push in pushes:
+            gradient, variables = wire_format.decode(push.arrays)
+            gradients.append(compensate(gradient, param_leaves, push))
+            pushed_variables.append(variables)
+        mean = jax.tree.map(lambda *leaves: sum(leaves) / len(pushes), *gradients)
+
+        opt_state = set_schedule_step(state.optimizer, step)
         updates, opt_state = optimizer.update(
-            jax.tree.unflatten(tree, mean),
-            set_schedule_step(state.optimizer, step),
-            state.params,
+            jax.tree.unflatten(params_treedef, mean), opt_state, state.params
         )
         # Scale the update rather than the gradient, whose scale Adam would undo.
-        params = optax.apply_updates(state.params, optax.tree.scale(weight, updates))
-        values, tree = jax.tree.flatten(state.variables)
-        variables = map(merge, values, pushes[0].pulled[len(x) :], *pushed)
-        return StateArrays(
-            params, opt_state, {}, {}, jax.tree.unflatten(tree, variables)
-        )
+        updates = optax.tree.scale(update_scale, updates)
+        params = optax.apply_updates(state.params, updates)
+
+        values, variables_treedef = jax.tree.flatten(state.variables)
+        pulled_variables = list(pushes[0].pulled[len(param_leaves) :])
+        values = jax.tree.map(merge, values, pulled_variables, *pushed_variables)
+        merged = jax.tree.unflatten(variables_treedef, values)
+        return StateArrays(params, opt_state, rules={}, mixers={}, variables=merged)
 
     return update
 
 
-def set_schedule_step(opt_state: Tree, step: Any) -> Tree:
+def set_schedule_step(opt_state: Tree, step: int) -> Tree:
     """Sets the count of every `ScaleByScheduleState` in `opt_state` to `step`.
 
     Schedules follow the number of examples consumed. Optax's own count would run ahead
     whenever an update covers less than a global batch.
     """
 
-    def has_schedule(node: Any) -> bool:
+    def is_schedule(node: Any) -> bool:
         return isinstance(node, optax.ScaleByScheduleState)
 
-    return jax.tree.map(
+    def set_count(node: Any) -> Any:
         # Adding to `count * 0` preserves the count's shape and sharding.
-        lambda node: (
-            node._replace(count=node.count * 0 + step) if has_schedule(node) else node
-        ),
-        opt_state,
-        is_leaf=has_schedule,
-    )
+        return node._replace(count=node.count * 0 + step) if is_schedule(node) else node
+
+    return jax.tree.map(set_count, opt_state, is_leaf=is_schedule)
 
 
 def _count_bytes(arrays: Sequence[Any]) -> int:

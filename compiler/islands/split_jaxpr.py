@@ -132,7 +132,7 @@ class SplitJaxpr:
             communicate: Performs the collectives. May be None if there are none.
         """
         env = self._constants | dict.fromkeys(self._rank_vars, np.int32(rank))
-        env |= zip(self._in_specs, arguments, strict=True)
+        env.update(zip(self._in_specs, arguments, strict=True))
         *segments, final = self._segments
         if communicate is not None and not segments:
             # A group of one may have no collectives, but the coordinator still expects
@@ -142,7 +142,7 @@ class SplitJaxpr:
             assert communicate is not None
             outputs = segment.run(*(env[var] for var in segment.inputs))
             num_live = len(segment.live_outputs)
-            env |= zip(segment.live_outputs, outputs[:num_live], strict=True)
+            env.update(zip(segment.live_outputs, outputs[:num_live], strict=True))
             # Operands stay out of `env`: an input of the jaxpr can be an operand too,
             # and later segments expect inputs without device dims.
             operands = dict(zip(segment.operands, outputs[num_live:], strict=True))
@@ -183,7 +183,7 @@ class SplitJaxpr:
                 depth += 1
             else:
                 raise ValueError(
-                    f"members of `{self._axis}` cannot synchronize inside a `{name}`"
+                    f"collectives over `{self._axis}` are unsupported inside `{name}`"
                 )
             depths |= dict.fromkeys(equation.outvars, depth)
         return local, collectives
@@ -205,29 +205,26 @@ class SplitJaxpr:
             constvars=[], invars=inputs, outvars=outputs, eqns=equations
         )
 
-        def run(*arrays: Any) -> Sequence[Any]:
-            values = [
-                array
-                if var in self._in_specs
-                else drop_dims(array, self._num_device_dims(var))
-                for var, array in zip(inputs, arrays, strict=True)
-            ]
-            results = run_jaxpr(jaxpr, values)
-            if out_specs is not None:
-                return tuple(results)
-            return tuple(
-                add_dims(result, self._num_device_dims(var))
-                for var, result in zip(outputs, results, strict=True)
-            )
+        def run(*arrays: jax.Array) -> tuple[jax.Array, ...]:
+            values = list(arrays)
+            for i, var in enumerate(inputs):
+                if var not in self._in_specs:
+                    values[i] = drop_dims(values[i], self._num_device_dims(var))
+            results = list(run_jaxpr(jaxpr, values))
+            if out_specs is None:
+                for i, var in enumerate(outputs):
+                    results[i] = add_dims(results[i], self._num_device_dims(var))
+            return tuple(results)
 
-        def spec(var: Var) -> PartitionSpec:
+        def device_spec(var: Var) -> PartitionSpec:
             return PartitionSpec(*self._varying_axes[var])
 
+        result_specs = map(device_spec, outputs) if out_specs is None else out_specs
         mapped = jax.shard_map(
             run,
             mesh=self._mesh,
-            in_specs=tuple(self._in_specs.get(v) or spec(v) for v in inputs),
-            out_specs=tuple(out_specs or map(spec, outputs)),
+            in_specs=tuple(self._in_specs.get(var, device_spec(var)) for var in inputs),
+            out_specs=tuple(result_specs),
             check_vma=False,
         )
         options = compiler_options()
@@ -237,17 +234,17 @@ class SplitJaxpr:
         """Returns, for each variable, the inner mesh axes along which it may vary."""
         inner_axes = [name for name in self._mesh.axis_names if name != self._axis]
         varying: dict[Any, set[str]] = {var: set() for var in self._constants}
-        varying |= {
-            var: {name for entry in spec for name in _as_names(entry)}
-            for var, spec in self._in_specs.items()
-        }
+        for var, spec in self._in_specs.items():
+            varying[var] = {name for entry in spec for name in _as_names(entry)}
         for equation in self._body.eqns:
             used_axes = _find_axis_names(equation)
-            axes = set().union(*(varying[v] for v in _vars_in(equation.invars)))
-            # Any other use of an axis, e.g. `axis_index` or a loop that contains a
-            # collective, is conservatively assumed to make the result vary along it.
-            replicates = equation.primitive.name in _REPLICATING_PRIMITIVES
-            axes = axes - used_axes if replicates else axes | used_axes
+            axes = {name for var in _vars_in(equation.invars) for name in varying[var]}
+            if equation.primitive.name in _REPLICATING_PRIMITIVES:
+                axes -= used_axes
+            else:
+                # Any other use of an axis, e.g. `axis_index` or a loop that contains a
+                # collective, is conservatively assumed to make the result vary.
+                axes |= used_axes
             varying |= dict.fromkeys(equation.outvars, axes)
         return {
             var: tuple(name for name in inner_axes if name in axes)
@@ -270,17 +267,13 @@ def _to_contribution(
         dim = params["split_axis" if name == "all_to_all" else "scatter_dimension"]
         dim += num_device_dims
         if params["tiled"]:
-            size = params["axis_size"]
-            shape = operand.shape
-            operand = operand.reshape(*shape[:dim], size, -1, *shape[dim + 1 :])
+            before, after = operand.shape[:dim], operand.shape[dim + 1 :]
+            operand = operand.reshape(*before, params["axis_size"], -1, *after)
         # The host expects one leading row per destination rank.
         operand = np.moveaxis(operand, dim, 0)
-    return Contribution(
-        _COLLECTIVE_KINDS[name],
-        operand,
-        is_max=name == "pmax",
-        pairs=tuple(params.get("perm", ())),
-    )
+    pairs = tuple(params.get("perm", ()))
+    is_max = name == "pmax"
+    return Contribution(_COLLECTIVE_KINDS[name], operand, is_max, pairs)
 
 
 def _from_result(equation: JaxprEqn, array: Array, num_device_dims: int) -> Array:
@@ -293,8 +286,7 @@ def _from_result(equation: JaxprEqn, array: Array, num_device_dims: int) -> Arra
     # The host returns one leading row per source rank.
     array = np.moveaxis(array, 0, dim)
     if params["tiled"]:
-        shape = array.shape
-        array = array.reshape(*shape[:dim], -1, *shape[dim + 2 :])
+        array = array.reshape(*array.shape[:dim], -1, *array.shape[dim + 2 :])
     return array
 
 
@@ -315,7 +307,8 @@ def _find_axis_names(equation: JaxprEqn) -> set[str]:
     params = equation.params
     names = {*_as_names(params.get("axes")), *_as_names(params.get("axis_name"))}
     for jaxpr in inner_jaxprs(equation):
-        names = names.union(*map(_find_axis_names, jaxpr.eqns))
+        for inner_equation in jaxpr.eqns:
+            names |= _find_axis_names(inner_equation)
     return names
 
 

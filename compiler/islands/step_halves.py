@@ -31,7 +31,7 @@ from diamond.compiler.step.task import Batch, Params, Task
 
 # Called as `half(rank, communicate, arrays, batch_or_gradients)` with global arrays.
 # See `SplitJaxpr.__call__` for the first two arguments.
-Half = Callable[..., Any]
+StepHalfFn = Callable[[int, CommunicateFn | None, StateArrays, Any], Any]
 
 
 class StepHalves:
@@ -51,7 +51,7 @@ class StepHalves:
     def __init__(self, plan: Plan, task: Task, mesh: Mesh) -> None:
         self.context, self._mesh = make_context(plan, task, mesh), mesh
         self.stale_exchanges = {
-            b.exchange.name for b in self.context.exchanges if b.rule.view
+            bound.exchange.name for bound in self.context.exchanges if bound.rule.view
         }
         # Unreduced gradients differ on every device, so they pass between the halves
         # with one leading dim per mesh axis. An automatically partitioned loss yields
@@ -64,17 +64,17 @@ class StepHalves:
         self._gradient_cache = cache(self._build_gradient_fn)
         self._update_cache = cache(self._build_update_fn)
 
-    def gradient_fn(self, due: DueExchanges) -> Half:
+    def gradient_fn(self, due: DueExchanges) -> StepHalfFn:
         """Returns the gradient half for a step in which `due` exchanges happen."""
         # Only stale exchanges affect the gradient, so the cache key omits all others.
         stale = {(name, index) for name, index in due if name in self.stale_exchanges}
         return self._gradient_cache(frozenset(stale))
 
-    def update_fn(self, due: DueExchanges) -> Half:
+    def update_fn(self, due: DueExchanges) -> StepHalfFn:
         """Returns the update half, which donates `arrays` unless it communicates."""
         return self._update_cache(due)
 
-    def _build_gradient_fn(self, due: DueExchanges) -> Half:
+    def _build_gradient_fn(self, due: DueExchanges) -> StepHalfFn:
         context, specs = self.context, self.context.specs
         active = context.select_due(due)
         if context.partition is not None:
@@ -83,6 +83,7 @@ class StepHalves:
                 make_partitioned_gradient(context, context.partition, active),
                 compiler_options=compiler_options(),
             )
+            # The trailing None stands for the non-parameter variables.
             return lambda rank, communicate, *args: (*gradient_fn(*args), None)
 
         def body(arrays: StateArrays, batch: Batch) -> Any:
@@ -99,7 +100,7 @@ class StepHalves:
         out_specs = specs.losses, self._gradient_specs, specs.state.variables
         return self._split(body, specs.for_batch, out_specs, donates=False)
 
-    def _build_update_fn(self, due: DueExchanges) -> Half:
+    def _build_update_fn(self, due: DueExchanges) -> StepHalfFn:
         context, active = self.context, self.context.select_due(due)
 
         def body(arrays: StateArrays, gradients: Params) -> StateArrays:
@@ -115,6 +116,11 @@ class StepHalves:
         in_specs, out_specs = self._gradient_specs, context.specs.state
         return self._split(body, lambda _: in_specs, out_specs, donates=True)
 
+    def _abstract_shard(self, array: jax.Array, spec: PartitionSpec) -> Any:
+        """Returns the shape and dtype of one device's shard of `array`."""
+        shape = jax.NamedSharding(self._mesh, spec).shard_shape(array.shape)
+        return jax.ShapeDtypeStruct(shape, array.dtype)
+
     def _split(
         self,
         body: Callable[[StateArrays, Any], Any],
@@ -122,7 +128,7 @@ class StepHalves:
         out_specs: Any,
         *,
         donates: bool,
-    ) -> Half:
+    ) -> StepHalfFn:
         """Wraps a per-device function in a `SplitJaxpr`, traced on the first call.
 
         Args:
@@ -132,45 +138,37 @@ class StepHalves:
             donates: Whether to donate the state if `body` does not communicate.
         """
         axis_env = [(axis.name, axis.size) for axis in self.context.plan.axes]
-        split: SplitJaxpr | None = None
-        out_shapes: Any = None
+        traced: tuple[SplitJaxpr, Any] | None = None
 
-        def run(
-            rank: int, communicate: CommunicateFn, arrays: StateArrays, operand: Any
-        ) -> Any:
-            nonlocal split, out_shapes
-            leaves, treedef = jax.tree.flatten((arrays, operand))
-            if split is None:
-                specs = self.context.specs.state, find_specs(operand)
-                in_specs = _flatten_specs(specs, (arrays, operand))
-                local_shapes = [
-                    jax.ShapeDtypeStruct(
-                        jax.NamedSharding(self._mesh, spec).shard_shape(leaf.shape),
-                        leaf.dtype,
-                    )
-                    for leaf, spec in zip(leaves, in_specs, strict=True)
-                ]
-                # Trace with the plan's axis sizes. Under `shard_map` the outermost axis
-                # would have size 1, and means over it would be wrong.
-                trace = jax.make_jaxpr(body, axis_env=axis_env, return_shape=True)
-                traced, out_shapes = trace(*jax.tree.unflatten(treedef, local_shapes))
-                # Remove dead code, or unused collectives would still be sent.
-                are_used = [True] * len(traced.jaxpr.outvars)
-                split = SplitJaxpr(
-                    dce_jaxpr(traced.jaxpr, are_used, instantiate=True)[0],
-                    traced.consts,
-                    in_specs=in_specs,
-                    out_specs=_flatten_specs(out_specs, out_shapes),
-                    axis=self._mesh.axis_names[0],
-                    mesh=self._mesh,
-                    num_donated=len(jax.tree.leaves(arrays)) if donates else 0,
-                )
-            values = split(leaves, rank, communicate)
-            return jax.tree.unflatten(jax.tree.structure(out_shapes), values)
+        def trace(arrays: StateArrays, operand: Any) -> tuple[SplitJaxpr, Any]:
+            """Returns the split `body` and the tree structure of its outputs."""
+            args = (arrays, operand)
+            prefix = (self.context.specs.state, find_specs(operand))
+            in_specs = jax.tree.broadcast(prefix, args)
+            local_args = jax.tree.map(self._abstract_shard, args, in_specs)
+            # Trace with the plan's axis sizes. Under `shard_map` the outermost axis
+            # would have size 1, and means over it would be wrong.
+            make_jaxpr = jax.make_jaxpr(body, axis_env=axis_env, return_shape=True)
+            closed, out_shapes = make_jaxpr(*local_args)
+            # Remove dead code, or unused collectives would still be sent.
+            used_outputs = [True] * len(closed.jaxpr.outvars)
+            split = SplitJaxpr(
+                dce_jaxpr(closed.jaxpr, used_outputs, instantiate=True)[0],
+                closed.consts,
+                in_specs=jax.tree.leaves(in_specs),
+                out_specs=jax.tree.leaves(jax.tree.broadcast(out_specs, out_shapes)),
+                axis=self._mesh.axis_names[0],
+                mesh=self._mesh,
+                num_donated=len(jax.tree.leaves(arrays)) if donates else 0,
+            )
+            return split, jax.tree.structure(out_shapes)
+
+        def run(rank: int, communicate: CommunicateFn | None, *args: Any) -> Any:
+            nonlocal traced
+            if traced is None:
+                traced = trace(*args)
+            split, out_treedef = traced
+            outputs = split(jax.tree.leaves(args), rank, communicate)
+            return jax.tree.unflatten(out_treedef, outputs)
 
         return run
-
-
-def _flatten_specs(specs: Any, tree: Any) -> list[PartitionSpec]:
-    """Expands the pytree prefix `specs` to one spec per leaf of `tree`."""
-    return jax.tree.leaves(jax.tree.broadcast(specs, tree))

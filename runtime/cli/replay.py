@@ -57,7 +57,7 @@ def replay(run: Path, engine: str) -> None:
     from diamond.runtime.training.run_folder import RunFolder
     from diamond.runtime.training.session import open_session
 
-    events = replays.select_last_start(read_events(RunFolder(run)))
+    events = replays.select_last_launch(read_events(RunFolder(run)))
     # The first event records the scheme's text and the directory of its data.
     scheme, _ = load_text(events[0]["scheme"], f"{run}/scheme")
     precision = scheme.train.precision

@@ -42,8 +42,8 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
     axis, train = scheme.mesh[0], scheme.train
     if all(block.axis != axis.name for block in scheme.replicas):
         raise SetupError(
-            "--engine actors gives each replica of the outermost axis a separate "
-            f"process, but `{axis.name}` has none: put an axis with `replicas` first"
+            f"--engine actors requires replicas on the outermost axis `{axis.name}`; "
+            "move an axis with a `replicas` block to the front of the mesh"
         )
     mesh_engine_only = {
         "train.keep": train.keep,
@@ -52,7 +52,7 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
         "policy": scheme.policy,
     }
     problems = [
-        f"`{name}` needs the mesh engine: remove it"
+        f"`{name}` is only supported by the mesh engine; remove it"
         for name, value in mesh_engine_only.items()
         if value
     ]
@@ -77,9 +77,9 @@ def _find_size_problems(scheme: Scheme, min_members: int) -> Iterator[str]:
     for size in reversed(range(config.min_group_size, total)):
         if problem := find_group_problem(scheme, size):
             yield (
-                f"{size} of {total} members cannot synchronize: {problem}; change "
-                f"that, or require {size + 1} with --hosts {size + 1}:{total} and in "
-                "any `quorum`"
+                f"{size} of {total} members cannot synchronize: {problem}; change the "
+                f"scheme, or pass --hosts {size + 1}:{total} and raise any `quorum` "
+                f"to {size + 1}"
             )
             return
 
@@ -87,34 +87,34 @@ def _find_size_problems(scheme: Scheme, min_members: int) -> Iterator[str]:
 def _find_server_problems(scheme: Scheme) -> Iterator[str]:
     """Yields a message for each setting that the parameter server does not support."""
     outer = find_outer_replicas(scheme)
-    center, rule, codec = outer.centralization, outer.consistency, outer.compression
-    prefix = f"the members of `{outer.axis}` push to a real server"
-    if any(isinstance(clause, Scheduled) for clause in (center, rule, codec)):
-        yield f"{prefix}, which has no phases: take one term for each clause"
+    clauses = (outer.centralization, outer.consistency, outer.compression)
+    centralization, rule, codec = clauses
+    server = f"the parameter server of `{outer.axis}`"
+    if any(isinstance(clause, Scheduled) for clause in clauses):
+        yield f"{server} does not support schedules; use a single term per clause"
         return
     if not isinstance(rule, (Synchronous, *STALE_RULES)):
-        yield f"`{term_name(rule)}` synchronizes in rounds: use it with `allreduce`"
+        yield f"`{term_name(rule)}` synchronizes in rounds; use it with `allreduce`"
     if not isinstance(codec, (NoCompression, *BLOCKWISE_CODECS)):
         yield (
-            f"{prefix}, which cannot decode `{term_name(codec)}` from one of them: "
+            f"{server} cannot decode `{term_name(codec)}` from a single member; "
             "use a blockwise codec, such as `int8`"
         )
-    if isinstance(rule, STALE_RULES) and getattr(center, "backup", 0) > 0:
-        yield f"{prefix}, where `{term_name(rule)}` waits for nobody: drop `backup`"
-    # Workers have no optimizer and only compute gradients, so the axes inside a worker
+    if isinstance(rule, STALE_RULES) and getattr(centralization, "backup", 0) > 0:
+        yield f"{server} never waits under `{term_name(rule)}`; remove `backup`"
+    # Members have no optimizer and only compute gradients, so the axes inside a member
     # must reduce gradients synchronously and without compression.
-    inexact_axes = [
-        inner.axis
-        for inner in scheme.replicas
-        if inner is not outer
-        and (inner.centralization, inner.consistency, inner.compression)
-        != (AllReduce(), Synchronous(), NoCompression())
-    ]
+    exact_clauses = (AllReduce(), Synchronous(), NoCompression())
+    inexact_axes = []
+    for block in scheme.replicas:
+        clauses = (block.centralization, block.consistency, block.compression)
+        if block is not outer and clauses != exact_clauses:
+            inexact_axes.append(block.axis)
     for inner in scheme.parallelism:
         if getattr(inner.strategy, "compression", NoCompression()) != NoCompression():
             inexact_axes.append(inner.axis)
     for name in inexact_axes:
         yield (
-            f"{prefix}, which needs the exact gradient of each: remove the "
+            f"{server} requires each member's exact gradient; remove the "
             f"consistency, centralization and compression settings of `{name}`"
         )

@@ -124,6 +124,7 @@ def run_event_loop(
     """
 
     def dispatch(kind: str, member: int = -1, message: Message | None = None) -> None:
+        """Logs a coordinator input and delivers it."""
         num_bytes = sum(array.nbytes for array in message.arrays) if message else 0
         entry = CoordinatorInput(transport.now(), kind, member, num_bytes)
         log_event("heard", **entry._asdict())
@@ -152,14 +153,16 @@ def run_event_loop(
                 return
             if kind in STATUS_KINDS:
                 log_event(kind, member=member, **fields)
-            elif kind != "fail":
-                backoff = backoff if member in ready else 0.0
-                ready.add(member)
-                dispatch(kind, member, message)
-            elif member in ready or not has_trained:
+            elif kind == "fail":
                 # A startup error after others have trained is not fatal. It points to
                 # a bad host, and is handled below once the member has exited.
-                raise ChildExitError(fields["reason"], fields["code"])
+                if member in ready or not has_trained:
+                    raise ChildExitError(fields["reason"], fields["code"])
+            else:
+                if member not in ready:
+                    ready.add(member)
+                    backoff = 0.0
+                dispatch(kind, member, message)
         if transport.now() >= coordinator.deadline:
             dispatch(TICK)
         # Steps that are repeated after a rollback do not count as progress.
@@ -178,12 +181,13 @@ def run_event_loop(
                 limit = MAX_BACKOFF if has_trained else MIN_BACKOFF
                 backoff = min(max(2 * backoff, MIN_BACKOFF), limit)
                 # One bad host must not use up the restarts while others are training.
-                num_failures += not (ready and has_trained)
+                if not (ready and has_trained):
+                    num_failures += 1
             # One machine can take down all members, which counts as a single restart.
             if num_failures > max_restarts * num_members:
                 raise RunError(
-                    f"member {member} {reason}, and no restart is left: {num_failures} "
-                    "were lost without progress; see --restarts"
+                    f"member {member} {reason}; giving up after {num_failures} members "
+                    "were lost without progress (see --restarts)"
                 )
             log_event("gone", member=member, reason=reason)
             dispatch(LOST, member)

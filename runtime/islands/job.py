@@ -34,7 +34,7 @@ from diamond.runtime.islands.messages import Message
 from diamond.runtime.training.run_folder import RunFolder
 from diamond.runtime.training.session import Session
 
-_HINT = "; try a smaller learning rate, or `clip`"
+_NAN_HINT = "; try a smaller learning rate or set `clip`"
 
 
 class Job:
@@ -73,8 +73,8 @@ class Job:
         The message's metrics are empty if there is no held-out data.
         """
         data = self.session.data.held_out()
-        is_empty = not len(next(iter(data.values())))
-        metrics = {} if is_empty else program.evaluate(state, data)
+        num_examples = len(next(iter(data.values())))
+        metrics = program.evaluate(state, data) if num_examples > 0 else {}
         return Message({"kind": "measured", "step": step, "metrics": metrics})
 
     def find_start(self) -> tuple[int, int]:
@@ -110,7 +110,7 @@ class Job:
         if is_saved and self.store.metadata(step).get("clock", step) == clock:
             return
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state)):
-            raise RunError(f"the state of step {step:,} is not finite{_HINT}")
+            raise RunError(f"the state is not finite after step {step:,}{_NAN_HINT}")
         state = state._replace(step=np.asarray(step, np.int32))
         self.store.save(step, state, self._identity | {"clock": clock})
         self._run.write_inputs(self.session.inputs)
@@ -124,5 +124,5 @@ def read_loss(metrics: Mapping[str, Any], step: int) -> float:
     """
     loss = float(np.asarray(metrics["loss"]).mean())
     if not math.isfinite(loss):
-        raise RunError(f"the loss is not finite after step {step:,}{_HINT}")
+        raise RunError(f"the loss is not finite after step {step:,}{_NAN_HINT}")
     return loss

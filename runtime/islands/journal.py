@@ -77,10 +77,14 @@ class Journal:
             print(line, file=self._events, flush=event != "heard")
         except OSError as error:
             reason = format_reason(error)
-            raise RunError(f"{EVENTS} cannot be written: {reason}") from error
+            raise RunError(f"cannot write {EVENTS}: {reason}") from error
         self.counts[event] += 1
+        self._report(event, fields)
 
-        step, notify = fields.get("step", 0), self._progress.note
+    def _report(self, event: str, fields: dict[str, Any]) -> None:
+        """Updates the metrics and the progress display for one event."""
+        step = fields.get("step", 0)
+        notify = self._progress.note
         subject = f"step {step:,}: {self._axis.name} {fields.get('place')}"
         match event:
             case "heard":
@@ -89,22 +93,22 @@ class Journal:
                 self._log_losses(step, fields["losses"])
             case "begun":
                 if self.num_steps:  # training had started before, so this is a rollback
-                    notify(f"too few members were left: rolling back to step {step:,}")
+                    notify(f"too few members remain; rolling back to step {step:,}")
                     self.log.rewind(step)
                 self.num_steps = fields["steps"]
                 self._losses, self._window_start = [], time.monotonic()
                 self._progress.start(step, self.num_steps)
             case "running":
-                notify("member {member} is process {pid} on {host}".format(**fields))
+                notify("member {member} started on {host} (pid {pid})".format(**fields))
             case "gone":
-                notify("member {member} {reason}; another one starts".format(**fields))
+                notify("member {member} {reason}; restarting".format(**fields))
             case "lost":
-                notify(f"{subject} is lost")
+                notify(f"{subject} was lost")
             case "joined":
-                notify(f"{subject} is back")
+                notify(f"{subject} rejoined")
             case "late" if fields["place"] not in self._reported_late:
                 self._reported_late.add(fields["place"])
-                notify(f"{subject} is late, and the others synchronize without it")
+                notify(f"{subject} is late; synchronizing without it")
             case "measured" if fields["metrics"]:
                 self.metrics = fields["metrics"]
                 self.log.write_evaluation(step, self.metrics)
@@ -117,13 +121,14 @@ class Journal:
         self._progress.advance(step)
         self._losses += [loss for member_losses in losses for loss in member_losses]
         # There is one loss per batch shard, so this counts global batches.
-        num_steps, now = len(self._losses) / self._num_shards, time.monotonic()
-        if num_steps >= LOG_EVERY or (num_steps and step == self.num_steps):
+        num_batches = len(self._losses) / self._num_shards
+        if num_batches >= LOG_EVERY or (self._losses and step == self.num_steps):
             loss = fmean(self._losses)
-            rate = num_steps * self._batch_size / (now - self._window_start)
-            sent = {self._axis.name: self._sent_bytes // self._axis.size}
+            now = time.monotonic()
+            rate = num_batches * self._batch_size / (now - self._window_start)
+            sent_bytes = {self._axis.name: self._sent_bytes // self._axis.size}
             record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
-            self.log.write({**record, "sent_bytes": sent})
+            self.log.write({**record, "sent_bytes": sent_bytes})
             self._progress.measure(loss, rate)
             self._losses, self._window_start = [], now
 
@@ -167,6 +172,5 @@ def _open_events(run: RunFolder, flags: int, mode: str) -> IO[str]:
         descriptor = files.open_regular(run.path, EVENTS, flags)
         return os.fdopen(descriptor, mode, errors="replace")
     except OSError as error:
-        raise SetupError(
-            f"{run.path / EVENTS} cannot be used: {format_reason(error)}"
-        ) from error
+        reason = format_reason(error)
+        raise SetupError(f"cannot open {run.path / EVENTS}: {reason}") from error

@@ -69,29 +69,37 @@ def launch_islands(
     )
     scheme, num_members = session.scheme, session.plan.axes[0].size + spares
     with contextlib.ExitStack() as stack:
-        enter = stack.enter_context
-        run = enter(open_run(folder, scheme.name, steps=scheme.train.steps))
+        run = stack.enter_context(
+            open_run(folder, scheme.name, steps=scheme.train.steps)
+        )
         CheckpointStore(run.checkpoints, warn=progress.note).recover()
         job = Job(session, run)
-        if start := job.find_start()[0]:
-            is_done = start >= scheme.train.steps
-            hint = ": it is only evaluated, unless you raise `train.steps`" * is_done
-            progress.note(f"going on from step {start:,}{hint}")
-        journal = enter(open_journal(run, scheme, progress))
+        start, _ = job.find_start()
+        if start >= scheme.train.steps:
+            progress.note(f"evaluating step {start:,}; raise `train.steps` to continue")
+        elif start > 0:
+            progress.note(f"resuming from step {start:,}")
+        journal = stack.enter_context(open_journal(run, scheme, progress))
         log_event = journal.log_event
         # A replay rebuilds the session and the coordinator from this event.
         source = {"scheme": emit(scheme), "root": str(root.resolve())}
         log_event("started", members=num_members, least=min_members, **source)
         coordinator = make_coordinator(job, min_members, job.find_start, log_event)
-        transport, signals = enter(unopened_transport), enter(SignalCounter().listen())
-        progress.note(f"starting {num_members} members, which compile first")
+        transport, signals = (
+            stack.enter_context(unopened_transport),
+            stack.enter_context(SignalCounter().listen()),
+        )
+        progress.note(f"starting and compiling {num_members} members")
 
         def should_stop() -> bool:
-            # Before training starts, `num_steps` is 0 and there is nothing to save.
-            if signals.count > 1 or (signals.count and not journal.num_steps):
-                when = "without saving" if journal.num_steps else "before any step"
-                raise RunInterruptedError(f"stopped {when}", signals.signal_number or 0)
-            return bool(signals.count)
+            """Returns whether to save and stop, or raises to abort without saving."""
+            if (signal := signals.signal_number) is None:
+                return False
+            if journal.num_steps == 0:
+                raise RunInterruptedError("stopped before the first step", signal)
+            if signals.count > 1:
+                raise RunInterruptedError("stopped without saving", signal)
+            return True
 
         run_event_loop(
             coordinator,
@@ -103,8 +111,8 @@ def launch_islands(
         )
     if signals.signal_number is not None and journal.saved_step < journal.num_steps:
         raise RunInterruptedError(
-            f"stopped after step {journal.saved_step}; all is saved, and the same "
-            "command resumes from here",
+            f"stopped after step {journal.saved_step}; checkpoint saved, rerun the "
+            "same command to resume",
             signals.signal_number,
         )
     return {

@@ -9,6 +9,7 @@ partitioned, as in federated learning, they wait until the same rank is filled a
 """
 
 import itertools
+import math
 from collections import deque
 from collections.abc import Sequence
 
@@ -61,7 +62,7 @@ class ShardLedger:
         is_partitioned: bool = False,
     ) -> None:
         self._num_ranks = num_ranks
-        self._num_assigned, self._total = start * num_ranks, steps * num_ranks
+        self._num_assigned, self._num_shards = start * num_ranks, steps * num_ranks
         # Partitioned data has one queue per rank. Otherwise all ranks share a queue.
         num_queues = num_ranks if is_partitioned else 1
         self._fresh = [
@@ -69,12 +70,12 @@ class ShardLedger:
             for i in range(num_queues)
         ]
         self._requeued = [deque[int]() for _ in range(num_queues)]
-        self._open: dict[int, tuple[int, ...]] = {}  # uncommitted shard ids by rank
+        self._uncommitted: dict[int, tuple[int, ...]] = {}  # shard ids by rank
 
     @property
     def num_remaining(self) -> int:
         """Number of shards that remain to be assigned."""
-        return self._total - self._num_assigned
+        return self._num_shards - self._num_assigned
 
     @property
     def step(self) -> int:
@@ -86,19 +87,22 @@ class ShardLedger:
 
         The ranks must have no open assignment. The caller checks `num_remaining`.
         """
+        shard_ids: dict[int, list[int]] = {rank: [] for rank in ranks}
         # Round-robin order gives rank i shard i of each batch if all ranks take part.
-        rows = [[self._pop_shard(rank) for rank in ranks] for _ in range(count)]
-        by_rank = {rank: tuple(row[i] for row in rows) for i, rank in enumerate(ranks)}
-        self._open |= by_rank
-        return by_rank
+        for _ in range(count):
+            for rank in ranks:
+                shard_ids[rank].append(self._pop_shard(rank))
+        assignment = {rank: tuple(ids) for rank, ids in shard_ids.items()}
+        self._uncommitted.update(assignment)
+        return assignment
 
     def commit(self, rank: int) -> tuple[int, ...]:
         """Marks the shards assigned to `rank` as trained, and returns their ids."""
-        return self._open.pop(rank, ())
+        return self._uncommitted.pop(rank, ())
 
     def revoke(self, rank: int) -> None:
         """Cancels the open assignment of `rank`, if any, and requeues its shards."""
-        self.requeue(self.commit(rank))
+        self.requeue(self._uncommitted.pop(rank, ()))
 
     def requeue(self, shard_ids: Sequence[int]) -> None:
         """Makes shards available again, ahead of shards never assigned before."""
@@ -110,10 +114,12 @@ class ShardLedger:
         """Ends the run after the batches in progress, and returns the final step."""
         num_started = self._num_assigned + sum(map(len, self._requeued))
         # Round up to a whole batch, because a checkpoint records only a step.
-        self._total = min(self._total, num_started + -num_started % self._num_ranks)
-        return self._total // self._num_ranks
+        num_batches = math.ceil(num_started / self._num_ranks)
+        self._num_shards = min(self._num_shards, num_batches * self._num_ranks)
+        return self._num_shards // self._num_ranks
 
     def _pop_shard(self, rank: int) -> int:
+        """Takes the next shard id from the queue that serves `rank`."""
         queue = rank % len(self._requeued)
         self._num_assigned += 1
         requeued = self._requeued[queue]

@@ -56,8 +56,8 @@ def encode(message: Message) -> list[memoryview]:
         Message(header={'kind': 'push'}, arrays=[array([0, 1, 2])])
     """
     arrays = [np.asarray(array, order="C") for array in message.arrays]
-    shapes = [[array.dtype.name, array.shape] for array in arrays]
-    header = json.dumps([message.header, shapes]).encode()
+    layouts = [[array.dtype.name, array.shape] for array in arrays]
+    header = json.dumps([message.header, layouts]).encode()
     return [memoryview(_LENGTH.pack(len(header)) + header), *map(_view_bytes, arrays)]
 
 
@@ -74,29 +74,32 @@ def receive(
         ConnectionError: If the peer has closed the connection or sent malformed data.
     """
 
-    def fill(buffer: memoryview) -> memoryview:
-        rest = buffer
-        while rest:
+    def read_into(buffer: memoryview) -> None:
+        while buffer:
             wait()
-            num_bytes = connection.recv_into(rest)
+            num_bytes = connection.recv_into(buffer)
             if not num_bytes:
                 raise ConnectionError("connection closed by peer")
-            rest = rest[num_bytes:]
+            buffer = buffer[num_bytes:]
+
+    def read_bytes(num_bytes: int) -> bytearray:
+        buffer = bytearray(num_bytes)
+        read_into(memoryview(buffer))
         return buffer
 
-    [size] = _LENGTH.unpack(fill(memoryview(bytearray(_LENGTH.size))))
+    [header_size] = _LENGTH.unpack(read_bytes(_LENGTH.size))
     # Reject a corrupt length before allocating a buffer for it.
-    if size > MAX_HEADER_BYTES:
+    if header_size > MAX_HEADER_BYTES:
         raise ConnectionError("malformed message")
+    arrays = []
     try:
-        header, shapes = json.loads(bytes(fill(memoryview(bytearray(size)))))
-        arrays = [
-            np.empty(shape, getattr(ml_dtypes, name, name)) for name, shape in shapes
-        ]
-        for array in arrays:
+        header, layouts = json.loads(read_bytes(header_size))
+        for dtype_name, shape in layouts:
+            array = np.empty(shape, getattr(ml_dtypes, dtype_name, dtype_name))
             # NumPy raises TypeError for a byte view of an object array, so a peer
             # cannot inject pointers.
-            fill(_view_bytes(array))
+            read_into(_view_bytes(array))
+            arrays.append(array)
     except (ValueError, TypeError) as error:
         raise ConnectionError("malformed message") from error
     return Message(header, arrays)

@@ -24,6 +24,7 @@ from diamond.runtime.islands.event_loop import (
     LOST,
     STOP,
     TICK,
+    Coordinator,
     CoordinatorInput,
     deliver,
 )
@@ -54,7 +55,7 @@ class Deviation(NamedTuple):
     params: float
 
 
-def select_last_start(events: Events) -> Events:
+def select_last_launch(events: Events) -> Events:
     """Returns the events of the most recent launch that made training progress.
 
     Raises:
@@ -68,20 +69,19 @@ def select_last_start(events: Events) -> Events:
             launches.append([])
         if launches:
             launches[-1].append(event)
-    trained = [launch for launch in launches if _select(launch, "met")]
+    trained = [launch for launch in launches if _filter_events(launch, "met")]
     if not trained:
-        raise SetupError("this is not a run of `diamondc launch --engine actors`")
+        raise SetupError("no run of `diamondc launch --engine actors` found")
     latest = trained[-1]
-    for event in _select(latest, "begun"):
+    for event in _filter_events(latest, "begun"):
         if event["step"]:
             raise SetupError(
-                f"the run resumed from its checkpoint of step {event['step']:,}, and "
-                "a replay begins at the first step"
+                f"cannot replay a run that resumed from step {event['step']:,}"
             )
-    if not _select(latest, "ended"):
-        raise SetupError("the run has not ended: let it end, or stop it by Ctrl-C")
-    if [e.get("serial") for e in latest] != list(range(len(latest))):
-        raise SetupError("lines of the run's events.jsonl are missing or damaged")
+    if not _filter_events(latest, "ended"):
+        raise SetupError("the run has not finished; wait for it or stop it with Ctrl-C")
+    if [event.get("serial") for event in latest] != list(range(len(latest))):
+        raise SetupError("events.jsonl has missing or corrupt lines")
     return latest
 
 
@@ -92,7 +92,7 @@ def replay_compiled(
 
     Args:
         job: The original run. Its directory is only read.
-        events: Result of `select_last_start`.
+        events: Result of `select_last_launch`.
         train: A member's main loop, from `compile_member`.
 
     Returns:
@@ -102,6 +102,25 @@ def replay_compiled(
         RunError: If a member does not send a logged message, or if the final checkpoint
             is missing.
     """
+    with tempfile.TemporaryDirectory() as folder:
+        rerun = Job(job.session, RunFolder(Path(folder)))
+        coordinator = make_coordinator(
+            rerun,
+            min_members=events[0]["least"],
+            find_start=lambda: (0, 0),
+            log_event=lambda event, **fields: None,
+        )
+        # With a seed only one thread runs at a time, so members can share devices.
+        with ThreadTransport(lambda _, link: train(rerun, link), seed=0) as transport:
+            _feed_inputs(coordinator, transport, _filter_events(events, "heard"))
+        saved, replayed = _load_final(job, events), _load_final(rerun, events)
+    return [name for name in saved if saved[name].tobytes() != replayed[name].tobytes()]
+
+
+def _feed_inputs(
+    coordinator: Coordinator, transport: ThreadTransport, inputs: Events
+) -> None:
+    """Delivers logged inputs in order, starting and killing members to match."""
     # Messages arrive in a different order than in the original run, so they are
     # buffered by (sender, kind) until the log calls for them.
     buffered: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
@@ -113,33 +132,22 @@ def replay_compiled(
                 sender, message = received
                 buffered[sender, message.kind].append(message)
             elif transport.now() > deadline:
-                raise RunError(f"member {member} does not send the logged `{kind}`")
+                raise RunError(f"timed out waiting for `{kind}` from member {member}")
         return buffered[member, kind].popleft()
 
-    with tempfile.TemporaryDirectory() as folder:
-        rerun = Job(job.session, RunFolder(Path(folder)))
-        coordinator = make_coordinator(
-            rerun,
-            min_members=events[0]["least"],
-            find_start=lambda: (0, 0),
-            log_event=lambda event, **fields: None,
-        )
-        # With a seed only one thread runs at a time, so members can share devices.
-        with ThreadTransport(lambda _, link: train(rerun, link), seed=0) as transport:
-            started: set[int] = set()
-            for event in _select(events, "heard"):
-                entry = CoordinatorInput(*(event[k] for k in CoordinatorInput._fields))
-                message = None
-                if entry.kind not in (TICK, STOP) and entry.member not in started:
-                    started.add(entry.member)
-                    transport.start(entry.member)
-                if entry.kind == LOST:
-                    transport.kill(entry.member)
-                elif entry.kind not in (TICK, STOP):
-                    message = wait_for_message(entry.member, entry.kind)
-                deliver(coordinator, transport, entry, message)
-        saved, replayed = _load_final(job, events), _load_final(rerun, events)
-    return [name for name in saved if saved[name].tobytes() != replayed[name].tobytes()]
+    started: set[int] = set()
+    for event in inputs:
+        entry = CoordinatorInput(*(event[key] for key in CoordinatorInput._fields))
+        message = None
+        if entry.kind not in (TICK, STOP):
+            if entry.member not in started:
+                started.add(entry.member)
+                transport.start(entry.member)
+            if entry.kind == LOST:
+                transport.kill(entry.member)
+            else:
+                message = wait_for_message(entry.member, entry.kind)
+        deliver(coordinator, transport, entry, message)
 
 
 def replay_reference(job: Job, events: Events) -> Deviation:
@@ -147,40 +155,48 @@ def replay_reference(job: Job, events: Events) -> Deviation:
 
     Args:
         job: The original run. Its directory is only read.
-        events: Result of `select_last_start`.
+        events: Result of `select_last_launch`.
 
     Raises:
         RunError: If the log violates the scheme, e.g. its staleness bound, or if the
             final checkpoint is missing.
     """
-    scheme, task = job.session.scheme, job.session.task
-    cls = ServerReplay if job.has_server else RoundsReplay
-    replay = cls(scheme, task, job.read_shard)
-    rounds = _select(events, "met")
-    scale = max((abs(x) for e in rounds for xs in e["losses"] for x in xs), default=0)
+    replay_class = ServerReplay if job.has_server else RoundsReplay
+    replay = replay_class(job.session.scheme, job.session.task, job.read_shard)
     try:
         reference_losses = list(replay.follow(events))
     except ValueError as error:
-        raise RunError(f"the reference engine cannot follow: {error}") from error
-    losses = []
-    for event, expected in zip(rounds, reference_losses, strict=True):
-        difference = np.concatenate(event["losses"]) - np.concatenate(expected)
-        losses.append((event["step"], np.abs(difference).max(initial=0) / (scale or 1)))
-    saved, differences = _load_final(job, events), []
+        raise RunError(f"replay in the reference engine failed: {error}") from error
+
+    rounds = _filter_events(events, "met")
+    losses = [np.concatenate(event["losses"]) for event in rounds]
+    loss_scale = _magnitude(np.concatenate(losses))
+    loss_errors = []
+    for event, actual, expected in zip(rounds, losses, reference_losses, strict=True):
+        difference = np.abs(actual - np.concatenate(expected)).max(initial=0)
+        loss_errors.append((event["step"], difference / loss_scale))
+
+    saved = _load_final(job, events)
+    param_errors = []
     for name, leaf in name_leaves({"params": replay.params}).items():
         # The checkpoint may have leading replica dims, which the reference lacks.
         mean = saved[name].reshape(-1, *leaf.shape).mean(0, dtype=np.float64)
-        differences.append(np.abs(mean - leaf).max() / (np.abs(leaf).max() or 1))
-    return Deviation(losses, float(np.max(differences)))
+        param_errors.append(np.abs(mean - leaf).max() / _magnitude(leaf))
+    return Deviation(loss_errors, float(np.max(param_errors)))
 
 
-def _select(events: Events, name: str) -> Events:
+def _magnitude(array: np.ndarray) -> float:
+    """Returns the largest absolute value, or 1 if that is 0, for use as a divisor."""
+    return float(np.abs(array).max()) if array.any() else 1.0
+
+
+def _filter_events(events: Events, name: str) -> Events:
     return [event for event in events if event["event"] == name]
 
 
 def _load_final(job: Job, events: Events) -> dict[str, Any]:
     """Loads all arrays of the last checkpoint mentioned in `events`."""
-    step = max(event["step"] for event in _select(events, "saved"))
+    step = max(event["step"] for event in _filter_events(events, "saved"))
     if step not in job.store.all_steps():
-        raise RunError(f"{job.store.folder} has no checkpoint of step {step:,}")
-    return job.store.load_arrays(step, ("",))
+        raise RunError(f"{job.store.folder} has no checkpoint for step {step:,}")
+    return job.store.load_arrays(step, ("",))  # the empty prefix matches every name

@@ -74,7 +74,8 @@ def compile_member(
             outermost mesh axis.
     """
     session = job.session
-    scheme, task, shapes = session.scheme, session.task, session.data.example_shapes()
+    scheme, task = session.scheme, session.task
+    shapes = session.data.example_shapes()
     with wrap_value_errors():
         if job.has_server:
             return Worker(job, build_worker(scheme, task, shapes, devices)).run
@@ -84,4 +85,4 @@ def compile_member(
         if survivors and not find_group_problem(scheme, len(survivors)):
             groups.append(survivors)
         island.warm_up(job.read_shard(0), groups)
-    return lambda job, link: Member(job, island, link).run()
+    return lambda current_job, link: Member(current_job, island, link).run()

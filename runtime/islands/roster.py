@@ -29,15 +29,21 @@ class Roster(dict[int, int]):
         Returns:
             The newly admitted members, in rank order.
         """
-        free_ranks = sorted(set(range(self.num_ranks)) - set(self.values()))
-        admitted = [m for m in candidates if m not in self][: len(free_ranks)]
-        # Some ranks stay free if there are too few candidates.
-        self.update(zip(admitted, free_ranks, strict=False))
-        return admitted
+        occupied = set(self.values())
+        free_ranks = [rank for rank in range(self.num_ranks) if rank not in occupied]
+        unranked = [member for member in candidates if member not in self]
+        # Either list may be longer, which leaves ranks free or candidates waiting.
+        admitted = dict(zip(unranked, free_ranks, strict=False))
+        self.update(admitted)
+        return list(admitted)
 
     def ranks_of(self, members: Iterable[int]) -> list[int]:
         """Returns the rank of each member."""
         return [self[member] for member in members]
+
+    def others(self, members: Iterable[int]) -> set[int]:
+        """Returns the members with a rank that are not among `members`."""
+        return set(self).difference(members)
 
     def sort(self, members: Iterable[int]) -> list[int]:
         """Returns `members` in rank order."""

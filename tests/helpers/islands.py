@@ -88,7 +88,7 @@ class Run(NamedTuple):
 
 
 def simulate(text, folder, *, seed=0, spares=0, min_members=1, stop_at=None, **fates):
-    """Trains a scheme; `paces` and `kills` are those of `ThreadTransport`."""
+    """Trains a scheme; `delays` and `kill_at` are those of `ThreadTransport`."""
     session, train = compile_scheme(text)
     job, events = (
         Job(session, RunFolder(folder)),
@@ -112,6 +112,6 @@ def simulate(text, folder, *, seed=0, spares=0, min_members=1, stop_at=None, **f
     run = Run(job, train, events)
     # Each kill has happened, and nobody has ended in another way.
     assert {event["member"] for event in run.select("gone")} == {
-        *fates.get("kills", ())
+        *fates.get("kill_at", ())
     }
     return run

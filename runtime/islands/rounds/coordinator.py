@@ -62,7 +62,7 @@ class RoundCoordinator:
         self._sync_pending = False  # whether this round still has collectives to run
         self._deferred: list[int] = []  # late members waiting for the next round
         self._late: set[int] = set()  # group members with work from an earlier round
-        self._missed: dict[int, list[int]] = {}  # shards committed without each member
+        self._missed_shards: dict[int, list[int]] = {}  # committed without each member
         self._state_sources: dict[int, int] = {}  # receiver -> sender of a state
         self._finishers: dict[int, Message] = {}  # candidates for the final checkpoint
         self._wait_start = math.inf  # time at which the pending timeout started
@@ -78,6 +78,11 @@ class RoundCoordinator:
         """Time at which the wait for stragglers, or for the initial members, ends."""
         timeout = self._stragglers.timeout if self._group else STARTUP_GRACE
         return self._wait_start + timeout
+
+    @property
+    def _sync_clock(self) -> int:
+        """The round's last optimizer step, in which its collectives run."""
+        return self._round.clock + self._round_length - 1
 
     def receive(self, member: int, message: Message, now: float) -> Replies:
         """Handles a message, and returns the replies that it unblocks."""
@@ -102,7 +107,7 @@ class RoundCoordinator:
             return self._regroup([member])
         self._arrived[member] = message
         # The grace period starts once a quorum of up-to-date members has arrived.
-        num_on_time = len(self._arrived.keys() - self._late)
+        num_on_time = len([m for m in self._arrived if m not in self._late])
         if is_contribution and num_on_time == self._config.quorum:
             self._wait_start = min(self._wait_start, now)
         return self._try_answer_group(now)
@@ -147,9 +152,12 @@ class RoundCoordinator:
 
     def _try_start(self, now: float) -> Replies:
         """Starts from the latest checkpoint if enough members are ready."""
-        config, timed_out = self._config, now >= self.deadline
-        if len(self._spares) < (config.min_members if timed_out else config.num_ranks):
-            self._wait_start = now if timed_out else self._wait_start
+        config = self._config
+        timed_out = now >= self.deadline
+        num_required = config.min_members if timed_out else config.num_ranks
+        if len(self._spares) < num_required:
+            if timed_out:
+                self._wait_start = now
             return []
         start, clock = self._find_start()
         steps = max(self._train.steps, start)
@@ -168,19 +176,19 @@ class RoundCoordinator:
         """Runs the collectives or ends the round, once the whole group has arrived."""
         if any(member not in self._arrived for member in self._group):
             return []
-        arrived, self._arrived, self._wait_start = self._arrived, {}, math.inf
+        arrived, self._arrived = self._arrived, {}
+        self._wait_start = math.inf
         messages = [arrived[member] for member in self._group]
         ranks = self._roster.ranks_of(self._group)
         if not self._sync_pending or messages[0].header["last"]:
             # After the last collective, a member's work survives the member's loss.
             committed = [i for rank in ranks for i in self._ledger.commit(rank)]
-            for member in self._roster.keys() - self._group:
-                self._missed[member] += committed
+            for member in self._roster.others(self._group):
+                self._missed_shards[member] += committed
         if self._sync_pending:
             if messages[0].header["last"]:
                 self._sync_pending = False
-                clock = self._round.clock + self._round_length - 1
-                self._log_event("exchanged", clock=clock, places=ranks)
+                self._log_event("exchanged", clock=self._sync_clock, places=ranks)
             results = protocol.evaluate_contributions(messages)
             return self._reply(zip(self._group, results, strict=True))
         late = self._roster.ranks_of(m for m in self._group if m in self._late)
@@ -201,9 +209,10 @@ class RoundCoordinator:
             mean: Mean of their replicas, or empty if they did not send them.
             now: Current time in seconds.
         """
-        previous, roster, ledger = self._round, self._roster, self._ledger
+        previous = self._round
+        roster, ledger = self._roster, self._ledger
         clock = previous.clock + self._round_length
-        step = max(ledger.step, previous.step)  # requeued shards lower the ledger's
+        step = max(ledger.step, previous.step)  # `ledger.step` drops after a requeue
         base = Instruction(clock=clock, step=step, restores=not self._group)
         # Admit members only right after a sync. Otherwise they would copy the leader's
         # local progress, which would then count twice.
@@ -214,22 +223,25 @@ class RoundCoordinator:
         members = roster.sort([*up_to_date, *receivers])
         max_length = 0 if self._is_stopping else ledger.num_remaining // len(members)
         # The final checkpoint needs the mean. If it is missing, an empty round follows.
-        if previous.sends_replica and not max_length:
-            step = step if self._is_stopping else max(step, self._train.steps)
+        if previous.sends_replica and max_length == 0:
+            if not self._is_stopping:
+                step = max(step, self._train.steps)
             final = replace(base, step=step, evaluates=True, saves=True, ends_run=True)
             self._finishers = dict.fromkeys(up_to_date, encode_instruction(final, mean))
             self._group = list(up_to_date)
             return self._instruct_finisher()
 
         # The round lasts up to and including the next sync, or until the data ends.
-        length = next(
-            (n + 1 for n in range(max_length) if self._syncs_at(clock + n)), 0
-        )
-        self._sync_pending, self._round_length = length > 0, length or max_length
+        self._round_length = 0
+        self._sync_pending = False
+        while self._round_length < max_length and not self._sync_pending:
+            self._sync_pending = self._syncs_at(clock + self._round_length)
+            self._round_length += 1
         shard_ids = ledger.assign(roster.ranks_of(members), self._round_length)
         self._choose_group(members, now)
-        periods = self._train.evaluate, self._train.checkpoint
-        is_last = not max_length or ledger.num_remaining < len(members)
+        train = self._train
+        periods = (train.evaluate, train.checkpoint)
+        is_last = max_length == 0 or ledger.num_remaining < len(members)
         needs_mean = any(crosses_multiple(step, ledger.step, p) for p in periods)
         self._round = replace(
             base,
@@ -238,52 +250,62 @@ class RoundCoordinator:
             newcomers=tuple(roster.ranks_of(newcomers)),
             sends_replica=is_last or needs_mean,
         )
+        # Prefer a leader that is in the group, and so is not a known straggler.
         leader = next((m for m in up_to_date if m in self._group), up_to_date[0])
         self._state_sources |= dict.fromkeys(receivers, leader)
-        for rank in self._round.newcomers:
-            self._log_event("joined", place=rank, step=step)
-        self._log_event(
-            "dealt",
-            step=step,
-            places=list(shard_ids),
-            lots=list(shard_ids.values()),
-            meets=self._sync_pending,
-            giver=roster[leader],
-            takers=roster.ranks_of(receivers),
-            newcomers=self._round.newcomers,
-        )
+        self._log_round(shard_ids, leader, receivers)
 
-        evaluates, saves = (crosses_multiple(previous.step, step, p) for p in periods)
         replies = []
         for member in members:
-            rank, is_leader = roster[member], member == leader
             instruction = replace(
                 self._round,
                 # A straggler that is not awaited still needs a group that contains it.
-                group=tuple(sorted({*self._round.group, rank})),
-                rank=rank,
-                shard_ids=shard_ids[rank],
+                group=tuple(sorted({*self._round.group, roster[member]})),
+                rank=roster[member],
+                shard_ids=shard_ids[roster[member]],
                 receives_state=member in receivers,
-                sends_state=is_leader and bool(receivers),
-                evaluates=is_leader and evaluates,
-                saves=is_leader and saves,
             )
-            message = encode_instruction(instruction, mean if is_leader else ())
+            if member == leader:
+                instruction = replace(
+                    instruction,
+                    sends_state=bool(receivers),
+                    evaluates=crosses_multiple(previous.step, step, train.evaluate),
+                    saves=crosses_multiple(previous.step, step, train.checkpoint),
+                )
+            message = encode_instruction(instruction, mean if member == leader else ())
             replies.append((member, message))
         # Late members that have already contributed must do so again for this group.
-        waiting = sorted((self._late & self._blocked) - self._state_sources.keys())
-        return self._reply(replies) + self._regroup(waiting)
+        blocked = [m for m in sorted(self._late) if m in self._blocked]
+        contributors = [m for m in blocked if m not in self._state_sources]
+        return self._reply(replies) + self._regroup(contributors)
+
+    def _log_round(
+        self, shard_ids: dict[int, tuple[int, ...]], leader: int, receivers: list[int]
+    ) -> None:
+        """Logs the new round's newcomers, shard ids by rank, and state transfers."""
+        for rank in self._round.newcomers:
+            self._log_event("joined", place=rank, step=self.step)
+        self._log_event(
+            "dealt",
+            step=self.step,
+            places=list(shard_ids),
+            lots=list(shard_ids.values()),
+            meets=self._sync_pending,
+            giver=self._roster[leader],
+            takers=self._roster.ranks_of(receivers),
+            newcomers=self._round.newcomers,
+        )
 
     def _choose_group(self, members: list[int], now: float) -> None:
         """Chooses the members to wait for in the round that `members` are starting."""
         self._stragglers.start_round(members, now)
-        self._missed |= {member: [] for member in members}
+        self._missed_shards |= {member: [] for member in members}
         self._late, self._group = set(), members
         if self._sync_pending:
             self._late, self._deferred = set(self._deferred), []
             awaited = {*self._stragglers.select_awaited(members), *self._late}
             if len(awaited) < self._config.min_group_size:
-                awaited, self._late = set(self._roster), self._roster.keys() - members
+                awaited, self._late = set(self._roster), self._roster.others(members)
             self._group = self._roster.sort(awaited)
 
     def _instruct_finisher(self) -> Replies:
@@ -293,22 +315,27 @@ class RoundCoordinator:
 
     def _shrink_group(self, members: list[int], now: float) -> Replies:
         """Continues the current round with only `members`, if they are enough."""
-        waiting, are_all_late = list(self._arrived), set(members) <= self._late
+        waiting, are_all_late = (
+            list(self._arrived),
+            all(member in self._late for member in members),
+        )
         if are_all_late and not self._sync_pending:
             return self._reset()  # no survivor holds the synchronized state
         is_too_small = are_all_late or len(members) < self._config.min_group_size
         if self._sync_pending and is_too_small:
             # Wait for the stragglers after all.
-            self._late |= self._roster.keys() - members
+            self._late |= self._roster.others(members)
             members = self._roster.sort(self._roster)
             waiting, self._deferred = waiting + self._deferred, []
         if are_all_late:
             # Promote the newest surviving state, and retrain the shards it has missed.
-            newest = min(members, key=lambda member: len(self._missed[member]))
-            undone = set(self._missed[newest])
+            missed = self._missed_shards
+            newest = min(members, key=lambda member: len(missed[member]))
+            requeued = set(missed[newest])
             self._late.remove(newest)
-            self._ledger.requeue(sorted(undone))
-            self._missed = {m: list(set(self._missed[m]) - undone) for m in members}
+            self._ledger.requeue(sorted(requeued))
+            for member in members:
+                missed[member] = [i for i in missed[member] if i not in requeued]
         self._group, self._wait_start = members, math.inf
         if not self._sync_pending:
             return self._try_answer_group(now)
@@ -319,7 +346,7 @@ class RoundCoordinator:
 
     def _regroup(self, members: Iterable[int]) -> Replies:
         """Tells `members` to contribute again, for the current group and sync step."""
-        base = replace(self._round, clock=self._round.clock + self._round_length - 1)
+        base = replace(self._round, clock=self._sync_clock)
         return self._reply(
             (m, encode_instruction(replace(base, rank=self._roster[m]), kind="regroup"))
             for m in members
@@ -327,13 +354,16 @@ class RoundCoordinator:
 
     def _pop_receivers(self, sender: int) -> list[int]:
         """Removes and returns the members that are waiting for `sender`'s state."""
-        sources = self._state_sources.items()
-        self._state_sources = {m: source for m, source in sources if source != sender}
-        return [m for m, source in sources if source == sender]
+        receivers = [m for m, source in self._state_sources.items() if source == sender]
+        for receiver in receivers:
+            del self._state_sources[receiver]
+        return receivers
 
     def _reply(self, replies: Iterable[tuple[int, Message]]) -> Replies:
         """Returns `replies` as a list, and marks their recipients as unblocked."""
         outgoing = list(replies)
-        # A member that is to receive a state stays blocked after its instruction.
-        self._blocked -= {m for m, _ in outgoing} - self._state_sources.keys()
+        for member, _ in outgoing:
+            # A member that is to receive a state stays blocked after its instruction.
+            if member not in self._state_sources:
+                self._blocked.discard(member)
         return outgoing

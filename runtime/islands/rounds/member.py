@@ -76,17 +76,12 @@ class Member:
                 del self._state  # free device memory before reinitializing
 
     def _follow_instructions(self) -> None:
+        """Executes one instruction per round, until an instruction ends the run."""
         message, axis = self._receive(), self._axis.name
         while True:
             instruction = self._instruction = decode_instruction(message)
-            if instruction.restores and instruction.step:
-                del self._state  # free device memory before loading
-                store, shapes = self._job.store, self._island.program.abstract_state
-                self._state = store.restore_resized(instruction.step, shapes, axis)
-                # A checkpoint counts global batches, but a live state counts optimizer
-                # steps. The two differ if members were missing.
-                clock = np.array(instruction.clock, np.int32)
-                self._state = self._state._replace(step=clock)
+            if instruction.restores and instruction.step > 0:
+                self._restore(instruction.step, instruction.clock)
             if instruction.receives_state:
                 message = self._receive()
                 if message.kind != "state":
@@ -103,6 +98,15 @@ class Member:
             self._train_round(instruction)
             message = self._receive()
 
+    def _restore(self, step: int, clock: int) -> None:
+        """Replaces the state with the checkpoint of `step`."""
+        del self._state  # free device memory before loading
+        shapes = self._island.program.abstract_state
+        state = self._job.store.restore_resized(step, shapes, self._axis.name)
+        # A checkpoint counts global batches, but a live state counts optimizer steps.
+        # The two differ if members were missing.
+        self._state = state._replace(step=np.array(clock, np.int32))
+
     def _train_round(self, instruction: Instruction) -> None:
         """Takes one step per assigned batch shard, and reports the losses."""
         if instruction.newcomers:
@@ -117,7 +121,7 @@ class Member:
 
         # A late member has joined a later round by now, so reread the instruction.
         losses = [read_loss(m, self._instruction.step) for m in metrics]
-        # Replicas can only differ, and need averaging, on a loose axis.
+        # Replicas need averaging only on a loose axis, along which they may diverge.
         sends_replica = self._instruction.sends_replica and self._axis.is_loose
         replica = export_replica(self._state) if sends_replica else []
         self._link.send(Message({"kind": "done", "losses": losses}, replica))
@@ -149,9 +153,8 @@ class Member:
         if self._instruction.saves:
             # This member's private state would be wrong for all other members.
             state = reset_private_state(state, self._axis.name, with_residuals=True)
-            self._job.save(
-                broadcast_to_members(state, program), step, self._instruction.clock
-            )
+            global_state = broadcast_to_members(state, program)
+            self._job.save(global_state, step, self._instruction.clock)
             self._link.send(Message({"kind": "saved", "step": step}))
         if self._instruction.evaluates:
             self._link.send(self._job.evaluate(program, state, step))

@@ -15,7 +15,7 @@ Any reply may be "rollback" instead. The member then discards its state and send
 """
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 
 import numpy as np
 
@@ -51,20 +51,19 @@ class RoundConfig:
     @property
     def min_group_size(self) -> int:
         """Smallest number of members that may synchronize."""
-        return min(self.min_members, self.quorum or self.min_members)
+        if self.quorum is None:
+            return self.min_members
+        return min(self.min_members, self.quorum)
 
 
 def make_round_config(scheme: Scheme, min_members: int) -> RoundConfig:
     """Reads the round settings from the outermost axis of `scheme`."""
+    partitioned = has_partitioned_data(scheme)
+    config = RoundConfig(scheme.mesh[0].size, min_members, is_partitioned=partitioned)
     redundancy = find_outer_replicas(scheme).redundancy
-    quorum = redundancy if isinstance(redundancy, Quorum) else None
-    return RoundConfig(
-        scheme.mesh[0].size,
-        min_members,
-        quorum=quorum.members if quorum else None,
-        grace=quorum.grace if quorum else 0.0,
-        is_partitioned=has_partitioned_data(scheme),
-    )
+    if isinstance(redundancy, Quorum):
+        return replace(config, quorum=redundancy.members, grace=redundancy.grace)
+    return config
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,18 +152,16 @@ def encode_contributions(
 
 def evaluate_contributions(messages: Sequence[Message]) -> list[Message]:
     """Maps a group's CONTRIBUTE messages to "results" replies, both in rank order."""
-    results = []  # indexed by [collective][member]
-    operands = zip(*(message.arrays for message in messages), strict=True)
+    results: list[list[Array]] = [[] for _ in messages]  # [member][collective]
     # All members run the same step, so any of the headers describes the collectives.
     ops = messages[0].header["ops"]
-    for (kind, is_max, pairs), arrays in zip(ops, operands, strict=True):
-        pairs = tuple(map(tuple, pairs))
-        contributions = [Contribution(kind, x, is_max, pairs) for x in arrays]
-        results.append(evaluate_collective(contributions))
-    return [
-        Message({"kind": "results"}, [result[index] for result in results])
-        for index in range(len(messages))
-    ]
+    operands_by_op = zip(*(message.arrays for message in messages), strict=True)
+    for (kind, is_max, json_pairs), operands in zip(ops, operands_by_op, strict=True):
+        pairs = tuple((source, target) for source, target in json_pairs)
+        contributions = [Contribution(kind, x, is_max, pairs) for x in operands]
+        for member, result in enumerate(evaluate_collective(contributions)):
+            results[member].append(result)
+    return [Message({"kind": "results"}, arrays) for arrays in results]
 
 
 def average_replicas(messages: Sequence[Message]) -> list[Array]:

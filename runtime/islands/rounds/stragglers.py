@@ -6,12 +6,12 @@ let one slow member throttle the run. `RoundCoordinator` therefore times recent 
 and does not wait for members that would miss the timeout anyway.
 """
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Sequence
 from statistics import median
 
-# Number of recent durations that are kept for whole rounds, and for each member.
-ROUND_WINDOW, MEMBER_WINDOW = 9, 3
+ROUND_WINDOW = 9  # number of recent round durations that set the timeout
+MEMBER_WINDOW = 3  # number of recent durations that are kept for each member
 
 
 class StragglerPolicy:
@@ -34,21 +34,21 @@ class StragglerPolicy:
     def __init__(self, quorum: int | None, grace: float) -> None:
         self._quorum, self._grace = quorum, grace
         self._last_start: float | None = None
-        self._round_times: deque[float] = deque(maxlen=ROUND_WINDOW)
+        self._round_durations: deque[float] = deque(maxlen=ROUND_WINDOW)
         self._start_times: dict[int, float] = {}
-        self._durations = defaultdict[int, deque[float]](
-            lambda: deque(maxlen=MEMBER_WINDOW)
-        )
+        self._history: dict[int, deque[float]] = {}  # recent durations by member
 
     @property
     def timeout(self) -> float:
         """Time that a quorum waits: the median round duration, capped at `grace`."""
-        return min(self._grace, median(self._round_times or [self._grace]))
+        if not self._round_durations:
+            return self._grace
+        return min(self._grace, median(self._round_durations))
 
     def start_round(self, members: Sequence[int], now: float) -> None:
         """Records that `members` start training a new round."""
         if self._last_start is not None:
-            self._round_times.append(now - self._last_start)
+            self._round_durations.append(now - self._last_start)
         self._last_start = now
         self._start_times |= dict.fromkeys(members, now)
 
@@ -56,13 +56,14 @@ class StragglerPolicy:
         """Records that `member` has finished its local steps."""
         # A member sends several messages per round, and only the first one is timed.
         if member in self._start_times:
-            self._durations[member].append(now - self._start_times.pop(member))
+            durations = self._history.setdefault(member, deque(maxlen=MEMBER_WINDOW))
+            durations.append(now - self._start_times.pop(member))
 
     def select_awaited(self, members: Sequence[int]) -> Sequence[int]:
         """Returns the members expected to arrive within `timeout` of the quorum."""
         # Use the best recent time, so that writing a checkpoint does not mark a member
         # as slow.
-        best_times = {m: min(self._durations[m]) for m in members if self._durations[m]}
+        best_times = {m: min(self._history[m]) for m in members if m in self._history}
         if self._quorum is None or len(best_times) <= self._quorum:
             return members
         cutoff = sorted(best_times.values())[self._quorum - 1] + self.timeout

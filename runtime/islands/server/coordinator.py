@@ -83,7 +83,8 @@ class ServerCoordinator:
         self._idle = [other for other in self._idle if other != member]
         self._assignments.pop(member, None)
         unfinished = self._evaluating.pop(member, None)
-        self._queued_evaluation = self._queued_evaluation or unfinished
+        if self._queued_evaluation is None:  # otherwise a newer one supersedes it
+            self._queued_evaluation = unfinished
         if member in self._roster:
             rank = self._roster.pop(member)
             self._scheduler.remove_rank(rank)
@@ -105,11 +106,12 @@ class ServerCoordinator:
             self._log_event("begun", step=self.step, places=ranks, steps=train.steps)
 
         previous_step = self.step
-        is_training = previous_step < self._scheduler.steps
+        is_training = previous_step < self._scheduler.final_step
         if is_training and self._pushes and self._scheduler.try_advance():
             self._apply_pushes(previous_step)
-        ends_run = not self._has_ended and self.step >= self._scheduler.steps
-        self._has_ended |= ends_run
+        ends_run = not self._has_ended and self.step >= self._scheduler.final_step
+        if ends_run:
+            self._has_ended = True
         if ends_run or crosses_multiple(previous_step, self.step, train.checkpoint):
             self._model.save(self.step)
             self._log_event("saved", step=self.step)
@@ -128,9 +130,10 @@ class ServerCoordinator:
         replies = []
         if self._queued_evaluation and self._idle and not self._evaluating:
             # The member that has waited longest is a spare, if there is one.
-            member, request = self._idle.pop(0), self._queued_evaluation
-            self._evaluating[member], self._queued_evaluation = request, None
-            replies.append((member, request))
+            member = self._idle.pop(0)
+            replies.append((member, self._queued_evaluation))
+            self._evaluating[member] = self._queued_evaluation
+            self._queued_evaluation = None
         if len(self._roster) < self._min_members:
             return replies
         for member in [m for m in self._idle if m in self._roster]:
@@ -169,8 +172,11 @@ class ServerCoordinator:
         )
 
     def _apply_pushes(self, step: int) -> None:
+        """Turns the queued pushes into one update, which belongs to `step`."""
         # Sort by shard id, so that the sum does not depend on the order of arrival.
-        pushes, losses = zip(*map(self._pushes.pop, sorted(self._pushes)), strict=True)
+        queued = [self._pushes.pop(shard_id) for shard_id in sorted(self._pushes)]
+        pushes = [push for push, _ in queued]
         self._model.update(pushes, step, ends_step=self.step > step)
-        ranks, per_member = [push.rank for push in pushes], [[x] for x in losses]
-        self._log_event("met", step=self.step, losses=per_member, places=ranks)
+        losses = [[loss] for _, loss in queued]  # the log has one list per member
+        ranks = [push.rank for push in pushes]
+        self._log_event("met", step=self.step, losses=losses, places=ranks)

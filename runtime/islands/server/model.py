@@ -34,26 +34,26 @@ class ServerModel:
     """
 
     def __init__(self, job: Job, start: int) -> None:
-        self._job, session = job, job.session
-        scheme, task = session.scheme, session.task
-        self.wire_format = WireFormat(scheme, session.plan)
-        self._update = jax.jit(
-            make_update(scheme, task, session.plan, self.wire_format)
-        )
+        self._job = job
+        scheme, task, plan = job.session.scheme, job.session.task, job.session.plan
+        self.wire_format = WireFormat(scheme, plan)
+        self._update = jax.jit(make_update(scheme, task, plan, self.wire_format))
 
         key = jax.random.key(scheme.train.seed)
         params, variables = jax.jit(task.init)(key), jax.jit(init_variables(task))(key)
         if task.start is not None:
             # Overwrite the random initialization with pretrained weights.
-            params, variables = task.start(params), task.start(variables or {}) or None
+            params = task.start(params)
+            variables = task.start(variables) if variables else None
         self._averager = average = None
         if scheme.train.average is not None:
             shardings = jax.tree.map(lambda leaf: leaf.sharding, params)
             self._averager = ParameterAverage(scheme.train.average.decay, shardings)
             average = self._averager.start(params)
-        optimizer, zero = jax.jit(task.optimizer.init)(params), np.zeros((), np.int32)
+        opt_state = jax.jit(task.optimizer.init)(params)
         # The server has no rule or codec state, and `save` fills in the step.
-        self._state = State(zero, params, optimizer, {}, {}, variables, average)
+        step = np.zeros((), np.int32)
+        self._state = State(step, params, opt_state, {}, {}, variables, average)
         if start:
             self._state = job.store.restore(start, abstract_state(self._state))
         self.leaves = self._to_host_leaves(self._state.params)
@@ -79,18 +79,15 @@ class ServerModel:
 
         These are the averaged parameters if the scheme keeps an average.
         """
-        leaves = self._to_host_leaves(self._state.average or self._state.params)
-        # Copied, since the next update of an average overwrites it.
-        return [
-            # Copy, because the next update of the average overwrites its buffers.
-            leaves[i].copy()
-            for chunk in self.wire_format.pull_chunks
-            for i in chunk
-        ]
+        params = self._state.params if self._averager is None else self._state.average
+        leaves = self._to_host_leaves(params)
+        # Copy, because the next update of the average overwrites its buffers.
+        return [leaves[index].copy() for index in self.wire_format.pull_order]
 
     def save(self, step: int) -> None:
         """Saves the current state as the checkpoint of `step`."""
         self._job.save(self._state, step, clock=step)
 
     def _to_host_leaves(self, params: Any) -> list[Array]:
+        """Flattens `params` and the current variables into NumPy arrays."""
         return [np.asarray(x) for x in jax.tree.leaves((params, self._state.variables))]

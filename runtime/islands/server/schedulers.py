@@ -23,12 +23,12 @@ class Scheduler(Protocol):
     Attributes:
         version: Number of updates applied to the model.
         updates_per_step: Number of updates that consume one global batch.
-        steps: Step at which the run ends.
+        final_step: Step at which the run ends.
     """
 
     version: int
     updates_per_step: int
-    steps: int
+    final_step: int
 
     def add_rank(self, rank: int) -> None:
         """Registers a new worker at `rank`."""
@@ -49,7 +49,7 @@ class Scheduler(Protocol):
         """Unregisters a lost worker and releases its batch shard."""
 
     def stop(self) -> None:
-        """Lowers `steps` to the earliest step at which the run can be saved."""
+        """Lowers `final_step` to the earliest step at which the run can be saved."""
 
 
 class AsyncScheduler:
@@ -60,7 +60,7 @@ class AsyncScheduler:
         num_ranks: Number of worker slots, and so of updates per step.
         max_staleness: Largest accepted age of a gradient in whole steps, or None for no
             limit.
-        bound: Largest lead over the slowest worker, in pushes, at which a worker may
+        max_lead: Largest lead over the slowest worker, in pushes, at which a worker may
             still pull. None for no limit.
     """
 
@@ -69,11 +69,15 @@ class AsyncScheduler:
         ledger: ShardLedger,
         num_ranks: int,
         max_staleness: int | None = None,
-        bound: int | None = None,
+        max_lead: int | None = None,
     ) -> None:
-        self._ledger, self._max_staleness, self._bound = ledger, max_staleness, bound
+        self._ledger, self._max_staleness, self._max_lead = (
+            ledger,
+            max_staleness,
+            max_lead,
+        )
         self.version, self.updates_per_step = ledger.step * num_ranks, num_ranks
-        self.steps = ledger.step + ledger.num_remaining // num_ranks
+        self.final_step = ledger.step + ledger.num_remaining // num_ranks
         self._num_pushes: dict[int, int] = {}  # accepted pushes of each live rank
 
     def add_rank(self, rank: int) -> None:
@@ -89,11 +93,11 @@ class AsyncScheduler:
 
     def accept(self, rank: int, version: int) -> bool:
         """Accepts a push, or rejects it as too stale and requeues its shard."""
-        age = (self.version - version) // self.updates_per_step
-        if self._max_staleness is not None and age > self._max_staleness:
+        staleness = (self.version - version) // self.updates_per_step
+        if self._max_staleness is not None and staleness > self._max_staleness:
             self._ledger.revoke(rank)
             return False
-        assert not self._is_ahead(rank), "an update beyond the bound on staleness"
+        assert not self._is_ahead(rank), "push exceeds the staleness bound"
         self._ledger.commit(rank)
         self._num_pushes[rank] += 1
         return True
@@ -110,11 +114,11 @@ class AsyncScheduler:
 
     def stop(self) -> None:
         """Ends the run once all partly assigned batches are trained."""
-        self.steps = self._ledger.close()
+        self.final_step = self._ledger.close()
 
     def _is_ahead(self, rank: int) -> bool:
         lead = self._num_pushes[rank] - min(self._num_pushes.values())
-        return self._bound is not None and lead > self._bound
+        return self._max_lead is not None and lead > self._max_lead
 
 
 class SyncScheduler:
@@ -148,27 +152,27 @@ class SyncScheduler:
         *,
         is_partitioned: bool = False,
     ) -> None:
-        self.version, self.steps = steps.start, steps.stop
+        self.version, self.final_step = steps.start, steps.stop
         self._num_shards, self._repeats = num_shards, repeats
         self._backup, self._is_partitioned = backup, is_partitioned
         self._assigned: dict[int, int] = {}  # rank -> shard index in this batch
         self._pushed: set[int] = set()  # accepted shard indices of this batch
-        self._present: set[int] = set()  # ranks with a live worker
+        self._live_ranks: set[int] = set()  # ranks with a live worker
 
     def add_rank(self, rank: int) -> None:
         """Registers a new worker at `rank`."""
-        self._present.add(rank)
+        self._live_ranks.add(rank)
 
     def assign(self, rank: int) -> int | None:
         """Returns a missing shard of the current batch that `rank` should compute."""
         candidates = [rank // self._repeats]
         if not self._is_partitioned:
             # After its default shard, a worker takes over shards of lost workers.
-            covered = {other // self._repeats for other in self._present}
+            covered = {other // self._repeats for other in self._live_ranks}
             covered.update(self._assigned.values())
             candidates += [s for s in range(self._num_shards) if s not in covered]
         shard = next((s for s in candidates if s not in self._pushed), None)
-        if shard is None or self.version >= self.steps:
+        if shard is None or self.version >= self.final_step:
             return None
         self._assigned[rank] = shard
         return self.version * self._num_shards + shard
@@ -179,27 +183,30 @@ class SyncScheduler:
         shard = self._assigned.pop(rank, None)
         if shard is None or shard in self._pushed:
             return False
-        assert version == self.version, "an update with a gradient of another step"
+        assert version == self.version, "push belongs to a different step"
         self._pushed.add(shard)
         return True
 
     def try_advance(self) -> bool:
         """Moves to the next batch if enough shards have been pushed."""
+        has_enough = len(self._pushed) >= self._num_shards - self._backup
         # No worker can take over the private shard of an absent rank, so it is skipped.
-        is_exhausted = self._is_partitioned and self._pushed >= self._present
-        if len(self._pushed) < self._num_shards - self._backup and not is_exhausted:
+        is_exhausted = self._is_partitioned and self._live_ranks.issubset(self._pushed)
+        if not (has_enough or is_exhausted):
             return False
-        self.version, self._assigned, self._pushed = self.version + 1, {}, set()
+        self.version += 1
+        self._assigned.clear()
+        self._pushed.clear()
         return True
 
     def remove_rank(self, rank: int) -> None:
         """Releases a lost worker's shard."""
-        self._present.remove(rank)
+        self._live_ranks.remove(rank)
         self._assigned.pop(rank, None)
 
     def stop(self) -> None:
         """Ends the run at once, discarding the incomplete step."""
-        self.steps, self._assigned = self.version, {}
+        self.final_step, self._assigned = self.version, {}
 
 
 def make_scheduler(scheme: Scheme, start: int) -> Scheduler:
@@ -213,7 +220,7 @@ def make_scheduler(scheme: Scheme, start: int) -> Scheduler:
             ShardLedger(num_ranks, steps, start, is_partitioned=is_partitioned),
             num_ranks,
             max_staleness=getattr(replicas.consistency, "max_staleness", None),
-            bound=getattr(replicas.consistency, "bound", None),
+            max_lead=getattr(replicas.consistency, "bound", None),
         )
     num_shards = count_batch_shards(scheme)
     return SyncScheduler(

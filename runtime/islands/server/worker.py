@@ -6,7 +6,6 @@ on the server, so the only training state that a worker carries between pushes i
 error feedback residual. See `coordinator` for the messages.
 """
 
-import itertools
 from collections.abc import Sequence
 from typing import Any
 
@@ -30,13 +29,8 @@ class Worker:
 
     def __init__(self, job: Job, island: Island) -> None:
         self._island = island
-        self._wire_format = wire_format = WireFormat(
-            job.session.scheme, job.session.plan
-        )
-        # An island's arrays have a leading replica dim of size 1, which is not sent.
-        self._encode = jax.jit(
-            lambda arrays, *others: wire_format.encode(*drop_dims(arrays, 1), *others)
-        )
+        self._wire_format = WireFormat(job.session.scheme, job.session.plan)
+        self._jitted_encode = jax.jit(self._encode)
         state, residual = self._init_state()
         # Warm up twice, because the residual is a host array in the first call and a
         # device array in all later calls.
@@ -78,12 +72,18 @@ class Worker:
 
     def _load_model(self, state: State, arrays: Sequence[Array]) -> State:
         """Copies pulled arrays, in pull order, into the state on the devices."""
-        leaves, tree = jax.tree.flatten((state.params, state.variables))
-        indices = itertools.chain(*self._wire_format.pull_chunks)
-        for i, array in zip(indices, arrays, strict=True):
+        leaves, treedef = jax.tree.flatten((state.params, state.variables))
+        for i, array in zip(self._wire_format.pull_order, arrays, strict=True):
             leaves[i] = jax.device_put(array[None], leaves[i].sharding)
-        params, variables = jax.tree.unflatten(tree, leaves)
+        params, variables = jax.tree.unflatten(treedef, leaves)
         return state._replace(params=params, variables=variables)
+
+    def _encode(self, state: State, residual: Any, shard_id: int) -> tuple[Any, Any]:
+        """Returns the arrays to push after a step, and the new residual."""
+        # The worker's no-op optimizer stores the gradient as its state. All arrays have
+        # a leading replica dim of size 1, which is not sent.
+        gradients, variables = drop_dims((state.optimizer, state.variables), 1)
+        return self._wire_format.encode(gradients, variables, residual, shard_id)
 
     def _compute_push(
         self, job: Job, state: State, residual: Any, shard_id: int
@@ -94,9 +94,6 @@ class Worker:
         step, index = divmod(shard_id, len(self._island.full_group))
         pending = self._island.begin_step(state, job.read_shard(shard_id), index)
         state, metrics = self._island.finish_step(pending)
-        # The worker's no-op optimizer stores the gradient as its state.
-        arrays, residual = self._encode(
-            (state.optimizer, state.variables), residual, shard_id
-        )
+        arrays, residual = self._jitted_encode(state, residual, shard_id)
         header = {"kind": "push", "loss": read_loss(metrics, step)}
         return state, residual, Message(header, jax.device_get(arrays))

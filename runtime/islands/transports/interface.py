@@ -42,11 +42,11 @@ class WatchdogLink(NamedTuple):
 
     Attributes:
         link: The wrapped connection.
-        seconds: Time allowed between one `receive` returning and the next call.
+        timeout: Seconds allowed between one `receive` returning and the next call.
     """
 
     link: Link
-    seconds: float
+    timeout: float
 
     def send(self, message: Message) -> None:
         """Forwards a message, leaving the watchdog running."""
@@ -57,7 +57,7 @@ class WatchdogLink(NamedTuple):
         faulthandler.cancel_dump_traceback_later()
         message = self.link.receive()
         # `faulthandler` works without the GIL, and prints where the member is stuck.
-        faulthandler.dump_traceback_later(self.seconds, exit=True)
+        faulthandler.dump_traceback_later(self.timeout, exit=True)
         return message
 
 
@@ -70,7 +70,7 @@ class Transport(Protocol):
     def send(self, member: int, message: Message) -> None:
         """Queues a message for `member`, or drops it if the member is lost."""
 
-    def receive(self, seconds: float) -> tuple[int, Message] | None:
+    def receive(self, timeout: float) -> tuple[int, Message] | None:
         """Returns the next `(sender, message)`, or None on a timeout or a loss."""
 
     def pop_lost(self) -> dict[int, str]:
@@ -126,10 +126,10 @@ class ListenerTransport:
         if listener := self._listeners.get(member):
             listener.send(message)
 
-    def receive(self, seconds: float) -> tuple[int, Message] | None:
+    def receive(self, timeout: float) -> tuple[int, Message] | None:
         """Returns the next `(sender, message)`, or None on a timeout or a loss."""
         try:
-            member, content = self._inbox.get(timeout=max(seconds, 0.0))
+            member, content = self._inbox.get(timeout=max(timeout, 0.0))
         except queue.Empty:
             return None
         if isinstance(content, Message):

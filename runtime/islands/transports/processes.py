@@ -26,8 +26,9 @@ from diamond.runtime.supervisor.workers import kill_process, start_process
 
 # Environment variables that pass a member its socket descriptor and heartbeat timeout.
 SOCKET_ENV = "DIAMOND_COORDINATOR_SOCKET"
-HEARTBEAT_ENV = "DIAMOND_COORDINATOR_HEARTBEAT"
+TIMEOUT_ENV = "DIAMOND_COORDINATOR_HEARTBEAT"
 HEARTBEAT = Message({"kind": "heartbeat"})
+BEATS_PER_TIMEOUT = 4  # several, so that one delayed heartbeat is harmless
 START_TIMEOUT = 120.0  # seconds allowed until a new process sends its first heartbeat
 EXIT_TIMEOUT = 5.0  # seconds to wait for a process to exit
 POLL_INTERVAL = 0.25  # seconds
@@ -65,6 +66,7 @@ class SocketLink:
         self._connection.close()
 
     def _drain_outbox(self) -> None:
+        """Sends queued messages, or heartbeats while idle, until the link closes."""
         with contextlib.suppress(OSError):  # `receive` reports a broken connection
             while True:
                 try:
@@ -90,8 +92,7 @@ def connect_to_coordinator(
     """
     connection = socket.socket(fileno=int(environment[SOCKET_ENV]))
     connection.set_inheritable(False)
-    # Send four heartbeats per timeout, so that one delayed heartbeat is harmless.
-    link = SocketLink(connection, float(environment[HEARTBEAT_ENV]) / 4)
+    link = SocketLink(connection, float(environment[TIMEOUT_ENV]) / BEATS_PER_TIMEOUT)
     link.send(HEARTBEAT)
     return contextlib.closing(link)
 
@@ -104,19 +105,19 @@ class _ProcessListener(threading.Thread):
         member: int,
         command: Sequence[str],
         environment: Mapping[str, str],
-        heartbeat: float,
+        timeout: float,
         inbox: Inbox,
     ) -> None:
         super().__init__(daemon=True, name=f"member {member}")
-        self._member, self._heartbeat, self._inbox = member, heartbeat, inbox
-        self._timeout = max(heartbeat, START_TIMEOUT)
+        self._member, self._timeout, self._inbox = member, timeout, inbox
+        self._current_timeout = max(timeout, START_TIMEOUT)
         self._connection, child_end = socket.socketpair()
         with child_end:
             fd = child_end.fileno()
-            env = {**environment, SOCKET_ENV: str(fd), HEARTBEAT_ENV: str(heartbeat)}
+            env = {**environment, SOCKET_ENV: str(fd), TIMEOUT_ENV: str(timeout)}
             self._process = start_process(command, env, str(member), [fd])
-        self._readable = select.poll()
-        self._readable.register(self._connection, select.POLLIN)
+        self._poller = select.poll()
+        self._poller.register(self._connection, select.POLLIN)
         self._link = SocketLink(self._connection)
 
     def send(self, message: Message) -> None:
@@ -126,14 +127,15 @@ class _ProcessListener(threading.Thread):
         kill_process(self._process)
 
     def run(self) -> None:
-        reason = "has lost its connection"
+        """Forwards messages until the member is lost, then cleans up and reports it."""
+        reason = "lost its connection"
         try:
             while True:
                 message = messages.receive(self._connection, self._wait_for_bytes)
                 if message.header != HEARTBEAT.header:
                     self._inbox.put((self._member, message))
         except TimeoutError:
-            reason = f"was silent for {self._timeout:g} s"
+            reason = f"did not respond for {self._current_timeout:g} s"
         except OSError:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 reason = describe_exit(self._process.wait(EXIT_TIMEOUT))
@@ -152,14 +154,16 @@ class _ProcessListener(threading.Thread):
         """Blocks until the socket is readable, or raises if the member is lost."""
         # Count polls instead of reading a clock, so that time during which the launcher
         # was suspended does not count against the member.
-        for _ in range(round(self._timeout / POLL_INTERVAL)):
+        for _ in range(round(self._current_timeout / POLL_INTERVAL)):
             # Check for an exit first, so that the member's last bytes are still read.
             has_exited = self._process.poll() is not None
-            if self._readable.poll(1000 * POLL_INTERVAL):
-                self._timeout = self._heartbeat  # startup is over
+            if self._poller.poll(1000 * POLL_INTERVAL):
+                self._current_timeout = self._timeout  # startup is over
                 return
             if has_exited:
-                raise ConnectionError("only a child of the member holds its socket")
+                raise ConnectionError(
+                    "member exited, but a child still holds its socket"
+                )
         raise TimeoutError
 
 
@@ -171,27 +175,27 @@ class ProcessTransport(ListenerTransport):
     Args:
         arguments: Arguments to the Python interpreter that run a member.
         devices_per_member: Number of local devices reserved for each member.
-        heartbeat: Seconds of silence after which a member counts as lost.
+        timeout: Seconds of silence after which a member counts as lost.
     """
 
     def __init__(
-        self, arguments: Sequence[str], devices_per_member: int, heartbeat: float
+        self, arguments: Sequence[str], devices_per_member: int, timeout: float
     ) -> None:
         super().__init__()
         self._command = [sys.executable, *arguments]
         self._environment = dict(os.environ)
-        self._devices_per_member, self._heartbeat = devices_per_member, heartbeat
+        self._devices_per_member, self._timeout = devices_per_member, timeout
         self._first_devices: dict[int, int] = {}  # member -> start of its device range
 
     def start(self, member: int) -> None:
         """Spawns a member on the lowest range of devices that no live member uses."""
         in_use = {self._first_devices[other] for other in self._listeners}
-        size = self._devices_per_member
-        first = next(i for i in itertools.count(0, size) if i not in in_use)
-        devices = ",".join(map(str, range(first, first + size)))
+        num_devices = self._devices_per_member
+        first = next(i for i in itertools.count(0, num_devices) if i not in in_use)
+        devices = ",".join(map(str, range(first, first + num_devices)))
         environment = {**self._environment, LOCAL_DEVICES_ENV: devices}
         listener = _ProcessListener(
-            member, self._command, environment, self._heartbeat, self._inbox
+            member, self._command, environment, self._timeout, self._inbox
         )
         self._listeners[member], self._first_devices[member] = listener, first
         listener.start()

@@ -8,7 +8,6 @@ lost member as a new member.
 """
 
 import contextlib
-import itertools
 import os
 import queue
 import threading
@@ -48,7 +47,7 @@ class _ActorListener(threading.Thread):
         note: Callable[[str], None],
     ) -> None:
         super().__init__(daemon=True, name=f"member {member}")
-        self._member, self._heartbeat = member, spec.heartbeat
+        self._member, self._timeout = member, spec.timeout
         self._resources, self._inbox, self._note = resources, inbox, note
         # Ray takes its built-in resources as separate arguments.
         custom = dict(resources)
@@ -74,13 +73,14 @@ class _ActorListener(threading.Thread):
         self._is_terminated = True
 
     def run(self) -> None:
+        """Forwards messages until the member is lost, then cleans up and reports it."""
         sender = threading.Thread(target=self._drain_outbox, daemon=True)
         sender.start()
-        reason = "has lost its connection"
+        reason = "lost its connection"
         try:
             reason = self._listen()
         except TimeoutError:
-            reason = f"was silent for {self._heartbeat:g} s, as was its Ray actor"
+            reason = f"and its Ray actor did not respond for {self._timeout:g} s"
         except ray.exceptions.RayError as error:
             reason = f"was lost with its Ray actor ({_describe_error(error)})"
         finally:
@@ -99,12 +99,12 @@ class _ActorListener(threading.Thread):
         node = self._schedule_actor()
         if problem := self._fetch(self._actor.start.remote(), START_TIMEOUT):
             return (
-                f"cannot start on {node}: {problem}; all nodes must share the working "
-                "directory, the scheme and the run folder"
+                f"failed to start on {node}: {problem}; all nodes must share the "
+                "working directory, the scheme and the run directory"
             )
-        self._note(f"member {self._member} starts on {node}")
+        self._note(f"member {self._member} is starting on {node}")
         while True:
-            received = self._fetch(self._actor.receive.remote(), self._heartbeat)
+            received = self._fetch(self._actor.receive.remote(), self._timeout)
             if isinstance(received, str):
                 return received
             if received is not None:
@@ -120,27 +120,28 @@ class _ActorListener(threading.Thread):
                 return self._wait_for_node()
             except ray.exceptions.ActorDiedError as error:
                 reason = _describe_error(error)
-                self._note(f"member {self._member} is placed again ({reason})")
+                self._note(f"rescheduling member {self._member} ({reason})")
                 self._actor = self._make_actor()
         return self._wait_for_node()
 
     def _wait_for_node(self) -> str:
         """Waits indefinitely, since a node may still join, and reports the shortage."""
-        call, seconds = self._actor.locate.remote(), FIRST_NOTE_DELAY
+        call, seconds = self._actor.describe_node.remote(), FIRST_NOTE_DELAY
         while not self._wait_for_call(call, seconds) and not self._is_terminated:
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
             shortage = _describe_shortage(self._resources, nodes)
-            self._note(f"member {self._member} waits for a node: {shortage}")
+            self._note(f"member {self._member} is waiting for a node: {shortage}")
             seconds = NOTE_INTERVAL
-        return str(self._fetch(call, self._heartbeat))
+        return str(self._fetch(call, self._timeout))
 
     def _wait_for_call(self, call: Any, seconds: float) -> bool:
         """Returns whether `call` completes within `seconds`, without fetching it."""
-        for num_polls in itertools.count():
-            if self._is_terminated or num_polls * POLL_INTERVAL >= seconds:
-                break
-            if ray.wait([call], timeout=POLL_INTERVAL, fetch_local=False)[0]:
+        waited = 0.0
+        while waited < seconds and not self._is_terminated:
+            finished, _ = ray.wait([call], timeout=POLL_INTERVAL, fetch_local=False)
+            if finished:
                 return True
+            waited += POLL_INTERVAL
         return False
 
     def _fetch(self, call: Any, seconds: float) -> Any:
@@ -156,6 +157,7 @@ class _ActorListener(threading.Thread):
         raise TimeoutError
 
     def _drain_outbox(self) -> None:
+        """Sends queued messages to the actor, until `run` queues None."""
         try:
             # Wait for each call, because a threaded actor may reorder concurrent calls.
             while (message := self._outbox.get()) is not None:
@@ -164,7 +166,7 @@ class _ActorListener(threading.Thread):
             pass  # `run` reports the loss
         except ray.exceptions.RayError as error:
             reason = _describe_error(error)
-            self._note(f"Ray cannot send a message to member {self._member}: {reason}")
+            self._note(f"failed to send a message to member {self._member}: {reason}")
             ray.kill(self._actor)  # the member would otherwise wait forever
 
 
@@ -177,7 +179,7 @@ class RayTransport(ListenerTransport):
     Args:
         arguments: Arguments to a node's Python interpreter that run a member.
         devices_per_member: Number of devices of each member, all on one node.
-        heartbeat: Seconds of silence after which a member counts as lost.
+        timeout: Seconds of silence after which a member counts as lost.
         address: `HOST:PORT` of the cluster's head, or "auto".
         resources: Ray resources per member. They override the default of one CPU per
             device, plus one GPU per device if the cluster has GPUs.
@@ -189,7 +191,7 @@ class RayTransport(ListenerTransport):
         self,
         arguments: Sequence[str],
         devices_per_member: int,
-        heartbeat: float,
+        timeout: float,
         *,
         address: str,
         resources: Mapping[str, float],
@@ -201,14 +203,14 @@ class RayTransport(ListenerTransport):
         self._resources = {"CPU": devices_per_member, **resources}
         env = {k: v for k, v in os.environ.items() if k.startswith(("JAX_", "XLA_"))}
         self._spec = MemberSpec(
-            arguments, devices_per_member, heartbeat, Path.cwd(), env, shared={}
+            arguments, devices_per_member, timeout, Path.cwd(), env, shared_files={}
         )
         self._connection = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         spec = self._spec
         # The files include the run's lock, which is not yet written at construction.
-        spec.shared.update({path: path.read_bytes() for path in self._shared})
+        spec.shared_files.update({path: path.read_bytes() for path in self._shared})
         self._note(self._connection.enter_context(connect_to_ray(self._address)))
         wants_cpu = spec.environment.get("JAX_PLATFORMS") == "cpu"
         if ray.cluster_resources().get("GPU") and not wants_cpu:
@@ -236,19 +238,21 @@ def _describe_shortage(
 ) -> str:
     """Explains why no node is available, given each live node's total resources."""
     amounts = ",".join(f"{name}={amount:g}" for name, amount in needed.items())
-    fits = any(all(node.get(n, 0) >= x for n, x in needed.items()) for node in nodes)
-    state = "all such nodes are busy" if fits else "no node has that much"
-    return (
-        f"it needs {amounts}, and {state}; see `ray status`, and add a node or ask for "
-        "less with --resources"
-    )
+    cause = "no node is large enough"
+    for node in nodes:
+        if all(node.get(name, 0) >= amount for name, amount in needed.items()):
+            cause = "all suitable nodes are busy"
+    hint = "check `ray status`, then add a node or reduce --resources"
+    return f"it needs {amounts}, but {cause}; {hint}"
 
 
 def _describe_error(error: Exception) -> str:
     """Extracts a one-line cause from a Ray error."""
     if isinstance(error, ray.exceptions.RayActorError | ray.exceptions.RayTaskError):
-        # The cause is the last line, after a description of the actor. Ray may append a
-        # generic "never ran" remark, which is dropped.
-        text = str(error).partition("The actor never ran")[0]  # which is no cause
-        return text.strip().splitlines()[-1].partition(". ")[0].strip(". \t")
+        # The cause is on the message's last line, preceded by a long description of
+        # the actor, and possibly followed by a generic "never ran" remark.
+        text, _, _ = str(error).partition("The actor never ran")
+        last_line = text.strip().splitlines()[-1]
+        first_sentence, _, _ = last_line.partition(". ")
+        return first_sentence.strip(". \t")
     return format_reason(error)

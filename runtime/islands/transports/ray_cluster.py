@@ -20,8 +20,8 @@ AUTH_MODE_ENV = "RAY_AUTH_MODE"
 MIN_VERSION = (2, 61)
 CONNECT_TIMEOUT = 10.0  # seconds
 TOKEN_ADVICE = (
-    "make one with `ray get-auth-token --generate`, copy ~/.ray/auth_token to each "
-    f"node, and set {AUTH_MODE_ENV}=token for every `ray start` and for this command"
+    "run `ray get-auth-token --generate`, copy ~/.ray/auth_token to each node, and "
+    f"set {AUTH_MODE_ENV}=token for every `ray start` and for this command"
 )
 
 
@@ -40,17 +40,18 @@ def connect_to_ray(address: str) -> Iterator[str]:
         SetupError: If Ray is too old, the cluster is unreachable, authentication is
             disabled, or the token is missing or wrong.
     """
-    if tuple(map(int, ray.__version__.split(".")[:2])) < MIN_VERSION:
+    major, minor, *_ = ray.__version__.split(".")
+    if (int(major), int(minor)) < MIN_VERSION:
         raise SetupError(
-            f"Ray {ray.__version__} may admit strangers without a token: upgrade it on "
-            "every node with `pip install 'diamondc[ray]'`"
+            f"Ray {ray.__version__} may accept unauthenticated connections; upgrade it "
+            "on every node with `pip install 'diamondc[ray]'`"
         )
     # A cluster without authentication rejects clients that present a token, so checking
     # the client's mode also covers the cluster.
     if os.environ.get(AUTH_MODE_ENV, "token").lower() != "token":
         raise SetupError(
-            "--ray needs Ray's token, without which whoever reaches its ports can run "
-            f"code on the cluster: {TOKEN_ADVICE}"
+            "--ray requires token authentication, because anyone who can reach Ray's "
+            f"ports could otherwise run code on the cluster; {TOKEN_ADVICE}"
         )
     if address != "auto":
         _check_reachable(address)
@@ -62,33 +63,34 @@ def connect_to_ray(address: str) -> Iterator[str]:
         except ray.exceptions.AuthenticationError as error:
             raise SetupError(
                 f"the token for Ray at {address} is missing or wrong: copy the head's "
-                "~/.ray/auth_token to this machine, or set RAY_AUTH_TOKEN. If the "
-                f"cluster asks for no token, {TOKEN_ADVICE}"
+                "~/.ray/auth_token to this machine, or set RAY_AUTH_TOKEN. If "
+                f"authentication is disabled on the cluster, {TOKEN_ADVICE}"
             ) from error
         except (OSError, RuntimeError, ValueError) as error:
             raise SetupError(
-                f"cannot join Ray at {address}: {format_reason(error)}"
+                f"cannot connect to Ray at {address}: {format_reason(error)}"
             ) from error
         yield (
-            f"Ray at {context.address_info['gcs_address']} asks for its token. Diamond "
-            "opens no port; Ray opens several on each node, and one in each member's "
-            "actor and in this process, maybe on all interfaces, and encrypts nothing "
-            "without RAY_USE_TLS=1"
+            f"connected to Ray at {context.address_info['gcs_address']} with token "
+            "authentication. Diamond opens no ports. Ray opens several per node, one "
+            "per member and one in this process, possibly on all interfaces. Traffic "
+            "is unencrypted unless RAY_USE_TLS=1"
         )
 
 
 def _check_reachable(address: str) -> None:
     """Fails fast on a bad address, which `ray.init` would retry for minutes."""
     host, _, port = address.rpartition(":")
+    is_valid_port = port.isdecimal() and int(port) < 2**16
     # The test for "/" rejects Ray Client addresses (`ray://...`).
-    if not host or "/" in host or not port.isdecimal() or int(port) >= 2**16:
+    if not host or "/" in host or not is_valid_port:
         raise SetupError(
-            f"--ray takes `auto` or HOST:PORT of the cluster's head, not `{address}`"
+            f"--ray expects `auto` or HOST:PORT of the head node, found `{address}`"
         )
     try:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT).close()
     except OSError as error:
         raise SetupError(
-            f"no Ray answers at {address}: {format_reason(error)}; give the address "
-            "that `ray start --head` prints"
+            f"cannot reach Ray at {address}: {format_reason(error)}; use the address "
+            "printed by `ray start --head`"
         ) from error

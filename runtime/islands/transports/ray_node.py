@@ -16,7 +16,10 @@ import ray
 
 from diamond.runtime.failures import format_reason
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.processes import ProcessTransport
+from diamond.runtime.islands.transports.processes import (
+    BEATS_PER_TIMEOUT,
+    ProcessTransport,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,18 +29,18 @@ class MemberSpec:
     Attributes:
         arguments: Arguments to the node's Python interpreter that run a member.
         num_devices: Number of devices of the member.
-        heartbeat: Seconds of silence after which the member counts as lost.
+        timeout: Seconds of silence after which the member counts as lost.
         directory: Working directory, which must exist on the node.
         environment: Variables added to the node's environment.
-        shared: Expected contents of files, used to verify the shared file system.
+        shared_files: Expected contents of files, used to verify the shared file system.
     """
 
     arguments: Sequence[str]
     num_devices: int
-    heartbeat: float
+    timeout: float
     directory: Path
     environment: dict[str, str]
-    shared: dict[Path, bytes]
+    shared_files: dict[Path, bytes]
 
 
 class MemberActor:
@@ -59,15 +62,15 @@ class MemberActor:
         spec = self._spec
         try:
             os.chdir(spec.directory)
-            for path, contents in spec.shared.items():
+            for path, contents in spec.shared_files.items():
                 if path.read_bytes() != contents:
-                    return f"{path} is not the file that the run began with"
+                    return f"{path} differs from the launcher's copy"
         except OSError as error:
             return f"{error.filename}: {format_reason(error)}"
         # This must come first, because `ProcessTransport` copies the environment.
         os.environ.update(spec.environment)
         self._transport = ProcessTransport(
-            spec.arguments, spec.num_devices, spec.heartbeat
+            spec.arguments, spec.num_devices, spec.timeout
         )
         self._exit_stack.enter_context(self._transport).start(self._member)
         return None
@@ -76,7 +79,7 @@ class MemberActor:
         """Kills the member and its children, and waits for the member to exit."""
         self._exit_stack.close()
 
-    def locate(self) -> str:
+    def describe_node(self) -> str:
         """Returns the node's IP address and abbreviated Ray id, for display."""
         node_id = ray.get_runtime_context().get_node_id()
         return f"{ray.util.get_node_ip_address()} (node {node_id[:8]})"
@@ -88,5 +91,7 @@ class MemberActor:
     def receive(self) -> Message | str | None:
         """Returns the next message, the reason for a loss, or None if idle."""
         # Return well within the timeout, since each reply is the actor's heartbeat.
-        received = self._transport.receive(self._spec.heartbeat / 4)
-        return received[1] if received else self._transport.pop_lost().get(self._member)
+        if received := self._transport.receive(self._spec.timeout / BEATS_PER_TIMEOUT):
+            _, message = received
+            return message
+        return self._transport.pop_lost().get(self._member)

@@ -22,9 +22,9 @@ from typing import NamedTuple, Self
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Link
 
-DEFAULT_PACE = 0.1  # mean simulated seconds per message
+DEFAULT_DELAY = 0.1  # mean simulated seconds per message
 DEADLOCK_TIME = 3600.0  # simulated idle seconds after which the run counts as stuck
-KILLED, ENDED = "was killed", "has ended"
+KILLED, EXITED = "was killed", "exited"  # reasons for a loss
 
 
 class _Arrival(NamedTuple):
@@ -44,15 +44,15 @@ class _Link(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Member:
+class _MemberState:
     """A member's thread and mailbox, guarded by the transport's condition variable."""
 
     thread: threading.Thread
     rng: random.Random
-    clock: float = 0.0  # arrival time of its latest message
+    last_arrival: float = 0.0  # arrival time of its latest message
     inbox: deque[Message] = field(default_factory=deque)
     is_waiting: bool = False
-    has_ended: bool = False
+    has_exited: bool = False
     is_lost: bool = False
 
 
@@ -63,15 +63,15 @@ class ThreadTransport:
         run: A member's main function, called with its id and its link.
         seed: Seed of the simulation, in which only a member's main thread may use its
             link. If None, members run concurrently in real time.
-        paces: Mean simulated seconds per message, by member id (default
-            `DEFAULT_PACE`). Each delay is uniform within 50% of the mean.
-        kills: Simulated time at which to kill a member, by member id. A member that
+        delays: Mean simulated seconds per message, by member id (default
+            `DEFAULT_DELAY`). Each delay is uniform within 50% of the mean.
+        kill_at: Simulated time at which to kill a member, by member id. A member that
             starts after that time is killed immediately.
 
     Example:
         >>> def greet(member, link):
         ...     link.send(Message({"kind": "greet"}))
-        >>> with ThreadTransport(greet, seed=0, paces={0: 600.0}) as transport:
+        >>> with ThreadTransport(greet, seed=0, delays={0: 600.0}) as transport:
         ...     transport.start(0)
         ...     transport.receive(60.0), transport.now(), transport.receive(900.0)
         (None, 60.0, (0, Message(header={'kind': 'greet'}, arrays=())))
@@ -82,14 +82,14 @@ class ThreadTransport:
         run: Callable[[int, Link], None],
         *,
         seed: int | None = None,
-        paces: Mapping[int, float] | None = None,
-        kills: Mapping[int, float] | None = None,
+        delays: Mapping[int, float] | None = None,
+        kill_at: Mapping[int, float] | None = None,
     ) -> None:
-        assert seed is not None or not (paces or kills), "simulated time needs a seed"
+        assert seed is not None or not (delays or kill_at), "simulation needs a seed"
         self._run, self._seed = run, seed
-        self._paces, self._kills = paces or {}, kills or {}
+        self._delays, self._kill_at = delays or {}, kill_at or {}
         self._condition = threading.Condition()  # guards all fields below
-        self._members: dict[int, _Member] = {}
+        self._members: dict[int, _MemberState] = {}
         self._arrivals: list[_Arrival] = []  # a heap
         self._serials = itertools.count()
         self._lost: dict[int, str] = {}
@@ -111,9 +111,9 @@ class ThreadTransport:
         with self._condition:
             # One generator per member keeps its delays independent of other members.
             rng = random.Random(f"{self._seed} {member}")
-            self._members[member] = _Member(thread, rng)
-            if member in self._kills:
-                self._schedule(max(self._kills[member], self._time), member, KILLED)
+            self._members[member] = _MemberState(thread, rng)
+            if member in self._kill_at:
+                self._schedule(max(self._kill_at[member], self._time), member, KILLED)
             thread.start()
             self._wake(member)
 
@@ -124,10 +124,10 @@ class ThreadTransport:
                 self._members[member].inbox.append(message)
                 self._wake(member)
 
-    def receive(self, seconds: float) -> tuple[int, Message] | None:
+    def receive(self, timeout: float) -> tuple[int, Message] | None:
         """Returns the next `(sender, message)`, or None on a timeout or a loss."""
         with self._condition:
-            if not self._wait_for_arrival(max(seconds, 0.0)):
+            if not self._wait_for_arrival(max(timeout, 0.0)):
                 return None
             _, _, member, content = heapq.heappop(self._arrivals)
             if isinstance(content, Message):
@@ -151,18 +151,17 @@ class ThreadTransport:
             if not self._members[member].is_lost:
                 self._mark_lost(member, KILLED)
 
-    def _wait_for_arrival(self, seconds: float) -> bool:
-        """Advances time by up to `seconds`, and returns whether an arrival is due."""
+    def _wait_for_arrival(self, timeout: float) -> bool:
+        """Advances time by up to `timeout`, and returns whether an arrival is due."""
         if self._seed is None:
-            return self._condition.wait_for(lambda: bool(self._arrivals), seconds)
-        if self._arrivals and self._arrivals[0].time <= self._time + seconds:
+            return self._condition.wait_for(lambda: bool(self._arrivals), timeout)
+        if self._arrivals and self._arrivals[0].time <= self._time + timeout:
             self._time = self._last_arrival = self._arrivals[0].time
             return True
-        is_stuck = (
-            not self._arrivals and self._time > self._last_arrival + DEADLOCK_TIME
-        )
-        assert not is_stuck, "the coordinator and all members wait for each other"
-        self._time += seconds
+        idle_time = self._time - self._last_arrival
+        is_stuck = not self._arrivals and idle_time > DEADLOCK_TIME
+        assert not is_stuck, "deadlock: the coordinator and members wait for each other"
+        self._time += timeout
         return False
 
     def _mark_lost(self, member: int, reason: str) -> None:
@@ -178,7 +177,7 @@ class ThreadTransport:
         state.is_waiting = False
         self._condition.notify_all()
         if self._seed is not None:
-            self._condition.wait_for(lambda: state.is_waiting or state.has_ended)
+            self._condition.wait_for(lambda: state.is_waiting or state.has_exited)
 
     def _schedule(self, when: float, member: int, content: Message | str) -> None:
         arrival = _Arrival(when, next(self._serials), member, content)
@@ -186,6 +185,7 @@ class ThreadTransport:
         self._condition.notify_all()
 
     def _run_member(self, member: int) -> None:
+        """Runs a member's main function in its thread, and reports its exit."""
         send = partial(self._send_from, member)
         link = _Link(send, partial(self._receive_for, member))
         try:
@@ -193,24 +193,26 @@ class ThreadTransport:
                 self._run(member, link)
         finally:
             with self._condition, contextlib.suppress(ConnectionError):
-                self._members[member].has_ended = True
+                self._members[member].has_exited = True
                 self._condition.notify_all()
                 # Queue the exit like a message, so that it cannot overtake one.
-                self._send_from(member, ENDED)
+                self._send_from(member, EXITED)
 
     def _send_from(self, member: int, content: Message | str) -> None:
+        """Implements `Link.send` for `member`."""
         with self._condition:
             state = self._members[member]
             if state.is_lost:
                 raise ConnectionError("the coordinator is gone")
             # Delays accumulate per member, which keeps its messages in order.
-            state.clock = max(state.clock, self.now())
+            state.last_arrival = max(state.last_arrival, self.now())
             if self._seed is not None:
-                pace = self._paces.get(member, DEFAULT_PACE)
-                state.clock += pace * state.rng.uniform(0.5, 1.5)
-            self._schedule(state.clock, member, content)
+                mean_delay = self._delays.get(member, DEFAULT_DELAY)
+                state.last_arrival += mean_delay * state.rng.uniform(0.5, 1.5)
+            self._schedule(state.last_arrival, member, content)
 
     def _receive_for(self, member: int) -> Message:
+        """Implements `Link.receive` for `member`."""
         with self._condition:
             state = self._members[member]
             if not (state.inbox or state.is_lost):

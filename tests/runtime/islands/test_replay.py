@@ -86,8 +86,8 @@ def test_random_runs_are_replayed(tmp_path, name, seed) -> None:
         SCHEMES[name],
         tmp_path,
         seed=seed,
-        paces={member: draw.choice([0.1, 0.1, 0.15, 0.3]) for member in range(6)},
-        kills={member: draw.uniform(0.5, 1.3) for member in victims},
+        delays={member: draw.choice([0.1, 0.1, 0.15, 0.3]) for member in range(6)},
+        kill_at={member: draw.uniform(0.5, 1.3) for member in victims},
     )
     assert run.select("lost") and run.select("joined")
     run.assert_replayed()

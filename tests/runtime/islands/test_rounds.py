@@ -29,7 +29,7 @@ def test_members_end_where_the_program_over_all_devices_ends(tmp_path) -> None:
 
 
 def test_the_others_go_on_and_a_newcomer_takes_the_place(tmp_path) -> None:
-    run = simulate(DILOCO, tmp_path, kills={0: 0.7})
+    run = simulate(DILOCO, tmp_path, kill_at={0: 0.7})
     assert [event["place"] for event in run.select("joined")] == [0]
     sizes = [len(event["places"]) for event in run.select("met")]
     assert sizes[0] == sizes[-1] == 4 and 3 in sizes
@@ -44,14 +44,14 @@ def test_a_late_member_adds_its_progress_and_not_its_old_parameters(tmp_path) ->
         "consistency = local(every = 2); "
         "redundancy = quorum(members = 3, grace = 0.2 s)"
     )
-    run = simulate(text, tmp_path, paces={3: 0.35})
+    run = simulate(text, tmp_path, delays={3: 0.35})
     assert any(event["late"] == [3] for event in run.select("met"))
     assert any("a - x" in line for line in run.job.session.plan.equations)
     run.assert_replayed()
 
     # It has the newest state that is left when all others are lost at once.
-    kills = dict.fromkeys(range(3), 1.02)
-    run = simulate(text, tmp_path / "alone", paces={3: 0.35}, kills=kills)
+    kill_at = dict.fromkeys(range(3), 1.02)
+    run = simulate(text, tmp_path / "alone", delays={3: 0.35}, kill_at=kill_at)
     assert len(run.select("begun")) == 1
     assert [3] in [event["places"] for event in run.select("exchanged")]
     run.assert_replayed()
@@ -60,7 +60,7 @@ def test_a_late_member_adds_its_progress_and_not_its_old_parameters(tmp_path) ->
 def test_a_stopped_run_goes_on_and_too_few_go_back_to_its_checkpoint(tmp_path) -> None:
     [saved] = simulate(DILOCO, tmp_path, stop_at=1.0).select("saved")
     assert 0 < saved["step"] < STEPS
-    run = simulate(DILOCO, tmp_path, min_members=4, kills={1: 0.8})
+    run = simulate(DILOCO, tmp_path, min_members=4, kill_at={1: 0.8})
     assert [event["step"] for event in run.select("begun")] == [saved["step"]] * 2
     first, again = (e for e in run.select("met") if e["step"] == saved["step"] + 2)
     assert first["losses"] == again["losses"]
@@ -68,7 +68,7 @@ def test_a_stopped_run_goes_on_and_too_few_go_back_to_its_checkpoint(tmp_path) -
 
 
 def test_exchanges_keep_their_period_over_a_loss_and_a_stop(tmp_path) -> None:
-    first = simulate(DILOCO, tmp_path, kills={0: 0.7}, stop_at=1.5)
+    first = simulate(DILOCO, tmp_path, kill_at={0: 0.7}, stop_at=1.5)
     step, clock = first.job.find_start()
     assert step < clock == first.select("exchanged")[-1]["clock"] + 1
     assert simulate(DILOCO, tmp_path).select("exchanged")[0]["clock"] == clock + 1
@@ -81,7 +81,7 @@ def test_members_that_always_die_at_the_end_use_up_their_restarts(
         raise ConnectionError
 
     monkeypatch.setattr(Job, "save", die)
-    with pytest.raises(RunError, match="13 were lost without progress"):
+    with pytest.raises(RunError, match="13 members were lost without progress"):
         simulate(DILOCO, tmp_path)
 
 
@@ -89,6 +89,6 @@ def test_fewer_members_gossip_in_a_cycle_of_their_own(tmp_path) -> None:
     text = write_scheme(
         "centralization = gossip", data="digits { batch = 6 }", mesh="mesh { site = 3 }"
     )
-    run = simulate(text, tmp_path, kills={0: 0.5}, paces={3: 1.0})
+    run = simulate(text, tmp_path, kill_at={0: 0.5}, delays={3: 1.0})
     assert sum(len(event["places"]) == 2 for event in run.select("met")) >= 2
     run.assert_replayed()

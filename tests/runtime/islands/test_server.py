@@ -32,7 +32,7 @@ def list_lots(*runs):
 
 
 def test_nobody_waits_and_each_example_counts_once(tmp_path) -> None:
-    run = simulate(ASYNCHRONOUS, tmp_path, paces={3: 0.6}, kills={0: 1.2})
+    run = simulate(ASYNCHRONOUS, tmp_path, delays={3: 0.6}, kill_at={0: 1.2})
     assert list_lots(run) == list(range(4 * STEPS))
     assert 1 < max(event["age"] for event in run.select("pushed")) < 3
     assert min(event["age"] for event in run.select("dropped")) >= 3
@@ -63,7 +63,7 @@ def test_a_stopped_run_goes_on_with_the_examples_that_are_left(tmp_path) -> None
 
 def test_nobody_is_further_ahead_than_the_bound(tmp_path) -> None:
     text = write_scheme("consistency = stale_synchronous(bound = 2)")
-    run, clocks, leads = simulate(text, tmp_path, paces={1: 1.0}), Counter(), set()
+    run, clocks, leads = simulate(text, tmp_path, delays={1: 1.0}), Counter(), set()
     for event in run.select("pushed"):
         leads.add(clocks[event["place"]] - min(clocks[rank] for rank in range(4)))
         clocks[event["place"]] += 1
@@ -80,7 +80,7 @@ def test_hogwild_reads_while_others_write(tmp_path) -> None:
 def test_coded_members_train_exactly_without_the_slow_and_the_lost(tmp_path) -> None:
     text = write_scheme("redundancy = coded(stragglers = 1)")
     run = simulate(
-        text, tmp_path, paces={0: 1.0, 4: 0.5, 5: 0.5}, kills={2: 2.0, 3: 2.0}
+        text, tmp_path, delays={0: 1.0, 4: 0.5, 5: 0.5}, kill_at={2: 2.0, 3: 2.0}
     )
     assert list_lots(run) == list(range(2 * STEPS))
     assert 0 not in {event["member"] for event in run.select("pushed")}

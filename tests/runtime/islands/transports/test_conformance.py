@@ -80,7 +80,7 @@ def test_last_words_come_before_the_loss(make_transport):
         transport.send(0, Message({"kind": "end"}, [LARGE]))
         transport.send(0, Message({"kind": "never read"}))
         lost, heard = wait_for_loss(transport)
-    assert lost in ({0: "has ended"}, {0: "ended with exit code 0"})
+    assert lost in ({0: "exited"}, {0: "ended with exit code 0"})
     assert [message.header for _, message in heard] == [{"kind": "end"}] * 2
 
 
@@ -123,7 +123,7 @@ def test_a_frozen_member_is_lost_and_a_busy_one_is_not(make_transport):
         transport.send(0, Message({}, [LARGE]))  # which must not block
         transport.send(1, Message({"kind": "work", "seconds": 9}))
         lost, heard = wait_for_loss(transport)
-        assert lost == {0: "was silent for 6 s"}
+        assert lost == {0: "did not respond for 6 s"}
         assert not is_there(frozen["pid"])
         assert [member for member, _ in heard or [hear(transport)]] == [1]
 

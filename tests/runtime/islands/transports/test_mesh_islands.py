@@ -92,7 +92,7 @@ def test_a_killed_one_is_replaced_and_the_run_can_be_stopped(start_run, tmp_path
     run.terminate()
     _, errors = run.communicate(timeout=TIMEOUT)
     assert run.returncode == 128 + signal.SIGTERM, errors
-    assert "was killed by SIGKILL; another one starts" in errors
+    assert "was killed by SIGKILL; restarting" in errors
     assert CheckpointReader(out / "checkpoints").latest_step()
     wait_until(lambda: not find_members(out))
 

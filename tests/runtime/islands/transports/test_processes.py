@@ -38,7 +38,7 @@ def test_a_member_that_never_connects_is_lost(monkeypatch):
         ["-c", "import signal; signal.pause()"], 1, 0.25
     ) as transport:
         transport.start(0)
-        assert wait_for_loss(transport) == ({0: "was silent for 0.5 s"}, [])
+        assert wait_for_loss(transport) == ({0: "did not respond for 0.5 s"}, [])
 
 
 def test_a_successor_has_the_devices_that_became_free():

@@ -54,7 +54,7 @@ def test_the_successor_of_a_lost_node_waits_aloud_for_another(cluster, number):
         assert signal_node(node, number)
         assert "its Ray actor" in wait_for_loss(transport)[0][0]
         transport.start(1)
-        told = f"member 1 waits for a node: it needs CPU=1,{number.name}=1"
+        told = f"member 1 is waiting for a node: it needs CPU=1,{number.name}=1"
         wait_until(lambda: told in notes[-1])
         other = cluster.add_node(*options)
         assert os.getsid(hear(transport)[1].header["pid"]) == other
@@ -75,7 +75,7 @@ def test_a_node_must_see_the_same_files(cluster, tmp_path):
     with cluster.make_transport(shared=[file]) as transport:
         file.write_text("another")
         transport.start(0)
-        assert f"{file} is not the file" in wait_for_loss(transport)[0][0]
+        assert f"{file} differs from the" in wait_for_loss(transport)[0][0]
         file.unlink()
         transport.start(1)
         assert f"{file}: no such file" in wait_for_loss(transport)[0][1]
@@ -102,7 +102,7 @@ def read_refusal(folder, address, **variables):
         ({"RAY_AUTH_MODE": "disabled"}, "set RAY_AUTH_MODE=token"),
         ({"RAY_AUTH_TOKEN": "guessed"}, "is missing or wrong"),
         ({"RAY_AUTH_TOKEN": ""}, "is missing or wrong"),
-        ({"address": "127.0.0.1:1"}, "no Ray answers"),
+        ({"address": "127.0.0.1:1"}, "cannot reach Ray"),
         ({"address": "ray://127.0.0.1:1"}, "`auto` or HOST:PORT"),
     ],
 )
@@ -112,4 +112,4 @@ def test_strangers_and_wrong_addresses_are_refused(cluster, tmp_path, changes, t
 
 def test_a_cluster_that_admits_strangers_is_refused(tmp_path):
     with start_ray("disabled") as cluster:
-        assert "asks for no token" in read_refusal(tmp_path, cluster.address)
+        assert "authentication is disabled" in read_refusal(tmp_path, cluster.address)

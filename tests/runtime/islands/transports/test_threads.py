@@ -40,13 +40,13 @@ def test_a_seed_decides_order_and_times():
 
 
 def test_a_member_has_its_own_pace():
-    counts = Counter(converse(20.0, seed=0, paces={1: 1.0})[1])
+    counts = Counter(converse(20.0, seed=0, delays={1: 1.0})[1])
     assert counts == pytest.approx({0: 200, 1: 20, 2: 200}, rel=0.2)
 
 
 def test_a_member_is_killed_at_its_time_and_the_others_keep_theirs():
     undisturbed, _ = converse(seed=0)
-    heard, _ = converse(seed=0, kills={1: 1.25})
+    heard, _ = converse(seed=0, kill_at={1: 1.25})
     kept = [each for each in undisturbed if each[1] != 1 or each[0] < 1.25]
     assert heard[:60] == sorted([*kept, (1.25, 1, "was killed")])[:60]
 
