@@ -71,7 +71,7 @@ def evaluate_collective(contributions: Sequence[Contribution]) -> list[Array]:
         case "all-to-all":
             return [np.stack(rows) for rows in zip(*operands, strict=True)]
         case "reduce-scatter":
-            return list(functools.reduce(np.add, operands))
+            return list(sum(operands[1:], start=operands[0]))
     assert first.kind == "collective-permute"
     # As in `lax.ppermute`, a rank that is not the target of any pair receives zeros.
     results = [np.zeros_like(operand) for operand in operands]

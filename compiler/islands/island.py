@@ -147,7 +147,8 @@ class Island:
 
     def postpone_step(self, pending: PendingStep, step: int) -> PendingStep:
         """Moves a late member's pending step to the `step` its group has reached."""
-        state, start = pending.state, int(pending.state.step)
+        state = pending.state
+        start = int(pending.state.step)
         for skipped in range(start + 1, step + 1):
             state = self._init_starting_exchanges(state, skipped)
         # Stochastic codecs derive their keys from a round counter. Count the skipped
@@ -178,7 +179,8 @@ class Island:
         Returns:
             The new state and the step's metrics, as from `Program.step`.
         """
-        state, step = pending.state, int(pending.state.step)
+        state = pending.state
+        step = int(pending.state.step)
         if not needs_sync(self._plan, due_exchanges(self._plan, step)):
             group, communicate = self.full_group, None
         # Use the group's plan, since fewer members have a shorter gossip cycle.
@@ -214,21 +216,20 @@ class Island:
         starting = find_starting_exchanges(self._plan, step)
         if not starting:
             return state
-        arrays = self.program.executables.start_agreements(
-            StateArrays(*state[1:-1]), starting
-        )
+        arrays = self.program.executables.start_agreements(state.arrays, starting)
         return State(state.step, *arrays, state.average)
 
     def _begin(
         self, state: State, batch: Batch, rank: int, due: DueExchanges
     ) -> PendingStep:
         """Runs the gradient half, unless it has to wait until the group is known."""
-        batch, gradients = dict(self.program.shard(batch)), None
+        batch = dict(self.program.shard(batch))
+        gradients = None
         # Too many steps in flight deadlock XLA on CPUs; see `Program`.
         jax.block_until_ready(state.params)
         if not self._gradient_needs_group:
             gradient_fn = self._halves.gradient_fn(due)
-            gradients = gradient_fn(rank, None, StateArrays(*state[1:-1]), batch)
+            gradients = gradient_fn(rank, None, state.arrays, batch)
         return PendingStep(state, batch, rank, gradients)
 
     def _finish(
@@ -239,7 +240,7 @@ class Island:
         communicate: CommunicateFn | None,
     ) -> tuple[StateArrays, Metrics]:
         """Runs the gradient half if it is still outstanding, then the update half."""
-        arrays = StateArrays(*pending.state[1:-1])
+        arrays = pending.state.arrays
         halves, mixer_shapes = self._get_group_step(group)
         index = group.index(pending.rank)  # the member's rank within the group
         if group != self.full_group:
@@ -272,12 +273,14 @@ class Island:
         # Groups of equal size share a step, unless the mean weights ranks unequally.
         key = group if any(bound.wire.weights for bound in exchanges) else len(group)
         if key not in self._group_steps:
-            scheme, task = resize_members(program.scheme, len(group)), program.task
+            scheme = resize_members(program.scheme, len(group))
+            task = program.task
             if examples := task.site_examples:
                 task = task._replace(site_examples=tuple(examples[r] for r in group))
             plan = plan_scheme(scheme, task, self._resize_batch(len(group)))
             halves = StepHalves(plan, task, program.mesh)
-            shapes, specs = lower(halves.context).shapes(), halves.context.specs.state
+            shapes = lower(halves.context).shapes()
+            specs = halves.context.specs.state
             mixers = add_shardings(shapes.mixers, specs.mixers, program.mesh)
             self._group_steps[key] = _GroupStep(halves, mixers)
         return self._group_steps[key]
@@ -339,10 +342,11 @@ class Island:
 
 def _advance_round_counters(state: Any, count: int) -> Any:
     """Adds `count` to every `num_rounds` field in a pytree of codec state."""
-    return jax.tree.map_with_path(
-        lambda path, leaf: leaf + count if str(path[-1]) == ".num_rounds" else leaf,
-        state,
-    )
+
+    def advance(path: jax.tree_util.KeyPath[Any], leaf: jax.Array) -> jax.Array:
+        return leaf + count if getattr(path[-1], "name", "") == "num_rounds" else leaf
+
+    return jax.tree.map_with_path(advance, state)
 
 
 def _loop_back(size: int, is_last: bool, parts: Sequence[Contribution]) -> list[Array]:

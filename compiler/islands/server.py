@@ -37,14 +37,7 @@ from diamond.compiler.random_bits import Stream, make_key
 from diamond.compiler.step.clip_and_accumulate import with_clipping
 from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import BatchShapes, Task
-from diamond.dsl.vocabulary import Hogwild, Local, Replicas, Scheme
-from diamond.dsl.vocabulary.members import (
-    STALE_RULES,
-    count_batch_shards,
-    find_outer_replicas,
-    needs_server,
-    replace_outer_replicas,
-)
+from diamond.dsl.vocabulary import Hogwild, Local, Replicas, Scheme, members
 
 # `hogwild` pulls the model in several chunks, so that reads interleave with updates.
 NUM_HOGWILD_CHUNKS = 4
@@ -88,7 +81,8 @@ class WireFormat:
     """
 
     def __init__(self, scheme: Scheme, plan: Plan) -> None:
-        replicas, tensors = find_outer_replicas(scheme), plan.tensors
+        replicas = members.find_outer_replicas(scheme)
+        tensors = plan.tensors
         self._codec = codec = make_codec(replicas.compression)
         self._shapes = [jax.ShapeDtypeStruct(t.shape, t.dtype) for t in tensors]
         # Gradients that the codec skips are sent as they are. All others are packed
@@ -172,8 +166,8 @@ def describe_pushes(scheme: Scheme, plan: Plan) -> str:
     """Describes server traffic for `diamondc explain`; "" if there is no server."""
     if not plan.axes or plan.axes[0].strategy is not None:
         return ""
-    replicas = find_outer_replicas(scheme)
-    if not needs_server(replicas) or type(replicas.compression) not in CODECS:
+    replicas = members.find_outer_replicas(scheme)
+    if not members.needs_server(replicas) or type(replicas.compression) not in CODECS:
         return ""
     wire_format = WireFormat(scheme, plan)
     return (
@@ -197,8 +191,10 @@ def build_worker(
     # Plan with `local`, whose only communication over the axis is the parameter
     # exchange, and then remove that exchange.
     independent = Replicas(outermost.name, consistency=Local(every=1))
-    mesh = (replace(outermost, size=count_batch_shards(scheme)), *inner)
-    worker_scheme = replace(replace_outer_replicas(scheme, independent), mesh=mesh)
+    mesh = (replace(outermost, size=members.count_batch_shards(scheme)), *inner)
+    worker_scheme = replace(
+        members.replace_outer_replicas(scheme, independent), mesh=mesh
+    )
     plan = plan_scheme(worker_scheme, task, batch_shapes)
     exchanges = tuple(e for e in plan.exchanges if e.agreement.axis != outermost.name)
     # Clipping and parameter averaging happen on the server.
@@ -222,9 +218,10 @@ def make_update(
         A jittable function `(state, pushes, step) -> state`. `pushes` are averaged into
         one update, and `step` is the position in the optimizer's schedules.
     """
-    replicas, num_members = find_outer_replicas(scheme), scheme.mesh[0].size
+    replicas = members.find_outer_replicas(scheme)
+    num_members = scheme.mesh[0].size
     rule: Any = replicas.consistency
-    update_scale = 1 / num_members if isinstance(rule, STALE_RULES) else 1.0
+    update_scale = 1 / num_members if isinstance(rule, members.STALE_RULES) else 1.0
     compensation = getattr(rule, "compensation", "none")
     has_gradient = [tensor.needs_gradient for tensor in plan.tensors]
     optimizer = with_clipping(task.optimizer, scheme.train.clip, (), has_gradient)

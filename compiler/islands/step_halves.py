@@ -49,7 +49,8 @@ class StepHalves:
     """
 
     def __init__(self, plan: Plan, task: Task, mesh: Mesh) -> None:
-        self.context, self._mesh = make_context(plan, task, mesh), mesh
+        self.context = make_context(plan, task, mesh)
+        self._mesh = mesh
         self.stale_exchanges = {
             bound.exchange.name for bound in self.context.exchanges if bound.rule.view
         }
@@ -101,7 +102,8 @@ class StepHalves:
         return self._split(body, specs.for_batch, out_specs, donates=False)
 
     def _build_update_fn(self, due: DueExchanges) -> StepHalfFn:
-        context, active = self.context, self.context.select_due(due)
+        context = self.context
+        active = self.context.select_due(due)
 
         def body(arrays: StateArrays, gradients: Params) -> StateArrays:
             local = apply_gradients(

@@ -54,6 +54,11 @@ class State(NamedTuple):
     variables: Tree = None
     average: Tree = None
 
+    @property
+    def arrays(self) -> "StateArrays":
+        """The fields that a compiled step takes and returns."""
+        return StateArrays(*(getattr(self, name) for name in StateArrays._fields))
+
 
 class StateArrays(NamedTuple):
     """The fields of `State` that a compiled step takes and returns."""

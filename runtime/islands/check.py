@@ -15,12 +15,7 @@ from diamond.dsl.vocabulary import (
     Scheduled,
     Scheme,
     Synchronous,
-)
-from diamond.dsl.vocabulary.members import (
-    STALE_RULES,
-    find_outer_replicas,
-    needs_server,
-    resize_members,
+    members,
 )
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS
@@ -39,7 +34,8 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
     Raises:
         SetupError: If the scheme is unsupported, with one line per problem.
     """
-    axis, train = scheme.mesh[0], scheme.train
+    axis = scheme.mesh[0]
+    train = scheme.train
     if all(block.axis != axis.name for block in scheme.replicas):
         raise SetupError(
             f"--engine actors requires replicas on the outermost axis `{axis.name}`; "
@@ -56,7 +52,7 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
         for name, value in mesh_engine_only.items()
         if value
     ]
-    if needs_server(find_outer_replicas(scheme)):
+    if members.needs_server(members.find_outer_replicas(scheme)):
         problems += _find_server_problems(scheme)
     else:
         problems += _find_size_problems(scheme, min_members)
@@ -66,7 +62,7 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
 
 def find_group_problem(scheme: Scheme, size: int) -> str:
     """Returns the reason why `size` members cannot synchronize, or "" if they can."""
-    return find_size_problem(resize_members(scheme, size), size)
+    return find_size_problem(members.resize_members(scheme, size), size)
 
 
 def _find_size_problems(scheme: Scheme, min_members: int) -> Iterator[str]:
@@ -86,21 +82,24 @@ def _find_size_problems(scheme: Scheme, min_members: int) -> Iterator[str]:
 
 def _find_server_problems(scheme: Scheme) -> Iterator[str]:
     """Yields a message for each setting that the parameter server does not support."""
-    outer = find_outer_replicas(scheme)
+    outer = members.find_outer_replicas(scheme)
     clauses = (outer.centralization, outer.consistency, outer.compression)
     centralization, rule, codec = clauses
     server = f"the parameter server of `{outer.axis}`"
     if any(isinstance(clause, Scheduled) for clause in clauses):
         yield f"{server} does not support schedules; use a single term per clause"
         return
-    if not isinstance(rule, (Synchronous, *STALE_RULES)):
+    if not isinstance(rule, (Synchronous, *members.STALE_RULES)):
         yield f"`{term_name(rule)}` synchronizes in rounds; use it with `allreduce`"
     if not isinstance(codec, (NoCompression, *BLOCKWISE_CODECS)):
         yield (
             f"{server} cannot decode `{term_name(codec)}` from a single member; "
             "use a blockwise codec, such as `int8`"
         )
-    if isinstance(rule, STALE_RULES) and getattr(centralization, "backup", 0) > 0:
+    if (
+        isinstance(rule, members.STALE_RULES)
+        and getattr(centralization, "backup", 0) > 0
+    ):
         yield f"{server} never waits under `{term_name(rule)}`; remove `backup`"
     # Members have no optimizer and only compute gradients, so the axes inside a member
     # must reduce gradients synchronously and without compression.

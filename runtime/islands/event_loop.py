@@ -133,7 +133,9 @@ def run_event_loop(
     member_ids = itertools.count()
     start_times = [transport.now()] * num_members  # min-heap of pending starts
     ready: set[int] = set()  # live members that have finished compiling
-    highest_step, num_failures, backoff = coordinator.step, 0, 0.0
+    highest_step = coordinator.step
+    num_failures = 0
+    backoff = 0.0
     has_trained = is_stopping = False
     while True:
         while start_times and start_times[0] <= transport.now():
@@ -167,7 +169,9 @@ def run_event_loop(
             dispatch(TICK)
         # Steps that are repeated after a rollback do not count as progress.
         if coordinator.step > highest_step:
-            highest_step, num_failures, has_trained = coordinator.step, 0, True
+            highest_step = coordinator.step
+            num_failures = 0
+            has_trained = True
 
         for member, reason in transport.pop_lost().items():
             if member in ready:

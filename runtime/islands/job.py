@@ -17,17 +17,8 @@ import numpy as np
 
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
-from diamond.dsl.vocabulary.members import (
-    count_batch_shards,
-    find_outer_replicas,
-    needs_server,
-)
-from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.checkpoints.identity import (
-    check_identity,
-    describe_run,
-    migrate_digests,
-)
+from diamond.dsl.vocabulary import members
+from diamond.runtime.checkpoints import CheckpointStore, identity
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
 from diamond.runtime.islands.messages import Message
@@ -50,15 +41,17 @@ class Job:
     def __init__(self, session: Session, run: RunFolder) -> None:
         scheme = session.scheme
         self.session, self._run = session, run
-        self.has_server = needs_server(find_outer_replicas(scheme))
+        self.has_server = members.needs_server(members.find_outer_replicas(scheme))
         self.store = CheckpointStore(run.checkpoints)
         # Rounds use the state layout of the mesh engine, so either engine can resume
         # from the other's checkpoints.
         engine = "server" if self.has_server else "mesh"
         digests = session.data.fingerprint.digests
-        self._identity = describe_run(scheme, engine, digests, session.user_parts)
+        self._identity = identity.describe_run(
+            scheme, engine, digests, session.user_parts
+        )
         batch_size = next(iter(session.data.example_shapes().values())).shape[0]
-        self._num_shards = count_batch_shards(scheme)
+        self._num_shards = members.count_batch_shards(scheme)
         self._shard_size = batch_size // self._num_shards
 
     def read_shard(self, shard_id: int) -> Batch:
@@ -87,9 +80,9 @@ class Job:
         if step is None:
             return 0, 0
         fingerprint = self.session.data.fingerprint
-        saved = migrate_digests(self.store.metadata(step), fingerprint)
-        check_identity(
-            saved, self._identity | {"way_out": "give another folder with --out"}
+        saved = identity.migrate_digests(self.store.metadata(step), fingerprint)
+        identity.check_identity(
+            saved, self._identity | {"way_out": "choose another directory with --out"}
         )
         # Checkpoints of the mesh engine store no clock, since it equals the step there.
         return step, saved.get("clock", step)

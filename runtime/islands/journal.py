@@ -52,7 +52,8 @@ class Journal:
         self, scheme: Scheme, events: IO[str], log: MetricsLog, progress: Progress
     ) -> None:
         self._events, self.log, self._progress = events, log, progress
-        self._axis, self._num_shards = scheme.mesh[0], count_batch_shards(scheme)
+        self._axis = scheme.mesh[0]
+        self._num_shards = count_batch_shards(scheme)
         self._batch_size = getattr(scheme.data, "batch", 0)
         # The metrics log stores the mean per member, while this is the total.
         self._sent_bytes = log.sent_bytes[self._axis.name] * self._axis.size
@@ -96,7 +97,8 @@ class Journal:
                     notify(f"too few members remain; rolling back to step {step:,}")
                     self.log.rewind(step)
                 self.num_steps = fields["steps"]
-                self._losses, self._window_start = [], time.monotonic()
+                self._losses = []
+                self._window_start = time.monotonic()
                 self._progress.start(step, self.num_steps)
             case "running":
                 notify("member {member} started on {host} (pid {pid})".format(**fields))
@@ -130,7 +132,8 @@ class Journal:
             record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
             self.log.write({**record, "sent_bytes": sent_bytes})
             self._progress.measure(loss, rate)
-            self._losses, self._window_start = [], now
+            self._losses = []
+            self._window_start = now
 
 
 @contextlib.contextmanager

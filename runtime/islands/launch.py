@@ -67,7 +67,8 @@ def launch_islands(
     session = open_session(
         scheme, root, engine=None, force_virtual=True, note=progress.note
     )
-    scheme, num_members = session.scheme, session.plan.axes[0].size + spares
+    scheme = session.scheme
+    num_members = session.plan.axes[0].size + spares
     with contextlib.ExitStack() as stack:
         run = stack.enter_context(
             open_run(folder, scheme.name, steps=scheme.train.steps)
@@ -85,10 +86,8 @@ def launch_islands(
         source = {"scheme": emit(scheme), "root": str(root.resolve())}
         log_event("started", members=num_members, least=min_members, **source)
         coordinator = make_coordinator(job, min_members, job.find_start, log_event)
-        transport, signals = (
-            stack.enter_context(unopened_transport),
-            stack.enter_context(SignalCounter().listen()),
-        )
+        transport = stack.enter_context(unopened_transport)
+        signals = stack.enter_context(SignalCounter().listen())
         progress.note(f"starting and compiling {num_members} members")
 
         def should_stop() -> bool:

@@ -62,7 +62,8 @@ class ShardLedger:
         is_partitioned: bool = False,
     ) -> None:
         self._num_ranks = num_ranks
-        self._num_assigned, self._num_shards = start * num_ranks, steps * num_ranks
+        self._num_assigned = start * num_ranks
+        self._num_shards = steps * num_ranks
         # Partitioned data has one queue per rank. Otherwise all ranks share a queue.
         num_queues = num_ranks if is_partitioned else 1
         self._fresh = [

@@ -81,7 +81,8 @@ def compile_member(
             return Worker(job, build_worker(scheme, task, shapes, devices)).run
         island = Island(scheme, task, session.plan, shapes, devices)
         # Also prepare for the loss of one member. Smaller groups compile on demand.
-        groups, survivors = [island.full_group], island.full_group[1:]
+        groups = [island.full_group]
+        survivors = island.full_group[1:]
         if survivors and not find_group_problem(scheme, len(survivors)):
             groups.append(survivors)
         island.warm_up(job.read_shard(0), groups)

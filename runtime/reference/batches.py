@@ -43,9 +43,7 @@ def split_batch(batch: Batch, num_shards: int) -> list[Batch]:
     """
     size = count_examples(batch)
     if size % num_shards:
-        raise ValueError(
-            f"{size} examples cannot be split evenly over {num_shards} members"
-        )
+        raise ValueError(f"cannot split {size} examples into {num_shards} equal shards")
     splits = {name: np.split(np.asarray(x), num_shards) for name, x in batch.items()}
     return [{name: splits[name][i] for name in batch} for i in range(num_shards)]
 
@@ -89,13 +87,13 @@ def order_microbatches(scheme: Scheme) -> list[int]:
         >>> order_microbatches(Scheme("s", mesh=mesh, parallelism=(stages,)))
         [2, 1, 0]
     """
-    pipeline, order = find_strategy(scheme, Pipeline), [0]
-    if pipeline.size > 1:
-        order = list(range(pipeline.term.microbatches))
-        if pipeline.term.schedule == "gpipe":
-            # GPipe runs all forward passes, then the backward passes in reverse.
-            order.reverse()
-    return [i * len(order) + j for i in range(scheme.train.accumulate) for j in order]
+    pipeline = find_strategy(scheme, Pipeline)
+    num_inner = pipeline.term.microbatches if pipeline.size > 1 else 1
+    order = np.arange(scheme.train.accumulate * num_inner).reshape(-1, num_inner)
+    if pipeline.size > 1 and pipeline.term.schedule == "gpipe":
+        # GPipe runs all forward passes, then the backward passes in reverse.
+        order = order[:, ::-1]
+    return order.ravel().tolist()
 
 
 def find_routing_groups(scheme: Scheme, batch: Batch) -> TokenGroups | None:
@@ -119,7 +117,8 @@ def find_routing_groups(scheme: Scheme, batch: Batch) -> TokenGroups | None:
     sequence = find_strategy(scheme, Sequence)
     if find_strategy(scheme, Expert).term is None or sequence.size == 1:
         return None
-    positions = np.arange(len(next(iter(batch.values()))[0]))
+    num_tokens = np.shape(next(iter(batch.values())))[1]
+    positions = np.arange(num_tokens)
     if sequence.term.method != "ring":
         return tuple(map(tuple, positions.reshape(sequence.size, -1).tolist()))
     # Ring attention balances causal work: device k holds chunks k and 2N - 1 - k.

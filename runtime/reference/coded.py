@@ -28,15 +28,13 @@ def assign_batch_shards(batch: Batch, axes: Sequence[ReplicaAxis]) -> list[Batch
     The members of a team get the same shard. Along an axis without `coded`, s is 0 and
     every member gets a different shard.
     """
-    num_teams = [axis.size // (axis.stragglers + 1) for axis in axes]
+    num_teams = [axis.size // axis.team_size for axis in axes]
     shards = split_batch(batch, math.prod(num_teams))
-    shard_by_team = dict(zip(np.ndindex(*num_teams), shards, strict=True))
-    return [
-        shard_by_team[
-            tuple(ranks[axis.index] // (axis.stragglers + 1) for axis in axes)
-        ]
-        for ranks in np.ndindex(*(axis.size for axis in axes))
-    ]
+    # Number the teams, then repeat each number for all members of the team.
+    shard_indices = np.arange(len(shards)).reshape(num_teams)
+    for axis in axes:
+        shard_indices = shard_indices.repeat(axis.team_size, axis.index)
+    return [shards[index] for index in shard_indices.flat]
 
 
 def decode_gradients(
@@ -52,7 +50,8 @@ def decode_gradients(
     Returns:
         The mean gradient along `axis` for every member of the mesh.
     """
-    means, age = list(grads), axis.agreement_at(step).age(step)
+    means = list(grads)
+    age = axis.agreement_at(step).age(step)
     for group in axis.groups:
         context = axis.make_context(group, paths=(), count=age)
         stragglers = sample_stragglers(axis.stragglers, axis.size, context)
@@ -60,7 +59,7 @@ def decode_gradients(
         # `setdefault` keeps the first punctual member of each team.
         for rank, member in enumerate(group):
             if rank not in stragglers:
-                grad_by_team.setdefault(rank // (axis.stragglers + 1), grads[member])
+                grad_by_team.setdefault(rank // axis.team_size, grads[member])
         mean = average(list(grad_by_team.values()))
         for member in group:
             means[member] = mean

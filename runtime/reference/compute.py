@@ -32,7 +32,7 @@ def jit_value_and_grad(loss: Function, *static_args: Any) -> Function:
         loss: Scalar function, called as `loss(params, batch, *static_args)`.
         static_args: Hashable constants. Each distinct value compiles separately.
     """
-    return jax.jit(jax.value_and_grad(lambda x, batch: loss(x, batch, *static_args)))
+    return jax.jit(jax.value_and_grad(lambda *args: loss(*args, *static_args)))
 
 
 @functools.lru_cache(maxsize=32)

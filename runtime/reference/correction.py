@@ -43,7 +43,7 @@ def correct_gradients(
     if not isinstance(term, Proximal):
         return grads
     triples = zip(grads, state.flat_params, state.rule_states(axis), strict=True)
-    return [g + term.mu * (x - rule_state.anchor) for g, x, rule_state in triples]
+    return [grad + term.mu * (x - rule_state.anchor) for grad, x, rule_state in triples]
 
 
 def correct_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
@@ -56,14 +56,14 @@ def correct_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSta
 
 
 def update_drift(
-    drift: Vector | None, x: Vector, mean: Vector, every: int
+    drift: Vector | None, params: Vector, mean: Vector, period: int
 ) -> Vector | None:
     """Returns one member's new h_i at a sync, or None without SCAFFOLD.
 
     Args:
         drift: Current h_i, shape `[num_params]`, or None without SCAFFOLD.
-        x: The member's parameters just before the sync.
-        mean: Mean of `x` over the members.
-        every: Steps between syncs, H.
+        params: The member's parameters just before the sync.
+        mean: Mean of `params` over the members.
+        period: Steps between syncs, H.
     """
-    return None if drift is None else drift + (x - mean) / every
+    return None if drift is None else drift + (params - mean) / period

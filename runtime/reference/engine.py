@@ -34,7 +34,7 @@ from diamond.runtime.reference import (
 )
 from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.coded import assign_batch_shards
-from diamond.runtime.reference.consistency import get_rule, moves_members
+from diamond.runtime.reference.consistency import get_rule, syncs_params
 from diamond.runtime.reference.shards import make_replica_sharding
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import make_replica_axes
@@ -71,7 +71,7 @@ class ReferenceEngine:
 
     def __init__(self, scheme: Scheme, task: Task) -> None:
         if scheme.train.precision == "fp64" and not compute.has_fp64():
-            raise ValueError("precision fp64 needs `jax_enable_x64`")
+            raise ValueError("fp64 precision requires `jax_enable_x64`")
         self.scheme = scheme
         self.task = gathered_loss.gather_over_members(task)
         # Check the original task, because `self.task` may have placeholder variables.
@@ -79,7 +79,7 @@ class ReferenceEngine:
         sharding = make_replica_sharding(scheme, task.dims)
         self.axes = make_replica_axes(scheme, sharding, task.site_examples)
         if task.gathered and any(axis.stragglers for axis in self.axes):
-            raise ValueError("a loss that compares examples cannot be `coded`")
+            raise ValueError("`coded` does not support losses that call `gather_batch`")
         self.reduce_scatter = make_compressed_reduce_scatter(scheme, sharding)
         self.sizes = tuple(axis.size for axis in self.axes)
         self.num_members = math.prod(self.sizes)
@@ -130,7 +130,7 @@ class ReferenceEngine:
         """
         if len(params) != self.num_members:
             raise ValueError(
-                f"expected parameters of {self.num_members} members, not {len(params)}"
+                f"expected {self.num_members} parameter trees, got {len(params)}"
             )
         trees = tuple(compute.as_numpy(tree) for tree in params)
         if optimizer is None:
@@ -140,7 +140,8 @@ class ReferenceEngine:
             fields["zero_residuals"] = tuple(map(self.reduce_scatter.init, trees))
         if self.task.variables is not None:
             init = compute.cached_jit(self.task.variables.init)
-            keys = keys or [jax.random.key(0)] * self.num_members
+            if not keys:
+                keys = [jax.random.key(0)] * self.num_members
             fields["variables"] = tuple(compute.as_numpy(init(key)) for key in keys)
         if self.scheme.train.average is not None:
             fields["averages"] = trees
@@ -183,13 +184,11 @@ class ReferenceEngine:
             state = rule.finish(axis, state, optimizer)
         for axis, rule in inner_first:
             outer_axes = self.axes[: axis.index]
-            if any(moves_members(outer, state.step) for outer in outer_axes):
+            if any(syncs_params(outer, state.step) for outer in outer_axes):
                 state = rule.on_outer_move(axis, state)
         if state.variables:
-            variables = model_variables.synchronize(
-                self.axes, state.variables, state.step
-            )
-            state = state._replace(variables=variables)
+            synced = model_variables.synchronize(self.axes, state.variables, state.step)
+            state = state._replace(variables=synced)
         # 7. Update the moving average that evaluation uses.
         if train.average is not None:
             state = updates.update_moving_average(state, train.average.decay)
@@ -240,31 +239,32 @@ class ReferenceEngine:
             ValueError: For an ensemble, which has several models.
         """
         if self.ensemble is not None:
-            raise ValueError("an ensemble has several models: use `models`")
+            raise ValueError("an ensemble has several models; use `models` instead")
         return self.models(state)[0]
 
     def models(self, state: ReferenceState) -> list[Tree]:
-        """Returns the mean over replicas for each of the `num_models` models.
+        """Returns the mean over members for each of the `num_models` models.
 
         This uses the parameters' moving average if the scheme keeps one. Non-parameter
         variables are merged into the same tree.
         """
-        vectors, stride = state.flat_params, self.num_members // self.num_models
-        if state.averages:
-            vectors = [flatten(tree) for tree in state.averages]
+        trees = state.averages if state.averages else state.params
+        members_per_model = self.num_members // self.num_models
         models = []
-        # An ensemble axis is outermost, so the replicas of a model are contiguous.
-        for i in range(0, self.num_members, stride):
-            params = unflatten(average(vectors[i : i + stride]), state.params[0])
+        # An ensemble axis is outermost, so the members of a model are contiguous.
+        for start in range(0, self.num_members, members_per_model):
+            members = slice(start, start + members_per_model)
+            mean = average([flatten(tree) for tree in trees[members]])
+            params = unflatten(mean, state.params[0])
             if self._has_variables:
-                variables = model_variables.average(state.variables[i : i + stride])
+                variables = model_variables.average(state.variables[members])
                 params = model_variables.merge(params, variables)
             models.append(params)
         return models
 
     def compute_gradients(
         self, state: ReferenceState, params: Sequence[Vector], batch: Batch
-    ) -> tuple[list[Any], list[Vector], ReferenceState]:
+    ) -> tuple[list[Array], list[Vector], ReferenceState]:
         """Differentiates each member's loss on its shard of the global batch.
 
         Args:
@@ -301,17 +301,19 @@ class ReferenceEngine:
         part_grads = [[grad for _, grad in row] for row in results]
         if self.reduce_scatter is None:
             return losses, list(map(compute.mean, part_grads)), state
-        grads, residuals, layout = [], list(state.zero_residuals), get_layout(trees[0])
-        for i in range(self.num_members):
-            grad, residuals[i] = self.reduce_scatter.mean(
-                part_grads[i], residuals[i], layout, step=state.step, member=i
+        layout = get_layout(trees[0])
+        grads, residuals = [], []
+        for member, old_residual in enumerate(state.zero_residuals):
+            grad, residual = self.reduce_scatter.mean(
+                part_grads[member], old_residual, layout, step=state.step, member=member
             )
             grads.append(grad)
+            residuals.append(residual)
         return losses, grads, state._replace(zero_residuals=tuple(residuals))
 
     def _differentiate(
         self, params: Tree, part: Batch, scale: float
-    ) -> tuple[Any, Vector]:
+    ) -> tuple[Array, Vector]:
         """Returns a part's loss and flat gradient. `scale` is for weighted losses."""
         if self.task.weighted_loss is not None:
             loss_sum = select_output(self.task.weighted_loss, "sum")
@@ -332,7 +334,8 @@ class ReferenceEngine:
         """Returns the loss's auxiliary outputs, as arrays of shape `sizes`."""
         assert self.task.loss_and_aux is not None
         loss_and_aux = compute.cached_jit(self.task.loss_and_aux)
-        trees = [unflatten(x, state.params[0]) for x in params]
-        outputs = map(loss_and_aux, trees, assign_batch_shards(batch, self.axes))
-        auxes = [aux for _, aux in outputs]
+        auxes = []
+        for x, shard in zip(params, assign_batch_shards(batch, self.axes), strict=True):
+            _, aux = loss_and_aux(unflatten(x, state.params[0]), shard)
+            auxes.append(aux)
         return {k: np.reshape([aux[k] for aux in auxes], self.sizes) for k in auxes[0]}

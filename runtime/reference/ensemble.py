@@ -15,7 +15,7 @@ import numpy as np
 from diamond.compiler.step.task import PREDICTED, Task
 from diamond.dsl.vocabulary import Ensemble
 from diamond.runtime.reference.batches import Batch
-from diamond.runtime.reference.compute import cached_jit
+from diamond.runtime.reference.compute import as_numpy, cached_jit
 from diamond.runtime.reference.vectors import Array, Tree
 
 
@@ -40,7 +40,7 @@ def measure_ensemble(
     outputs = _predict_members(task, models, batch)
     are_logits = task.predictions.are_logits
     prediction = _log_mean_softmax(outputs) if are_logits else outputs.mean(axis=0)
-    metrics = {k: np.asarray(v) for k, v in measure_output(prediction, batch).items()}
+    metrics: dict[str, Array] = as_numpy(measure_output(prediction, batch))
 
     if term.consolidation == "vote":
         # A vote yields no probabilities, so only the accuracy is replaced. `argmax`
@@ -54,9 +54,10 @@ def measure_ensemble(
         measure_output(output, batch) | measure_model(model, batch)
         for model, output in zip(models, outputs, strict=True)
     ]
-    # The `PREDICTED` entry holds raw predictions rather than a metric.
-    for name in member_metrics[0].keys() - {PREDICTED}:
-        metrics[f"member_{name}"] = np.mean([m[name] for m in member_metrics], axis=0)
+    for name in member_metrics[0]:
+        if name != PREDICTED:  # Raw predictions rather than a metric.
+            values = [member[name] for member in member_metrics]
+            metrics[f"member_{name}"] = np.mean(values, axis=0)
     return metrics
 
 

@@ -16,10 +16,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary import AllReduce
 from diamond.runtime.reference import centralization, compute
-from diamond.runtime.reference.shards import (
-    DeviceSlices,
-    take_slices,
-)
+from diamond.runtime.reference.shards import DeviceSlices, take_slices
 from diamond.runtime.reference.state import PerMember, ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import (
@@ -48,7 +45,7 @@ def average_over(
     state: ReferenceState,
     values: Sequence[Vector],
     fragment: int = 0,
-    leaves: LeafIndices | None = None,
+    leaf_indices: LeafIndices | None = None,
 ) -> ExchangeResult:
     """Replaces each member's vector by its group's mean, like `jax.lax.pmean`.
 
@@ -61,7 +58,7 @@ def average_over(
         values: One vector per member of the mesh.
         fragment: Index of the model fragment, for rules that sync a part of the model
             at a time. Each fragment has separate codec states.
-        leaves: Indices of the parameter leaves packed in `values`. None means all.
+        leaf_indices: The parameter leaves that are packed in `values`. None means all.
 
     Returns:
         The reduced vector for every member, and `state` with new codec states.
@@ -76,7 +73,7 @@ def average_over(
         mean, states = centralization.mean(term, codec, shards, states, context)
         return [mean] * len(shards), states
 
-    return map_groups(axis, state, values, average_group, fragment, leaves)
+    return map_groups(axis, state, values, average_group, fragment, leaf_indices)
 
 
 def map_groups(
@@ -85,14 +82,16 @@ def map_groups(
     values: Sequence[Vector],
     exchange: GroupExchange,
     fragment: int = 0,
-    leaves: LeafIndices | None = None,
+    leaf_indices: LeafIndices | None = None,
 ) -> ExchangeResult:
     """Calls `exchange` once per group and shard, and reassembles the results.
 
     See `average_over` for the other arguments and the return value.
     """
-    agreement, layout = axis.agreement_at(state.step), get_layout(state.params[0])
-    layout = layout if leaves is None else layout.select(leaves)
+    agreement = axis.agreement_at(state.step)
+    layout = get_layout(state.params[0])
+    if leaf_indices is not None:
+        layout = layout.select(leaf_indices)
     device_slices = _list_device_slices(axis, agreement, layout)
     count = agreement.count_exchanges(state.step, fragment)
     inputs = [split_leaves(vector, layout) for vector in values]
@@ -111,8 +110,8 @@ def map_groups(
             shards, states = exchange(shards, states, context)
             for rank, member in enumerate(group):
                 codec_states[member][device] = states[rank]
-                for k, index in enumerate(slices):
-                    outputs[member][k][index] = shards[rank][k]
+                for leaf_index, span in enumerate(slices):
+                    outputs[member][leaf_index][span] = shards[rank][leaf_index]
     state = state.with_codec_states(axis, fragment, _pack_states(codec_states))
     return list(map(join_leaves, outputs)), state
 
@@ -189,4 +188,4 @@ def _list_device_slices(
 def _pack_states(codec_states: list[list[Any]]) -> PerMember:
     """Converts `[member][device]` codec states to their stored form."""
     # A single device's state is not wrapped, as that would change checkpoint keys.
-    return tuple(s[0] if len(s) == 1 else tuple(s) for s in codec_states)
+    return tuple(row[0] if len(row) == 1 else tuple(row) for row in codec_states)

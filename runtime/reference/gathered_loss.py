@@ -40,9 +40,10 @@ def gather_over_members(task: Task) -> Task:
     """
     if not task.gathered:
         return task
-    variables = task.variables or _make_dummy_variables(task)
+    variables = _make_placeholder(task) if task.variables is None else task.variables
 
     def make_loss(statistics_axes: tuple[str, ...], *groups: Any) -> Callable[..., Any]:
+        """Like `ModelVariables.loss`, but with `gather_batch` bound while tracing."""
         loss = variables.loss(statistics_axes, *groups)
 
         def gather(x: jax.Array) -> jax.Array:
@@ -60,11 +61,10 @@ def gather_over_members(task: Task) -> Task:
     return task._replace(variables=variables._replace(loss=make_loss))
 
 
-def _make_dummy_variables(task: Task) -> ModelVariables:
+def _make_placeholder(task: Task) -> ModelVariables:
     """Wraps a stateless model so that the engine differentiates its members jointly."""
-    stateless_loss: Callable[..., Any] = (
-        task.loss_and_aux or task.weighted_loss or task.loss
-    )
+    candidates: list[Any] = [task.loss_and_aux, task.weighted_loss, task.loss]
+    stateless_loss = next(fn for fn in candidates if fn is not None)
 
     def loss(params: Any, variables: Any, batch: Any) -> tuple[Any, Any]:
         # The engine adds example indices for dropout, which this loss does not expect.
@@ -72,7 +72,7 @@ def _make_dummy_variables(task: Task) -> ModelVariables:
         return stateless_loss(params, examples), variables
 
     return ModelVariables(
-        # Stacking and unstacking the members' variables needs at least one array.
+        # A single placeholder array, which the loss passes through unchanged.
         init=lambda key: {"none": jax.numpy.zeros(())},
         loss=lambda statistics_axes, *groups: loss,
         start_next_step=lambda variables: variables,

@@ -29,7 +29,7 @@ from diamond.runtime.reference.gathered_loss import MEMBERS, MICROBATCHES, PARTS
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Array, Tree, Vector, flatten
 
-LossAndGradient = tuple[Any, Vector]  # A scalar, and an array of shape [num_params].
+LossAndGradient = tuple[Array, Vector]  # A scalar, and an array of shape [num_params].
 
 
 def differentiate(
@@ -64,17 +64,17 @@ def differentiate(
     new_variables = list(variables)
     for group in _group_identical_members(axes):
         # Every part gets a copy of its member's state, and so a separate gradient.
+        group_params = _stack_grid([[params[i]] * num_parts for i in group])
+        group_variables = _stack_grid([[variables[i]] * num_parts for i in group])
+        group_batches = [
+            _stack_grid([[part[k] for part in microbatches[i]] for i in group])
+            for k in order
+        ]
         losses, grads, final_variables = _differentiate_group(
-            task,
-            _stack_grid([[params[i]] * num_parts for i in group]),
-            _stack_grid([[variables[i]] * num_parts for i in group]),
-            [
-                _stack_grid([[part[k] for part in microbatches[i]] for i in group])
-                for k in order
-            ],
+            task, group_params, group_variables, group_batches
         )
         positions = np.ndindex(len(group), num_parts)
-        mean = average([_index(final_variables, *position) for position in positions])
+        mean = average([_take(final_variables, *position) for position in positions])
         next_variables = compute.as_numpy(task.variables.start_next_step(mean))
         for rank, member in enumerate(group):
             new_variables[member] = next_variables
@@ -84,7 +84,7 @@ def differentiate(
             scale = loss_scales[member] * num_losses if task.weighted_loss else 1.0
             for part in range(num_parts):
                 loss = compute.mean([values[rank, part] for values in losses])
-                grad = compute.mean([flatten(_index(g, rank, part)) for g in grads])
+                grad = compute.mean([flatten(_take(g, rank, part)) for g in grads])
                 results[member].append((loss * scale, grad * scale))
     return results, tuple(new_variables)
 
@@ -116,13 +116,13 @@ def _differentiate_group(
     for batch in microbatches:
         inputs.append((params, variables, batch))
         # Add a microbatch dim of size 1 for the call, and remove it again.
-        grad, (loss, variables) = _index(joint_grad(*_stack(inputs[-1:])), 0)
+        grad, (loss, variables) = _take(joint_grad(*_stack(inputs[-1:])), 0)
         outputs.append((loss, grad))
     if task.gathered and len(microbatches) > 1:
         # A contrastive loss also couples the microbatches. Rerun them jointly, each
         # with the variables that it saw in the sequential pass.
         grads, (losses, _) = joint_grad(*_stack(inputs))
-        outputs = [_index((losses, grads), k) for k in range(len(microbatches))]
+        outputs = [_take((losses, grads), k) for k in range(len(microbatches))]
     return [loss for loss, _ in outputs], [grad for _, grad in outputs], variables
 
 
@@ -194,6 +194,7 @@ def merge(params: Tree, variables: Tree) -> Tree:
 
 
 def _stack(trees: Sequence[Any]) -> Any:
+    """Stacks pytrees into one pytree with a new leading dim."""
     return jax.tree.map(lambda *leaves: np.stack(leaves), *trees)
 
 
@@ -202,6 +203,6 @@ def _stack_grid(trees: Sequence[Sequence[Any]]) -> Any:
     return _stack([_stack(row) for row in trees])
 
 
-def _index(tree: Any, *index: int) -> Any:
+def _take(tree: Any, *index: int) -> Any:
     """Indexes the leading dims of every leaf, converting it to NumPy."""
     return jax.tree.map(lambda leaf: np.asarray(leaf)[index], tree)

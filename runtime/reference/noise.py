@@ -108,8 +108,8 @@ def uniform(seed: int, count: int, member: int, n: int) -> NDArray[np.float32]:
     return (words >> np.uint32(8)).astype(np.float32) * np.float32(2.0**-24)
 
 
-def _mix(h: Any) -> Any:
+def _mix(word: Any) -> Any:
     """Hashes a uint32 array, or a Python int (much faster than a NumPy scalar)."""
-    h = (h ^ (h >> 16)) * 0x7FEB352D & WORD_MASK
-    h = (h ^ (h >> 15)) * 0x846CA68B & WORD_MASK
-    return h ^ (h >> 16)
+    word = (word ^ (word >> 16)) * 0x7FEB352D & WORD_MASK
+    word = (word ^ (word >> 15)) * 0x846CA68B & WORD_MASK
+    return word ^ (word >> 16)

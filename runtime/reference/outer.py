@@ -34,13 +34,13 @@ from diamond.runtime.reference.vectors import Vector
 
 
 def outer_step(
-    outer: Term, size: int, anchor: Vector, buffer: Vector, delta: Vector
+    outer: Term, num_replicas: int, anchor: Vector, buffer: Vector, delta: Vector
 ) -> tuple[Vector, Vector]:
     """Applies one update of an outer optimizer.
 
     Args:
         outer: The optimizer's settings from the scheme.
-        size: Number of replicas N, which sets BMUF's default momentum 1 - 1/N.
+        num_replicas: N, which sets BMUF's default momentum 1 - 1/N.
         anchor: Flat parameters a after the last sync.
         buffer: Momentum buffer b, shaped like `anchor`.
         delta: Mean delta d (old minus new), shaped like `anchor`.
@@ -67,7 +67,9 @@ def outer_step(
             buffer = outer.momentum * buffer + delta
             return anchor - outer.lr * buffer, buffer
         case Bmuf():
-            momentum = 1 - 1 / size if outer.momentum is None else outer.momentum
+            momentum = outer.momentum
+            if momentum is None:
+                momentum = 1 - 1 / num_replicas
             new_buffer = momentum * buffer - outer.lr * delta
             if not outer.nesterov:
                 return anchor + new_buffer, new_buffer

@@ -44,15 +44,15 @@ def init_exchange_states(
 
 def start_phases(axes: Sequence[ReplicaAxis], state: ReferenceState) -> ReferenceState:
     """Reinitializes the rule and push-sum states of phases that start at this step."""
-    params = state.flat_params
     # Initial codec states depend only on shapes, so the preallocated ones stay valid.
     for axis in axes:
         agreement = axis.agreement_at(state.step)
         if agreement.rule_start == state.step:
-            rule_states = _init_rule(agreement.consistency, params)
+            rule_states = _init_rule(agreement.consistency, state.flat_params)
             state = state.with_rule_states(axis, rule_states)
         if agreement.start == state.step:
-            state = state.with_push_sum_states(axis, _init_push_sum(agreement, params))
+            push_sums = _init_push_sum(agreement, state.flat_params)
+            state = state.with_push_sum_states(axis, push_sums)
     return state
 
 

@@ -22,14 +22,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from diamond.dsl.vocabulary import (
-    Expert,
-    Features,
-    Pipeline,
-    Scheme,
-    Tensor,
-    Zero,
-)
+from diamond.dsl.vocabulary import Expert, Features, Pipeline, Scheme, Tensor, Zero
 from diamond.runtime.reference.vectors import Layout, Leaves, Tree, walk_leaves
 
 Slices = tuple[slice, ...]  # Indexes one shard of one leaf, with a slice per dim.
@@ -99,6 +92,7 @@ class ReplicaSharding:
         starts, sizes = [0] * len(shape), list(shape)
 
         def split(dim: int, num_shards: int, rank: int) -> None:
+            """Narrows `dim` to the `rank`-th of `num_shards` equal parts."""
             sizes[dim] //= num_shards
             starts[dim] += rank * sizes[dim]
 

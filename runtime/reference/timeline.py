@@ -173,9 +173,14 @@ class ReplicaAxis:
         )
 
     @property
+    def team_size(self) -> int:
+        """Number of consecutive ranks that train on the same examples under `coded`."""
+        return self.stragglers + 1
+
+    @property
     def num_members(self) -> int:
         """Number of members in the whole mesh, not just along this axis."""
-        return sum(map(len, self.groups))
+        return len(self.groups) * self.size
 
     def make_context(
         self, group: Sequence[int], paths: tuple[str, ...], count: int
@@ -238,25 +243,22 @@ def make_replica_axes(
             rules = tuple(phase.value for phase in phases_of(role.consistency))
             agreements = _make_agreements(role)
         redundancy = getattr(role, "redundancy", None)
-        axes.append(
-            ReplicaAxis(
-                index=index,
-                name=axis.name,
-                size=axis.size,
-                groups=list_groups(sizes, index),
-                rules=rules,
-                agreements=agreements,
-                b1=warmup.get_adam_betas(scheme.train.optimizer)[0],
-                stride=math.prod(sizes[index + 1 :]),
-                seed=scheme.train.seed,
-                sharding=sharding,
-                has_quorum=isinstance(redundancy, Quorum),
-                examples=() if index else examples,
-                stragglers=redundancy.stragglers
-                if isinstance(redundancy, Coded)
-                else 0,
-            )
+        replica_axis = ReplicaAxis(
+            index=index,
+            name=axis.name,
+            size=axis.size,
+            groups=list_groups(sizes, index),
+            rules=rules,
+            agreements=agreements,
+            b1=warmup.get_adam_beta(scheme.train.optimizer, "b1"),
+            stride=math.prod(sizes[index + 1 :]),
+            seed=scheme.train.seed,
+            sharding=sharding,
+            has_quorum=isinstance(redundancy, Quorum),
+            examples=examples if index == 0 else (),
+            stragglers=redundancy.stragglers if isinstance(redundancy, Coded) else 0,
         )
+        axes.append(replica_axis)
     return tuple(axes)
 
 
@@ -283,9 +285,7 @@ def _make_agreements(block: Replicas) -> tuple[Agreement, ...]:
             codec_state_start=start,
         )
         # Carry residuals over for as long as they keep their meaning.
-        if agreements and _codec_state_key(agreements[-1]) == _codec_state_key(
-            agreement
-        ):
+        if agreements and _share_codec_state(agreements[-1], agreement):
             agreement = replace(
                 agreement,
                 codec_state_index=agreements[-1].codec_state_index,
@@ -295,16 +295,21 @@ def _make_agreements(block: Replicas) -> tuple[Agreement, ...]:
     return tuple(agreements)
 
 
-def _codec_state_key(agreement: Agreement) -> tuple[Any, ...]:
-    """Returns a key that is equal if adjacent agreements can share a codec state."""
-    term = agreement.centralization
-    is_gradient = exchanges_gradients(term, agreement.consistency)
-    # Gradients mean the same under every rule, but displacements are relative to the
+def _share_codec_state(old: Agreement, new: Agreement) -> bool:
+    """Whether adjacent agreements encode the same quantity in the same way."""
+    before, after = old.centralization, new.centralization
+    if old.codec_start != new.codec_start or type(before) is not type(after):
+        return False
+    if isinstance(before, AllReduce) and (
+        before.reduce != after.reduce or before.weights != after.weights
+    ):
+        return False
+    # Gradients mean the same under every rule, but parameter deltas are relative to the
     # reference point of one particular rule.
-    quantity = "gradients" if is_gradient else ("displacements", agreement.rule_index)
-    is_allreduce = isinstance(term, AllReduce)
-    reduction = (term.reduce, term.weights) if is_allreduce else type(term)
-    return quantity, reduction, agreement.codec_start
+    return old.rule_index == new.rule_index or (
+        exchanges_gradients(before, old.consistency)
+        and exchanges_gradients(after, new.consistency)
+    )
 
 
 def _find_phase(phases: Sequence[Phase[Any] | Agreement], step: int) -> int:

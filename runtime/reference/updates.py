@@ -41,24 +41,25 @@ def apply_gradients(
     """
     update = compute.jit_optimizer_step(optimizer)
     agreements = [axis.agreement_at(state.step) for axis in axes]
-    is_frozen = any(
+    is_variance_frozen = any(
         warmup.is_variance_frozen(a.compression, a.count_exchanges(state.step))
         for a in agreements
     )
-    _, b2 = warmup.get_adam_betas(train.optimizer)
-    params, opt_states = [], []
-    for x, opt_state, grad in zip(state.params, state.optimizer, grads, strict=True):
+    b2 = warmup.get_adam_beta(train.optimizer, "b2")
+    new_params, opt_states = [], []
+    members = zip(state.params, state.optimizer, grads, strict=True)
+    for params, opt_state, grad in members:
         # Mask before clipping, so that frozen parameters do not add to the norm.
         if train.adapt is not None:
-            grad = flatten(_mask_non_adapters(unflatten(grad, x)))
+            grad = flatten(_mask_non_adapters(unflatten(grad, params)))
         if train.clip is not None:
             grad = _clip_by_norm(grad, train.clip)
-        new_x, new_opt_state = update(unflatten(grad, x), opt_state, x)
-        if is_frozen:
+        params, new_opt_state = update(unflatten(grad, params), opt_state, params)
+        if is_variance_frozen:
             new_opt_state = warmup.restore_second_moment(b2, opt_state, new_opt_state)
-        params.append(compute.as_numpy(new_x))
+        new_params.append(compute.as_numpy(params))
         opt_states.append(new_opt_state)
-    return state._replace(params=tuple(params), optimizer=tuple(opt_states))
+    return state._replace(params=tuple(new_params), optimizer=tuple(opt_states))
 
 
 def update_moving_average(state: ReferenceState, decay: float) -> ReferenceState:
@@ -69,14 +70,13 @@ def update_moving_average(state: ReferenceState, decay: float) -> ReferenceState
         decay: Upper bound on the effective decay d = min(decay, (1 + n) / (10 + n)).
     """
     # A lower decay early on lets the average forget the initial parameters quickly.
-    n = state.step + 1
-    decay = min(decay, (1 + n) / (10 + n))
-    averages = jax.tree.map(
-        lambda a, x: np.asarray(decay * a + (1 - decay) * x),
-        state.averages,
-        state.params,
-    )
-    return state._replace(averages=averages)
+    num_steps = state.step + 1
+    decay = min(decay, (1 + num_steps) / (10 + num_steps))
+
+    def blend(average: np.ndarray, param: np.ndarray) -> np.ndarray:
+        return np.asarray(decay * average + (1 - decay) * param)
+
+    return state._replace(averages=jax.tree.map(blend, state.averages, state.params))
 
 
 def _mask_non_adapters(grads: Any) -> Any:

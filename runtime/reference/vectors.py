@@ -41,10 +41,8 @@ class Layout(NamedTuple):
 
     def select(self, indices: LeafIndices) -> "Layout":
         """Returns the layout restricted to the leaves at `indices`."""
-        return Layout(
-            tuple(self.paths[k] for k in indices),
-            tuple(self.shapes[k] for k in indices),
-        )
+        paths = tuple(self.paths[k] for k in indices)
+        return Layout(paths, tuple(self.shapes[k] for k in indices))
 
 
 def get_layout(tree: Tree) -> Layout:
@@ -55,10 +53,8 @@ def get_layout(tree: Tree) -> Layout:
         Layout(paths=('a/c', 'b'), shapes=((1, 3), (2,)))
     """
     leaves = list(walk_leaves(tree))
-    return Layout(
-        tuple(path for path, _ in leaves),
-        tuple(np.shape(leaf) for _, leaf in leaves),
-    )
+    paths = tuple(path for path, _ in leaves)
+    return Layout(paths, tuple(np.shape(leaf) for _, leaf in leaves))
 
 
 def flatten(tree: Tree) -> Vector:
@@ -69,9 +65,9 @@ def flatten(tree: Tree) -> Vector:
             silently promote.
     """
     leaves = [np.asarray(leaf) for _, leaf in walk_leaves(tree)]
-    dtypes = sorted({str(leaf.dtype) for leaf in leaves})
-    if len(dtypes) > 1:
-        raise ValueError(f"expected parameters of one type, not {dtypes}")
+    if any(leaf.dtype != leaves[0].dtype for leaf in leaves):
+        dtypes = sorted({str(leaf.dtype) for leaf in leaves})
+        raise ValueError(f"expected parameters of a single dtype, got {dtypes}")
     return join_leaves(leaves)
 
 
@@ -87,9 +83,9 @@ def split_leaves(vector: Vector, layout: Layout) -> Leaves:
         >>> split_leaves(np.arange(3.0), Layout(("a", "b"), ((1, 2), (1,))))
         [array([[0., 1.]]), array([2.])]
     """
-    offsets = np.cumsum([0, *map(math.prod, layout.shapes)])
-    pieces = [vector[a:b] for a, b in itertools.pairwise(offsets)]
-    return [p.reshape(s) for p, s in zip(pieces, layout.shapes, strict=True)]
+    offsets = itertools.accumulate(map(math.prod, layout.shapes), initial=0)
+    spans = zip(itertools.pairwise(offsets), layout.shapes, strict=True)
+    return [vector[start:stop].reshape(shape) for (start, stop), shape in spans]
 
 
 def find_coordinates(layout: Layout, leaf_indices: LeafIndices) -> Vector:
@@ -114,14 +110,12 @@ def unflatten(vector: Vector, like: Tree) -> Tree:
     return _fill_tree(iter(split_leaves(vector, get_layout(like))), like)
 
 
-def _fill_tree(leaves: Iterator[Vector], like: Tree) -> Tree:
-    tree: Tree = {}
-    for key in sorted(like):
-        child = like[key]
-        tree[key] = (
-            _fill_tree(leaves, child) if isinstance(child, dict) else next(leaves)
-        )
-    return tree
+def _fill_tree(leaves: Iterator[Array], like: Tree) -> Tree:
+    """Rebuilds `like` with arrays taken from `leaves`, in sorted key order."""
+    return {
+        key: _fill_tree(leaves, child) if isinstance(child, dict) else next(leaves)
+        for key, child in sorted(like.items())
+    }
 
 
 def walk_leaves(tree: Tree, prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -164,7 +158,7 @@ class ExchangeContext:
 
 
 def average(values: Sequence[Array]) -> Array:
-    """Returns sum_i v_i (1/N), scaled first so that the sum does not overflow.
+    """Returns the mean of N arrays, scaled first so that the sum does not overflow.
 
     Example:
         >>> average([np.array([1.0, 2.0]), np.array([3.0, 6.0])])
@@ -174,7 +168,7 @@ def average(values: Sequence[Array]) -> Array:
 
 
 def average_decoded(values: Sequence[Array]) -> Array:
-    """Returns (sum_i v_i) (1/N), the mean used for decompressed values.
+    """Returns the mean of N decompressed arrays.
 
     This differs from `average` only in rounding: 1/N is applied after the sum.
 
@@ -191,10 +185,7 @@ def average_decoded(values: Sequence[Array]) -> Array:
 
 def sum_in_order(values: Sequence[Array]) -> Array:
     """Adds arrays left to right, whereas `np.sum` may add them pairwise."""
-    total = values[0]
-    for value in values[1:]:
-        total = total + value
-    return np.asarray(total)
+    return np.asarray(sum(values[1:], start=values[0]))
 
 
 def average_leaves(values: Sequence[Leaves]) -> Leaves:
@@ -205,5 +196,5 @@ def average_leaves(values: Sequence[Leaves]) -> Leaves:
 def add_residuals(
     values: Sequence[Array], residuals: Sequence[Array | None]
 ) -> list[Array]:
-    """Applies error feedback per member: v_i + e_i, or v_i if e_i is None."""
+    """Adds each member's error feedback residual to its value, unless it is None."""
     return [v if e is None else v + e for v, e in zip(values, residuals, strict=True)]

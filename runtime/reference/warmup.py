@@ -3,8 +3,8 @@
 These codecs compress less, or not at all, early in training:
 
     powersgd(start = n)  uncompressed for n steps
-    dgc(warmup = W)      four stages of W/4 steps, where stage s = 0, ..., 3 uses the
-                         density max(4^-(s + 1), final density)
+    dgc(warmup = W)      four stages of W/4 steps, where stage s = 1, ..., 4 uses the
+                         density max(4^-s, final density)
     onebit(start = n)    uncompressed for n exchanges, then Adam's variance is frozen
 
 `get_active_codec` resolves the first two to a plain codec for each step, and all stages
@@ -17,7 +17,7 @@ References:
 """
 
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import numpy as np
@@ -33,10 +33,8 @@ def get_active_codec(term: Term, steps: int) -> Term:
     """Returns the warm-up-free codec that `term` amounts to after `steps` steps.
 
     Example:
-        >>> [
-        ...     get_active_codec(Dgc(density=0.1, warmup=8), t).density
-        ...     for t in (0, 2, 4, 8)
-        ... ]
+        >>> dgc = Dgc(density=0.1, warmup=8)
+        >>> [get_active_codec(dgc, steps).density for steps in (0, 2, 4, 8)]
         [0.25, 0.1, 0.1, 0.1]
         >>> get_active_codec(PowerSgd(start=3), 2)
         NoCompression()
@@ -45,12 +43,10 @@ def get_active_codec(term: Term, steps: int) -> Term:
         return NoCompression() if steps < term.start else replace(term, start=0)
     if not isinstance(term, Dgc):
         return term
-    stage_ends = [
-        term.warmup * (s + 1) // NUM_DGC_STAGES for s in range(NUM_DGC_STAGES)
-    ]
-    stage = sum(end <= steps for end in stage_ends)
-    density = 0.25 ** (stage + 1) if stage < NUM_DGC_STAGES else 0.0
-    return replace(term, density=max(density, term.density), warmup=0)
+    for stage in range(1, NUM_DGC_STAGES + 1):
+        if steps < term.warmup * stage // NUM_DGC_STAGES:
+            return replace(term, density=max(0.25**stage, term.density), warmup=0)
+    return replace(term, warmup=0)
 
 
 def is_variance_frozen(term: Term, count: int) -> bool:
@@ -58,17 +54,18 @@ def is_variance_frozen(term: Term, count: int) -> bool:
     return isinstance(term, OneBit) and count >= term.start
 
 
-def get_adam_betas(optimizer: Call) -> tuple[float | None, float | None]:
-    """Returns `(b1, b2)` for `adam` or `adamw`, and `(None, None)` otherwise.
+def get_adam_beta(optimizer: Call, name: Literal["b1", "b2"]) -> float | None:
+    """Returns a decay rate of `adam` or `adamw`, or None for other optimizers.
 
     Example:
-        >>> get_adam_betas(Call("adam", (("b1", 0.5),))), get_adam_betas(Call("sgd"))
-        ((0.5, 0.999), (None, None))
+        >>> adam = Call("adam", (("b1", 0.5),))
+        >>> get_adam_beta(adam, "b1"), get_adam_beta(adam, "b2")
+        (0.5, 0.999)
     """
     if optimizer.name not in ("adam", "adamw"):
-        return None, None
-    betas: dict[str, Any] = {**DEFAULT_ADAM_BETAS, **dict(optimizer.arguments)}
-    return float(betas["b1"]), float(betas["b2"])
+        return None
+    arguments: dict[str, Any] = dict(optimizer.arguments)
+    return float(arguments.get(name, DEFAULT_ADAM_BETAS[name]))
 
 
 def restore_second_moment(b2: float | None, before: Any, after: Any) -> Any:
@@ -88,9 +85,8 @@ def restore_second_moment(b2: float | None, before: Any, after: Any) -> Any:
     Example:
         >>> adam = optax.scale_by_adam()
         >>> before = adam.init(np.ones(1))._replace(count=1, nu=np.ones(1))
-        >>> restore_second_moment(
-        ...     0.5, before, before._replace(count=2, nu=np.zeros(1))
-        ... ).nu
+        >>> after = before._replace(count=2, nu=np.zeros(1))
+        >>> restore_second_moment(0.5, before, after).nu
         array([1.5])
     """
     assert b2 is not None

@@ -44,10 +44,10 @@ def compute_loss_scales(
     compute_weight = compute.cached_jit(select_output(task.weighted_loss, "weight"))
     weights = np.array([float(compute_weight(params, shard)) for shard in shards])
     grid = weights.reshape([axis.size for axis in axes])
-    # Replicas along a loose axis train independently, so they do not pool weights.
-    tight_axes = tuple(axis.index for axis in axes if not axis.is_loose)
-    means = np.broadcast_to(grid.mean(axis=tight_axes, keepdims=True), grid.shape)
-    return [1 / mean if mean else 0.0 for mean in means.reshape(-1).tolist()]
+    # Members along a loose axis train independently, so they do not pool weights.
+    pooled_axes = tuple(axis.index for axis in axes if not axis.is_loose)
+    means = np.broadcast_to(grid.mean(axis=pooled_axes, keepdims=True), grid.shape)
+    return [1 / mean if mean != 0 else 0.0 for mean in means.reshape(-1).tolist()]
 
 
 # Cached because `jit` recompiles for every new function object.

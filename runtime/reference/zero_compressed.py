@@ -5,7 +5,7 @@ of the examples, and sends shard j of it through a block codec C to device j:
 
     p_i  = g_i + e_i
     e_i <- p_i - C(p_i)
-    g[j] = (sum_i C(p_i)[j]) (1/N), for every shard j
+    g[j] = (sum_i C(p_i)[j]) / N, for every shard j
 
 Without error feedback, e_i stays 0, as in the paper. Other parallelism strategies shard
 the model first, and each resulting *ZeRO group* of N devices runs this independently.
@@ -32,14 +32,7 @@ from diamond.runtime.reference.compression.blockwise import Residual
 from diamond.runtime.reference.compression.tables import BLOCK_CODECS, init_push
 from diamond.runtime.reference.consistency.fragments import get_layer_key
 from diamond.runtime.reference.shards import ReplicaSharding, Slices
-from diamond.runtime.reference.vectors import (
-    ExchangeContext,
-    Layout,
-    Tree,
-    Vector,
-    average_decoded,
-    average_leaves,
-)
+from diamond.runtime.reference.vectors import ExchangeContext, Layout, Tree, Vector
 
 # One replica's residuals e_i, indexed [ZeRO group][bucket][device].
 Residuals = tuple[tuple[tuple[Residual, ...], ...], ...]
@@ -53,7 +46,7 @@ class CompressedReduceScatter:
 
     Attributes:
         axis: Name of the ZeRO mesh axis.
-        size: Number of devices along that axis, N >= 2.
+        num_devices: Size of that axis, N >= 2.
         codec: Settings of a block codec, e.g. `Int4()`.
         sharding: Layout of the replica over its devices.
         seed: The run's `train.seed`.
@@ -62,7 +55,7 @@ class CompressedReduceScatter:
     """
 
     axis: str
-    size: int
+    num_devices: int
     codec: Term
     sharding: ReplicaSharding
     seed: int
@@ -74,9 +67,9 @@ class CompressedReduceScatter:
         leaves = vectors.split_leaves(vectors.flatten(params), layout)
 
         def init_bucket(bucket: Bucket) -> tuple[Residual, ...]:
-            pieces = [leaves[k][index] for k, index in bucket]
+            pieces = [leaves[k][span] for k, span in bucket]
             context = self._make_context(layout, bucket, step=0, member=0)
-            return tuple(init_push(self.codec, pieces, self.size, context))
+            return tuple(init_push(self.codec, pieces, self.num_devices, context))
 
         groups = self._list_buckets(layout)
         return tuple(tuple(map(init_bucket, buckets)) for buckets in groups)
@@ -110,25 +103,25 @@ class CompressedReduceScatter:
         grid = np.moveaxis(grid, list(self.batch_axes).index(self.axis), 0)
         grads = [  # [device][leaf]
             vectors.split_leaves(compute.mean(list(rows)), layout)
-            for rows in grid.reshape(self.size, -1, num_params)
+            for rows in grid.reshape(self.num_devices, -1, num_params)
         ]
 
         # Start from the uncompressed mean, and overwrite the compressed shards.
-        means = average_leaves(grads)
+        means = vectors.average_leaves(grads)
         new_residuals = []
-        for group, buckets in enumerate(self._list_buckets(layout)):
+        for buckets, old in zip(self._list_buckets(layout), residuals, strict=True):
             group_residuals = []
-            for b, bucket in enumerate(buckets):
+            for index, (bucket, states) in enumerate(zip(buckets, old, strict=True)):
                 decoded, errors = BLOCK_CODECS[type(self.codec)].push(
                     self.codec,
-                    [[leaves[k][index] for k, index in bucket] for leaves in grads],
-                    list(residuals[group][b]),
+                    [[leaves[k][span] for k, span in bucket] for leaves in grads],
+                    list(states),
                     self._make_context(layout, bucket, step, member),
-                    # Device i rounds bucket b with noise stream b N + i.
-                    rank_offset=b * self.size,
+                    # Every bucket of every device gets a separate noise stream.
+                    rank_offset=index * self.num_devices,
                 )
-                for (k, index), *pieces in zip(bucket, *decoded, strict=True):
-                    means[k][index] = average_decoded(pieces)
+                for (k, span), *pieces in zip(bucket, *decoded, strict=True):
+                    means[k][span] = vectors.average_decoded(pieces)
                 group_residuals.append(tuple(errors))
             new_residuals.append(tuple(group_residuals))
         return vectors.join_leaves(means), tuple(new_residuals)
@@ -154,6 +147,7 @@ class CompressedReduceScatter:
     def _make_context(
         self, layout: Layout, bucket: Bucket, step: int, member: int
     ) -> ExchangeContext:
+        """Returns the paths and seeding inputs for one bucket's exchange."""
         paths = tuple(layout.paths[k] for k, _ in bucket)
         return ExchangeContext(
             self.axis, paths, step, seed=self.seed, outer_rank=member
@@ -172,7 +166,7 @@ def make_compressed_reduce_scatter(
     if size == 1 or isinstance(term.compression, NoCompression):
         return None
     if type(term.compression) not in BLOCK_CODECS:
-        raise ValueError(f"the reference engine does not support {term} here")
+        raise ValueError(f"`zero` requires a block codec, got {term.compression}")
     names = axis, shards.find_strategy(scheme, Expert).name
     batch_axes = {a.name: a.size for a in scheme.mesh if a.name in names}
     return CompressedReduceScatter(

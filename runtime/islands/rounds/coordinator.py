@@ -169,7 +169,8 @@ class RoundCoordinator:
         self._log_event("begun", step=start, steps=steps, places=ranks)
         # All replicas start out equal, as if they had just been averaged.
         self._round = replace(self._round, clock=clock, step=start, sends_replica=True)
-        self._round_length, self._wait_start = 0, math.inf
+        self._round_length = 0
+        self._wait_start = math.inf
         return self._start_round(members, (), now)
 
     def _try_answer_group(self, now: float) -> Replies:
@@ -192,7 +193,8 @@ class RoundCoordinator:
             results = protocol.evaluate_contributions(messages)
             return self._reply(zip(self._group, results, strict=True))
         late = self._roster.ranks_of(m for m in self._group if m in self._late)
-        step, losses = self._ledger.step, [m.header["losses"] for m in messages]
+        step = self._ledger.step
+        losses = [m.header["losses"] for m in messages]
         self._log_event("met", step=step, places=ranks, late=late, losses=losses)
         # Late members have contributed their work, but their replicas are outdated.
         up_to_date = [m for m in self._group if m not in self._late]
@@ -300,12 +302,14 @@ class RoundCoordinator:
         """Chooses the members to wait for in the round that `members` are starting."""
         self._stragglers.start_round(members, now)
         self._missed_shards |= {member: [] for member in members}
-        self._late, self._group = set(), members
+        self._late = set()
+        self._group = members
         if self._sync_pending:
             self._late, self._deferred = set(self._deferred), []
             awaited = {*self._stragglers.select_awaited(members), *self._late}
             if len(awaited) < self._config.min_group_size:
-                awaited, self._late = set(self._roster), self._roster.others(members)
+                awaited = set(self._roster)
+                self._late = self._roster.others(members)
             self._group = self._roster.sort(awaited)
 
     def _instruct_finisher(self) -> Replies:
@@ -315,10 +319,8 @@ class RoundCoordinator:
 
     def _shrink_group(self, members: list[int], now: float) -> Replies:
         """Continues the current round with only `members`, if they are enough."""
-        waiting, are_all_late = (
-            list(self._arrived),
-            all(member in self._late for member in members),
-        )
+        waiting = list(self._arrived)
+        are_all_late = all(member in self._late for member in members)
         if are_all_late and not self._sync_pending:
             return self._reset()  # no survivor holds the synchronized state
         is_too_small = are_all_late or len(members) < self._config.min_group_size
@@ -326,7 +328,8 @@ class RoundCoordinator:
             # Wait for the stragglers after all.
             self._late |= self._roster.others(members)
             members = self._roster.sort(self._roster)
-            waiting, self._deferred = waiting + self._deferred, []
+            waiting = waiting + self._deferred
+            self._deferred = []
         if are_all_late:
             # Promote the newest surviving state, and retrain the shards it has missed.
             missed = self._missed_shards
@@ -336,11 +339,13 @@ class RoundCoordinator:
             self._ledger.requeue(sorted(requeued))
             for member in members:
                 missed[member] = [i for i in missed[member] if i not in requeued]
-        self._group, self._wait_start = members, math.inf
+        self._group = members
+        self._wait_start = math.inf
         if not self._sync_pending:
             return self._try_answer_group(now)
         # Means, chunks and gossip partners depend on the group, so the sync restarts.
-        group, self._arrived = tuple(self._roster.ranks_of(members)), {}
+        group = tuple(self._roster.ranks_of(members))
+        self._arrived = {}
         self._round = replace(self._round, attempt=self._round.attempt + 1, group=group)
         return self._regroup(m for m in members if m in waiting)
 

@@ -21,12 +21,8 @@ from diamond.compiler.step.task import Metrics
 from diamond.runtime.data import Batch, Prefetcher
 from diamond.runtime.islands.job import Job, read_loss
 from diamond.runtime.islands.messages import READY, Array, Message
-from diamond.runtime.islands.rounds.protocol import (
-    SHARE_STATE,
-    Instruction,
-    decode_instruction,
-    encode_contributions,
-)
+from diamond.runtime.islands.rounds import protocol
+from diamond.runtime.islands.rounds.protocol import Instruction
 from diamond.runtime.islands.rounds.state_transfer import (
     broadcast_to_members,
     export_replica,
@@ -77,9 +73,10 @@ class Member:
 
     def _follow_instructions(self) -> None:
         """Executes one instruction per round, until an instruction ends the run."""
-        message, axis = self._receive(), self._axis.name
+        message = self._receive()
+        axis = self._axis.name
         while True:
-            instruction = self._instruction = decode_instruction(message)
+            instruction = self._instruction = protocol.decode_instruction(message)
             if instruction.restores and instruction.step > 0:
                 self._restore(instruction.step, instruction.clock)
             if instruction.receives_state:
@@ -89,7 +86,7 @@ class Member:
                 self._state = import_shared_state(self._state, axis, message.arrays)
             if instruction.sends_state:
                 shared = export_shared_state(self._state, axis)
-                self._link.send(Message({"kind": SHARE_STATE}, shared))
+                self._link.send(Message({"kind": protocol.SHARE_STATE}, shared))
             if instruction.saves or instruction.evaluates:
                 self._save_and_evaluate(message.arrays)
             if instruction.ends_run:
@@ -110,7 +107,8 @@ class Member:
     def _train_round(self, instruction: Instruction) -> None:
         """Takes one step per assigned batch shard, and reports the losses."""
         if instruction.newcomers:
-            axis, is_new = self._axis.name, instruction.rank in instruction.newcomers
+            axis = self._axis.name
+            is_new = instruction.rank in instruction.newcomers
             self._state = reset_private_state(self._state, axis, with_residuals=is_new)
         optimizer = set_schedule_step(self._state.optimizer, instruction.step)
         self._state = self._state._replace(optimizer=optimizer)
@@ -143,7 +141,7 @@ class Member:
     ) -> Sequence[Array]:
         """Performs a batch of collectives through the coordinator."""
         attempt = self._instruction.attempt
-        self._link.send(encode_contributions(contributions, attempt, is_last))
+        self._link.send(protocol.encode_contributions(contributions, attempt, is_last))
         return self._receive().arrays
 
     def _save_and_evaluate(self, mean: Sequence[Array]) -> None:
@@ -165,6 +163,6 @@ class Member:
         if message.kind == "rollback":
             raise RollbackError
         if message.kind == "regroup":
-            self._instruction = decode_instruction(message)
+            self._instruction = protocol.decode_instruction(message)
             raise GroupChangedError
         return message

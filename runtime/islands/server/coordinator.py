@@ -50,7 +50,8 @@ class ServerCoordinator:
     ) -> None:
         scheme = job.session.scheme
         self._model = ServerModel(job, start)
-        self._scheduler, self._train = make_scheduler(scheme, start), scheme.train
+        self._scheduler = make_scheduler(scheme, start)
+        self._train = scheme.train
         self._min_members, self._log_event = min_members, log_event
         self._roster = Roster(scheme.mesh[0].size)
         self._has_started = self._has_ended = False
@@ -101,7 +102,8 @@ class ServerCoordinator:
         if not self._has_started:
             if len(roster) < roster.num_ranks and now < self.deadline:
                 return []
-            self._has_started, self.deadline = True, math.inf
+            self._has_started = True
+            self.deadline = math.inf
             ranks = sorted(roster.values())
             self._log_event("begun", step=self.step, places=ranks, steps=train.steps)
 
@@ -154,9 +156,11 @@ class ServerCoordinator:
 
     def _handle_push(self, member: int, message: Message) -> None:
         """Queues a gradient for the next update, unless the scheduler rejects it."""
-        assignment, rank = self._assignments.pop(member), self._roster[member]
+        assignment = self._assignments.pop(member)
+        rank = self._roster[member]
         # Staleness is measured in steps, from the oldest chunk that the member pulled.
-        scheduler, version = self._scheduler, assignment.versions[0]
+        scheduler = self._scheduler
+        version = assignment.versions[0]
         staleness = (scheduler.version - version) / scheduler.updates_per_step
         if is_accepted := scheduler.accept(rank, version):
             push = Push(message.arrays, assignment.model, staleness, rank)

@@ -14,7 +14,7 @@ import numpy as np
 from diamond.compiler.islands.server import Push, WireFormat, make_update
 from diamond.compiler.step.model_variables import init_variables
 from diamond.compiler.step.parameter_average import ParameterAverage
-from diamond.compiler.step.state import State, StateArrays
+from diamond.compiler.step.state import State
 from diamond.runtime.checkpoints.leaves import abstract_state
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.messages import Array
@@ -67,7 +67,7 @@ class ServerModel:
             ends_step: Whether this update completes a step. Asynchronous rules make
                 several updates per step, but the parameter average advances only once.
         """
-        arrays = self._update(StateArrays(*self._state[1:-1]), pushes, step)
+        arrays = self._update(self._state.arrays, pushes, step)
         average = self._state.average
         if self._averager is not None and ends_step:
             average = self._averager.update(average, arrays.params, step + 1)

@@ -8,12 +8,7 @@ shard i of batch t.
 
 from typing import Protocol
 
-from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.members import (
-    STALE_RULES,
-    count_batch_shards,
-    find_outer_replicas,
-)
+from diamond.dsl.vocabulary import Scheme, members
 from diamond.runtime.islands.ledger import ShardLedger, has_partitioned_data
 
 
@@ -71,12 +66,11 @@ class AsyncScheduler:
         max_staleness: int | None = None,
         max_lead: int | None = None,
     ) -> None:
-        self._ledger, self._max_staleness, self._max_lead = (
-            ledger,
-            max_staleness,
-            max_lead,
-        )
-        self.version, self.updates_per_step = ledger.step * num_ranks, num_ranks
+        self._ledger = ledger
+        self._max_staleness = max_staleness
+        self._max_lead = max_lead
+        self.version = ledger.step * num_ranks
+        self.updates_per_step = num_ranks
         self.final_step = ledger.step + ledger.num_remaining // num_ranks
         self._num_pushes: dict[int, int] = {}  # accepted pushes of each live rank
 
@@ -206,23 +200,25 @@ class SyncScheduler:
 
     def stop(self) -> None:
         """Ends the run at once, discarding the incomplete step."""
-        self.final_step, self._assigned = self.version, {}
+        self.final_step = self.version
+        self._assigned = {}
 
 
 def make_scheduler(scheme: Scheme, start: int) -> Scheduler:
     """Builds the scheduler for the outermost axis of `scheme`, from step `start`."""
-    replicas, num_ranks = find_outer_replicas(scheme), scheme.mesh[0].size
+    replicas = members.find_outer_replicas(scheme)
+    num_ranks = scheme.mesh[0].size
     # A checkpoint can be past the end if the user has since lowered `train.steps`.
     steps = max(scheme.train.steps, start)
     is_partitioned = has_partitioned_data(scheme)
-    if isinstance(replicas.consistency, STALE_RULES):
+    if isinstance(replicas.consistency, members.STALE_RULES):
         return AsyncScheduler(
             ShardLedger(num_ranks, steps, start, is_partitioned=is_partitioned),
             num_ranks,
             max_staleness=getattr(replicas.consistency, "max_staleness", None),
             max_lead=getattr(replicas.consistency, "bound", None),
         )
-    num_shards = count_batch_shards(scheme)
+    num_shards = members.count_batch_shards(scheme)
     return SyncScheduler(
         range(start, steps),
         num_shards,

@@ -48,7 +48,8 @@ class Worker:
         link.send(Message({"kind": READY}))
         while True:
             message = link.receive()
-            request, arrays = message.header, list(message.arrays)
+            request = message.header
+            arrays = list(message.arrays)
             if request["kind"] == "evaluate":
                 state = self._load_model(state, arrays)
                 link.send(job.evaluate(self._island.program, state, request["step"]))

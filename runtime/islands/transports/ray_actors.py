@@ -126,7 +126,8 @@ class _ActorListener(threading.Thread):
 
     def _wait_for_node(self) -> str:
         """Waits indefinitely, since a node may still join, and reports the shortage."""
-        call, seconds = self._actor.describe_node.remote(), FIRST_NOTE_DELAY
+        call = self._actor.describe_node.remote()
+        seconds = FIRST_NOTE_DELAY
         while not self._wait_for_call(call, seconds) and not self._is_terminated:
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
             shortage = _describe_shortage(self._resources, nodes)

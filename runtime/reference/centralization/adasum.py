@@ -3,9 +3,9 @@
 Adasum replaces the mean over model replicas (members). It averages parallel gradients
 and adds orthogonal ones. Two values a and b of the same parameter array combine to
 
-    A(a, b) = a (1 - (a . b) (1/(2 |a|^2))) + b (1 - (a . b) (1/(2 |b|^2)))
+    A(a, b) = (1 - a.b / (2 |a|^2)) a + (1 - a.b / (2 |b|^2)) b
 
-so A(a, a) = a, and A(a, b) = a + b if a . b = 0. N = 2^k members are reduced in a
+so A(a, a) = a, and A(a, b) = a + b if a.b = 0. N = 2^k members are reduced in a
 binary tree, whose level l pairs the ranks that differ only in bit l. Dot products are
 computed in the dtype of the values.
 
@@ -14,8 +14,7 @@ References:
     "Scaling distributed training with adaptive summation", arXiv 2006.02924, 2020.
 """
 
-from typing import Any
-
+import jax
 import numpy as np
 
 from diamond.runtime.reference.vectors import Array, Leaves
@@ -30,8 +29,7 @@ def combine(values: list[Leaves]) -> Leaves:
     """
     # A is not associative, so the pairing order is part of the definition.
     while len(values) > 1:
-        pairs = zip(values[::2], values[1::2], strict=True)
-        values = [list(map(adaptive_sum, even, odd)) for even, odd in pairs]
+        values = jax.tree.map(adaptive_sum, values[::2], values[1::2])
     return values[0]
 
 
@@ -47,7 +45,8 @@ def adaptive_sum(a: Array, b: Array) -> Array:
     return np.asarray(a * _compute_weight(dot, a) + b * _compute_weight(dot, b))
 
 
-def _compute_weight(dot: Any, operand: Array) -> Any:
-    squared_norm = (operand * operand).sum()
+def _compute_weight(dot: float, operand: Array) -> float:
+    """Returns the coefficient of `operand` in A, given the dot product a.b."""
+    squared_norm: float = (operand * operand).sum()
     # A zero operand gets the coefficient 1 instead of 0/0.
     return 1 - dot * (1 / (2 * squared_norm)) if squared_norm > 0 else 1

@@ -9,15 +9,10 @@ few peers, using weights w from `topologies`. This happens at every step under
 
 The columns of w sum to 1, so both forms conserve the mean up to rounding. The second
 follows Koloskova et al., with decoded values in place of their estimates of the peers.
-For `complete`, they are computed as mean_j x_j and x_i + mean_j C(x_j) - C(x_i).
 
-Push-sum removes the bias of a w whose rows do not sum to 1. It mixes a numerator y_i
-(initially x_i) and a scalar weight omega_i (initially 1):
-
-    y_i     <- y_i + (x_i - y_i (1/omega_i))
-    y       <- y mixed as above, with the codec
-    omega_i <- w_ii omega_i + sum_{j != i} w_ij omega_j
-    x_i     <- y_i (1/omega_i)
+If the rows of w do not sum to 1, members converge to different multiples of the mean.
+Push-sum removes that bias: it mixes a numerator and a scalar weight with the same w,
+and uses their quotient as the parameters.
 
 References:
     Lian et al., "Can decentralized algorithms outperform centralized algorithms?",
@@ -34,39 +29,30 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from diamond.dsl.vocabulary import Gossip, NoCompression, Term
-from diamond.runtime.reference import compression, exchange
-from diamond.runtime.reference.centralization.topologies import (
-    MixingRow,
-    make_mixing_rows,
-)
+from diamond.runtime.reference import compression, exchange, vectors
+from diamond.runtime.reference.centralization import topologies
+from diamond.runtime.reference.centralization.topologies import MixingRow
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
-from diamond.runtime.reference.vectors import (
-    Array,
-    ExchangeContext,
-    Leaves,
-    Vector,
-    average,
-    sum_in_order,
-)
+from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves, Vector
 
 
 class PushSum(NamedTuple):
     """One member's push-sum state."""
 
-    numerator: Vector  # y_i, shape [num_params].
-    weight: Array  # omega_i, a scalar.
+    numerator: Vector  # Shape [num_params], initially the parameters.
+    weight: Array  # A scalar, initially 1.
 
     def debias(self) -> Vector:
-        """Returns the parameters y_i / omega_i that this state represents."""
+        """Returns the parameters that this state represents."""
         return self.numerator * (1 / self.weight)
 
 
-def init(term: Term, x: Vector) -> PushSum | None:
-    """Returns the push-sum state at parameters `x`, or None if `term` needs none."""
+def init(term: Term, params: Vector) -> PushSum | None:
+    """Returns the push-sum state at `params`, or None if `term` needs none."""
     if not isinstance(term, Gossip) or not term.push_sum:
         return None
-    return PushSum(x, np.ones((), x.dtype))
+    return PushSum(params, np.ones((), params.dtype))
 
 
 def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
@@ -79,6 +65,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     def mix_group(
         values: list[Leaves], codec_states: list[Any], context: ExchangeContext
     ) -> tuple[list[Leaves], list[Any]]:
+        """Sends a group's values through the codec, and mixes them."""
         decoded, codec_states = compression.push(codec, values, codec_states, context)
         return mix_members(term, codec, values, decoded, context.count), codec_states
 
@@ -86,7 +73,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
         params, state = exchange.map_groups(axis, state, state.flat_params, mix_group)
         return state.with_flat_params(params)
 
-    # The optimizer updates x rather than y, so first add its progress since the last
+    # The optimizer updates the parameters, so first add its progress since the last
     # round to the numerators.
     push_sums = list(state.push_sum_states(axis))
     pairs = zip(push_sums, state.flat_params, strict=True)
@@ -94,7 +81,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     numerators, state = exchange.map_groups(axis, state, numerators, mix_group)
     # The weights are mixed with the same matrix, but never compressed.
     count = agreement.count_exchanges(state.step)
-    rows = make_mixing_rows(term.topology, axis.size, count)
+    rows = topologies.make_mixing_rows(term.topology, axis.size, count)
     for group in axis.groups:
         weights = [push_sums[member].weight for member in group]
         for member, row, weight in zip(group, rows, weights, strict=True):
@@ -105,7 +92,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
 
 
 def on_outer_move(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Restores y_i = x_i omega_i after an outer axis has changed the parameters."""
+    """Resets the numerators after an outer axis has changed the parameters."""
     if not axis.agreement_at(state.step).centralization.push_sum:
         return state
     pairs = zip(state.push_sum_states(axis), state.flat_params, strict=True)
@@ -134,22 +121,26 @@ def mix_members(
         [[array([2.])], [array([2.])]]
     """
     is_exact = isinstance(codec, NoCompression)
-    rows = make_mixing_rows(term.topology, len(values), count)
+    rows = topologies.make_mixing_rows(term.topology, len(values), count)
 
-    def mix_leaf(i: int, k: int) -> Array:
-        x, row = values[i][k], rows[i]
-        messages = [leaves[k] for leaves in decoded]
+    def mix_leaf(rank: int, value: Array, *messages: Array) -> Array:
+        row = rows[rank]
         if term.topology == "complete":
-            mean = average(messages)
-            return mean if is_exact else x + mean - messages[i]
+            mean = vectors.average(messages)
+            return mean if is_exact else value + mean - messages[rank]
         if is_exact:
-            return _add_peers(row.self_weight * x, row, messages)
+            return _add_peers(row.self_weight * value, row, messages)
         # Subtract exactly what the peers add, so that quantization conserves the mean.
-        return _add_peers(x, row, messages) - (1 - row.self_weight) * messages[i]
+        return _add_peers(value, row, messages) - (1 - row.self_weight) * messages[rank]
 
-    return [[mix_leaf(i, k) for k in range(len(values[i]))] for i in range(len(values))]
+    return [
+        [mix_leaf(rank, *arrays) for arrays in zip(leaves, *decoded, strict=True)]
+        for rank, leaves in enumerate(values)
+    ]
 
 
 def _add_peers(total: Array, row: MixingRow, values: Sequence[Array]) -> Array:
     """Returns `total + sum_j w_ij values[j]` over the peers j in `row`."""
-    return sum_in_order([total, *(weight * values[j] for j, weight in row.peers)])
+    return vectors.sum_in_order(
+        [total, *(weight * values[j] for j, weight in row.peers)]
+    )

@@ -40,6 +40,6 @@ def majority_vote(codec: Sign, values: list[Leaves], paths: tuple[str, ...]) -> 
             results.append(average(grads))
         else:
             # One bit cannot encode 0, so zero gradients and tied votes count as +1.
-            tally = sum(np.where(g >= 0, 1, -1) for g in grads)
+            tally = sum(np.where(grad >= 0, 1, -1) for grad in grads)
             results.append(np.where(tally >= 0, 1, -1).astype(grads[0].dtype))
     return results

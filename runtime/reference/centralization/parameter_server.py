@@ -3,13 +3,13 @@
 Each of N members (model replicas) pushes its gradient v_i through a codec C, with the
 error-feedback residual e_i. The server averages the decoded pushes in member order:
 
-    mean = sum_i C(v_i + e_i) (1/N)
+    mean = sum_i C(v_i + e_i) / N
 
 Parameters are pulled uncompressed, and sharding the server does not affect the values,
 so neither is simulated. With `backup = b`, the server ignores b random stragglers:
 
-    v_i <- 0                    for the stragglers
-    v_i <- v_i (N (1/(N - b)))  for the other members
+    v_i <- 0                for the stragglers
+    v_i <- v_i N / (N - b)  for the other members
 
 With b = 0, this equals an all-reduce that is uncompressed or quantizes only once.
 
@@ -21,14 +21,9 @@ References:
 from typing import Any
 
 from diamond.dsl.vocabulary import NoCompression, ParameterServer, Term
-from diamond.runtime.reference import compression, noise
+from diamond.runtime.reference import compression, noise, vectors
 from diamond.runtime.reference.noise import Stream
-from diamond.runtime.reference.vectors import (
-    ExchangeContext,
-    Leaves,
-    average,
-    average_decoded,
-)
+from diamond.runtime.reference.vectors import ExchangeContext, Leaves
 
 
 def mean(
@@ -53,30 +48,32 @@ def mean(
     stragglers = sample_stragglers(term.backup, len(values), context)
     weight = len(values) * (1 / (len(values) - term.backup))
     if stragglers:
-        # Rescale so that the mean over all N members is the mean over the punctual
-        # ones.
+        # Rescale, so that the mean over all members is that of the punctual ones.
         values = [
-            [leaf * (0 if i in stragglers else weight) for leaf in leaves]
-            for i, leaves in enumerate(values)
+            [leaf * (0 if rank in stragglers else weight) for leaf in leaves]
+            for rank, leaves in enumerate(values)
         ]
     # Seeding by leaf makes the noise independent of how leaves are assigned to shards.
-    decoded, states = compression.push(codec, values, states, context, by_leaf=True)
+    sent, states = compression.push(codec, values, states, context, seed_by_leaf=True)
     # The two means differ only in rounding, which has to match the compiled program.
-    reduce = average if isinstance(codec, NoCompression) else average_decoded
-    return [reduce(arrays) for arrays in zip(*decoded, strict=True)], states
+    reduce = (
+        vectors.average if isinstance(codec, NoCompression) else vectors.average_decoded
+    )
+    return [reduce(arrays) for arrays in zip(*sent, strict=True)], states
 
 
 def sample_stragglers(
-    num_stragglers: int, size: int, context: ExchangeContext
+    num_stragglers: int, num_members: int, context: ExchangeContext
 ) -> set[int]:
-    """Samples `num_stragglers` distinct ranks below `size`, determined by `context`.
+    """Samples `num_stragglers` distinct ranks, determined by `context`.
 
     Example:
         >>> len(sample_stragglers(2, 5, ExchangeContext("host", (), 0)))
         2
     """
     seed = context.derive_seed(Stream.LATENESS)
-    latencies = [int(noise.bits(seed, context.count, i, 1)[0]) for i in range(size)]
+    ranks = range(num_members)
+    latencies = [noise.bits(seed, context.count, rank, n=1).item() for rank in ranks]
     # Of two members with equal latency, the higher rank counts as slower.
-    slowest = sorted(range(size), key=lambda i: (latencies[i], i), reverse=True)
+    slowest = sorted(ranks, key=lambda rank: (latencies[rank], rank), reverse=True)
     return set(slowest[:num_stragglers])

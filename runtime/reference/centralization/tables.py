@@ -15,7 +15,7 @@ from diamond.runtime.reference.vectors import ExchangeContext, Leaves
 
 
 def init(
-    term: Term, codec: Term, leaves: Leaves, size: int, context: ExchangeContext
+    term: Term, codec: Term, leaves: Leaves, num_members: int, context: ExchangeContext
 ) -> list[Any]:
     """Returns each member's initial codec state.
 
@@ -23,12 +23,12 @@ def init(
         term: The `centralization` clause, which determines the residuals needed.
         codec: The `compression` clause.
         leaves: Arrays with the shapes and dtype that one member will send.
-        size: Number of members in the group.
+        num_members: Size of the group that exchanges.
         context: Leaf paths and the inputs to the random seeds.
     """
     if isinstance(term, ParameterServer | Gossip):
-        return compression.init_push(codec, leaves, size, context)
-    return compression.init(codec, leaves, size, context)
+        return compression.init_push(codec, leaves, num_members, context)
+    return compression.init(codec, leaves, num_members, context)
 
 
 def mean(

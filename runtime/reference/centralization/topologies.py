@@ -1,7 +1,7 @@
 """Mixing matrices of the gossip topologies, for the NumPy reference engine.
 
-In gossip round c, member (model replica) i of N replaces its parameters by sum_j w_ij
-x_j. The topology determines the nonzero weights of row i:
+In gossip round c, member (model replica) i of N replaces its parameters by
+sum_j w_ij x_j. The topology determines the nonzero weights of row i:
 
     complete     1/N for every member
     ring         1/3 for i - 1, i and i + 1 (mod N), or 1/2 each if N = 2
@@ -30,13 +30,13 @@ class MixingRow(NamedTuple):
     peers: tuple[tuple[int, float], ...]
 
 
-def make_mixing_rows(topology: str, size: int, count: int) -> list[MixingRow]:
+def make_mixing_rows(topology: str, size: int, round_index: int) -> list[MixingRow]:
     """Returns the mixing matrix of one gossip round, as one sparse row per member.
 
     Args:
         topology: A key of `TOPOLOGIES`.
         size: Number of members, N.
-        count: Number of earlier rounds, c. Static topologies ignore it.
+        round_index: Number of earlier rounds, c. Static topologies ignore it.
 
     Example:
         >>> make_mixing_rows("hypercube", 4, 1)[1]
@@ -44,53 +44,54 @@ def make_mixing_rows(topology: str, size: int, count: int) -> list[MixingRow]:
     """
     if size == 1:
         return [MixingRow(1.0, ())]
-    return [TOPOLOGIES[topology](size, count, i) for i in range(size)]
+    return [TOPOLOGIES[topology](size, round_index, rank) for rank in range(size)]
 
 
-def _complete(size: int, count: int, i: int) -> MixingRow:
-    others = tuple((j, 1 / size) for j in range(size) if j != i)
+def _complete(size: int, round_index: int, rank: int) -> MixingRow:
+    others = tuple((j, 1 / size) for j in range(size) if j != rank)
     return MixingRow(1 / size, others)
 
 
-def _ring(size: int, count: int, i: int) -> MixingRow:
+def _ring(size: int, round_index: int, rank: int) -> MixingRow:
     if size == 2:
-        return _pair_with(1 - i)
-    return MixingRow(1 / 3, (((i - 1) % size, 1 / 3), ((i + 1) % size, 1 / 3)))
+        return _pair_with(1 - rank)
+    left, right = (rank - 1) % size, (rank + 1) % size
+    return MixingRow(1 / 3, ((left, 1 / 3), (right, 1 / 3)))
 
 
-def _exponential(size: int, count: int, i: int) -> MixingRow:
-    period = (size - 1).bit_length()
-    return _pair_with((i - 2 ** (count % period)) % size)
+def _exponential(size: int, round_index: int, rank: int) -> MixingRow:
+    period = (size - 1).bit_length()  # ceil(log2(size))
+    return _pair_with((rank - 2 ** (round_index % period)) % size)
 
 
-def _hypercube(size: int, count: int, i: int) -> MixingRow:
+def _hypercube(size: int, round_index: int, rank: int) -> MixingRow:
     num_bits = size.bit_length() - 1
-    return _pair_with(i ^ 2 ** (count % num_bits))
+    return _pair_with(rank ^ 2 ** (round_index % num_bits))
 
 
-def _pairs(size: int, count: int, i: int) -> MixingRow:
+def _pairs(size: int, round_index: int, rank: int) -> MixingRow:
     # Circle method: in round r, i pairs with the j for which i + j = 2r mod (N - 1).
     # Member r would pair with itself, so it takes member N - 1 instead.
     last = size - 1
-    round_index = count % last
-    if i == last:
-        return _pair_with(round_index)
-    partner = (2 * round_index - i) % last
-    return _pair_with(last if partner == i else partner)
+    pivot = round_index % last
+    if rank == last:
+        return _pair_with(pivot)
+    partner = (2 * pivot - rank) % last
+    return _pair_with(last if partner == rank else partner)
 
 
-def _chain(size: int, count: int, i: int) -> MixingRow:
-    neighbours = [j for j in (i - 1, i + 1) if 0 <= j < size]
-    # Each sender j splits its value evenly between itself and its neighbours.
-    weights = {j: 1 / (3 if 0 < j < size - 1 else 2) for j in (i, *neighbours)}
-    return MixingRow(weights[i], tuple((j, weights[j]) for j in neighbours))
+def _chain(size: int, round_index: int, rank: int) -> MixingRow:
+    neighbors = [j for j in (rank - 1, rank + 1) if 0 <= j < size]
+    # Each sender j splits its value evenly between itself and its neighbors.
+    weights = {j: 1 / (3 if 0 < j < size - 1 else 2) for j in (rank, *neighbors)}
+    return MixingRow(weights[rank], tuple((j, weights[j]) for j in neighbors))
 
 
 def _pair_with(peer: int) -> MixingRow:
     return MixingRow(0.5, ((peer, 0.5),))
 
 
-# Each function maps (size, count, i) to row i.
+# Each function maps (size, round_index, rank) to the row of that rank.
 TOPOLOGIES: dict[str, Callable[[int, int, int], MixingRow]] = {
     "complete": _complete,
     "ring": _ring,

@@ -3,8 +3,8 @@
 Each block of values p is sent as signed integers with one float32 scale. With L = 127
 for `int8` and L = 7 for `int4`, the receiver decodes C(p):
 
-    scale = max |p| (1/L), or 1 if that is zero or subnormal in float32
-    q     = p (1/scale), rounded half to even and clipped to [-L, L]
+    scale = max |p| / L, or 1 if that is zero or subnormal in float32
+    q     = p / scale, rounded half to even and clipped to [-L, L]
     C(p)  = q scale
 
 Hence |C(p) - p| <= scale / 2, up to the rounding of the scale. `blockwise.BlockCodec`
@@ -20,7 +20,7 @@ References:
 import numpy as np
 
 from diamond.dsl.vocabulary import Int4, Int8
-from diamond.runtime.reference.compression.blockwise import Sampler
+from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.vectors import Array
 
 
@@ -29,25 +29,25 @@ def block_size(term: Int8 | Int4) -> int:
     return term.block
 
 
-def round_trip(term: Int8 | Int4, p: Array, sampler: Sampler) -> Array:
+def round_trip(term: Int8 | Int4, values: Array, context: BlockContext) -> Array:
     """Quantizes and dequantizes a vector, preserving its shape and dtype.
 
     Args:
         term: Codec settings. The class determines the bit width.
-        p: Values of shape `[num_blocks * term.block]`.
-        sampler: Unused, since rounding is deterministic.
+        values: Vector of shape `[num_blocks * term.block]`.
+        context: Unused, since rounding is deterministic.
 
     Example:
-        >>> round_trip(Int4(block=2), np.array([7.0, -3.6, 0.0, 0.0]), np.zeros)
+        >>> round_trip(Int4(block=2), np.array([7.0, -3.6, 0.0, 0.0]), BlockContext())
         array([ 7., -4.,  0.,  0.])
     """
     max_level = 127 if isinstance(term, Int8) else 7
-    blocks = p.reshape(-1, term.block)
+    blocks = values.reshape(-1, term.block)
     absmax = np.abs(blocks).max(axis=1, keepdims=True)
     # Multiply by reciprocals, as XLA does. A true division can differ in the last bit
     # and move a value to the next level.
     scale = (absmax * (1 / max_level)).astype(np.float32)
     # The reciprocal of a zero or subnormal scale can overflow.
-    scale = np.where(scale < np.finfo(np.float32).tiny, 1, scale).astype(p.dtype)
-    q = np.clip(np.rint(blocks * (1 / scale)), -max_level, max_level).astype(np.int8)
-    return np.ravel(q.astype(p.dtype) * scale)
+    scale = np.where(scale < np.finfo(np.float32).tiny, 1, scale).astype(values.dtype)
+    levels = np.clip(np.rint(blocks * (1 / scale)), -max_level, max_level)
+    return np.ravel(levels.astype(np.int8).astype(values.dtype) * scale)

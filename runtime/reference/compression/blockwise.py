@@ -1,25 +1,14 @@
 """Error feedback and averaging for codecs that quantize in fixed-size blocks.
 
-A block codec, such as `int8` or `sign`, only defines its round trip
-C(p) = decode(encode(p)). This module builds the NumPy reference exchange around it.
-Each of N members (model replicas) zero-pads its compressed leaves to a multiple of the
-block size and concatenates them into a vector v_i. It then sends C(p_i), where
+A block codec, such as `int8` or `sign`, only defines a round trip: the values that a
+receiver decodes from a given vector. `BlockCodec` builds the reference engine's two
+exchanges between members (model replicas) on that:
 
-    p_i  = v_i + e_i
-    e_i <- p_i - C(p_i)
+- `push` packs each member's arrays (leaves) into a vector and quantizes it once.
+- `mean` also averages the results, as a compressed all-reduce does.
 
-A *push* ends there. For a *mean* with N <= 2, every member receives every message:
-
-    mean = (sum_i C(p_i)) (1/N)
-
-For N > 2, the vector is padded to N chunks of complete blocks. Member j acts as the
-server of chunk j and quantizes the chunk's mean a second time:
-
-    m_j  = (sum_i C(p_i)[chunk j]) (1/N) + s_j
-    s_j <- m_j - C(m_j)
-    mean = concatenate(C(m_0), ..., C(m_{N-1}))
-
-Without error feedback, the residuals e and s stay 0.
+With error feedback, a member keeps its quantization error as a residual, and adds it to
+the next vector that it quantizes.
 
 References:
     Zheng, Huang and Kwok, "Communication-efficient distributed blockwise momentum SGD
@@ -31,36 +20,58 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary import Term
-from diamond.runtime.reference import noise
+from diamond.runtime.reference import noise, vectors
 from diamond.runtime.reference.compression import uncompressed
 from diamond.runtime.reference.noise import Stream
-from diamond.runtime.reference.vectors import (
-    Array,
-    ExchangeContext,
-    Leaves,
-    add_residuals,
-    average_decoded,
-    average_leaves,
-)
+from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves
 
-# Maps n to n uniform samples in [0, 1), for stochastic rounding.
-Sampler = Callable[[int], NDArray[np.float32]]
+
+class BlockContext(NamedTuple):
+    """Inputs to a round trip that only some codecs need.
+
+    Attributes:
+        sample: Maps n to n uniform samples in [0, 1), for stochastic rounding.
+        is_value: Mask over the vector that is False at padding. None means no padding.
+    """
+
+    sample: Callable[[int], Array] = np.zeros
+    is_value: Array | None = None
 
 
 class Residual(NamedTuple):
-    """One member's accumulated quantization error.
+    """One member's accumulated quantization errors, both None without error feedback.
 
     Attributes:
-        worker: e_i, shape `[padded_size]`. None without error feedback.
-        server: s_j, shape `[padded_size / N]`. None without error feedback, for pushes,
-            and for N <= 2.
+        worker: Error of the member's packed vector, shape `[packed_size]`.
+        server: Error of the member's chunk of the mean, shape
+            `[packed_size / num_members]`. None unless the mean is requantized.
     """
 
     worker: Array | None
     server: Array | None
+
+
+class _Packing(NamedTuple):
+    """The positions of the compressed leaves in a zero-padded vector."""
+
+    spans: dict[int, slice]  # By leaf index. Uncompressed leaves have no entry.
+    is_value: Array  # Mask of shape [packed_size] that is False at the padding.
+
+    def pack(self, leaves: Leaves) -> Array:
+        """Copies the compressed leaves into a new vector."""
+        vector = np.zeros(self.is_value.size, leaves[0].dtype)
+        for index, span in self.spans.items():
+            vector[span] = leaves[index].ravel()
+        return vector
+
+    def unpack(self, vector: Array, leaves: Leaves) -> Leaves:
+        """Returns `leaves` with the compressed ones read from `vector`."""
+        unpacked = list(leaves)
+        for index, span in self.spans.items():
+            unpacked[index] = vector[span].reshape(leaves[index].shape)
+        return unpacked
 
 
 class BlockCodec(NamedTuple):
@@ -70,27 +81,24 @@ class BlockCodec(NamedTuple):
 
     Attributes:
         block_size: Maps `term` to the number of consecutive values encoded together.
-        round_trip: Maps `(term, p, sampler)` to C(p), preserving shape and dtype. `p`
-            is a vector whose length is a multiple of the block size.
-        needs_mask: Whether zero padding would affect the encoding. If True,
-            `round_trip` takes a fourth argument that is False at the padding.
+        round_trip: Maps `(term, vector, context)` to the decoded vector, preserving
+            shape and dtype. The length is a multiple of the block size.
     """
 
     block_size: Callable[[Any], int]
-    round_trip: Callable[..., Array]
-    needs_mask: bool = False
+    round_trip: Callable[[Any, Array, BlockContext], Array]
 
     def init(
-        self, term: Term, leaves: Leaves, size: int, context: ExchangeContext
+        self, term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
     ) -> list[Residual]:
-        """Returns zero residuals for a `mean` of `leaves` over `size` members."""
-        is_compressed = uncompressed.are_compressed(term, leaves, context.paths)
-        if not _has_feedback(term) or not any(is_compressed):
-            return [Residual(None, None)] * size
-        packer = _Packer(is_compressed, self.block_size(term), size if size > 2 else 1)
-        worker = np.zeros_like(packer.pack(leaves))
-        server = worker[: worker.size // size] if size > 2 else None
-        return [Residual(worker, server)] * size
+        """Returns each member's zero residuals for a `mean` of `leaves`."""
+        num_chunks = _count_chunks(num_members)
+        packing = self._plan_packing(term, leaves, context.paths, num_chunks)
+        if not getattr(term, "feedback", False) or not packing.spans:
+            return [Residual(None, None)] * num_members
+        worker = np.zeros_like(packing.pack(leaves))
+        server = worker[: worker.size // num_chunks] if num_chunks > 1 else None
+        return [Residual(worker, server)] * num_members
 
     def mean(
         self,
@@ -101,6 +109,9 @@ class BlockCodec(NamedTuple):
     ) -> tuple[Leaves, list[Residual]]:
         """Averages the members' leaves through the quantizer.
 
+        In a group of more than two, each member acts as the server for one chunk of the
+        vector. It averages that chunk, and quantizes it again to send it to the others.
+
         Args:
             term: Codec settings.
             values: Arrays to average, indexed `[member][leaf]`.
@@ -110,36 +121,29 @@ class BlockCodec(NamedTuple):
         Returns:
             The mean, which all members share, and each member's new residuals.
         """
-        size, dense_mean = len(values), average_leaves(values)
-        is_compressed = uncompressed.are_compressed(term, values[0], context.paths)
-        if not any(is_compressed):
-            return dense_mean, states
-        packer = _Packer(is_compressed, self.block_size(term), size if size > 2 else 1)
-        mask = packer.make_mask(values[0])
+        num_members = len(values)
+        num_chunks = _count_chunks(num_members)
+        packing = self._plan_packing(term, values[0], context.paths, num_chunks)
+        exact_mean = vectors.average_leaves(values)  # Used for the uncompressed leaves.
+        if not packing.spans:
+            return exact_mean, states
+
         seed = context.derive_seed(Stream.ROUNDING)
-        # Worker i uses noise stream i, and server j uses stream N + j.
-        samplers = [
-            partial(noise.uniform, seed, context.count, i) for i in range(2 * size)
-        ]
+        sample = partial(noise.uniform, seed, context.count)
+        decoded, states = self._send(term, values, states, packing, sample)
+        mean = vectors.average_decoded(decoded)
+        if num_chunks == 1:
+            return packing.unpack(mean, exact_mean), states
 
-        # Phase 1: every member quantizes its full vector.
-        vectors = [packer.pack(leaves) for leaves in values]
-        inputs = add_residuals(vectors, [state.worker for state in states])
-        decoded, worker_errors = self._quantize(
-            term, inputs, samplers[:size], [mask] * size
-        )
-        mean = average_decoded(decoded)
-        if size <= 2:
-            residuals = [Residual(error, None) for error in worker_errors]
-            return packer.unpack(mean, dense_mean), residuals
-
-        # Phase 2: member j requantizes chunk j of the mean.
-        inputs = add_residuals(np.split(mean, size), [state.server for state in states])
-        chunks, server_errors = self._quantize(
-            term, inputs, samplers[size:], np.split(mask, size)
-        )
-        residuals = list(map(Residual, worker_errors, server_errors))
-        return packer.unpack(np.concatenate(chunks), dense_mean), residuals
+        chunks = np.split(mean, num_chunks)
+        for rank, is_value in enumerate(np.split(packing.is_value, num_chunks)):
+            # The servers' noise streams are numbered after those of the workers.
+            block_context = BlockContext(partial(sample, num_members + rank), is_value)
+            chunks[rank], error = self._quantize(
+                term, chunks[rank], states[rank].server, block_context
+            )
+            states[rank] = states[rank]._replace(server=error)
+        return packing.unpack(np.concatenate(chunks), exact_mean), states
 
     def push(
         self,
@@ -148,7 +152,7 @@ class BlockCodec(NamedTuple):
         states: list[Residual],
         context: ExchangeContext,
         *,
-        by_leaf: bool = False,
+        seed_by_leaf: bool = False,
         rank_offset: int = 0,
     ) -> tuple[list[Leaves], list[Residual]]:
         """Quantizes each member's leaves once, without averaging them.
@@ -156,93 +160,87 @@ class BlockCodec(NamedTuple):
         Args:
             term: Codec settings.
             values: Arrays to send, indexed `[member][leaf]`.
-            states: Each member's residuals, initially from `init` with `size=1`.
+            states: Each member's residuals, initially from `init` for a single member.
             context: Leaf paths and the inputs to the rounding noise.
-            by_leaf: Whether to seed each leaf separately, so that the noise depends on
-                the position in the leaf rather than in the packed vector.
+            seed_by_leaf: Whether the noise depends on a value's position in its leaf,
+                rather than in the packed vector.
             rank_offset: Member i uses noise stream `rank_offset + i`.
 
         Returns:
             `values` as a receiver decodes them, and each member's new residuals.
         """
-        is_compressed = uncompressed.are_compressed(term, values[0], context.paths)
-        if not any(is_compressed):
+        packing = self._plan_packing(term, values[0], context.paths, num_chunks=1)
+        if not packing.spans:
             return values, states
-        packer = _Packer(is_compressed, self.block_size(term))
         seed = context.derive_seed(Stream.ROUNDING)
 
-        def sample(rank: int, n: int) -> NDArray[np.float32]:
-            if not by_leaf:
-                return noise.uniform(seed, context.count, rank, n)
-            # The leaf index k counts dense leaves too.
-            samples = [
-                noise.uniform(
-                    noise.fold_in(seed, k), context.count, rank, packer.pad_size(leaf)
-                )
-                for k, leaf in enumerate(values[0])
-                if is_compressed[k]
-            ]
-            assert sum(map(len, samples)) == n
-            return np.concatenate(samples)
+        def sample(rank: int, num_samples: int) -> Array:
+            stream = rank_offset + rank
+            if not seed_by_leaf:
+                return noise.uniform(seed, context.count, stream, num_samples)
+            samples = np.zeros(num_samples, np.float32)  # Padding needs no noise.
+            for index, span in packing.spans.items():
+                leaf_seed = noise.fold_in(seed, index)
+                size = span.stop - span.start
+                samples[span] = noise.uniform(leaf_seed, context.count, stream, size)
+            return samples
 
-        samplers = [partial(sample, rank_offset + i) for i in range(len(values))]
-        masks = [packer.make_mask(values[0])] * len(values)
-        vectors = [packer.pack(leaves) for leaves in values]
-        inputs = add_residuals(vectors, [state.worker for state in states])
-        decoded, errors = self._quantize(term, inputs, samplers, masks)
-        residuals = [Residual(error, None) for error in errors]
-        return list(map(packer.unpack, decoded, values)), residuals
+        decoded, states = self._send(term, values, states, packing, sample)
+        pairs = zip(decoded, values, strict=True)
+        return [packing.unpack(vector, leaves) for vector, leaves in pairs], states
 
-    def _quantize(
+    def _plan_packing(
+        self, term: Term, leaves: Leaves, paths: Sequence[str], num_chunks: int
+    ) -> _Packing:
+        """Lays out the compressed leaves in `num_chunks` chunks of whole blocks."""
+        block_size = self.block_size(term)
+        is_compressed = uncompressed.are_compressed(term, leaves, paths)
+        spans = {}
+        offset = 0
+        for index, leaf in enumerate(leaves):
+            if is_compressed[index]:
+                spans[index] = slice(offset, offset + leaf.size)
+                # Pad every leaf, so that no two leaves share a block and its scale.
+                offset += _round_up(leaf.size, block_size)
+        is_value = np.zeros(_round_up(offset, num_chunks * block_size), bool)
+        for span in spans.values():
+            is_value[span] = True
+        return _Packing(spans, is_value)
+
+    def _send(
         self,
         term: Term,
-        inputs: Sequence[Array],
-        samplers: Sequence[Sampler],
-        masks: Sequence[Array],
-    ) -> tuple[list[Array], list[Array | None]]:
-        """Returns each member's C(p) and its error p - C(p) (None without feedback)."""
-        decoded, errors = [], []
-        for p, sampler, mask in zip(inputs, samplers, masks, strict=True):
-            mask_args = [mask] if self.needs_mask else []
-            decoded.append(self.round_trip(term, p, sampler, *mask_args))
-            errors.append(p - decoded[-1] if _has_feedback(term) else None)
-        return decoded, errors
+        values: list[Leaves],
+        states: list[Residual],
+        packing: _Packing,
+        sample: Callable[[int, int], Array],
+    ) -> tuple[list[Array], list[Residual]]:
+        """Quantizes each member's packed leaves, with noise from `sample(rank, n)`."""
+        sent, new_states = [], []
+        for rank, (leaves, state) in enumerate(zip(values, states, strict=True)):
+            context = BlockContext(partial(sample, rank), packing.is_value)
+            vector = packing.pack(leaves)
+            decoded, error = self._quantize(term, vector, state.worker, context)
+            sent.append(decoded)
+            new_states.append(state._replace(worker=error))
+        return sent, new_states
+
+    def _quantize(
+        self, term: Term, vector: Array, residual: Array | None, context: BlockContext
+    ) -> tuple[Array, Array | None]:
+        """Returns the decoded vector and the new residual (None without feedback)."""
+        if residual is None:
+            return self.round_trip(term, vector, context), None
+        corrected = vector + residual
+        decoded = self.round_trip(term, corrected, context)
+        return decoded, corrected - decoded
 
 
-class _Packer(NamedTuple):
-    """Packs the compressed leaves into a vector in which no block spans two leaves."""
-
-    is_compressed: list[bool]  # One flag per leaf.
-    block: int
-    num_chunks: int = 1  # The number of blocks is padded to a multiple of this.
-
-    def pad_size(self, leaf: Array) -> int:
-        """Returns the size of `leaf`, rounded up to a multiple of the block size."""
-        return leaf.size + -leaf.size % self.block
-
-    def pack(self, leaves: Leaves) -> Array:
-        """Returns the zero-padded concatenation of the compressed leaves."""
-        selected = uncompressed.select(leaves, self.is_compressed)
-        vector = np.concatenate([_pad(leaf.ravel(), self.block) for leaf in selected])
-        return _pad(vector, self.num_chunks * self.block)
-
-    def make_mask(self, leaves: Leaves) -> Array:
-        """Returns a mask over the packed vector that is False at the padding."""
-        return self.pack([np.ones(leaf.shape, bool) for leaf in leaves])
-
-    def unpack(self, vector: Array, leaves: Leaves) -> Leaves:
-        """Returns `leaves` with the compressed ones read from the packed `vector`."""
-        offset, unpacked = 0, []
-        for leaf in uncompressed.select(leaves, self.is_compressed):
-            unpacked.append(vector[offset : offset + leaf.size].reshape(leaf.shape))
-            offset += self.pad_size(leaf)
-        return uncompressed.merge(leaves, self.is_compressed, unpacked)
+def _count_chunks(num_members: int) -> int:
+    """Returns the number of chunks in which a mean is requantized, or 1 if it isn't."""
+    # Two members can swap their vectors directly, for the same traffic.
+    return num_members if num_members > 2 else 1
 
 
-def _pad(vector: Array, multiple: int) -> Array:
-    return np.pad(vector, (0, -vector.size % multiple))
-
-
-def _has_feedback(term: Term) -> bool:
-    # Not every codec has a `feedback` setting.
-    return bool(getattr(term, "feedback", False))
+def _round_up(size: int, multiple: int) -> int:
+    return (size + multiple - 1) // multiple * multiple

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.dsl.vocabulary import Cast
-from diamond.runtime.reference.compression.blockwise import Sampler
+from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.vectors import Array
 
 
@@ -45,25 +45,27 @@ def block_size(term: Cast) -> int:
     return 1
 
 
-def round_trip(term: Cast, p: Array, sampler: Sampler) -> Array:
+def round_trip(term: Cast, values: Array, context: BlockContext) -> Array:
     """Rounds values to the target format, preserving their shape and dtype.
 
     Args:
         term: Codec settings. `term.to` is a key of `FORMATS`.
-        p: Values to round.
-        sampler: Unused, since rounding is deterministic.
+        values: Floating-point array of any shape.
+        context: Unused, since rounding is deterministic.
 
     Example:
-        >>> round_trip(Cast(to="fp8_e4m3"), np.array([1.0625, 1.1875, 1e9]), np.zeros)
+        >>> values = np.array([1.0625, 1.1875, 1e9])
+        >>> round_trip(Cast(to="fp8_e4m3"), values, BlockContext())
         array([  1.  ,   1.25, 448.  ])
     """
     precision, min_exponent, max_value = FORMATS[term.to]
-    clipped = np.where(np.isfinite(p), np.clip(p, -max_value, max_value), np.nan)
+    clipped = np.clip(values, -max_value, max_value)
+    clipped = np.where(np.isfinite(values), clipped, np.nan)
     # By definition, the codec rounds float64 inputs to float32 first.
-    values = clipped.astype(np.float32).astype(np.float64)
+    clipped = clipped.astype(np.float32).astype(np.float64)
     # Representable numbers in [2^e, 2^(e+1)) are 2^(e + 1 - precision) apart, and
     # subnormals have the spacing of the smallest e. `frexp` returns e + 1.
-    exponent = np.maximum(np.frexp(values)[1] - 1, min_exponent)
+    exponent = np.maximum(np.frexp(clipped)[1] - 1, min_exponent)
     spacing = np.ldexp(1.0, exponent + 1 - precision)
-    rounded: Array = np.rint(values / spacing) * spacing
-    return rounded.astype(np.float32).astype(p.dtype)
+    rounded: Array = np.rint(clipped / spacing) * spacing
+    return rounded.astype(np.float32).astype(values.dtype)

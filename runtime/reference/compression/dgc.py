@@ -8,7 +8,7 @@ module once per parameter array (leaf). For a compressed leaf,
     w_i <- w_i + u_i
     c_i  = w_i at the k largest |w_i|, as in `topk`, and 0 elsewhere
     u_i, w_i <- 0 at the entries sent
-    mean = (sum_i c_i) (1/N)
+    mean = (sum_i c_i) / N
 
 At density 1 both buffers are cleared every time, which gives the plain mean. An
 uncompressed (dense) leaf gets ordinary momentum after averaging:
@@ -67,14 +67,15 @@ def exchange(
         The mean, as a dense array shaped like the leaf, and the new buffers.
     """
     decoded, new_states = [], []
-    for v, state in zip(values, states, strict=True):
-        u = term.momentum * state.momentum + v
-        w = state.residual + u
-        is_sent = select_top_k(w, term.density)
-        decoded.append(np.where(is_sent, w, 0))
-        # Clearing u as well is the paper's "momentum factor masking". It stops stale
-        # momentum from pushing an entry that has just been applied.
-        new_states.append(DgcState(np.where(is_sent, 0, u), np.where(is_sent, 0, w)))
+    for grad, state in zip(values, states, strict=True):
+        momentum = term.momentum * state.momentum + grad
+        residual = state.residual + momentum
+        is_sent = select_top_k(residual, term.density)
+        decoded.append(np.where(is_sent, residual, 0))
+        # Clearing the momentum too is the paper's "momentum factor masking". It stops
+        # stale momentum from pushing an entry that has just been applied.
+        momentum = np.where(is_sent, 0, momentum)
+        new_states.append(DgcState(momentum, np.where(is_sent, 0, residual)))
     return average_decoded(decoded), new_states
 
 

@@ -1,24 +1,13 @@
 """NumPy reference for `gradiveq(slice, keep, every)`: PCA compression of gradients.
 
-Each member (model replica) flattens an array p_i = v_i + e_i, its gradient plus its
-residual, into zero-padded rows X_i of K = `slice` values. It sends only d = `keep`
-coefficients per row, in a basis U [K, d] around a center mu [K] that all members share:
+Each member (model replica) flattens a gradient array (leaf) into rows of `slice`
+values, and sends only `keep` PCA coefficients per row. All members share the basis, so
+they can average the coefficients without decoding them. Every `every`-th exchange,
+starting with the first, is uncompressed and refits the basis to the mean gradient.
 
-    y    = mean_i (X_i - mu) U
-    mean = y U^T + mu
-    e_i <- p_i - ((X_i - mu) U U^T + mu)
-
-Exchanges 0, `every`, 2 `every`, ... are uncompressed and refit the basis:
-
-    mean = mean_i p_i, with rows X
-    mu  <- the mean of the rows
-    S    = (X - mu)^T (X - mu)
-    U   <- orthonormalize(S U), twice
-    e_i <- 0
-
-The mean is exact if d = K and U has full rank. The paper computes an exact PCA over
-several steps and has no error feedback. `leafwise.LeafCodec` calls this module once per
-compressed parameter array (leaf).
+The mean is exact if `keep == slice` and the basis has full rank. Unlike the paper,
+which computes an exact PCA over several steps, this codec uses power iteration and
+supports error feedback. `leafwise.LeafCodec` calls it once per compressed leaf.
 
 References:
     Yu, Lin, Narra, Li, Li, Kim, Schwing, Annavaram and Avestimehr, "GradiVeQ: Vector
@@ -41,16 +30,16 @@ from diamond.runtime.reference.vectors import Array, add_residuals, average
 class GradiveqState(NamedTuple):
     """One member's PCA model and residual for one leaf."""
 
-    basis: Array  # U, shape [K, d], identical on all members.
-    mean: Array  # mu, shape [K], identical on all members.
-    residual: Array | None  # e_i, shaped like the leaf. None without error feedback.
+    basis: Array  # Principal axes, shape [slice, keep], identical on all members.
+    mean: Array  # Center of the rows, shape [slice], identical on all members.
+    residual: Array | None  # Shaped like the leaf. None without error feedback.
 
 
 def init(term: Gradiveq, leaf: Array, context: LeafContext) -> GradiveqState:
     """Returns a random orthonormal basis with a zero center and a zero residual."""
     seed = context.derive_init_seed(Stream.BASES)
-    u = noise.uniform(seed, 0, 0, term.slice * term.keep).astype(leaf.dtype)
-    basis = gram_schmidt(2 * u.reshape(term.slice, term.keep) - 1)
+    samples = noise.uniform(seed, 0, 0, term.slice * term.keep).astype(leaf.dtype)
+    basis = gram_schmidt(2 * samples.reshape(term.slice, term.keep) - 1)
     residual = np.zeros_like(leaf) if term.feedback else None
     return GradiveqState(basis, np.zeros(term.slice, leaf.dtype), residual)
 
@@ -65,7 +54,7 @@ def exchange(
 
     Args:
         term: Codec settings.
-        values: v_i for each member, all of the same shape.
+        values: Each member's gradient, all of the same shape.
         states: Each member's state.
         context: The leaf's seed, and the exchange counter that schedules refits.
 
@@ -86,21 +75,24 @@ def exchange(
         rows: Array = coefficients @ basis.T + center
         return rows.ravel()[: values[0].size].reshape(values[0].shape)
 
-    codes = [(_to_rows(p, term.slice) - center) @ basis for p in inputs]  # [rows, d]
-    pairs = zip(inputs, codes, strict=True)
-    residuals = [p - decode(y) if term.feedback else None for p, y in pairs]
-    return decode(average(codes)), [GradiveqState(basis, center, e) for e in residuals]
+    # Each member's coefficients have shape [num_rows, keep].
+    codes = [(_to_rows(array, term.slice) - center) @ basis for array in inputs]
+    new_states = []
+    for array, code in zip(inputs, codes, strict=True):
+        residual = array - decode(code) if term.feedback else None
+        new_states.append(GradiveqState(basis, center, residual))
+    return decode(average(codes)), new_states
 
 
 def _fit_pca(rows: Array, basis: Array) -> tuple[Array, Array]:
-    """Returns `(U, mu)` for `rows`, after two power iterations starting at `basis`."""
+    """Returns the basis and center of `rows`, by two power iterations from `basis`."""
     center = np.sum(rows, axis=0) * (1 / len(rows))
     centered = rows - center
     # Squares of small gradients underflow. Rescaling leaves the principal axes intact.
     absmax = np.max(np.abs(centered))
     is_zero = absmax < np.finfo(rows.dtype).tiny
     centered = np.zeros_like(centered) if is_zero else centered * (1 / absmax)
-    scatter = centered.T @ centered  # [K, K]
+    scatter = centered.T @ centered  # [slice, slice]
     for _ in range(2):
         basis = gram_schmidt(scatter @ basis)
     return basis, center

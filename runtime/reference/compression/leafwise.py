@@ -72,18 +72,18 @@ class LeafCodec(NamedTuple):
     )
 
     def init(
-        self, term: Term, leaves: Leaves, size: int, context: ExchangeContext
+        self, term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
     ) -> list[MemberState]:
-        """Returns identical initial states for `size` members that send `leaves`."""
+        """Returns identical initial states for members that send `leaves`."""
         is_compressed = uncompressed.are_compressed(term, leaves, context.paths)
-        state = tuple(
-            self.init_leaf(term, leaf, LeafContext(context, k))
-            if is_compressed[k]
-            else self.init_dense(term, leaf)
-            for k, leaf in enumerate(leaves)
-        )
+        state = []
+        for index, leaf in enumerate(leaves):
+            if is_compressed[index]:
+                state.append(self.init_leaf(term, leaf, LeafContext(context, index)))
+            else:
+                state.append(self.init_dense(term, leaf))
         # States are never mutated, so the members can share one object.
-        return [state] * size
+        return [tuple(state)] * num_members
 
     def mean(
         self,
@@ -105,18 +105,15 @@ class LeafCodec(NamedTuple):
         """
         is_compressed = uncompressed.are_compressed(term, values[0], context.paths)
         means, states_by_leaf = [], []
-        for k in range(len(values[0])):
-            arrays = [leaves[k] for leaves in values]
-            leaf_states = [state[k] for state in states]
-            if is_compressed[k]:
-                mean, leaf_states = self.exchange(
-                    term, arrays, leaf_states, LeafContext(context, k)
-                )
+        for index in range(len(values[0])):
+            arrays = [leaves[index] for leaves in values]
+            old_states = [state[index] for state in states]
+            if is_compressed[index]:
+                leaf_context = LeafContext(context, index)
+                mean, new_states = self.exchange(term, arrays, old_states, leaf_context)
             else:
-                mean, leaf_states = self.update_dense(
-                    term, average(arrays), leaf_states
-                )
+                mean, new_states = self.update_dense(term, average(arrays), old_states)
             means.append(mean)
-            states_by_leaf.append(leaf_states)
+            states_by_leaf.append(new_states)
         # Transpose [leaf][member] back to [member][leaf].
         return means, list(zip(*states_by_leaf, strict=True))

@@ -12,12 +12,12 @@ Afterwards, `warmup.restore_second_moment` freezes Adam's variance, and
 
     w_i  = b1 m + (1 - b1) g_i
     m'   = mean of the w_i through `sign(block=1024)` with error feedback
-    mean = (m' - b1 m) (1/(1 - b1))
+    mean = (m' - b1 m) / (1 - b1)
     m   <- m'
 
-where w_i and m' are set to 0 wherever m is 0. Arrays with fewer than 1024 values or 2
-dims are never compressed. Unlike the paper, we keep Adam's bias correction and scale a
-block p of d values by |p|_1/d, which has a smaller error than |p|_2/sqrt(d).
+where w_i and m' are set to 0 wherever m is 0. Vectors and arrays of fewer than 1024
+values are never compressed. Unlike the paper, we keep Adam's bias correction, and scale
+a block by its mean magnitude, which gives a smaller error than its root mean square.
 
 References:
     Tang, Gan, Awan, Rajbhandari, Li, Lian, Liu, Zhang and He, "1-bit Adam:
@@ -30,16 +30,12 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.dsl.vocabulary import OneBit, Sign
+from diamond.runtime.reference import vectors
 from diamond.runtime.reference.compression import sign, uncompressed
 from diamond.runtime.reference.compression.blockwise import BlockCodec, Residual
-from diamond.runtime.reference.vectors import (
-    Array,
-    ExchangeContext,
-    Leaves,
-    average_leaves,
-)
+from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves
 
-_SIGN_CODEC = BlockCodec(sign.block_size, sign.round_trip, needs_mask=True)
+_SIGN_CODEC = BlockCodec(sign.block_size, sign.round_trip)
 
 
 class OneBitState(NamedTuple):
@@ -50,12 +46,12 @@ class OneBitState(NamedTuple):
 
 
 def init(
-    term: OneBit, leaves: Leaves, size: int, context: ExchangeContext
+    term: OneBit, leaves: Leaves, num_members: int, context: ExchangeContext
 ) -> list[OneBitState]:
-    """Returns zero states for `size` members with gradients shaped like `leaves`."""
+    """Returns zero states for members with gradients shaped like `leaves`."""
     mask = uncompressed.are_compressed(term, leaves, context.paths)
     momentum = tuple(np.zeros_like(leaf) for leaf in uncompressed.select(leaves, mask))
-    residuals = _SIGN_CODEC.init(_as_sign(term), leaves, size, context)
+    residuals = _SIGN_CODEC.init(_as_sign(term), leaves, num_members, context)
     return [OneBitState(momentum, residual) for residual in residuals]
 
 
@@ -76,11 +72,13 @@ def mean(
     Returns:
         The effective gradient of each leaf, and each member's new state.
     """
-    b1, momentum = context.b1, states[0].momentum
+    b1 = context.b1
+    momentum = states[0].momentum
     assert b1 is not None
     mask = uncompressed.are_compressed(term, values[0], context.paths)
 
     def update_momentum(grads: Leaves) -> Leaves:
+        """Returns Adam's next momentum for each compressed leaf."""
         pairs = zip(momentum, uncompressed.select(grads, mask), strict=True)
         return [b1 * m + (1 - b1) * g for m, g in pairs]
 
@@ -91,7 +89,7 @@ def mean(
         return [np.where(m == 0, 0 * leaf, leaf) for leaf, m in pairs]
 
     if context.count < term.start:
-        means = average_leaves(values)
+        means = vectors.average_leaves(values)
         new_momentum = tuple(update_momentum(means))
         return means, [OneBitState(new_momentum, state.residual) for state in states]
 

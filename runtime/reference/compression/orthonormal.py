@@ -29,8 +29,8 @@ def gram_schmidt(matrix: Array) -> Array:
     basis: list[Array] = []
     for column in matrix.T:
         min_norm = tolerance * np.sqrt(np.sum(column * column))
-        for q in basis:
-            column = column - q * np.dot(q, column)
+        for direction in basis:
+            column = column - direction * np.dot(direction, column)
         norm = np.sqrt(np.sum(column * column))
         # A smaller remainder is rounding noise, which normalizing would amplify.
         basis.append(column * (1 / norm) if norm > min_norm else np.zeros_like(column))

@@ -2,8 +2,8 @@
 
 Members (model replicas) average two thin factors instead of a full array (leaf).
 `leafwise.LeafCodec` calls this module once per compressed leaf v_i, which is reshaped
-to the [n, m] matrix with the smallest n + m. With r = min(rank, n, m), and a shared
-factor Q of shape [m, r] that starts out random,
+to the [n, m] matrix with the smallest n + m. With r = min(rank, n, m), a shared
+factor Q of shape [m, r] that starts out random, and error feedback residuals e_i,
 
     M_i  = v_i + e_i
     P    = orthonormalize(mean_i M_i Q)
@@ -41,11 +41,12 @@ class PowerSgdState(NamedTuple):
 
 def init(term: PowerSgd, leaf: Array, context: LeafContext) -> PowerSgdState:
     """Returns a state with Q sampled uniformly from [-1, 1) and a zero residual."""
-    n, m = choose_matrix_shape(leaf.shape)
-    r = min(term.rank, n, m)
+    num_rows, num_columns = choose_matrix_shape(leaf.shape)
+    rank = min(term.rank, num_rows, num_columns)
     seed = context.derive_init_seed(Stream.FACTORS)
-    u = noise.uniform(seed, 0, 0, m * r).astype(leaf.dtype).reshape(m, r)
-    return PowerSgdState(2 * u - 1, np.zeros_like(leaf) if term.feedback else None)
+    samples = noise.uniform(seed, count=0, member=0, n=num_columns * rank)
+    q = 2 * samples.astype(leaf.dtype).reshape(num_columns, rank) - 1
+    return PowerSgdState(q, np.zeros_like(leaf) if term.feedback else None)
 
 
 def exchange(
@@ -77,7 +78,8 @@ def exchange(
         return mean, [PowerSgdState(q, None)] * len(values)
     # The paper subtracts the shared mean instead of the member's projection. The means
     # agree in exact arithmetic, but the paper's residuals drift apart without bound.
-    residuals = [m - p @ q_i.T for m, q_i in zip(matrices, local_qs, strict=True)]
+    pairs = zip(matrices, local_qs, strict=True)
+    residuals = [matrix - p @ local_q.T for matrix, local_q in pairs]
     return mean, [PowerSgdState(q, residual.reshape(shape)) for residual in residuals]
 
 

@@ -5,8 +5,8 @@ the norm of its bucket, where s = 2^(bits-1) - 1. For a bucket p, with u sampled
 uniformly from [0, 1) per value, the receiver decodes C(p):
 
     norm  = sqrt(sum p^2) in float32
-    level = min(floor(|p| (s (1/norm)) + u), s), or 0 where norm is 0
-    C(p)  = sgn(p) level (norm (1/s))
+    level = min(floor(s |p| / norm + u), s), or 0 where norm is 0
+    C(p)  = sgn(p) norm level / s
 
 E[C(p)] = p, so no error feedback is needed. For a bucket of d values, the variance is
 at most min(d/s^2, sqrt(d)/s) |p|^2. Levels have a fixed bit width here, whereas the
@@ -20,7 +20,7 @@ References:
 import numpy as np
 
 from diamond.dsl.vocabulary import Qsgd
-from diamond.runtime.reference.compression.blockwise import Sampler
+from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.vectors import Array
 
 
@@ -29,28 +29,29 @@ def block_size(term: Qsgd) -> int:
     return term.bucket
 
 
-def round_trip(term: Qsgd, p: Array, sampler: Sampler) -> Array:
+def round_trip(term: Qsgd, values: Array, context: BlockContext) -> Array:
     """Quantizes and dequantizes a vector, preserving its shape and dtype.
 
     Args:
         term: Codec settings.
-        p: Values of shape `[num_buckets * term.bucket]`.
-        sampler: Maps n to n uniform samples in [0, 1).
+        values: Vector of shape `[num_buckets * term.bucket]`.
+        context: Provides the uniform samples u.
 
     Example:
-        >>> round_trip(Qsgd(bits=2, bucket=2), np.array([0.6, -0.8]), np.zeros)
+        >>> round_trip(Qsgd(bits=2, bucket=2), np.array([0.6, -0.8]), BlockContext())
         array([ 0., -0.])
     """
     max_level = 2 ** (term.bits - 1) - 1
-    buckets = p.reshape(-1, term.bucket)
-    u = sampler(p.size).astype(p.dtype).reshape(buckets.shape)
+    buckets = values.reshape(-1, term.bucket)
+    samples = context.sample(values.size).astype(values.dtype).reshape(buckets.shape)
     norm = np.sqrt(np.sum(buckets * buckets, axis=1, keepdims=True))
     # The norm is transmitted as float32, whatever the training precision.
-    norm = norm.astype(np.float32).astype(p.dtype)
+    norm = norm.astype(np.float32).astype(values.dtype)
     is_zero = norm < np.finfo(np.float32).tiny
-    # The inner `where` avoids dividing by a zero or subnormal norm.
-    ratio = np.where(is_zero, 0, max_level * (1 / np.where(is_zero, 1, norm)))
+    safe_norm = np.where(is_zero, 1, norm)
+    # Multiply by reciprocals, to round exactly as the compiled codec does.
+    ratio = np.where(is_zero, 0, max_level * (1 / safe_norm))
     # floor(x + u) rounds up with probability frac(x). Floating-point error can push the
     # sum one level too high, hence the minimum.
-    level = np.minimum(np.floor(np.abs(buckets) * ratio + u), max_level)
+    level = np.minimum(np.floor(np.abs(buckets) * ratio + samples), max_level)
     return np.ravel(np.sign(buckets) * level * (norm * (1 / max_level)))

@@ -5,7 +5,7 @@ of their array v_i. No indices need to be sent, and an all-reduce can sum the va
 
     with feedback:     p_i = v_i + e_i,  e_i <- p_i with 0 at the indices
     without feedback:  p_i = v_i (size/k)
-    mean = sum_i p_i (1/N) at the indices, and 0 elsewhere
+    mean = sum_i p_i / N at the indices, and 0 elsewhere
 
 The paper samples any k indices, whereas here they are stratified over the array.
 `leafwise.LeafCodec` calls `exchange` once per compressed parameter array (leaf), with
@@ -44,19 +44,18 @@ def exchange(
     is_sent = np.isin(np.arange(size), sample_indices(context, k, size)).reshape(shape)
     inputs = add_residuals(values, [state.residual for state in states])
     if term.feedback:
-        states = [LeafResidual(np.where(is_sent, 0, p)) for p in inputs]
+        states = [LeafResidual(np.where(is_sent, 0, array)) for array in inputs]
     else:
         # Dividing by the selection probability makes the mean unbiased.
-        inputs = [p * (size / k) for p in inputs]
-    return average([np.where(is_sent, p, 0) for p in inputs]), states
+        inputs = [array * (size / k) for array in inputs]
+    return average([np.where(is_sent, array, 0) for array in inputs]), states
 
 
 def sample_indices(context: LeafContext, k: int, size: int) -> Array:
     """Samples `k` distinct indices below `size`, each with probability k/size.
 
-    With stride = size // k and k + 1 random words b,
-
-        index_j = (j stride + b_j mod stride + b_k mod size) mod size    for j < k
+    The range is divided into `k` strides, and one index is sampled from each. All
+    indices are then rotated by the same random shift.
     """
     seed = context.derive_seed(Stream.INDICES)
     # All members use the stream of member 0, so they agree on the indices.

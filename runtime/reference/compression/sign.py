@@ -2,7 +2,7 @@
 
 For each block p of d values, the receiver decodes C(p):
 
-    scale = (sum |p|) (1/d), or 0 if that is subnormal in float32
+    scale = (sum |p|) / d, or 0 if that is subnormal in float32
     C(p)  = scale if p >= 0, otherwise -scale
 
 The squared error is |C(p) - p|^2 = (1 - |p|_1^2 / (d |p|_2^2)) |p|_2^2.
@@ -18,10 +18,10 @@ References:
 import numpy as np
 
 from diamond.dsl.vocabulary import Sign
-from diamond.runtime.reference.compression.blockwise import Sampler
+from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.vectors import Array
 
-MAX_FOLDS = 4  # Must match the summation order of the compiled codec.
+MAX_HALVINGS = 4  # Must match the summation order of the compiled codec.
 
 
 def block_size(term: Sign) -> int:
@@ -29,35 +29,33 @@ def block_size(term: Sign) -> int:
     return term.block
 
 
-def round_trip(
-    term: Sign, p: Array, sampler: Sampler, is_value: Array | None = None
-) -> Array:
+def round_trip(term: Sign, values: Array, context: BlockContext) -> Array:
     """Replaces each value by its sign times the mean magnitude of its block.
 
     Args:
         term: Codec settings.
-        p: Values of shape `[num_blocks * term.block]`.
-        sampler: Unused, since the codec is deterministic.
-        is_value: Boolean mask shaped like `p`, False at padding. Padding does not count
-            towards d and decodes to 0. None means that there is no padding.
+        values: Vector of shape `[num_blocks * term.block]`.
+        context: Marks the padding, which is left out of the mean and decodes to 0.
 
     Returns:
-        C(p), with the shape and dtype of `p`.
+        The decoded vector, with the shape and dtype of `values`.
 
     Example:
-        >>> round_trip(Sign(block=8), np.array([1.0, -2.0, 0.0, 5.0] * 2), np.zeros)
+        >>> values = np.array([1.0, -2.0, 0.0, 5.0] * 2)
+        >>> round_trip(Sign(block=8), values, BlockContext())
         array([ 2., -2.,  2.,  2.,  2., -2.,  2.,  2.])
     """
-    blocks = p.reshape(-1, term.block)
-    mask = np.ones_like(p, bool) if is_value is None else is_value
+    blocks = values.reshape(-1, term.block)
+    mask = np.ones_like(values, bool) if context.is_value is None else context.is_value
     mask = mask.reshape(blocks.shape)
     # A block can consist entirely of padding, hence the lower bound of 1.
     inverse_count = 1 / np.maximum(1, np.sum(mask, axis=1, keepdims=True))
     sums = _sum_blocks(np.where(mask, np.abs(blocks), 0))
     # The scale is transmitted as float32, whatever the training precision.
-    scale = (sums * inverse_count.astype(p.dtype)).astype(np.float32)
-    scale = np.where(scale < np.finfo(np.float32).tiny, 0, scale).astype(p.dtype)
-    return np.ravel(np.where(mask, np.where(blocks >= 0, scale, -scale), 0))
+    scale = (sums * inverse_count.astype(values.dtype)).astype(np.float32)
+    scale = np.where(scale < np.finfo(np.float32).tiny, 0, scale).astype(values.dtype)
+    decoded = np.where(blocks >= 0, scale, -scale)
+    return np.ravel(np.where(mask, decoded, 0))
 
 
 def _sum_blocks(blocks: Array) -> Array:
@@ -66,8 +64,8 @@ def _sum_blocks(blocks: Array) -> Array:
     The order is part of the codec's definition, because the last bit of the sum can
     decide how the scale rounds to float32.
     """
-    for _ in range(MAX_FOLDS):
-        half, is_odd = divmod(blocks.shape[1], 2)
-        if not is_odd:
+    for _ in range(MAX_HALVINGS):
+        if blocks.shape[1] % 2 == 0:
+            half = blocks.shape[1] // 2
             blocks = blocks[:, :half] + blocks[:, half:]
     return np.asarray(np.sum(blocks, axis=1, keepdims=True))

@@ -66,7 +66,7 @@ BLOCK_CODECS: dict[type[Term], BlockCodec] = {
     Int8: BlockCodec(absmax.block_size, absmax.round_trip),
     Int4: BlockCodec(absmax.block_size, absmax.round_trip),
     Qsgd: BlockCodec(qsgd.block_size, qsgd.round_trip),
-    Sign: BlockCodec(sign.block_size, sign.round_trip, needs_mask=True),
+    Sign: BlockCodec(sign.block_size, sign.round_trip),
 }
 LEAF_CODECS: dict[type[Term], LeafCodec] = {
     Ternary: LeafCodec(ternary.init, ternary.exchange),
@@ -93,17 +93,17 @@ check_implementations(
 
 
 def init(
-    term: Term, leaves: Leaves, size: int, context: ExchangeContext
+    term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
 ) -> list[State]:
     """Returns each member's initial codec state for `mean`.
 
     Args:
         term: Codec settings.
         leaves: Arrays with the shapes and dtype that one member will send.
-        size: Number of members.
+        num_members: Size of the group that exchanges.
         context: Leaf paths and the inputs to the random seeds. `count` is ignored.
     """
-    return _CODECS[type(term)].init(term, leaves, size, context)
+    return _CODECS[type(term)].init(term, leaves, num_members, context)
 
 
 def mean(
@@ -131,11 +131,11 @@ def mean(
 
 
 def init_push(
-    term: Term, leaves: Leaves, size: int, context: ExchangeContext
+    term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
 ) -> list[State]:
     """Returns each member's initial state for `push`. See `init` for the arguments."""
     # A push has no second quantization phase, just like a mean over a single member.
-    return init(term, leaves, 1, context) * size
+    return init(term, leaves, 1, context) * num_members
 
 
 def push(
@@ -144,7 +144,7 @@ def push(
     states: list[State],
     context: ExchangeContext,
     *,
-    by_leaf: bool = False,
+    seed_by_leaf: bool = False,
 ) -> tuple[list[Leaves], list[State]]:
     """Simulates compressed point-to-point messages, to a server or a gossip peer.
 
@@ -153,7 +153,7 @@ def push(
         values: Arrays to send, indexed `[member][leaf]`.
         states: Each member's state, from `init_push` or the previous call.
         context: Leaf paths and the inputs to the random seeds.
-        by_leaf: Whether to seed the rounding noise separately for each leaf.
+        seed_by_leaf: Whether to seed the rounding noise separately for each leaf.
 
     Returns:
         `values` as a receiver decodes them, and each member's new state.
@@ -161,4 +161,4 @@ def push(
     if isinstance(term, NoCompression):
         return values, states
     codec = BLOCK_CODECS[type(term)]
-    return codec.push(term, values, states, context, by_leaf=by_leaf)
+    return codec.push(term, values, states, context, seed_by_leaf=seed_by_leaf)

@@ -8,8 +8,8 @@ compressed leaf v_i. With u sampled uniformly from [0, 1) per member and entry,
     s_i     = min(max |v_i|, clip sigma_i), or max |v_i| if clip = 0
     s       = max_i s_i, rounded to float32
     v'_i    = v_i clipped to [-s, s]
-    t_i     = sgn(v'_i) if u < |v'_i| (1/s), otherwise 0
-    mean    = (sum_i t_i) (s (1/N))
+    t_i     = sgn(v'_i) if u < |v'_i| / s, otherwise 0
+    mean    = s (sum_i t_i) / N
 
 E[mean] = mean_i v'_i, so the result is unbiased unless values are clipped. Unlike in
 the paper, members clip at the shared scale s rather than at s_i.
@@ -47,41 +47,42 @@ def exchange(
         The mean, with the shape and dtype of the leaf, and `states` unchanged.
     """
     dtype = values[0].dtype
-    member_scales = [compute_scale(v, term.clip) for v in values]
+    member_scales = [compute_scale(array, term.clip) for array in values]
     # The scale is transmitted as float32, whatever the training precision.
     scale = np.max(np.stack(member_scales)).astype(np.float32).astype(dtype)
     if scale == 0:
         # Everything clips to 0, and `encode` would divide by zero.
         return np.zeros_like(values[0]), states
-    codes, seed = [], context.derive_seed(Stream.TERNARIES)
-    for member, v in enumerate(values):
-        u = noise.uniform(seed, context.count, member, v.size).astype(dtype)
-        codes.append(encode(v, scale, u.reshape(v.shape)))
+    codes = []
+    seed = context.derive_seed(Stream.TERNARIES)
+    for member, array in enumerate(values):
+        samples = noise.uniform(seed, context.count, member, array.size).astype(dtype)
+        codes.append(encode(array, scale, samples.reshape(array.shape)))
     return sum_in_order(codes).astype(dtype) * (scale * (1 / len(values))), states
 
 
-def compute_scale(v: Array, clip: float) -> Array:
-    """Returns s_i: max |v|, capped at `clip` standard deviations if `clip` > 0.
+def compute_scale(array: Array, clip: float) -> Array:
+    """Returns s_i: max |array|, capped at `clip` standard deviations if `clip` > 0.
 
     Example:
         >>> compute_scale(np.array([1.0, -1.0, 1.0, -1.0]), clip=0.5)
         array(0.5)
     """
-    scale = np.max(np.abs(v))
+    scale = np.max(np.abs(array))
     if clip > 0:
-        centered = v - np.sum(v) * (1 / v.size)
-        sigma = np.sqrt(np.sum(centered * centered) * (1 / v.size))
+        centered = array - np.sum(array) * (1 / array.size)
+        sigma = np.sqrt(np.sum(centered * centered) * (1 / array.size))
         scale = np.minimum(scale, clip * sigma)
     return np.asarray(scale)
 
 
-def encode(v: Array, scale: Array, u: Array) -> Array:
-    """Returns the int32 codes t_i, given uniform samples `u` shaped like `v`.
+def encode(array: Array, scale: Array, samples: Array) -> Array:
+    """Returns the int32 codes t_i, given uniform `samples` shaped like `array`.
 
     Example:
         >>> encode(np.array([1.0, -3.0, 0.2]), np.array(2.0), np.full(3, 0.4)).tolist()
         [1, -1, 0]
     """
-    clipped = np.clip(v, -scale, scale)
-    is_nonzero = u < np.abs(clipped) * (1 / scale)
+    clipped = np.clip(array, -scale, scale)
+    is_nonzero = samples < np.abs(clipped) * (1 / scale)
     return np.where(is_nonzero, np.sign(clipped), 0).astype(np.int32)

@@ -6,7 +6,7 @@ largest entries of an array v_i, along with their indices:
     p_i  = v_i + e_i
     c_i  = p_i at the k largest |p_i|, and 0 elsewhere
     e_i <- p_i - c_i
-    mean = (sum_i c_i) (1/N)
+    mean = (sum_i c_i) / N
 
 With feedback, entries are delayed but never lost: a member's messages and its residual
 e_i add up to its inputs. `leafwise.LeafCodec` calls `init` and `exchange` once per
@@ -53,10 +53,11 @@ def exchange(
         The mean, as a dense array shaped like the leaf, and the new residuals.
     """
     inputs = add_residuals(values, [state.residual for state in states])
-    decoded = [np.where(select_top_k(p, term.density), p, 0) for p in inputs]
+    sent = [np.where(select_top_k(array, term.density), array, 0) for array in inputs]
     if term.feedback:
-        states = [LeafResidual(p - c) for p, c in zip(inputs, decoded, strict=True)]
-    return average_decoded(decoded), states
+        pairs = zip(inputs, sent, strict=True)
+        states = [LeafResidual(array - sparse) for array, sparse in pairs]
+    return average_decoded(sent), states
 
 
 def count_selected(density: float, size: int) -> int:
@@ -69,15 +70,15 @@ def count_selected(density: float, size: int) -> int:
     return max(1, round(density * size))
 
 
-def select_top_k(p: Array, density: float) -> Array:
-    """Returns a boolean mask, shaped like `p`, of the k largest magnitudes.
+def select_top_k(array: Array, density: float) -> Array:
+    """Returns a boolean mask, shaped like `array`, of the k largest magnitudes.
 
     Example:
         >>> select_top_k(np.array([[1.0, -3.0], [2.0, -2.0]]), density=0.5).tolist()
         [[False, True], [True, False]]
     """
     # The stable sort breaks ties in favor of the lower index.
-    order = np.argsort(-np.abs(p), axis=None, kind="stable")
-    mask = np.zeros(p.size, bool)
-    mask[order[: count_selected(density, p.size)]] = True
-    return mask.reshape(p.shape)
+    order = np.argsort(-np.abs(array), axis=None, kind="stable")
+    mask = np.zeros(array.size, bool)
+    mask[order[: count_selected(density, array.size)]] = True
+    return mask.reshape(array.shape)

@@ -9,7 +9,7 @@ usually not all of them. The reference codecs compute a mask with `are_compresse
 - it is smaller than one block of `sign` or `onebit`, or
 - its `powersgd` factors would be at least half as large as the leaf itself.
 
-Dense leaves are averaged over the N replicas as sum_i v_i (1/N).
+Dense leaves get the plain mean over the replicas.
 """
 
 import math
@@ -19,12 +19,8 @@ from typing import Any
 
 from diamond.dsl.vocabulary import OneBit, PowerSgd, Sign, Term
 from diamond.dsl.vocabulary.traits import VECTOR_CODECS
-from diamond.runtime.reference.vectors import (
-    Array,
-    ExchangeContext,
-    Leaves,
-    average_leaves,
-)
+from diamond.runtime.reference import vectors
+from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves
 
 ONE_BIT_BLOCK = 1024  # Values per scale in `onebit`, which has no `block` argument.
 
@@ -82,19 +78,20 @@ def choose_matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
         >>> choose_matrix_shape((3, 4, 8)), choose_matrix_shape((3, 7))
         ((12, 8), (3, 7))
     """
-    shapes = [
-        (math.prod(shape[:k]), math.prod(shape[k:])) for k in range(1, len(shape))
-    ]
-    return min(shapes, key=sum)
+    splits = range(1, len(shape))
+    candidates = [(math.prod(shape[:k]), math.prod(shape[k:])) for k in splits]
+    return min(candidates, key=sum)
 
 
-def init(term: Term, leaves: Leaves, size: int, context: ExchangeContext) -> list[None]:
-    """Returns None for each of `size` replicas, since `none` is stateless."""
-    return [None] * size
+def init(
+    term: Term, leaves: Leaves, num_replicas: int, context: ExchangeContext
+) -> list[None]:
+    """Returns None for each replica, since `none` is stateless."""
+    return [None] * num_replicas
 
 
 def mean(
     term: Term, values: list[Leaves], states: list[None], context: ExchangeContext
 ) -> tuple[Leaves, list[None]]:
     """Returns the uncompressed mean of `values[replica][leaf]`, and `states`."""
-    return average_leaves(values), states
+    return vectors.average_leaves(values), states

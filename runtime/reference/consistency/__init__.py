@@ -3,4 +3,4 @@
 from diamond.runtime.reference.consistency.tables import Rule as Rule
 from diamond.runtime.reference.consistency.tables import get_rule as get_rule
 from diamond.runtime.reference.consistency.tables import init as init
-from diamond.runtime.reference.consistency.tables import moves_members as moves_members
+from diamond.runtime.reference.consistency.tables import syncs_params as syncs_params

@@ -5,13 +5,13 @@ d <= T and computes its gradient at the parameters x(t - d). Unlike in the paper
 gradients of all members are then applied together:
 
     g_i <- grad_i(x(t - d))
-    g_i <- g_i (1/max(d, 1))                          if compensation = damped
+    g_i <- g_i / max(d, 1)                            if compensation = damped
     g_i <- g_i + strength g_i g_i (x(t) - x(t - d))   if compensation = dc
     g_i <- mean_j g_j
 
 Before the rule's first step, x is taken to be constant. T = 0 gives `synchronous`. With
-a constant delay d, SGD on a quadratic of curvature h is stable if and only if lr h < 2
-sin(pi/(4 d + 2)).
+a constant delay d, SGD on a quadratic of curvature h is stable if and only if
+lr h < 2 sin(pi/(4 d + 2)).
 
 References:
     Lian, Huang, Li and Liu, "Asynchronous parallel stochastic gradient for nonconvex
@@ -54,12 +54,13 @@ def exchange_gradients(
     Returns:
         Each member's mean gradient, and the state with x(t) added to the history.
     """
-    rule, params = axis.agreement_at(state.step).consistency, state.flat_params
+    rule = axis.agreement_at(state.step).consistency
     if rule.compensation == "damped":
         pairs = zip(grads, _sample_delays(axis, state.step), strict=True)
-        grads = [g * (1 / max(delay, 1)) for g, delay in pairs]
+        grads = [grad * (1 / max(delay, 1)) for grad, delay in pairs]
     elif rule.compensation == "dc":
         # First-order Taylor correction, with g * g approximating the Hessian diagonal.
+        params = state.flat_params
         triples = zip(grads, params, read_parameters(axis, state, params), strict=True)
         grads = [g + rule.strength * g * g * (x - stale_x) for g, x, stale_x in triples]
     return exchange.average_over(axis, versions.push_version(axis, state), grads)
@@ -68,5 +69,6 @@ def exchange_gradients(
 def _sample_delays(axis: ReplicaAxis, step: int) -> list[int]:
     """Returns each member's delay. Repeated calls for one step give the same delays."""
     agreement = axis.agreement_at(step)
-    rule, age = agreement.consistency, agreement.age(step)
+    rule = agreement.consistency
+    age = agreement.age(step)
     return delays.sample_delays(rule.delays, rule.max_staleness, axis, age)

@@ -47,11 +47,12 @@ def sample_delays(delays: Delays, bound: int, axis: ReplicaAxis, age: int) -> li
             get the same delay.
         age: Steps since the rule became active, used as the random counter.
     """
-    cdf, samples = compute_cdf(delays, bound), []
+    cdf = compute_cdf(delays, bound)
+    samples = []
     for member in range(axis.num_members):
         outer_rank = axis.outer_rank_of(member)
         seed = noise.derive_seed(Stream.DELAYS, axis.name, delays.seed, outer_rank)
-        [u] = noise.uniform(seed, age, axis.rank_of(member), 1)
-        # `cdf` has at most `bound` entries, so the count is already clipped.
-        samples.append(int((cdf <= u).sum()))
+        [quantile] = noise.uniform(seed, age, axis.rank_of(member), 1)
+        # `cdf` has at most `bound` entries, so the index is already clipped.
+        samples.append(int(np.searchsorted(cdf, quantile, side="right")))
     return samples

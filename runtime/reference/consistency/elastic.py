@@ -31,9 +31,9 @@ class ElasticState(NamedTuple):
     is_stale: bool  # Whether an outer axis changed x_i since the last elastic update.
 
 
-def init(rule: Elastic, x: Vector) -> ElasticState:
-    """Returns a state centred at the flat parameters `x`."""
-    return ElasticState(x, is_stale=False)
+def init(rule: Elastic, params: Vector) -> ElasticState:
+    """Returns a state centred at the flat `params`."""
+    return ElasticState(params, is_stale=False)
 
 
 def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
@@ -51,20 +51,22 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
         return state
     rho = agreement.consistency.rho
     params, rule_states = state.flat_params, list(state.rule_states(axis))
-    offsets = [x - s.centre for x, s in zip(params, rule_states, strict=True)]
+    offsets = [x - old.centre for x, old in zip(params, rule_states, strict=True)]
     mean_offsets, state = exchange.average_over(axis, state, offsets)
-    for i, mean_offset in enumerate(mean_offsets):
-        centre = rule_states[i].centre
-        if rule_states[i].is_stale:
-            # An outdated centre would undo the outer axis's update, so first move it to
+    for member, mean_offset in enumerate(mean_offsets):
+        centre = rule_states[member].centre
+        if rule_states[member].is_stale:
+            # A stale centre would undo the outer axis's update, so first move it to
             # the members' mean.
-            centre, mean_offset = centre + mean_offset, 0 * mean_offset
-        params[i] = params[i] - rho * (1 / axis.size) * (params[i] - centre)
-        rule_states[i] = ElasticState(centre + rho * mean_offset, is_stale=False)
+            centre = centre + mean_offset
+            mean_offset = 0 * mean_offset
+        pull = rho * (1 / axis.size) * (params[member] - centre)
+        params[member] = params[member] - pull
+        rule_states[member] = ElasticState(centre + rho * mean_offset, is_stale=False)
     return state.with_rule_states(axis, rule_states).with_flat_params(params)
 
 
 def on_outer_move(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Marks the centre as outdated after an outer axis has changed the parameters."""
-    outdated = [s._replace(is_stale=True) for s in state.rule_states(axis)]
-    return state.with_rule_states(axis, outdated)
+    """Marks the centre as stale after an outer axis has changed the parameters."""
+    stale_states = [old._replace(is_stale=True) for old in state.rule_states(axis)]
+    return state.with_rule_states(axis, stale_states)

@@ -21,17 +21,13 @@ def assign_fragments(tree: Tree, num_fragments: int) -> tuple[LeafIndices, ...]:
         >>> assign_fragments({"head": layer, "layer1": layer, "layer2": layer}, 2)
         ((0, 1, 4, 5), (2, 3))
     """
-    layers = [get_layer_key(path) for path in get_layout(tree).paths]
-    # `dict.fromkeys` deduplicates the layers in order of first appearance.
-    layer_index = {layer: i for i, layer in enumerate(dict.fromkeys(layers))}
-    return tuple(
-        tuple(
-            k
-            for k, layer in enumerate(layers)
-            if layer_index[layer] % num_fragments == fragment
-        )
-        for fragment in range(num_fragments)
-    )
+    fragments: list[list[int]] = [[] for _ in range(num_fragments)]
+    layer_indices: dict[tuple[str, ...], int] = {}
+    for leaf_index, path in enumerate(get_layout(tree).paths):
+        # Layers are numbered in order of first appearance.
+        layer_index = layer_indices.setdefault(get_layer_key(path), len(layer_indices))
+        fragments[layer_index % num_fragments].append(leaf_index)
+    return tuple(tuple(fragment) for fragment in fragments)
 
 
 def get_layer_key(path: str) -> tuple[str, ...]:
@@ -46,6 +42,6 @@ def get_layer_key(path: str) -> tuple[str, ...]:
     """
     keys = path.split("/")
     for index, key in enumerate(keys):
-        if any(letter.isdigit() for letter in key):
+        if any(char.isdigit() for char in key):
             return tuple(keys[: index + 1])
     return (keys[0],)

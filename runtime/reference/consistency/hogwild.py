@@ -48,11 +48,11 @@ def read_parameters(
         seed = noise.derive_seed(Stream.AGES, axis.name, axis.seed, outer_rank)
         # Sample leaf by leaf, to get the same bits as the compiled program.
         samples = [
-            noise.uniform(noise.fold_in(seed, leaf), age, rank, math.prod(shape))
-            for leaf, shape in enumerate(shapes)
+            noise.uniform(noise.fold_in(seed, index), age, rank, math.prod(shape))
+            for index, shape in enumerate(shapes)
         ]
-        u = np.concatenate(samples).astype(history[0].dtype)
-        delays = np.floor(u * len(history)).astype(int)
+        quantiles = np.concatenate(samples).astype(history[0].dtype)
+        delays = np.floor(quantiles * len(history)).astype(int)
         # The stack has shape [T + 1, num_params]. Pick one row per column.
         stale_params.append(np.stack(history)[delays, np.arange(delays.size)])
     return stale_params

@@ -45,14 +45,14 @@ class LocalState(NamedTuple):
     drift: Vector | None = None
 
 
-def init(rule: Local, x: Vector) -> LocalState:
-    """Returns a state anchored at the flat parameters `x`, with zero buffers."""
+def init(rule: Local, params: Vector) -> LocalState:
+    """Returns a state anchored at the flat `params`, with zero buffers."""
     return LocalState(
-        anchor=x,
-        momentum=0 * x,
-        pending_mean=0 * x if rule.delay else None,
-        snapshot=x if rule.progress == "keep" else None,
-        drift=0 * x if isinstance(rule.correction, Scaffold) else None,
+        anchor=params,
+        momentum=0 * params,
+        pending_mean=0 * params if rule.delay else None,
+        snapshot=params if rule.progress == "keep" else None,
+        drift=0 * params if isinstance(rule.correction, Scaffold) else None,
     )
 
 
@@ -62,26 +62,28 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     The anchors stay unchanged until `finish`, because an outer axis may still change
     the parameters in the same step.
     """
-    agreement, params = axis.agreement_at(state.step), state.flat_params
+    agreement = axis.agreement_at(state.step)
     if not agreement.is_due(state.step):
         return state
-    # a - mean(a - x) = mean(x) needs equal anchors. Under a quorum, a late member has
-    # an older anchor.
+    params = state.flat_params
+    # Averaging the parameters directly is equivalent only if all anchors are equal.
+    # Under a quorum, a late member has an older anchor.
     if _is_plain_average(agreement, state.step) and not axis.has_quorum:
         means, state = exchange.average_over(axis, state, params)
         return state.with_flat_params(means)
 
-    rule, rule_states = agreement.consistency, list(state.rule_states(axis))
-    deltas = [s.anchor - x for s, x in zip(rule_states, params, strict=True)]
+    rule = agreement.consistency
+    rule_states = list(state.rule_states(axis))
+    deltas = [old.anchor - x for old, x in zip(rule_states, params, strict=True)]
     mean_deltas, state = exchange.average_over(axis, state, deltas)
-    for i, delta in enumerate(mean_deltas):
-        old = rule_states[i]
+    for member, delta in enumerate(mean_deltas):
+        old = rule_states[member]
         # `anchor - delta` recovers the members' mean without a second exchange.
-        drift = update_drift(old.drift, params[i], old.anchor - delta, rule.every)
-        params[i], momentum = outer_step(
+        drift = update_drift(old.drift, params[member], old.anchor - delta, rule.every)
+        params[member], momentum = outer_step(
             rule.outer, axis.size, old.anchor, old.momentum, delta
         )
-        rule_states[i] = old._replace(momentum=momentum, drift=drift)
+        rule_states[member] = old._replace(momentum=momentum, drift=drift)
     return state.with_rule_states(axis, rule_states).with_flat_params(params)
 
 
@@ -103,7 +105,7 @@ def finish(
     if not agreement.is_due(state.step):
         return state
     pairs = zip(state.rule_states(axis), state.flat_params, strict=True)
-    state = state.with_rule_states(axis, [s._replace(anchor=x) for s, x in pairs])
+    state = state.with_rule_states(axis, [old._replace(anchor=x) for old, x in pairs])
     if agreement.consistency.state == "average":
         opt_states = exchange.average_floats(axis, state.step, state.optimizer)
         return state._replace(optimizer=opt_states)

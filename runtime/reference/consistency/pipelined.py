@@ -29,9 +29,9 @@ class Queue(NamedTuple):
     means: tuple[Vector, ...]  # D vectors of shape [num_params], oldest first.
 
 
-def init(rule: Pipelined, x: Vector) -> Queue:
-    """Returns a queue of D zero gradients shaped like the parameters `x`."""
-    return Queue((0 * x,) * rule.delay)
+def init(rule: Pipelined, params: Vector) -> Queue:
+    """Returns a queue of D zero gradients shaped like `params`."""
+    return Queue((0 * params,) * rule.delay)
 
 
 def exchange_gradients(

@@ -7,7 +7,7 @@ gradients and a countdown w_i, both initially 0. At every step it sends r_i:
     p_i <- p_i + g_i
     if w_i = 0:  r_i = p_i,  p_i <- 0,  w_i <- a random delay of at most `bound`
     otherwise:   r_i = 0,    w_i <- w_i - 1
-    g_i <- mean_j r_j + (g_i - r_i) (1/N)
+    g_i <- mean_j r_j + (g_i - r_i) / N
 
 The delays are simulated, and all members step in lockstep. `bound = 0` gives
 `synchronous`.
@@ -38,9 +38,9 @@ class Backlog(NamedTuple):
     wait: Array  # w_i, the steps until the next send, as an int32 scalar.
 
 
-def init(rule: StaleSynchronous, x: Vector) -> Backlog:
-    """Returns an empty backlog for parameters `x`, which sends at the first step."""
-    return Backlog(0 * x, np.zeros((), np.int32))
+def init(rule: StaleSynchronous, params: Vector) -> Backlog:
+    """Returns an empty backlog for `params`, which sends at the first step."""
+    return Backlog(0 * params, np.zeros((), np.int32))
 
 
 def exchange_gradients(
@@ -60,13 +60,11 @@ def exchange_gradients(
     rule = agreement.consistency
     waits = sample_delays(rule.delays, rule.bound, axis, agreement.age(state.step))
     messages, backlogs = [], []
-    for backlog, g, next_wait in zip(
-        state.rule_states(axis), grads, waits, strict=True
-    ):
-        pending = backlog.pending + g
+    for backlog, grad, wait in zip(state.rule_states(axis), grads, waits, strict=True):
+        pending = backlog.pending + grad
         if backlog.wait == 0:
             messages.append(pending)
-            backlogs.append(Backlog(0 * pending, np.asarray(next_wait, np.int32)))
+            backlogs.append(Backlog(0 * pending, np.asarray(wait, np.int32)))
         else:
             # A waiting member still takes part in the mean, with zeros.
             messages.append(0 * pending)
@@ -74,6 +72,7 @@ def exchange_gradients(
     state = state.with_rule_states(axis, backlogs)
     means, state = exchange.average_over(axis, state, messages)
     # A member applies its gradients as it computes them, so it must not count them
-    # again in its message r.
-    triples = zip(means, grads, messages, strict=True)
-    return [mean + (g - r) * (1 / axis.size) for mean, g, r in triples], state
+    # again in its message.
+    for member, mean in enumerate(means):
+        means[member] = mean + (grads[member] - messages[member]) * (1 / axis.size)
+    return means, state

@@ -16,9 +16,9 @@ and A = 0, this is plain `local`.
 
 References:
     Douillard et al., "Streaming DiLoCo with overlapping communication: towards a
-    distributed free lunch", arXiv 2501.18512, 2025. Shen et al., "Faster distributed
-    deep net training: computation and communication decoupled SGD", arXiv 1906.12043,
-    2019.
+    distributed free lunch", arXiv 2501.18512, 2025.
+    Shen et al., "Faster distributed deep net training: computation and communication
+    decoupled SGD", arXiv 1906.12043, 2019.
 """
 
 from diamond.runtime.reference import exchange, vectors
@@ -57,7 +57,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
 def _send(
     axis: ReplicaAxis, state: ReferenceState, fragment: int, leaves: LeafIndices
 ) -> ReferenceState:
-    """Stores a fragment's d as `pending_mean`, and its s_i as `snapshot`."""
+    """Averages a fragment's deltas and stores the mean, with any snapshot s_i."""
     indices = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaves)
     rule_states, params = state.rule_states(axis), state.flat_params
     deltas = [(s.anchor - x)[indices] for s, x in zip(rule_states, params, strict=True)]
@@ -65,12 +65,12 @@ def _send(
     new_states = []
     for old, delta, x in zip(rule_states, mean_deltas, params, strict=True):
         # Without a delay, the buffer only exists until `_merge` in the same step.
-        in_flight = 0 * old.anchor if old.pending_mean is None else old.pending_mean
-        in_flight = _set_at(in_flight, indices, delta)
-        snapshot = (
-            None if old.snapshot is None else _set_at(old.snapshot, indices, x[indices])
-        )
-        new_states.append(old._replace(pending_mean=in_flight, snapshot=snapshot))
+        pending = 0 * old.anchor if old.pending_mean is None else old.pending_mean
+        pending = _set_at(pending, indices, delta)
+        snapshot = old.snapshot
+        if snapshot is not None:
+            snapshot = _set_at(snapshot, indices, x[indices])
+        new_states.append(old._replace(pending_mean=pending, snapshot=snapshot))
     return state.with_rule_states(axis, new_states)
 
 
@@ -81,7 +81,7 @@ def _merge(
     rule = axis.agreement_at(state.step).consistency
     indices = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaves)
     rule_states, params = list(state.rule_states(axis)), state.flat_params
-    for i, (old, x) in enumerate(zip(rule_states, params, strict=True)):
+    for member, (old, x) in enumerate(zip(rule_states, params, strict=True)):
         anchor, momentum = old.anchor[indices], old.momentum[indices]
         delta = old.pending_mean[indices]
         anchor, momentum = outer_step(rule.outer, axis.size, anchor, momentum, delta)
@@ -90,8 +90,8 @@ def _merge(
         else:
             # Preserve the local progress made while the message was in flight.
             merged = x[indices] + (1 - rule.merge) * (anchor - old.snapshot[indices])
-        params[i] = _set_at(x, indices, merged)
-        rule_states[i] = old._replace(
+        params[member] = _set_at(x, indices, merged)
+        rule_states[member] = old._replace(
             anchor=_set_at(old.anchor, indices, anchor),
             momentum=_set_at(old.momentum, indices, momentum),
             pending_mean=old.pending_mean if rule.delay else None,

@@ -71,7 +71,7 @@ class Rule(NamedTuple):
         on_outer_move: Runs last, if an outer axis has changed the parameters.
     """
 
-    init: Callable[[Any, Vector], Any] = lambda rule, x: None
+    init: Callable[[Any, Vector], Any] = lambda rule, params: None
     read_parameters: VectorHook = lambda axis, state, params: params
     exchange_gradients: ExchangeHook = lambda axis, state, grads: (grads, state)
     correct_gradients: VectorHook = lambda axis, state, grads: grads
@@ -125,13 +125,13 @@ def get_rule(agreement: Agreement) -> Rule:
     return RULES[type(agreement.consistency)]
 
 
-def moves_members(axis: ReplicaAxis, step: int) -> bool:
+def syncs_params(axis: ReplicaAxis, step: int) -> bool:
     """Whether `axis` syncs parameters at `step` (if streaming, the last fragment)."""
     agreement = axis.agreement_at(step)
     exchanges_parameters = get_rule(agreement).exchange_parameters is not _keep_state
     return exchanges_parameters and agreement.is_due(step)
 
 
-def init(rule: Any, x: Vector) -> Any:
-    """Returns one member's initial state for `rule`, given its flat parameters `x`."""
-    return RULES[type(rule)].init(rule, x)
+def init(rule: Any, params: Vector) -> Any:
+    """Returns one member's initial state for `rule`, given its flat `params`."""
+    return RULES[type(rule)].init(rule, params)

@@ -21,9 +21,9 @@ class Versions(NamedTuple):
     past: tuple[Vector, ...]  # T vectors of shape [num_params], newest first.
 
 
-def init(rule: Asynchronous | Hogwild, x: Vector) -> Versions:
-    """Returns a history filled with the current parameters `x`."""
-    return Versions((x,) * rule.max_staleness)
+def init(rule: Asynchronous | Hogwild, params: Vector) -> Versions:
+    """Returns a history filled with the current `params`."""
+    return Versions((params,) * rule.max_staleness)
 
 
 def get_histories(

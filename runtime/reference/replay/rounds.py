@@ -13,6 +13,7 @@ late, fail or join, so the result of a run depends on the round coordinator's de
 The log format calls ranks "places" and the ids of batch shards "lots".
 """
 
+import operator
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -56,7 +57,8 @@ class RoundsReplay:
     def __init__(self, scheme: Scheme, task: Task, read_shard: Callable[[int], Batch]):
         self._scheme, self._task, self._read_shard = scheme, task, read_shard
         self._all_ranks = tuple(range(scheme.mesh[0].size))
-        self._engines: dict[Ranks, tuple[ReferenceEngine, ReferenceState]] = {}
+        self._engines: dict[Ranks, ReferenceEngine] = {}
+        self._initial_states: dict[Ranks, list[ReferenceState]] = {}
         # The next three are keyed by rank. A rank's state covers all of its replicas
         # along inner axes. Shard ids and losses belong to the current round.
         self._states: dict[int, ReferenceState] = {}
@@ -82,8 +84,10 @@ class RoundsReplay:
 
     def _begin_round(self, event: Event) -> None:
         """Transfers state to late and new ranks, then runs the round's local steps."""
-        ranks, states = event["places"], self._states
-        donor, initial = states[event["giver"]], self._init_ranks(self._all_ranks)[0]
+        ranks = event["places"]
+        states = self._states
+        donor = states[event["giver"]]
+        initial = self._init_ranks(self._all_ranks)[0]
         for rank, shard_ids in zip(ranks, event["lots"], strict=True):
             state = states[rank]
             if rank in event["takers"]:
@@ -95,16 +99,18 @@ class RoundsReplay:
             # Schedules follow the examples consumed by the run, not a rank's updates.
             optimizer = set_schedule_step(state.optimizer, event["step"])
             states[rank] = state._replace(optimizer=optimizer)
-            self._pending_shards[rank], self._losses[rank] = list(shard_ids), []
+            self._pending_shards[rank] = list(shard_ids)
+            self._losses[rank] = []
         # Ranks do not communicate in these steps, so any rank can fill an absent slot.
         sources = [rank if rank in ranks else ranks[0] for rank in self._all_ranks]
         # If the round ends in a sync, its last step waits for the `exchanged` event.
-        for _ in range(len(event["lots"][0]) - event["meets"]):
+        num_steps = len(event["lots"][0])
+        for _ in range(num_steps - 1 if event["meets"] else num_steps):
             self._step(self._all_ranks, [states[rank] for rank in sources], sources)
 
     def _synchronize(self, group: Ranks, sync_step: int) -> None:
         """Takes step `sync_step`, in which the ranks in `group` exchange."""
-        engine, _ = self._get_engine(self._all_ranks)
+        engine = self._get_engine(self._all_ranks)
         states = []
         for rank in group:
             # A late rank keeps its old state, but skips ahead to the group's step and
@@ -136,14 +142,15 @@ class RoundsReplay:
             sources: The rank whose examples each rank in `group` trains on. If the two
                 differ, the slot is only a filler and its result is discarded.
         """
-        engine, _ = self._get_engine(group)
+        engine = self._get_engine(group)
         shards = [self._read_shard(self._pending_shards[rank][0]) for rank in sources]
         rules = [rule for axis in engine.axes for rule in axis.rules]
         has_delays = any(isinstance(rule, VERSIONED_RULES) for rule in rules)
         if states[0].variables and engine.axes[0].is_loose and not has_delays:
             # These islands compute their gradient before the group is decided, so
             # dropout depends on their rank in the full mesh.
-            shards = list(map(add_example_indices, shards, group))
+            for i, rank in enumerate(group):
+                shards[i] = add_example_indices(shards[i], rank)
         batch = {name: np.concatenate([s[name] for s in shards]) for name in shards[0]}
         state, metrics = engine.step(_join_ranks(states), batch)
         new_states = _split_ranks(state, len(group))
@@ -153,21 +160,23 @@ class RoundsReplay:
                 self._losses[rank].append(float(np.mean(metrics["loss"][i])))
                 del self._pending_shards[rank][0]
 
-    def _get_engine(self, group: Ranks) -> tuple[ReferenceEngine, ReferenceState]:
-        """Returns the cached engine and initial state for a mesh of just `group`."""
+    def _get_engine(self, group: Ranks) -> ReferenceEngine:
+        """Returns the cached engine for a mesh of just `group`."""
         if group not in self._engines:
-            examples = self._task.site_examples  # Empty unless data is partitioned.
-            task = self._task._replace(
-                site_examples=examples and tuple(examples[rank] for rank in group)
-            )
-            engine = ReferenceEngine(resize_members(self._scheme, len(group)), task)
-            key = jax.random.key(self._scheme.train.seed)
-            self._engines[group] = engine, engine.init(key)
+            task = self._task
+            if examples := task.site_examples:  # Empty unless data is partitioned.
+                task = task._replace(site_examples=tuple(examples[r] for r in group))
+            scheme = resize_members(self._scheme, len(group))
+            self._engines[group] = ReferenceEngine(scheme, task)
         return self._engines[group]
 
     def _init_ranks(self, group: Ranks) -> list[ReferenceState]:
         """Returns each rank's initial state in a mesh of just `group`."""
-        return _split_ranks(self._get_engine(group)[1], len(group))
+        if group not in self._initial_states:
+            key = jax.random.key(self._scheme.train.seed)
+            state = self._get_engine(group).init(key)
+            self._initial_states[group] = _split_ranks(state, len(group))
+        return self._initial_states[group]
 
 
 def _map_members(fn: Callable[..., Any], *states: ReferenceState) -> ReferenceState:
@@ -190,7 +199,7 @@ def _split_ranks(state: ReferenceState, num_ranks: int) -> list[ReferenceState]:
     """Splits a state along the outermost axis, into one state per rank."""
     size = len(state.params) // num_ranks
     spans = [slice(i * size, (i + 1) * size) for i in range(num_ranks)]
-    return [_map_members(lambda members, s=span: members[s], state) for span in spans]
+    return [_map_members(operator.itemgetter(span), state) for span in spans]
 
 
 def _join_ranks(states: Sequence[ReferenceState]) -> ReferenceState:
@@ -205,9 +214,8 @@ def _copy_fields(
 
     def choose(path: Any, value: Any, source_value: Any) -> Any:
         # Both of DGC's buffers hold unsent gradients, so they count as a residual.
-        name = (
-            "residual" if isinstance(value, DgcState) else getattr(path[-1], "name", "")
-        )
+        is_dgc = isinstance(value, DgcState)
+        name = "residual" if is_dgc else getattr(path[-1], "name", "")
         return source_value if name in names else value
 
     rules, codecs = jax.tree.map_with_path(

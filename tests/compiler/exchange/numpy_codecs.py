@@ -9,7 +9,8 @@ import zlib
 import numpy as np
 
 from diamond.compiler.random_bits import Stream
-from diamond.dsl.vocabulary import NoCompression
+from diamond.dsl.vocabulary import NoCompression, Sign
+from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.compression.tables import BLOCK_CODECS
 from tests.compiler.exchange.members import AXIS
 
@@ -46,6 +47,6 @@ def through(term, vector, draw=None):
     if isinstance(term, NoCompression):
         return vector
     codec = BLOCK_CODECS[type(term)]
-    if codec.needs_mask:
-        return codec.round_trip(term, vector, np.zeros, draw)
-    return codec.round_trip(term, vector, lambda n: draw)
+    if isinstance(term, Sign):
+        return codec.round_trip(term, vector, BlockContext(is_value=draw))
+    return codec.round_trip(term, vector, BlockContext(lambda n: draw))

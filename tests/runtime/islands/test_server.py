@@ -43,7 +43,7 @@ def test_nobody_waits_and_each_example_counts_once(tmp_path) -> None:
     assert f"pushed to the server  {12 * 68} B" in run.job.session.explain()
 
     run.select("dropped")[0]["event"] = "pushed"
-    with pytest.raises(RunError, match="steps stale, of 2 at most"):
+    with pytest.raises(RunError, match=r"steps stale \(limit: 2\)"):
         replay_reference(run.job, run.events)
 
 

@@ -14,6 +14,7 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.centralization import adasum, majority
+from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.compression.tables import BLOCK_CODECS
 from tests.runtime.reference.runs import (
     ADAM,
@@ -52,7 +53,7 @@ def test_what_is_pushed_is_encoded_once():
     for step in range(6):
         pushed = zip(hand.gradients(step), e, strict=True)
         asked = [_padded(g) + owed for g, owed in pushed]
-        given = [encode(Int8(4), p, None) for p in asked]
+        given = [encode(Int8(4), p, BlockContext(None)) for p in asked]
         e = [p - c for p, c in zip(asked, given, strict=True)]
         hand.update([_stripped(sum(given) / 4)] * 4)
     state = trained(engine_of(On(4, codec=Int8(4), who=SERVER)), 6)

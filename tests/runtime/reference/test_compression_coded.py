@@ -6,7 +6,7 @@ import pytest
 from diamond.dsl.vocabulary import Cast, Int4, Int8, NoCompression, Qsgd, Sign
 from diamond.runtime.reference import compression, noise
 from diamond.runtime.reference.compression import absmax, qsgd, sign
-from diamond.runtime.reference.compression.blockwise import Residual
+from diamond.runtime.reference.compression.blockwise import BlockContext, Residual
 from diamond.runtime.reference.compression.tables import BLOCK_CODECS
 from diamond.runtime.reference.vectors import ExchangeContext
 from tests.runtime.reference.exchanges import (
@@ -75,9 +75,9 @@ def test_the_server_encodes_what_it_averages_once_more():
     values = members(3, (4, 4), seed=3)
     term = Int8(block=4, feedback=False)
     padded = [np.pad(v[0].ravel(), (0, 8)) for v in values]
-    sent = [absmax.round_trip(term, p, np.zeros) for p in padded]
+    sent = [absmax.round_trip(term, p, BlockContext()) for p in padded]
     mean = (sent[0] + sent[1] + sent[2]) * (1 / 3)
-    want = absmax.round_trip(term, mean, np.zeros)[:16].reshape(4, 4)
+    want = absmax.round_trip(term, mean, BlockContext())[:16].reshape(4, 4)
     assert (mean_once(term, values)[0] == want).all()
 
 
@@ -88,7 +88,9 @@ def test_workers_and_servers_draw_lots_of_their_own():
     for count in range(2):
         sent = [
             qsgd.round_trip(
-                term, p, lambda n, m=m, c=count: noise.uniform(SEED, c, m, n)
+                term,
+                p,
+                BlockContext(lambda n, m=m, c=count: noise.uniform(SEED, c, m, n)),
             )
             for m, p in enumerate(padded)
         ]
@@ -96,7 +98,11 @@ def test_workers_and_servers_draw_lots_of_their_own():
         want = np.concatenate(
             [
                 qsgd.round_trip(
-                    term, p, lambda n, m=m, c=count: noise.uniform(SEED, c, 3 + m, n)
+                    term,
+                    p,
+                    BlockContext(
+                        lambda n, m=m, c=count: noise.uniform(SEED, c, 3 + m, n)
+                    ),
                 )
                 for m, p in enumerate(chunks)
             ]
@@ -127,7 +133,7 @@ def test_a_push_is_decoded_as_it_was_sent_and_owes_the_rest(num):
     pushed, states = compression.push(term, values, states, meeting)
     for (b, w), (b0, w0), state in zip(pushed, values, states, strict=True):
         assert (b == b0).all()  # one dim: dense
-        assert (w.ravel() == sign.round_trip(term, w0.ravel(), np.zeros)).all()
+        assert (w.ravel() == sign.round_trip(term, w0.ravel(), BlockContext())).all()
         assert w.ravel() + state.worker == pytest.approx(w0.ravel())
         assert state.server is None
 

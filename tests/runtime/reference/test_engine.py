@@ -115,9 +115,7 @@ def test_fp64_is_refused_where_jax_is_without_it():
 
 def test_a_batch_that_does_not_divide_is_refused():
     engine = engine_of(On(4), precision="fp32")
-    with pytest.raises(
-        ValueError, match="6 examples cannot be split evenly over 4 members"
-    ):
+    with pytest.raises(ValueError, match="cannot split 6 examples into 4 equal shards"):
         engine.step(engine.init(jax.random.key(0)), tiny_batch(0, 6))
 
 
@@ -132,7 +130,7 @@ def test_leaves_stand_in_the_order_of_their_keys():
 
 
 def test_a_tree_of_several_types_is_refused():
-    with pytest.raises(ValueError, match="one type"):
+    with pytest.raises(ValueError, match="a single dtype"):
         flatten({"a": np.zeros(1, np.float32), "b": np.zeros(1, np.float64)})
 
 
