@@ -34,7 +34,7 @@ def test_a_fragment_says_when_it_begins_and_what_it_holds() -> None:
 
 def test_a_whole_model_is_not_listed() -> None:
     plan = program_of(scheme_over((2, Synchronous(), NoCompression()))).plan
-    assert "of the model" not in explain(plan)
+    assert "; tensors: " not in explain(plan)
 
 
 def test_equal_messages_stand_on_one_line() -> None:
