@@ -32,6 +32,7 @@ from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_sites import open_scheme_data
 from diamond.runtime.data.user_data import infer_batch_shapes
 from diamond.runtime.failures import Failure, RunInterruptedError
+from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.join import find_peers
 from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.progress import NoProgress
@@ -303,7 +304,11 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
         >>> model(jax.numpy.zeros((1, 8, 8, 1))).shape
         (1, 10)
     """
-    reader = CheckpointReader(RunFolder(Path(out)).checkpoints)
+    peers: Peers = ALONE
+    if jax.process_count() > 1:  # All processes must choose the same step.
+        launched = LAUNCHED.get()
+        peers = find_peers(HEARTBEAT) if launched is None else launched.peers
+    reader = CheckpointReader(RunFolder(Path(out)).checkpoints, peers=peers)
     state: State | None
     if step is None:
         state = reader.restore_latest(program.abstract_state)

@@ -69,11 +69,11 @@ def prepare_devices(
 
     if force_virtual:
         jax.config.update("jax_platforms", "cpu")
-    local_devices = os.environ.get(LOCAL_DEVICES_ENV)
-    if local_devices and num_processes == 1:
+    visible_ids = os.environ.get(LOCAL_DEVICES_ENV)
+    if visible_ids and num_processes == 1:
         # With several processes, `jax.distributed.initialize` does this.
-        for platform in ("cuda", "rocm"):
-            jax.config.update(f"jax_{platform}_visible_devices", local_devices)
+        for backend in ("cuda", "rocm"):
+            jax.config.update(f"jax_{backend}_visible_devices", visible_ids)
     if precision == "fp64":
         jax.config.update("jax_enable_x64", True)
     try:
@@ -84,20 +84,22 @@ def prepare_devices(
         reason = f": {error}" if str(error) else ""
         raise SetupError(f"JAX finds no device{setting}{reason}") from error
     platform = devices[0].platform
-    num_local *= 2 if with_twins and platform == "cpu" else 1
+    if platform == "cpu":
+        num_local = num_virtual
     devices_by_rank = [
         [d for d in devices if d.process_index == i] for i in range(num_processes)
     ]
-    fewest = min(map(len, devices_by_rank))
+    counts = [len(local) for local in devices_by_rank]
+    fewest = min(counts)
+    if counts[jax.process_index()] < num_local:
+        raise SetupError(_describe_shortage(num_local, fewest, platform, num_processes))
     # Healthy processes report a lost peer, so that the supervisor blames the host that
     # is actually short of devices.
-    if len(devices_by_rank[jax.process_index()]) >= num_local > fewest:
-        rank = min(range(num_processes), key=lambda i: len(devices_by_rank[i]))
+    if fewest < num_local:
+        rank = counts.index(fewest)
         raise PeerLostError(
             f"process {rank} has {fewest} devices, and needs {num_local}"
         )
-    if fewest < num_local:
-        raise SetupError(_describe_shortage(num_local, fewest, platform, num_processes))
     return [device for local in devices_by_rank for device in local[:num_local]]
 
 

@@ -2,8 +2,7 @@
 
 The CLI prints a `Failure` as a plain message and exits with its `exit_code`. Most other
 exceptions are reported as bugs. The supervisor of a multi-process run uses the exit
-codes to decide whether restarting can help. A "scheme" is the user's training
-configuration. This module must remain importable without JAX.
+codes to decide whether restarting can help, so this module must not import JAX.
 """
 
 import contextlib
@@ -29,7 +28,7 @@ class Failure(Exception):
 
 
 class InvalidSchemeError(Failure):
-    """The scheme passed static checks but does not fit its model or data."""
+    """The training scheme passed static checks but does not fit its model or data."""
 
     exit_code = 1
 
@@ -123,6 +122,13 @@ def format_reason(error: Exception) -> str:
     return os.strerror(int(code[1])).lower() if code else text.splitlines()[0]
 
 
+def truncate_lines(lines: list[str], limit: int = 8) -> list[str]:
+    """Shortens an indented list in a message, ending it with `and N more`."""
+    if len(lines) <= limit:
+        return lines
+    return [*lines[:limit], f"  and {len(lines) - limit} more"]
+
+
 OUT_OF_MEMORY_ADVICE = (
     "take a smaller batch, a smaller model or, for text, a shorter context"
 )
@@ -169,11 +175,9 @@ def explain_out_of_memory(get_plan: "Callable[[], Plan]") -> Iterator[None]:
         lines = [
             f"out of memory: {OUT_OF_MEMORY_ADVICE}",
             "planned memory per device, excluding a step's temporary buffers:",
-            *(
-                f"  {item.name}: {format_quantity(item.bytes, 'B')}"
-                for item in get_plan().memory
-            ),
         ]
+        for item in get_plan().memory:
+            lines.append(f"  {item.name}: {format_quantity(item.bytes, 'B')}")
         raise RunError("\n".join(lines)) from error
 
 

@@ -20,6 +20,7 @@ T = TypeVar("T")
 
 PARTIAL = ".partial"  # Suffix of a file that `write_atomic` has not renamed yet.
 NOT_REGULAR = "is no plain file of this folder"
+NOT_A_FOLDER = "is no folder, or a link"
 # Raised for a symlink, a symlinked directory and a FIFO without a reader, respectively.
 _NOT_REGULAR_ERRNOS = {errno.ELOOP, errno.ENOTDIR, errno.ENXIO}
 # `O_NONBLOCK` keeps `open` from hanging on a FIFO. Regular files ignore it.
@@ -51,7 +52,7 @@ def open_regular(
         >>> (folder / "link").symlink_to("/dev/zero")
         >>> open_regular(folder, "link")
         Traceback (most recent call last):
-        OSError: [Errno 22] is no plain file of this folder: 'link'
+        OSError: [Errno 22] is a link or not a regular file: 'link'
     """
     *directories, file_name = PurePosixPath(name).parts
     with contextlib.ExitStack() as stack:
@@ -70,8 +71,9 @@ def open_regular(
             raise
     status = os.fstat(descriptor)
     # Writing through a hard link would also modify the other copy, e.g. a backup.
-    must_be_unshared = bool(flags & (os.O_WRONLY | os.O_RDWR)) and not allow_hard_links
-    if (must_be_unshared and status.st_nlink > 1) or not stat.S_ISREG(status.st_mode):
+    is_writable = flags & (os.O_WRONLY | os.O_RDWR)
+    is_unsafe_link = is_writable and status.st_nlink > 1 and not allow_hard_links
+    if is_unsafe_link or not stat.S_ISREG(status.st_mode):
         os.close(descriptor)
         raise OSError(errno.EINVAL, NOT_REGULAR, name)
     return descriptor
@@ -136,7 +138,7 @@ def make_folder(path: Path) -> None:
 def check_folder(path: Path) -> None:
     """Raises `NotADirectoryError` unless `path` is a directory and not a symlink."""
     if path.is_symlink() or not path.is_dir():
-        raise NotADirectoryError(errno.ENOTDIR, "is no folder, or a link", str(path))
+        raise NotADirectoryError(errno.ENOTDIR, NOT_A_FOLDER, str(path))
 
 
 def parse_json(data: bytes) -> Any:

@@ -87,12 +87,14 @@ def _try_acquire(folder: Path, name: str) -> int | None:
                     break
                 time.sleep(0.05)
             raise _make_in_use_error(folder, owner) from None
-        owner, host = _read_owner(descriptor), platform.node()
+        owner = _read_owner(descriptor)
+        host = platform.node()
         status = os.fstat(descriptor)
         age = time.time() - status.st_mtime
         # `flock` may not see a lock taken on another host, so check the lease as well.
         if owner.get("host", host) != host and abs(age) < LEASE_SECONDS:
             raise _make_in_use_error(folder, owner)
+        # Another process may have replaced the file since we opened it (see below).
         if not os.path.samestat(status, (folder / name).lstat()):
             return None
         if status.st_nlink > 1:

@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager
 from typing import TextIO
 
 LINE_INTERVAL = 5.0  # seconds
+_MIN_SECONDS = 1e-9  # Lower bound of a stopwatch reading.
 
 
 class Progress:
@@ -57,14 +58,14 @@ class ProgressLines(Progress):
 
     def __init__(self, stream: TextIO, every: float = LINE_INTERVAL) -> None:
         self._stream = stream
-        self._every = every
+        self._interval = every
         self._next_line_time = 0.0
         self._pace = Pace()
 
     def start(self, done: int, total: int) -> None:
         """Resets the time estimate and schedules the first status line."""
         self._pace = Pace(done, total)
-        self._next_line_time = time.monotonic() + self._every
+        self._next_line_time = time.monotonic() + self._interval
 
     def advance(self, step: int) -> None:
         """Writes a status line if one is due."""
@@ -81,7 +82,7 @@ class ProgressLines(Progress):
 
     def _write_status(self) -> None:
         self.note(self._pace.format_line())
-        self._next_line_time = time.monotonic() + self._every
+        self._next_line_time = time.monotonic() + self._interval
 
     @contextlib.contextmanager
     def busy(self, activity: str) -> Iterator[None]:
@@ -117,19 +118,21 @@ class Pace:
         self.measurement = ""
         self._last_report_time: float | None = None
         self._num_steps = 0  # Steps whose duration is included in `_seconds`.
-        self._seconds = self._slowest_step = 0.0
+        self._seconds = self._max_step_seconds = 0.0
 
     def advance(self, step: int) -> None:
         """Records that `step` steps are complete. Repeated reports are ignored."""
-        now, num_steps = time.monotonic(), step - self.step
+        now = time.monotonic()
+        num_steps = step - self.step
         if num_steps <= 0:
             return
         if self._last_report_time is not None:
             seconds = now - self._last_report_time
             self._seconds += seconds
-            self._slowest_step = max(self._slowest_step, seconds / num_steps)
+            self._max_step_seconds = max(self._max_step_seconds, seconds / num_steps)
             self._num_steps += num_steps
-        self.step, self._last_report_time = step, now
+        self.step = step
+        self._last_report_time = now
 
     def format_line(self) -> str:
         """Returns a status line such as `step 30/110  40 s left`."""
@@ -137,7 +140,7 @@ class Pace:
         # The slowest step is dropped, so an estimate needs at least two.
         if self._num_steps < 2:
             return line
-        pace = (self._seconds - self._slowest_step) / (self._num_steps - 1)
+        pace = (self._seconds - self._max_step_seconds) / (self._num_steps - 1)
         return f"{line}  {format_duration(pace * (self.total - self.step))} left"
 
     def exclude(self, seconds: float) -> None:
@@ -185,12 +188,13 @@ class Stopwatch:
     @property
     def total(self) -> float:
         """Unpaused seconds since construction."""
-        return max(time.monotonic() - self._start, 1e-9)
+        return max(time.monotonic() - self._start, _MIN_SECONDS)
 
     def lap(self) -> float:
         """Returns the unpaused seconds since the previous lap or the start."""
-        last_lap, self._last_lap = self._last_lap, self.total
-        return max(self._last_lap - last_lap, 1e-9)
+        last_lap = self._last_lap
+        self._last_lap = self.total
+        return max(self._last_lap - last_lap, _MIN_SECONDS)
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:

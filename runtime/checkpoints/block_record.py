@@ -21,7 +21,7 @@ from diamond.runtime import files
 from diamond.runtime.data.blocks import BlockChecksums, Checksums
 from diamond.runtime.failures import RunError, SetupError, format_reason, wrap_os_errors
 
-MAX_BYTES = 2**30
+MAX_RECORD_BYTES = 2**30
 
 
 class ChecksumStore:
@@ -71,7 +71,7 @@ class ChecksumStore:
             paths = sorted(self._folder.glob("*.npz"))
         for path in paths:
             with wrap_os_errors(f"{path} cannot be read"):
-                data = files.read_regular(self._folder, path.name, MAX_BYTES)
+                data = files.read_regular(self._folder, path.name, MAX_RECORD_BYTES)
             for name, checksums in _parse_record(path, data).items():
                 if name in self._data_files:
                     self._data_files[name].expect(checksums)
@@ -87,13 +87,12 @@ class ChecksumStore:
         checksums: dict[str, Any] = {
             name: file.checksums for name, file in self._data_files.items()
         }
-        buffer, record_name = io.BytesIO(), f"{self._rank}.npz"
+        buffer = io.BytesIO()
         np.savez(buffer, **checksums)
-        with wrap_os_errors(
-            f"{self._folder / record_name} cannot be written", RunError
-        ):
+        path = self._folder / f"{self._rank}.npz"
+        with wrap_os_errors(f"{path} cannot be written", RunError):
             files.make_folder(self._folder)
-            files.write_atomic(self._folder, record_name, buffer.getvalue())
+            files.write_atomic(self._folder, path.name, buffer.getvalue())
 
 
 def _parse_record(path: Path, data: bytes) -> dict[str, Checksums]:

@@ -63,9 +63,11 @@ def describe_run(
         >>> describe_run(Scheme("tiny"), "mesh", {})["fields"]["train.seed"]
         '0'
     """
-    text, user_parts = emit(scheme), user_parts or {}
+    text = emit(scheme)
+    user_parts = user_parts or {}
     fields = {**_describe_fields(scheme), "engine": engine, **digests, **user_parts}
-    optimizer, schedules = user_parts.get(OPTIMIZER), set[str]()
+    schedules: set[str] = set()
+    optimizer = user_parts.get(OPTIMIZER)
     if optimizer is None:
         optimizer = format_term(scheme.train.optimizer, with_defaults=True)
         schedules = _find_run_length_schedules(scheme.train.optimizer)
@@ -156,7 +158,8 @@ def find_resized_axis(saved: Meta, current: Meta) -> str | None:
         >>> find_resized_axis(before, after), find_resized_axis(before, before)
         ('site', None)
     """
-    before, after = (drop_layout(_read_strings(m, "fields")) for m in (saved, current))
+    before = drop_layout(_read_strings(saved, "fields"))
+    after = drop_layout(_read_strings(current, "fields"))
     # A mesh is written `site = 4, chip = 2`, outermost axis first.
     old_axis, _, old_inner = before.get(MESH, "").partition(", ")
     new_axis, _, new_inner = after.get(MESH, "").partition(", ")
@@ -169,7 +172,7 @@ def find_resized_axis(saved: Meta, current: Meta) -> str | None:
 
 def is_resharded(saved: Meta, current: Meta) -> bool:
     """Returns whether the device layout changed, other than by `find_resized_axis`."""
-    before, after = (_read_strings(meta, "fields") for meta in (saved, current))
+    before, after = _read_strings(saved, "fields"), _read_strings(current, "fields")
     return layouts_differ(before, after) and find_resized_axis(saved, current) is None
 
 
@@ -190,7 +193,8 @@ def check_identity(
     Raises:
         SetupError: If the run is incompatible. Lists the differences and remedies.
     """
-    before, after = (drop_layout(_read_strings(m, "fields")) for m in (saved, current))
+    before = drop_layout(_read_strings(saved, "fields"))
+    after = drop_layout(_read_strings(current, "fields"))
     if may_resize and find_resized_axis(saved, current):
         before[MESH] = after[MESH]
     if "optimizer" in current:
@@ -203,26 +207,40 @@ def check_identity(
     lines = describe_differences(before, after)
     if not lines or (may_change and before.get("engine") == after.get("engine")):
         return [line.strip() for line in lines]
-    # The run is incompatible. Tailor the message and the remedies to what changed.
-    title, subject = "the folder's checkpoint belongs to another scheme:", "scheme"
-    changed = [name for name in after if before.get(name) != after[name]]
-    if len(changed) == len(lines) and all(CONTENTS in name for name in changed):
+    can_resize = len(lines) == 1 and find_resized_axis(saved, current) is not None
+    raise _make_resume_error(before, after, current.get("way_out"), can_resize)
+
+
+def _make_resume_error(
+    before: Mapping[str, str],
+    after: Mapping[str, str],
+    custom_remedy: str | None,
+    can_resize: bool,
+) -> SetupError:
+    """Lists the settings that prevent resuming, and the remedies that apply."""
+    changed = [
+        name for name in {**before, **after} if before.get(name) != after.get(name)
+    ]
+    title = "the checkpoint was saved with a different scheme:"
+    remedies = [
+        "resume with the original scheme",
+        custom_remedy or "choose another directory with --out",
+    ]
+    if all(CONTENTS in name and name in after for name in changed):
         # The digest of a single file is named `<CONTENTS> of <file>`.
-        file = changed[0].partition(" of ")[2] if len(changed) == 1 else ""
-        source = f"`{file}`" if file else "the data"
+        _, _, file = changed[0].partition(" of ")
+        source = f"`{file}`" if file and len(changed) == 1 else "the data"
         title = f"{source} has changed since this run began:"
-        subject = "data"
-    remedies = [current.get("way_out", "give another folder with --out")]
-    if "engine" in changed:
+        remedies[0] = "resume with the original data"
+    elif "engine" in changed:
         if before.get("engine") == "server":
-            subject = "scheme and `diamondc launch --engine actors`,"
-    elif subject == "scheme" and "way_out" not in current:
+            remedies[0] += " and `diamondc launch --engine actors`"
+    elif custom_remedy is None:
         remedies.append("accept the change with --change")
-    if len(lines) == 1 and find_resized_axis(saved, current):
-        remedies.append("let its copies come and go with --resize")
-    advice = ", ".join([f"go on with the {subject} as it was", *remedies[:-1]])
-    advice += f", or {remedies[-1]}"
-    raise SetupError("\n".join([title, *lines, advice]))
+    if can_resize:
+        remedies.append("accept the new replica count with --resize")
+    advice = f"{', '.join(remedies[:-1])}, or {remedies[-1]}"
+    return SetupError("\n".join([title, *describe_differences(before, after), advice]))
 
 
 def note_changes(saved: Meta, current: Meta, note: Callable[[str], None]) -> None:
@@ -236,10 +254,8 @@ def note_changes(saved: Meta, current: Meta, note: Callable[[str], None]) -> Non
             " goes on by the new number"
         )
     if is_resharded(saved, current):
-        old, new = (
-            _read_strings(meta, "fields").get(MESH) or "one device"
-            for meta in (saved, current)
-        )
+        old = _read_strings(saved, "fields").get(MESH) or "one device"
+        new = _read_strings(current, "fields").get(MESH) or "one device"
         note(
             f"the state was shared by {old}, and is by {new} now: sums are formed in "
             "another order, so bits may differ"
@@ -307,16 +323,19 @@ def _describe_fields(scheme: Scheme) -> dict[str, str]:
         fields[f"parallelism over {clause.axis}"] = to_text(clause.strategy)
     for block in scheme.replicas:
         for name in ("centralization", "consistency", "compression", "redundancy"):
-            fields[f"replicas over {block.axis}: {name}"] = to_text(
-                getattr(block, name)
-            )
+            clause = getattr(block, name)
+            fields[f"replicas over {block.axis}: {name}"] = to_text(clause)
     return fields
 
 
 def _find_run_length_schedules(call: Call) -> set[str]:
     """Returns the schedules in an optimizer expression that depend on `train.steps`."""
     # Diamond's schedules stretch over the run, whereas optax's take explicit lengths.
-    names = {call.name} & {row.name for row in SCHEDULES if row.module == "diamond"}
+    names = {
+        row.name
+        for row in SCHEDULES
+        if row.name == call.name and row.module == "diamond"
+    }
     for _, value in call.arguments:
         if isinstance(value, Call):
             names |= _find_run_length_schedules(value)

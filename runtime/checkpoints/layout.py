@@ -11,7 +11,8 @@ names to source text.
 
 from collections.abc import Mapping
 
-MESH, STRATEGY_PREFIX = "mesh", "parallelism over "
+MESH = "mesh"
+STRATEGY_PREFIX = "parallelism over "
 RESHARDABLE_STRATEGIES = ("zero", "tensor", "sequence", "features")
 # Settings of a replica axis that averages uncompressed gradients on every step.
 PLAIN_DATA_PARALLEL = {
@@ -26,7 +27,7 @@ def layouts_differ(before: Mapping[str, str], after: Mapping[str, str]) -> bool:
     """Returns whether the mesh or any per-axis setting differs between two runs."""
     return any(
         before.get(name) != after.get(name)
-        for name in before.keys() | after.keys()
+        for name in [*before, *after]
         if name == MESH or " over " in name
     )
 
@@ -56,12 +57,12 @@ def drop_layout(fields: Mapping[str, str]) -> dict[str, str]:
     # or for a mixture of experts, whose routing depends on the per-device batch.
     if fields.get("engine") != "mesh" or has_experts:
         return dict(fields)
-    remaining, axes = dict(fields), fields.get(MESH, "").split(", ")
-    # Walk outwards from the innermost axis. An axis without a strategy holds replicas.
-    for index, text in reversed(list(enumerate(axes))):
-        axis = text.partition(" = ")[0]
-        strategy = fields.get(f"{STRATEGY_PREFIX}{axis}")
-        if strategy is None:
+    remaining = dict(fields)
+    # Maps each axis name to its declaration, e.g. `"site"` to `"site = 2"`.
+    axes = {text.partition(" = ")[0]: text for text in fields.get(MESH, "").split(", ")}
+    for axis in reversed(list(axes)):  # Innermost first.
+        strategy = fields.get(STRATEGY_PREFIX + axis)
+        if strategy is None:  # The axis holds replicas.
             if not _is_plain_data_parallel(axis, fields):
                 # These replicas are not interchangeable, and every axis from here
                 # outwards determines which examples each of them receives.
@@ -69,13 +70,13 @@ def drop_layout(fields: Mapping[str, str]) -> dict[str, str]:
         elif strategy.partition("(")[0] not in RESHARDABLE_STRATEGIES:
             continue
         elif "compression" in strategy:
-            axes[index] = axis
+            axes[axis] = axis  # Drop only the size.
             continue
-        del axes[index]
-        remaining.pop(f"{STRATEGY_PREFIX}{axis}", None)
+        del axes[axis]
+        remaining.pop(STRATEGY_PREFIX + axis, None)
         for name in PLAIN_DATA_PARALLEL:
             remaining.pop(f"replicas over {axis}: {name}", None)
-    return {**remaining, MESH: ", ".join(axes)}
+    return {**remaining, MESH: ", ".join(axes.values())}
 
 
 def _is_plain_data_parallel(axis: str, fields: Mapping[str, str]) -> bool:

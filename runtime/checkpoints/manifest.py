@@ -65,6 +65,10 @@ class LeafRecord:
     dtype: str
     shape: tuple[int, ...]
 
+    def format_type(self) -> str:
+        """Returns the dtype and shape, e.g. `float32[8,16]`."""
+        return f"{self.dtype}[{','.join(map(str, self.shape))}]"
+
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
@@ -180,7 +184,8 @@ def _list_files(folder: Path) -> Iterator[Path]:
 
 def _check_file(folder: Path, record: FileRecord) -> None:
     """Verifies the location, size and digest of a file named by an untrusted record."""
-    path, relative = folder / record.path, PurePosixPath(record.path)
+    path = folder / record.path
+    relative = PurePosixPath(record.path)
     if relative.is_absolute() or ".." in relative.parts or not relative.parts:
         raise CorruptCheckpointError(
             f"{path}: the manifest names a file outside the checkpoint"
@@ -246,5 +251,5 @@ def _decode(data: bytes) -> Manifest:
         )
         for file in check_type(list, content["files"])
     )
-    step, meta = check_type(int, content["step"]), check_type(dict, content["meta"])
-    return Manifest(step, meta, leaves, records)
+    step = check_type(int, content["step"])
+    return Manifest(step, check_type(dict, content["meta"]), leaves, records)

@@ -10,6 +10,7 @@ with a different mesh or configuration.
 """
 
 import contextlib
+import functools
 import logging
 import re
 import warnings
@@ -26,6 +27,7 @@ from diamond.compiler.program.batches import put_global_array
 from diamond.runtime import files
 from diamond.runtime.checkpoints import leaves, manifest, reshard, resize
 from diamond.runtime.checkpoints.identity import describe_differences
+from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.checkpoints.manifest import CorruptCheckpointError, LeafRecord
 from diamond.runtime.checkpoints.reshard import get_state_prefix
 from diamond.runtime.failures import (
@@ -34,11 +36,13 @@ from diamond.runtime.failures import (
     SetupError,
     format_reason,
     is_out_of_memory,
+    truncate_lines,
 )
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.peer_failure import as_peer_failure
+from diamond.runtime.processes.peers import fail_together
 
-STATE = "state"  # The subdirectory of a step that Orbax writes.
+STATE_DIR = "state"  # The subdirectory of a step that Orbax writes.
 # JAX silently narrows these dtypes unless `jax_enable_x64` is set.
 _X64_DTYPES = ("float64", "int64", "uint64", "complex128")
 # Subtrees of the state that may be reinitialized when the configuration changes.
@@ -93,17 +97,17 @@ class CheckpointReader:
 
     def restore_latest(self, abstract: Any) -> Any:
         """Like `restore` for the newest intact step. Returns None if there is none."""
+        # Retry if a live run deletes the step during the read. Deletion starts with the
+        # manifest, so if the manifest exists afterwards, no file was missing.
         while (step := self.latest_step()) is not None:
             try:
-                state = self.restore(step, abstract)
-            except Failure:
-                # Retry if a live run deleted the step while we were reading it.
-                if self._is_complete(step):
+                with fail_together(self._peers):
+                    state = self.restore(step, abstract)
+            except Exception:
+                if self._is_complete_on_all_ranks(step):
                     raise
             else:
-                # Deletion starts with the manifest, so if the manifest still exists,
-                # no file was missing during the read.
-                if self._is_complete(step):
+                if self._is_complete_on_all_ranks(step):
                     return state
         return None
 
@@ -124,9 +128,9 @@ class CheckpointReader:
             SetupError: If the saved arrays do not match `abstract`, or are 64-bit while
                 `jax_enable_x64` is off.
         """
-        saved, expected = self._read_leaves(step), leaves.record_leaves(abstract)
-        if saved != expected:
-            raise _make_mismatch_error(saved, expected)
+        saved = self._verify_collectively(step)
+        if saved != leaves.record_leaves(abstract):
+            raise _make_mismatch_error(saved, abstract)
         arrays = self._load(step, leaves.to_targets(abstract))
         return leaves.from_arrays(abstract, arrays)
 
@@ -136,23 +140,16 @@ class CheckpointReader:
         Per-replica arrays are loaded in full on every host and merged as described in
         `resize.py`. Any other difference raises `SetupError`.
         """
-        saved, expected = self._read_leaves(step), leaves.record_leaves(abstract)
-        targets = leaves.to_targets(abstract)
-        names = {leaf.name for leaf in expected}
-        per_replica = resize.find_per_replica_names(abstract, axis)
+        saved = self._verify_collectively(step)
         residuals = resize.find_residuals(abstract, axis)
-        # Server residuals are folded into worker residuals, and need no target.
-        folded = {residuals[name] for name in names & residuals.keys()} - names
-        convertible = per_replica | folded
-        if _find_mismatches(saved, expected) - convertible:
-            raise _make_mismatch_error(saved, expected)
-        arrays, host_arrays = self._load_split(step, saved, targets, convertible)
-        new_targets = {name: targets[name] for name in targets if name in per_replica}
+        # A saved server residual is needed even if the new state has none, because it
+        # is folded into the worker residual.
+        names = {*resize.find_per_replica_names(abstract, axis), *residuals.values()}
+        convert = functools.partial(resize.resize_arrays, residuals=residuals)
         try:
-            arrays |= resize.resize_arrays(host_arrays, new_targets, residuals)
+            return self._load_converted(step, saved, abstract, names, convert)
         except resize.ResizeError as error:
-            raise _make_mismatch_error(saved, expected) from error
-        return leaves.from_arrays(abstract, arrays)
+            raise _make_mismatch_error(saved, abstract) from error
 
     def restore_resharded(
         self, step: int, abstract: Any, old_plan: Plan, new_plan: Plan
@@ -163,28 +160,28 @@ class CheckpointReader:
         `old_plan` to the mesh of `new_plan`, as described in `reshard.py`. An array
         that cannot be converted raises `SetupError`.
         """
-        saved, expected = self._read_leaves(step), leaves.record_leaves(abstract)
+        saved = self._verify_collectively(step)
         resharding = reshard.Resharding(old_plan, new_plan)
-        names = {leaf.name for leaf in saved + expected}
-        per_shard = set(filter(resharding.is_per_shard, names))
-        if _find_mismatches(saved, expected) - per_shard:
-            raise _make_mismatch_error(saved, expected)
-        targets = leaves.to_targets(abstract)
-        arrays, host_arrays = self._load_split(step, saved, targets, per_shard)
-        prefixes = reshard.find_residual_prefixes(abstract)
-        residuals = {name for name in per_shard if name.startswith(prefixes)}
-        if residuals:
-            self._warn(
-                "the residuals of a codec belong to blocks of the old shards: they "
-                "start with zeros"
-            )
-        # Sorted, so that all processes create their global arrays in the same order.
-        for name in sorted(targets.keys() & per_shard):
-            if name not in host_arrays.keys() | residuals:
-                raise reshard.ReshardError(name)
-            array = None if name in residuals else host_arrays[name]
-            arrays[name] = resharding.convert(name, array, targets[name])
-        return leaves.from_arrays(abstract, arrays)
+        names = set(filter(resharding.is_per_shard, _collect_names(saved, abstract)))
+        residual_prefixes = reshard.find_residual_prefixes(abstract)
+
+        def convert(host_arrays: Arrays, targets: Arrays) -> Arrays:
+            if any(name.startswith(residual_prefixes) for name in names):
+                self._warn(
+                    "the residuals of a codec belong to blocks of the old shards: they "
+                    "start with zeros"
+                )
+            arrays = {}
+            for name, target in targets.items():
+                if name.startswith(residual_prefixes):
+                    arrays[name] = resharding.convert(name, None, target)
+                elif name in host_arrays:
+                    arrays[name] = resharding.convert(name, host_arrays[name], target)
+                else:
+                    raise reshard.ReshardError(name)
+            return arrays
+
+        return self._load_converted(step, saved, abstract, names, convert)
 
     def restore_changed(
         self, step: int, abstract: Any, initial: Mapping[str, Any]
@@ -198,69 +195,85 @@ class CheckpointReader:
         Returns:
             The state, and the prefixes of the reset subtrees, e.g. `rules/site.0`.
         """
-        saved, expected = self._read_leaves(step), leaves.record_leaves(abstract)
-        mismatches = _find_mismatches(saved, expected)
-        # Adding or removing an optax schedule adds or removes a `count` leaf.
-        counters = {name for name in mismatches if name.endswith("/count")}
-        reset = {get_state_prefix(name) for name in mismatches - counters}
-        if not all(prefix.startswith(RESETTABLE_PREFIXES) for prefix in reset):
-            raise _make_mismatch_error(saved, expected)
-        names = {leaf.name for leaf in saved + expected}
-        replaced = counters | {n for n in names if get_state_prefix(n) in reset}
-        targets = leaves.to_targets(abstract)
-        arrays, _ = self._load_split(step, saved, targets, replaced)
-        for name in sorted(replaced & targets.keys()):
-            if name in counters:
-                target = targets[name]
-                count = np.full(target.shape, step, target.dtype)
-                arrays[name] = put_global_array(count, target.shape, target.sharding)
-            else:
-                arrays[name] = initial[name]
-        return leaves.from_arrays(abstract, arrays), reset
+        saved = self._verify_collectively(step)
+        reset, counters = set(), set()
+        for name in _find_mismatches(saved, abstract):
+            if name.startswith(RESETTABLE_PREFIXES):
+                reset.add(get_state_prefix(name))
+            elif name.endswith("/count"):  # An optax schedule was added or removed.
+                counters.add(name)
+        names = counters.union(
+            name
+            for name in _collect_names(saved, abstract)
+            if get_state_prefix(name) in reset
+        )
 
-    def load_arrays(self, step: int, prefixes: tuple[str, ...]) -> leaves.Arrays:
+        def initialize(_: Arrays, targets: Arrays) -> Arrays:
+            arrays = {}
+            for name, target in targets.items():
+                if name in counters:  # A new schedule starts at the current step.
+                    count = np.full(target.shape, step, target.dtype)
+                    arrays[name] = put_global_array(count, count.shape, target.sharding)
+                else:
+                    arrays[name] = initial[name]
+            return arrays
+
+        return self._load_converted(step, saved, abstract, names, initialize), reset
+
+    def load_arrays(self, step: int, prefixes: tuple[str, ...]) -> Arrays:
         """Loads the arrays under path `prefixes`, e.g. `("params/",)`, to the host."""
         targets = {
             leaf.name: np.empty(leaf.shape, jax.numpy.dtype(leaf.dtype))
             if leaf.name.startswith(prefixes)
             else ocp.PLACEHOLDER  # Tells Orbax to skip the array.
-            for leaf in self._read_leaves(step)
+            for leaf in self._verify_collectively(step)
             if 0 not in leaf.shape
         }
         arrays = self._load(step, targets)
         return {name: x for name, x in arrays.items() if name.startswith(prefixes)}
 
-    def _read_leaves(self, step: int) -> tuple[LeafRecord, ...]:
-        """Verifies a step on rank 0 and returns the records of its arrays."""
-        self._peers.run_on_first(lambda: self._check(step))
+    def _verify_collectively(self, step: int) -> _Records:
+        """Waits for rank 0 to verify a step, then returns the records of its arrays."""
+        self._peers.run_on_first(lambda: self._verify(step))
         return manifest.read_manifest(self.path(step)).leaves
 
-    def _load_split(
-        self, step: int, saved: _Records, targets: leaves.Arrays, on_host: set[str]
-    ) -> tuple[leaves.Arrays, leaves.Arrays]:
-        """Loads the arrays in `on_host` in their saved shapes, the rest to `targets`.
+    def _load_converted(
+        self,
+        step: int,
+        saved: _Records,
+        abstract: Any,
+        names: set[str],
+        convert: Callable[[Arrays, Arrays], Arrays],
+    ) -> Any:
+        """Loads a state in which only the arrays in `names` may differ from `abstract`.
 
-        Returns:
-            The arrays restored to `targets`, and the NumPy arrays named in `on_host`.
+        `convert(host_arrays, targets)` receives the saved NumPy values of these arrays
+        and their new `ShapeDtypeStruct`s, and returns a device array for each target.
         """
+        if not _find_mismatches(saved, abstract).issubset(names):
+            raise _make_mismatch_error(saved, abstract)
+        targets = leaves.to_targets(abstract)
         host_targets = {}
         for leaf in saved:
-            if leaf.name in on_host and 0 not in leaf.shape:
+            if leaf.name in names and 0 not in leaf.shape:
                 shape, dtype = leaf.shape, leaf.dtype
                 if (target := targets.get(leaf.name)) is not None:
                     # A PRNG key is saved as integers with an extra trailing dim.
-                    shape, dtype = (*shape, *target.shape[len(shape) :]), target.dtype
+                    shape += target.shape[len(shape) :]
+                    dtype = target.dtype
                 host_targets[leaf.name] = np.empty(shape, jax.numpy.dtype(dtype))
-        other_targets = {name: targets[name] for name in targets if name not in on_host}
-        arrays = self._load(step, other_targets | host_targets)
+        unchanged = {name: targets[name] for name in targets if name not in names}
+        arrays = self._load(step, unchanged | host_targets)
         host_arrays = {name: arrays.pop(name) for name in host_targets}
-        return arrays, host_arrays
+        # In pytree order, so that all ranks create their global arrays in one order.
+        changed = {name: targets[name] for name in targets if name in names}
+        return leaves.from_arrays(abstract, arrays | convert(host_arrays, changed))
 
-    def _load(self, step: int, targets: leaves.Arrays) -> leaves.Arrays:
+    def _load(self, step: int, targets: Arrays) -> Arrays:
         message = f"the checkpoint of step {step} could not be read"
         # Orbax does not document which exceptions an unreadable file raises.
         with wrap_io_errors(message, catching=Exception):
-            arrays: leaves.Arrays = ocp.load(self.path(step) / STATE, targets)
+            arrays: Arrays = ocp.load(self.path(step) / STATE_DIR, targets)
         for saved in manifest.read_manifest(self.path(step)).leaves:
             array = arrays.get(saved.name)
             if array is None or array is ocp.PLACEHOLDER or array.dtype == saved.dtype:
@@ -281,11 +294,15 @@ class CheckpointReader:
         files.check_folder(self.folder)
         for path in self.folder.iterdir():
             match = _STEP_FOLDER.fullmatch(path.name)
-            if match and path == self.path(step := int(match[1])):
-                yield step, path
+            if match and path == self.path(int(match[1])):  # No extra leading zeros.
+                yield int(match[1]), path
 
     def _is_complete(self, step: int) -> bool:
         return (self.path(step) / manifest.NAME).exists()
+
+    def _is_complete_on_all_ranks(self, step: int) -> bool:
+        # Ranks must agree, or a rank that retries would wait for the others forever.
+        return all(self._peers.all_gather(self._is_complete(step)))
 
     def _find_latest_intact(
         self, on_corrupt: Callable[[int, CorruptCheckpointError], None]
@@ -300,7 +317,7 @@ class CheckpointReader:
                 break
             newest = max(steps)
             try:
-                self._check(newest)
+                self._verify(newest)
             except CorruptCheckpointError as error:
                 if self._is_complete(newest):  # Otherwise a live run just deleted it.
                     corrupt.add(newest)
@@ -311,30 +328,33 @@ class CheckpointReader:
             raise RunError(f"every checkpoint in {self.folder} is damaged")
         return None
 
-    def _check(self, step: int) -> None:
+    def _verify(self, step: int) -> None:
         content = manifest.read_manifest(self.path(step))
         if content.step != step:
             raise CorruptCheckpointError(
                 f"{self.path(step)}: holds step {content.step}"
             )
-        manifest.check_files(content, self.path(step), STATE)
+        manifest.check_files(content, self.path(step), STATE_DIR)
 
 
-def _find_mismatches(saved: _Records, expected: _Records) -> set[str]:
+def _collect_names(saved: _Records, abstract: Any) -> set[str]:
+    """Returns the paths that occur in the checkpoint or in the new state."""
+    return {leaf.name for leaf in saved + leaves.record_leaves(abstract)}
+
+
+def _find_mismatches(saved: _Records, abstract: Any) -> set[str]:
     """Returns the paths that differ in shape or dtype, or exist on only one side."""
-    return {leaf.name for leaf in set(saved) ^ set(expected)}
+    expected = leaves.record_leaves(abstract)
+    return {leaf.name for leaf in set(saved).symmetric_difference(expected)}
 
 
-def _make_mismatch_error(saved: _Records, expected: _Records) -> SetupError:
-    before, after = (
-        {leaf.name: f"{leaf.dtype}[{','.join(map(str, leaf.shape))}]" for leaf in state}
-        for state in (saved, expected)
+def _make_mismatch_error(saved: _Records, abstract: Any) -> SetupError:
+    lines = describe_differences(
+        {leaf.name: leaf.format_type() for leaf in saved},
+        {leaf.name: leaf.format_type() for leaf in leaves.record_leaves(abstract)},
     )
-    lines = describe_differences(before, after)
-    if len(lines) > 8:
-        lines[8:] = [f"  and {len(lines) - 8} more"]
     title = "the checkpoint holds another state than this scheme trains:"
-    return SetupError("\n".join([title, *lines]))
+    return SetupError("\n".join([title, *truncate_lines(lines)]))
 
 
 @contextlib.contextmanager
@@ -348,9 +368,14 @@ def wrap_io_errors(
     Only exceptions of the types in `catching` are converted. Out-of-memory errors and
     `Failure`s pass through, and errors caused by a lost peer are reported as such.
     """
-    # Silence Orbax, which logs a traceback for errors that it also raises.
+
+    def drop_record(record: logging.LogRecord) -> bool:
+        return False
+
+    # Silence Orbax, which logs a traceback for errors that it also raises. Each call
+    # has its own filter, so that calls from several threads may overlap.
     logger = logging.getLogger("absl")
-    was_disabled, logger.disabled = logger.disabled, True
+    logger.filters.insert(0, drop_record)
     try:
         yield
     except catching as error:
@@ -361,4 +386,4 @@ def wrap_io_errors(
             raise peer_failure from error
         raise cls(f"{message}: {format_reason(error)}") from error
     finally:
-        logger.disabled = was_disabled
+        logger.removeFilter(drop_record)

@@ -29,6 +29,7 @@ from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.failures import SetupError
 
 Array = np.ndarray[Any, Any]
+# The mesh position of a shard, and the NumPy index that selects it from the tensor.
 _ShardSlice = tuple[tuple[int, ...], tuple[Any, ...]]
 
 
@@ -77,7 +78,9 @@ class Resharding:
         layouts = (self._old_layouts.get(prefix), self._new_layouts.get(prefix))
         return any(layout is not None and layout.shard_axes for layout in layouts)
 
-    def convert(self, name: str, saved: Array | None, target: Any) -> jax.Array:
+    def convert(
+        self, name: str, saved: Array | None, target: jax.ShapeDtypeStruct
+    ) -> jax.Array:
         """Converts a saved array and places it on the new mesh.
 
         Args:
@@ -89,25 +92,27 @@ class Resharding:
             ReshardError: If the array's shape does not fit the old or new sharding.
         """
         array = np.zeros(target.shape, target.dtype)
-        if saved is not None:
-            prefix = get_state_prefix(name)
-            old, new = self._old_layouts.get(prefix), self._new_layouts[prefix]
-            if old is None:
+        if saved is None:
+            return put_global_array(array, target.shape, target.sharding)
+        prefix = get_state_prefix(name)
+        if prefix not in self._old_layouts:
+            raise ReshardError(name)
+        old, new = self._old_layouts[prefix], self._new_layouts[prefix]
+
+        # Reassemble the full tensor of every replica.
+        old_shards, tensor = _view_shards(name, saved, old)
+        first_tensor_dim = old_shards.ndim - len(tensor.shape)
+        outer_shape = old_shards.shape[len(old.shard_axes) : first_tensor_dim]
+        unsharded = np.empty((*outer_shape, *tensor.shape), saved.dtype)
+        for position, index in _iter_shard_slices(tensor, old):
+            unsharded[index] = old_shards[position]
+
+        # Split it again. `new_shards` is a view, so the assignments fill `array`.
+        new_shards, tensor = _view_shards(name, array, new)
+        for position, index in _iter_shard_slices(tensor, new):
+            if new_shards[position].shape != unsharded[index].shape:
                 raise ReshardError(name)
-            # Reassemble the full tensor of every replica.
-            shards, tensor = _view_shards(name, saved, old)
-            outer_shape = shards.shape[
-                len(old.shard_axes) : shards.ndim - len(tensor.shape)
-            ]
-            unsharded = np.empty((*outer_shape, *tensor.shape), saved.dtype)
-            for position, index in _iter_shard_slices(tensor, old):
-                unsharded[index] = shards[position]
-            # Split it again. `shards` is a view, so the assignments fill `array`.
-            shards, tensor = _view_shards(name, array, new)
-            for position, index in _iter_shard_slices(tensor, new):
-                if shards[position].shape != unsharded[index].shape:
-                    raise ReshardError(name)
-                shards[position] = unsharded[index]
+            new_shards[position] = unsharded[index]
         return put_global_array(array, target.shape, target.sharding)
 
 
@@ -141,18 +146,18 @@ def _find_layouts(plan: Plan) -> dict[str, _ShardLayout]:
     """Returns the layout of every rule and codec state, keyed by path prefix."""
     exchanges = bind_exchanges(plan)
     dims = find_replica_dims(plan, exchanges)
-    leaves = {f"rules/{bound.rule_key}": bound.exchange.leaves for bound in exchanges}
-    leaves |= {
-        f"mixers/{bound.mixer_key}": bound.exchange.leaves for bound in exchanges
-    }
+    tensor_indices = {}
+    for bound in exchanges:
+        tensor_indices[f"rules/{bound.rule_key}"] = bound.exchange.leaves
+        tensor_indices[f"mixers/{bound.mixer_key}"] = bound.exchange.leaves
     sizes = {axis.name: axis.size for axis in plan.axes}
     layouts = {}
     for field, axes_by_key in (("rules", dims.rules), ("mixers", dims.mixers)):
         for key, axes in axes_by_key.items():
-            name, shards = f"{field}/{key}", set(plan.shard_axes).intersection(axes)
-            tensors = tuple(plan.tensors[index] for index in leaves.get(name, ()))
-            num_outer = len(axes) - len(shards)
-            layouts[name] = _ShardLayout(sizes, num_outer, axes[num_outer:], tensors)
+            prefix = f"{field}/{key}"
+            tensors = tuple(plan.tensors[i] for i in tensor_indices.get(prefix, ()))
+            num_outer = len([axis for axis in axes if axis not in plan.shard_axes])
+            layouts[prefix] = _ShardLayout(sizes, num_outer, axes[num_outer:], tensors)
     return layouts
 
 
@@ -160,7 +165,8 @@ def _view_shards(
     name: str, array: Array, layout: _ShardLayout
 ) -> tuple[Array, TensorSpec]:
     """Returns a `[*shard_axes, *outer, *shard_shape]` view and its parameter's spec."""
-    suffix, num_shard_dims = name.rpartition("/")[2], len(layout.shard_axes)
+    suffix = name.rpartition("/")[2]
+    num_shard_dims = len(layout.shard_axes)
     # Per-parameter arrays have paths that end in the parameter's index. Any other array
     # is treated as an unsharded scalar, so all of its dims are copied unchanged.
     tensor = TensorSpec(name, (), "")

@@ -63,13 +63,15 @@ def find_residuals(state: Any, axis: str) -> dict[str, str]:
         f"{name}/worker": f"{name}/server"
         for name, node in nodes.items()
         # Compression state is stored under `mixers`, in keys that start with the axis.
-        if isinstance(node, FeedbackState) and name.startswith(f"mixers/{axis}.")
+        if isinstance(node, FeedbackState)
+        and node.worker is not None
+        and name.startswith(f"mixers/{axis}.")
     }
 
 
 def resize_arrays(
     saved: Mapping[str, Array],
-    targets: Mapping[str, Any],
+    targets: Mapping[str, jax.ShapeDtypeStruct],
     residuals: Mapping[str, str],
 ) -> dict[str, jax.Array]:
     """Merges the saved replicas and broadcasts the result to the new ones.
@@ -125,7 +127,7 @@ def merge_replicas(replicas: Array) -> Array:
         0
     """
     first = replicas[0]
-    if replicas.dtype.kind in "biu":
+    if replicas.dtype.kind in "biu":  # Booleans and signed or unsigned integers.
         merged = replicas.min(axis=0)
     else:
         merged = replicas.astype(np.float64).mean(axis=0).astype(replicas.dtype)
@@ -136,5 +138,6 @@ def merge_replicas(replicas: Array) -> Array:
 
 def _pad_or_truncate(vector: Array, size: int) -> Array:
     """Zero-pads or truncates the last dim to `size`."""
-    missing = max(size - vector.shape[-1], 0)
-    return np.pad(vector, [(0, 0)] * (vector.ndim - 1) + [(0, missing)])[..., :size]
+    padding = [(0, 0)] * vector.ndim
+    padding[-1] = (0, max(size - vector.shape[-1], 0))
+    return np.pad(vector, padding)[..., :size]

@@ -28,7 +28,7 @@ from diamond.runtime import files
 from diamond.runtime.checkpoints import leaves, manifest
 from diamond.runtime.checkpoints.manifest import CorruptCheckpointError, Manifest
 from diamond.runtime.checkpoints.reader import (
-    STATE,
+    STATE_DIR,
     CheckpointReader,
     wrap_io_errors,
 )
@@ -94,9 +94,7 @@ class CheckpointStore(CheckpointReader):
                 if not self._is_complete(step):
                     _delete_step(path)
                 if path.is_symlink() or (path.exists() and not path.is_dir()):
-                    corruption = CorruptCheckpointError(
-                        f"{path}: is no folder, or a link"
-                    )
+                    corruption = CorruptCheckpointError(f"{path}: {files.NOT_A_FOLDER}")
                     self._quarantine(step, corruption)
         try:
             return self._find_latest_intact(self._quarantine)
@@ -155,7 +153,7 @@ class CheckpointStore(CheckpointReader):
             files.make_folder(path)
 
         def commit() -> None:
-            records = manifest.record_files(path, STATE)
+            records = manifest.record_files(path, STATE_DIR)
             content = Manifest(step, meta, leaves.record_leaves(state), records)
             manifest.write_manifest(content, path)
             # Rotate after committing, so that a crash never leaves too few steps.
@@ -171,7 +169,7 @@ class CheckpointStore(CheckpointReader):
         with wrap_io_errors(f"the checkpoint of step {step} could not be written"):
             self._peers.run_on_first(make_folder)
             with context:
-                ocp.save(path / STATE, leaves.to_arrays(state))
+                ocp.save(path / STATE_DIR, leaves.to_arrays(state))
             self._peers.all_gather("saved")  # Barrier: every shard is now written.
             self._peers.run_on_first(commit)
         return path
@@ -179,7 +177,8 @@ class CheckpointStore(CheckpointReader):
     def _quarantine(self, step: int, corruption: CorruptCheckpointError) -> None:
         """Renames a corrupt step so that it is ignored but can still be inspected."""
         path = self.path(step)
-        renamed, number = path.with_suffix(".damaged"), 0
+        renamed = path.with_suffix(".damaged")
+        number = 0
         while renamed.exists():
             number += 1
             renamed = path.with_suffix(f".damaged{number}")
@@ -198,7 +197,7 @@ def _delete_step(path: Path) -> None:
     (path / manifest.NAME).unlink(missing_ok=True)
     (path / manifest.PARTIAL).unlink(missing_ok=True)
     # The wildcard also matches Orbax's temporary directories.
-    for entry in path.glob(f"{STATE}*"):
+    for entry in path.glob(f"{STATE_DIR}*"):
         if entry.is_symlink() or not entry.is_dir():
             entry.unlink()
         else:

@@ -15,6 +15,10 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
+# Bit flags that describe the non-finite values of an array.
+_HAS_NAN = np.int32(1)
+_HAS_INF = np.int32(2)
+
 
 def gather_to_host(tree: Any) -> Any:
     """Like `jax.device_get`, but also gathers shards held by other processes.
@@ -109,8 +113,7 @@ def _compute_flags(leaves: list[Any]) -> NDArray[np.int32]:
         else:
             flags[i] = _flag_non_finite(np.asarray(leaf))
     # Run one collective-free program per mesh and combine its shards on the host.
-    # Devices may still be running overlapped collectives and must not wait for each
-    # other here.
+    # Devices may still be running overlapped collectives and must not synchronize here.
     for mesh, indices in indices_by_mesh.items():
         arrays = [leaves[i] for i in indices]
         flags_fn = _build_flags_fn(mesh, tuple(array.sharding.spec for array in arrays))
@@ -125,9 +128,8 @@ def _build_flags_fn(mesh: Mesh, specs: tuple[PartitionSpec, ...]) -> Any:
     row_shape = (1,) * mesh.devices.ndim
 
     def flags_fn(shards: list[jax.Array]) -> jax.Array:
-        return jnp.stack([_flag_non_finite(shard) for shard in shards]).reshape(
-            *row_shape, -1
-        )
+        flags = jnp.stack([_flag_non_finite(shard) for shard in shards])
+        return flags.reshape(*row_shape, -1)
 
     mapped = jax.shard_map(
         flags_fn,
@@ -140,9 +142,12 @@ def _build_flags_fn(mesh: Mesh, specs: tuple[PartitionSpec, ...]) -> Any:
 
 
 def _flag_non_finite(array: Any) -> Any:
-    """Returns a scalar bit mask: 1 if any value is NaN, plus 2 if any is infinite."""
+    """Returns the bitwise or of `_HAS_NAN` and `_HAS_INF` over an array's values."""
     if isinstance(array, np.ndarray):
-        return np.isnan(array).any() + 2 * np.isinf(array).any()
+        nan_flag = _HAS_NAN if np.isnan(array).any() else 0
+        inf_flag = _HAS_INF if np.isinf(array).any() else 0
+        return nan_flag | inf_flag
     # A bitwise-or reduction computes both bits in one pass over the array.
-    flags = jnp.isnan(array) + 2 * jnp.isinf(array).astype(jnp.int32)
+    flags = jnp.where(jnp.isnan(array), _HAS_NAN, 0)
+    flags |= jnp.where(jnp.isinf(array), _HAS_INF, 0)
     return jax.lax.reduce(flags, np.int32(0), jax.lax.bitwise_or, range(array.ndim))

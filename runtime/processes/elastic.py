@@ -81,8 +81,10 @@ def find_size_problem(scheme: Scheme, size: int) -> str:
     """Returns the first error with the outermost axis at `size`, or `""` if none."""
     outermost, *inner_axes = scheme.mesh
     resized = replace(scheme, mesh=(Axis(outermost.name, size), *inner_axes))
-    errors = (f for f in iter_findings(resized) if f.severity == "error")
-    return next((error.message for error in errors), "")
+    for finding in iter_findings(resized):
+        if finding.severity == "error":
+            return finding.message
+    return ""
 
 
 def check_partition(scheme: Scheme) -> None:
@@ -107,19 +109,19 @@ def find_elastic_axis(scheme: Scheme) -> Axis:
         SetupError: If the axis has no replicas, or losing one would lose its data
             partition or its parameter-server shard of the optimizer state.
     """
-    axis = scheme.mesh[0] if scheme.mesh else None
     check_partition(scheme)
-    for block in scheme.replicas:
-        if axis is not None and block.axis == axis.name:
-            if isinstance(block.centralization, ParameterServer):
-                raise SetupError(
-                    f"the number of hosts along `{axis.name}` cannot change: with a "
-                    "parameter server, each has a part of the optimizer's state; use "
-                    "an all-reduce, or a fixed number of hosts"
-                )
-            return axis
-    reason = "there is no mesh" if axis is None else f"`{axis.name}` has none"
-    raise SetupError(
-        "the number of hosts can only change if the outermost axis of the mesh has "
-        f"replicas, but {reason}; use a fixed number of hosts"
-    )
+    axis = scheme.mesh[0] if scheme.mesh else None
+    replicas = {block.axis: block for block in scheme.replicas}
+    if axis is None or axis.name not in replicas:
+        reason = "there is no mesh" if axis is None else f"`{axis.name}` has none"
+        raise SetupError(
+            "the number of hosts can only change if the outermost axis of the mesh has "
+            f"replicas, but {reason}; use a fixed number of hosts"
+        )
+    if isinstance(replicas[axis.name].centralization, ParameterServer):
+        raise SetupError(
+            f"the number of hosts along `{axis.name}` cannot change: with a "
+            "parameter server, each has a part of the optimizer's state; use "
+            "an all-reduce, or a fixed number of hosts"
+        )
+    return axis

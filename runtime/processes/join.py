@@ -79,8 +79,7 @@ def join_cluster(
             cluster.process_id,
             start_timeout,
         )
-        # Our own rendezvous comes first because it gives clear errors where JAX would
-        # abort.
+        # Our own rendezvous comes first, to give clear errors where JAX would abort.
         participant = Participant(address, num_processes, rank, run)
         wait_for_processes(participant, start_timeout, note)
         jax.distributed.initialize(
@@ -147,7 +146,7 @@ def leave_cluster(code: int) -> None:
     with contextlib.suppress(RuntimeError):  # The peers are gone or unresponsive.
         client = compat.coordination_client()
         rank, num_processes = compat.process_index_and_count()
-        if rank:
+        if rank != 0:
             client.key_value_set(f"diamond/left/{rank}", "")
             return
         for peer in range(1, num_processes):

@@ -49,8 +49,7 @@ def as_peer_failure(error: BaseException) -> Failure | None:
     Example:
         >>> as_peer_failure(RuntimeError("no such file"))  # from this process
     """
-    # There are no peers unless `join` was imported. Checking this way avoids loading
-    # JAX.
+    # There are no peers unless `join` was imported. This check avoids loading JAX.
     if "diamond.runtime.processes.join" not in sys.modules:
         return None
     text = str(error)

@@ -24,7 +24,6 @@ from diamond.runtime.processes.stop_consensus import (
 )
 
 T = TypeVar("T")
-MAX_DIFFERENCES = 8  # Mismatched settings to list in an error message.
 
 
 class Peers(Protocol):
@@ -114,7 +113,7 @@ class CoordinatedPeers:
 
     def run_on_first(self, function: Callable[[], T]) -> T:
         """Calls `function` on rank 0 while the other ranks wait for its outcome."""
-        if self.rank:
+        if self.rank != 0:
             outcome = self.all_gather(None)[0]
             if "failure" in outcome:
                 raise _make_failure(outcome["failure"], outcome["message"])
@@ -131,9 +130,8 @@ class CoordinatedPeers:
     def stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
         """Returns a context that listens for stop requests from any rank."""
         prefix = self._next_prefix()
-        return SharedStop(
-            self._store, prefix, self.rank, self.num_processes, step
-        ).listen()
+        consensus = SharedStop(self._store, prefix, self.rank, self.num_processes, step)
+        return consensus.listen()
 
     def _next_prefix(self) -> str:
         self._num_calls += 1
@@ -193,20 +191,18 @@ def check_same_settings(peers: Peers, settings: Mapping[str, str]) -> None:
     """
     # Compare digests first. The full settings are only sent to explain a mismatch.
     text = json.dumps(settings, sort_keys=True)
-    if len(set(peers.all_gather(hashlib.sha256(text.encode()).hexdigest()))) == 1:
+    digests = peers.all_gather(hashlib.sha256(text.encode()).hexdigest())
+    if len(set(digests)) == 1:
         return
-    (first_host, expected), *others = peers.all_gather(
-        [socket.gethostname(), dict(settings)]
-    )
+    reports = peers.all_gather([socket.gethostname(), dict(settings)])
+    first_host, expected = reports[0]
     lines = [
         f"  {name}: {expected.get(name, 'nothing')} in process 0 on {first_host}, "
         f"{actual.get(name, 'nothing')} in process {rank} on {host}"
-        for rank, (host, actual) in enumerate(others, start=1)
+        for rank, (host, actual) in enumerate(reports)
         for name in dict.fromkeys([*expected, *actual])
         if expected.get(name) != actual.get(name)
     ]
-    if len(lines) > MAX_DIFFERENCES:
-        lines[MAX_DIFFERENCES:] = [f"  and {len(lines) - MAX_DIFFERENCES} more"]
     title = "the processes have different settings:"
     advice = "use the same scheme, data and versions in all of them"
-    raise SetupError("\n".join([title, *lines, advice]))
+    raise SetupError("\n".join([title, *failures.truncate_lines(lines), advice]))

@@ -6,7 +6,8 @@ handshake turns those cases into clear errors, then frees the port for JAX.
 
 Messages are JSON lines. Each client sends `{"run", "number", "rank"}` to rank 0, where
 `number` is the process count. Rank 0 may reply with a progress `{"note"}`, and finishes
-with `{}` once everyone is present or `{"refusal"}` with an error message.
+with `{}` once everyone is present or `{"refusal"}` with an error message, plus
+`"is_late"` if the error is a timeout.
 """
 
 import contextlib
@@ -31,7 +32,7 @@ RETRY_DELAY = 0.5
 # Longest valid message in bytes. Anything longer comes from an unrelated program.
 MAX_LINE = 4096
 
-Note = Callable[[str], None]
+NoteFn = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +57,7 @@ class Participant:
         return int(self.address.rpartition(":")[2])
 
 
-def wait_for_processes(local: Participant, start_timeout: float, note: Note) -> None:
+def wait_for_processes(local: Participant, start_timeout: float, note: NoteFn) -> None:
     """Blocks until every process of the run has connected to rank 0.
 
     Args:
@@ -83,7 +84,7 @@ def wait_for_processes(local: Participant, start_timeout: float, note: Note) -> 
         _run_client(local, start_timeout, note)
 
 
-def _run_server(local: Participant, start_timeout: float, note: Note) -> None:
+def _run_server(local: Participant, start_timeout: float, note: NoteFn) -> None:
     """Accepts connections on rank 0 until all other ranks are present."""
     peers: dict[int, socket.socket] = {}  # Keyed by rank.
     deadline = time.monotonic() + start_timeout
@@ -102,7 +103,7 @@ def _run_server(local: Participant, start_timeout: float, note: Note) -> None:
                 _broadcast(peers, refusal=reason, is_late=True)
                 raise PeerLostError(reason)
             if now >= notice_time:
-                notice_time = deadline
+                notice_time = deadline  # Notify only once.
                 text = f"waiting for {missing} at {local.address}"
                 note(text)
                 _broadcast(peers, note=text)
@@ -127,11 +128,13 @@ def _listen(port: int) -> socket.socket:
             ("", port), family=family, dualstack_ipv6=dual_stack
         )
     except OSError as error:
-        is_taken = error.errno == errno.EADDRINUSE
-        reason = "is in use" if is_taken else f"cannot be used ({error.strerror})"
-        raise (PortInUseError if is_taken else SetupError)(
-            f"port {port} of this host {reason}: give all processes another one, with "
-            "--coordinator HOST:PORT"
+        advice = "give all processes another one, with --coordinator HOST:PORT"
+        if error.errno == errno.EADDRINUSE:
+            raise PortInUseError(
+                f"port {port} of this host is in use: {advice}"
+            ) from error
+        raise SetupError(
+            f"port {port} of this host cannot be used ({error.strerror}): {advice}"
         ) from error
 
 
@@ -176,7 +179,7 @@ def _admit(
                 _send(peer, refusal=refusal)
 
 
-def _run_client(local: Participant, start_timeout: float, note: Note) -> None:
+def _run_client(local: Participant, start_timeout: float, note: NoteFn) -> None:
     """Connects to rank 0 and waits for its final reply."""
     host = local.address.rpartition(":")[0].strip("[]")  # IPv6 hosts are bracketed.
     deadline = time.monotonic() + start_timeout
@@ -199,7 +202,7 @@ def _run_client(local: Participant, start_timeout: float, note: Note) -> None:
                 raise SetupError(reply["refusal"])
             return
         if time.monotonic() >= notice_time:
-            notice_time = deadline
+            notice_time = deadline  # Notify only once.
             note(f"waiting for the first process at {local.address}")
         time.sleep(RETRY_DELAY)
     raise PeerLostError(
@@ -227,7 +230,8 @@ def _receive(peer: socket.socket, timeout: float) -> dict[str, Any]:
         ValueError: If the line is too long or malformed, or the connection closes.
         TypeError: If the message is not a JSON object.
     """
-    line, deadline = b"", time.monotonic() + timeout
+    line = b""
+    deadline = time.monotonic() + timeout
     while not line.endswith(b"\n"):
         # A timeout of zero would switch the socket to non-blocking mode.
         peer.settimeout(max(deadline - time.monotonic(), 0.001))

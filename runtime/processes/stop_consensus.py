@@ -43,7 +43,7 @@ class StopConsensus(Protocol):
         """Decides whether to stop. Must be called after every step.
 
         Args:
-            step: Number of steps that this process has dispatched. Must not decrease.
+            step: Number of steps that this process has dispatched.
             reason: A code such as a signal number to request a stop, otherwise None.
 
         Returns:

@@ -9,6 +9,7 @@ whether to restart and which host to drop.
 import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final, Literal
 
 from diamond.runtime.failures import STOP_SIGNALS, PeerLostError, SetupError
 
@@ -19,9 +20,11 @@ FAILED_CODES = (3,)
 # The worker stopped on a signal.
 STOPPED_CODES = tuple(128 + number for number in STOP_SIGNALS)
 # The `Cause.kind` used when the supervisor stops the workers to readmit lost hosts.
-PAUSED = "paused"
+PAUSED: Final = "paused"
 # Maximum seconds from the start of a process to its first heartbeat.
 STARTUP_TIMEOUT = 120.0
+
+CauseKind = Literal["exit", "signal", "frozen", "stuck", "paused"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +65,7 @@ class Cause:
 
     rank: int
     step: int | None
-    kind: str
+    kind: CauseKind
     code: int | None
     text: str
     reason: str | None = None
@@ -113,11 +116,13 @@ def find_cause(
         and status.seconds_silent > (limit if status.has_heartbeat else startup_limit)
     ]
     # A frozen worker takes the blame only if it can explain all of the exits.
-    if failed and not (frozen and all(map(_is_secondary, failed))):
+    blame_frozen = frozen and all(_is_secondary(status) for status in failed)
+    if failed and not blame_frozen:
         status = min(failed, key=_blame_order)
         code = status.exit_code
         assert code is not None
-        kind, text = "signal" if code < 0 else "exit", describe_exit(code)
+        kind: CauseKind = "signal" if code < 0 else "exit"
+        text = describe_exit(code)
         # A worker that stopped on request has already printed its reason.
         reason = None if code in STOPPED_CODES else status.reason
         return Cause(status.rank, status.step, kind, abs(code), text, reason)
@@ -147,7 +152,8 @@ def _is_secondary(status: WorkerStatus) -> bool:
 def _blame_order(status: WorkerStatus) -> tuple[bool, bool, bool, int]:
     """Sort key: kills first, then errors, requested stops and secondary failures."""
     assert status.exit_code is not None
-    is_stopped, is_exit = status.exit_code in STOPPED_CODES, status.exit_code > 0
+    is_stopped = status.exit_code in STOPPED_CODES
+    is_exit = status.exit_code > 0
     return _is_secondary(status), is_stopped, is_exit, status.rank
 
 

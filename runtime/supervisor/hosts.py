@@ -61,9 +61,9 @@ class ActiveHosts:
         """Indices of the active hosts. Rank `i` runs on `hosts[i]`."""
         if self._config is None:
             return self._all_hosts
-        size = self._config.mesh.largest_within(len(self._available))
+        num_hosts = self._config.mesh.largest_within(len(self._available))
         # Not every host count is supported, so some available hosts may stay idle.
-        return self._available[:size]
+        return self._available[:num_hosts]
 
     @property
     def is_reduced(self) -> bool:
@@ -71,7 +71,7 @@ class ActiveHosts:
         return self.hosts != self._all_hosts
 
     @property
-    def options(self) -> tuple[str, ...]:
+    def resize_arguments(self) -> tuple[str, ...]:
         """Extra `diamondc run` arguments that resize the mesh to the active hosts."""
         if self._config is None:
             return ()
@@ -99,6 +99,7 @@ class ActiveHosts:
     def __str__(self) -> str:
         if self._config is None:
             return "all"
-        mesh, num_hosts = self._config.mesh, len(self.hosts)
-        size = f"{mesh.axis} = {mesh.axis_sizes[num_hosts]}"
-        return f"{num_hosts} of {len(self._all_hosts)} hosts ({size})"
+        mesh = self._config.mesh
+        num_hosts = len(self.hosts)
+        axis = f"{mesh.axis} = {mesh.axis_sizes[num_hosts]}"
+        return f"{num_hosts} of {len(self._all_hosts)} hosts ({axis})"

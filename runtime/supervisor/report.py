@@ -19,7 +19,7 @@ from diamond.runtime.supervisor.hosts import Hosts
 
 CRASH = "crash.json"
 EVENTS = "events.jsonl"
-MAX_BYTES = 2**26  # Largest event log that is read back.
+MAX_EVENTS_BYTES = 2**26  # Largest event log that is read back.
 
 
 def write_crash(folder: Path, cause: Cause, attempt: int, restarts_left: int) -> None:
@@ -49,7 +49,7 @@ def write_crash(folder: Path, cause: Cause, attempt: int, restarts_left: int) ->
         "start": attempt,
         "restarts_left": restarts_left,
     }
-    with _prepare_report(folder, CRASH):
+    with _best_effort_write(folder, CRASH):
         text = json.dumps(record, indent=1) + "\n"
         files.write_atomic(folder, CRASH, text.encode())
 
@@ -84,17 +84,17 @@ def write_host_change(
         "step": cause.step,
         "cause": text,
     }
-    with _prepare_report(folder, EVENTS):
+    with _best_effort_write(folder, EVENTS):
         history = b""
         with contextlib.suppress(FileNotFoundError):
-            history = files.read_regular(folder, EVENTS, MAX_BYTES)
+            history = files.read_regular(folder, EVENTS, MAX_EVENTS_BYTES)
         # Rewrite the file, because appending would also modify hard-link backups.
         line = json.dumps(record) + "\n"
         files.write_atomic(folder, EVENTS, history + line.encode())
 
 
 @contextlib.contextmanager
-def _prepare_report(folder: Path, name: str) -> Iterator[None]:
+def _best_effort_write(folder: Path, name: str) -> Iterator[None]:
     """Creates `folder` and downgrades I/O errors in the block to a warning."""
     try:
         # The workers may have crashed before creating the run directory.

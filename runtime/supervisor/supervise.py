@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.devices import LOCAL_DEVICES_ENV
 from diamond.runtime.failures import (
     ChildExitError,
@@ -77,7 +78,8 @@ def supervise(config: LaunchConfig) -> None:
             Carries the worker's exit code.
     """
     active = ActiveHosts(config.num_hosts, config.elastic)
-    backoff, num_restarts = Backoff(), 0
+    backoff = Backoff()
+    num_restarts = 0
     with SignalCounter().listen() as signals, contextlib.ExitStack() as stack:
         for attempt in itertools.count():
             # Readmitting a host may fail, so only try while a restart is in reserve.
@@ -86,7 +88,8 @@ def supervise(config: LaunchConfig) -> None:
             if cause is None:
                 return
             cause = replace(cause, hosts_changed=active.has_changed)
-            summary, old_hosts = report.describe_cause(cause), active.hosts
+            summary = report.describe_cause(cause)
+            old_hosts = active.hosts
             # A planned stop to readmit hosts does not count as a restart.
             if cause.kind == PAUSED:
                 _raise_if_signalled(signals)
@@ -103,11 +106,10 @@ def supervise(config: LaunchConfig) -> None:
                 report.write_crash(config.folder, cause, attempt, restarts_left)
             if cause.is_final:
                 raise ChildExitError(summary, cause.code or 0)
-            if not restarts_left:
+            if restarts_left == 0:
                 raise RunError(f"{summary}; no restart is left")
-            if not num_restarts:
-                # This lock only lets `diamondc status` show "restarting", so it is
-                # optional.
+            if num_restarts == 0:
+                # Optional: this lock only lets `diamondc status` show "restarting".
                 with contextlib.suppress(OSError, SetupError):
                     stack.enter_context(hold_lock(config.folder, RESTART_LOCK))
             active.drop_host_of(cause.rank)
@@ -117,18 +119,21 @@ def supervise(config: LaunchConfig) -> None:
             origin = "the beginning, since there is no checkpoint"
             if any(config.folder.glob(MANIFEST_GLOB)):
                 origin = "the last checkpoint"
-            noun = "restart" if restarts_left == 1 else "restarts"
             report.print_note(
                 f"{summary}; restarting {active} in {delay:.0f} s from {origin} "
-                f"({restarts_left} {noun} left)"
+                f"({format_count(restarts_left, 'restart')} left)"
             )
-            restart_time = time.monotonic() + delay
-            # Sleep in short slices, because `time.sleep` resumes after a signal
-            # handler.
-            while time.monotonic() < restart_time and signals.signal_number is None:
-                time.sleep(0.1)
-            _raise_if_signalled(signals)
+            _sleep_unless_signalled(delay, signals)
             num_restarts += 1
+
+
+def _sleep_unless_signalled(seconds: float, signals: SignalCounter) -> None:
+    """Sleeps, but raises `RunInterruptedError` as soon as a stop signal arrives."""
+    deadline = time.monotonic() + seconds
+    # Sleep in short slices, because `time.sleep` resumes after a signal handler.
+    while time.monotonic() < deadline and signals.signal_number is None:
+        time.sleep(0.1)
+    _raise_if_signalled(signals)
 
 
 def _raise_if_signalled(signals: SignalCounter) -> None:
@@ -147,7 +152,8 @@ def _run_attempt(
     if config.elastic is not None and active.is_reduced and can_grow:
         pause_after = config.elastic.rejoin_after
     num_processes = len(active.hosts)
-    command = [*config.command, *active.options, "--num-processes", str(num_processes)]
+    command = [*config.command, *active.resize_arguments]
+    command += ["--num-processes", str(num_processes)]
     if num_processes > 1:
         with socket.create_server(("127.0.0.1", 0)) as listener:
             # Let the OS pick a free port. If another program takes it before rank 0
@@ -161,8 +167,7 @@ def _run_attempt(
         try:
             for rank, host in enumerate(active.hosts):
                 options = ["--process-id", str(rank)] if num_processes > 1 else []
-                # Use the host index, not the rank, so that a host keeps its
-                # accelerators.
+                # Index by host, not by rank, so that a host keeps its accelerators.
                 first_id = host * config.devices_per_host
                 ids = range(first_id, first_id + config.devices_per_host)
                 environment = {**os.environ, LOCAL_DEVICES_ENV: ",".join(map(str, ids))}
@@ -198,6 +203,7 @@ class Backoff:
     def record_failure(self, step: int | None) -> float:
         """Records a failure at `step` (None during startup) and returns the delay."""
         if step is not None and step > self._furthest_step:
-            self._furthest_step, self._num_failures = step, 0
+            self._furthest_step = step
+            self._num_failures = 0
         self._num_failures += 1
         return min(2.0 ** (self._num_failures - 1), MAX_BACKOFF)

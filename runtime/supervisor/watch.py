@@ -57,7 +57,8 @@ class SignalCounter:
             yield self
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        self.signal_number = self.signal_number or number
+        if self.signal_number is None:
+            self.signal_number = number
         self.count += 1
 
 
@@ -68,14 +69,15 @@ class PauseTimer:
     """
 
     def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
         self._deadline = time.monotonic() + seconds
         self._first_steps: dict[int, int] = {}
 
     def is_due(self, statuses: Sequence[WorkerStatus]) -> bool:
         """Returns whether to pause now. Must be called on every poll."""
         steps = {s.rank: s.step for s in statuses if s.step is not None}
-        # Existing entries win, so this keeps the first step seen from each rank.
-        self._first_steps = {**steps, **self._first_steps}
+        for rank, step in steps.items():
+            self._first_steps.setdefault(rank, step)
         if time.monotonic() < self._deadline or len(steps) < len(statuses):
             return False
         return all(step > self._first_steps[rank] for rank, step in steps.items())
@@ -85,7 +87,7 @@ class StallDetector:
     """Detects that no worker has finished a step for `seconds`. None disables it."""
 
     def __init__(self, seconds: float | None) -> None:
-        self._seconds = seconds
+        self._timeout = seconds
         self._steps: list[int | None] = []
         self._last_change = time.monotonic()
 
@@ -93,11 +95,12 @@ class StallDetector:
         """Blames the slowest worker if the run has stalled, otherwise returns None."""
         steps = [status.step for status in statuses]
         if steps != self._steps:
-            self._steps, self._last_change = steps, time.monotonic()
+            self._steps = steps
+            self._last_change = time.monotonic()
         seconds = time.monotonic() - self._last_change
-        if self._seconds is None or seconds <= self._seconds:
+        if self._timeout is None or seconds <= self._timeout:
             return None
-        return blame_stuck(statuses, f"took no step for {self._seconds:.0f} s")
+        return blame_stuck(statuses, f"took no step for {self._timeout:.0f} s")
 
 
 def watch(
@@ -134,14 +137,14 @@ def watch(
         if has_stopped or signals.signal_number is not None:
             _wait_for_exit(workers, signals, heartbeat_timeout, stalls)
             return _find_exit_cause(workers, heartbeat_timeout)
-        if pause_after is not None and pause_timer and pause_timer.is_due(statuses):
-            # Explain first, or the workers' SIGTERM messages would look like a user's
-            # stop.
+        if pause_timer is not None and pause_timer.is_due(statuses):
+            # Explain first, or the workers' SIGTERM messages would be a surprise.
             report.print_note("saving and stopping, to try the lost hosts again")
             _signal_all(workers, signal.SIGTERM)
-            limit = max(heartbeat_timeout, pause_after)
+            limit = max(heartbeat_timeout, pause_timer.seconds)
             cause = _wait_for_exit(workers, signals, heartbeat_timeout, stalls, limit)
-            cause = cause or _find_exit_cause(workers, heartbeat_timeout)
+            if cause is None:
+                cause = _find_exit_cause(workers, heartbeat_timeout)
             if cause and cause.code in STOPPED_CODES and signals.signal_number is None:
                 # It stopped for the pause: the run continues with other hosts.
                 return Cause(cause.rank, cause.step, PAUSED, None, "was stopped")
@@ -173,30 +176,28 @@ def _wait_for_exit(
     num_forwarded = 0
     started = all_alive_at = time.monotonic()
     while running := [s for s in _read_statuses(workers) if s.exit_code is None]:
-        for index in range(num_forwarded, signals.count):
-            if pause_timeout is not None and index == 0:
+        while signals.signal_number is not None and num_forwarded < signals.count:
+            if pause_timeout is not None and num_forwarded == 0:
                 # The pause has already sent a signal. A second one would make processes
                 # exit without saving.
                 report.print_note(
                     "already saving and stopping; repeat the signal to exit immediately"
                 )
             else:
-                _signal_all(workers, signals.signal_number or 0)
-        num_forwarded = signals.count
+                _signal_all(workers, signals.signal_number)
+            num_forwarded += 1
         now = time.monotonic()
         # Saving may take long, so the grace period only starts when one worker exits.
         if len(running) == len(workers):
             all_alive_at = now
-        if cause := find_cause(running, heartbeat_timeout) or stalls.find_cause(
-            running
-        ):
+        if cause := find_cause(running, heartbeat_timeout):
+            return cause
+        if cause := stalls.find_cause(running):
             return cause
         if now - all_alive_at > heartbeat_timeout:
-            return blame_stuck(
-                running, f"did not stop within {heartbeat_timeout:.0f} s"
-            )
+            return _blame_slow_stop(running, heartbeat_timeout)
         if pause_timeout is not None and now - started > pause_timeout:
-            return blame_stuck(running, f"did not stop within {pause_timeout:.0f} s")
+            return _blame_slow_stop(running, pause_timeout)
         time.sleep(POLL_SECONDS)
     return None
 
@@ -208,8 +209,13 @@ def _find_exit_cause(
     statuses = _read_statuses(workers)
     if all(status.exit_code == 0 for status in statuses):
         return None
-    text = f"did not stop within {heartbeat_timeout:.0f} s"
-    return find_cause(statuses, heartbeat_timeout) or blame_stuck(statuses, text)
+    if cause := find_cause(statuses, heartbeat_timeout):
+        return cause
+    return _blame_slow_stop(statuses, heartbeat_timeout)
+
+
+def _blame_slow_stop(statuses: Sequence[WorkerStatus], timeout: float) -> Cause:
+    return blame_stuck(statuses, f"did not stop within {timeout:.0f} s")
 
 
 def _signal_all(workers: Sequence[Worker], number: int) -> None:

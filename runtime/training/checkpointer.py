@@ -2,11 +2,9 @@
 
 `CheckpointStore` handles the files. This module adds the policy: a checkpoint must be
 finite and compatible with the current run, and it is converted on resume if the mesh or
-the scheme (the user's training configuration) has changed. An "exchange" is the
-synchronization of replicas along one mesh axis, which may be stateful.
+the training configuration has changed.
 """
 
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -59,10 +57,15 @@ class Checkpointer:
         progress: Progress,
         peers: Peers,
     ) -> None:
-        self._engine, self._fingerprint, self._meta = engine, fingerprint, meta
-        self._progress, self._peers = progress, peers
+        self._engine = engine
+        self._fingerprint = fingerprint
+        self._meta = meta
+        self._progress = progress
+        self._peers = peers
         self._checksums = ChecksumStore(run.blocks, peers.rank, fingerprint.files)
         self.store = CheckpointStore(run.checkpoints, warn=progress.note, peers=peers)
+        self.latest_step: int | None = None
+        self.saved_steps: set[int] = set()
         self.skipped = SkippedBatches()
 
     def restore_or_init(
@@ -109,7 +112,7 @@ class Checkpointer:
         return state, changes
 
     def restore_latest(self) -> Any:
-        """Returns the last saved state for a rollback, or else the initial state."""
+        """Returns the last saved state for a rollback, or the initial state if none."""
         if self.latest_step is None:
             return self._init_state()
         return self.store.restore(self.latest_step, self._abstract)
@@ -130,7 +133,8 @@ class Checkpointer:
         with fail_together(self._peers):
             self._checksums.write()
         self.store.save(step, state, self._meta | self.skipped.to_meta())
-        self.latest_step, self.skipped.num_rollbacks = step, 0
+        self.latest_step = step
+        self.skipped.num_rollbacks = 0
         self.saved_steps.add(step)
 
     def describe_latest(self) -> str:
@@ -200,6 +204,7 @@ class Checkpointer:
 def _restart_exchanges(engine: Engine, state: Any, reset: set[str]) -> Any:
     """Reinitializes reset exchanges and the parameter average from restored params.
 
+    An exchange synchronizes the replicas along one mesh axis, and may be stateful.
     `restore_changed` fills the subtrees in `reset` with values derived from the initial
     parameters, which would pull the model back towards its initialization.
 
@@ -229,13 +234,14 @@ def _restart_exchanges(engine: Engine, state: Any, reset: set[str]) -> Any:
     names = frozenset(bound.exchange.name for bound in exchanges)
     # The slice omits the state's first and last fields, `step` and `average`.
     arrays = engine.executables.start_agreements(StateArrays(*state[1:-1]), names)
-    mean, average = state.average, engine.executables.average
-    if average is not None and any(prefix.startswith("average/") for prefix in reset):
-        mean = average.start(arrays.params)
-    return State(state.step, *arrays, mean)
+    average = state.average
+    averager = engine.executables.average
+    if averager is not None and any(prefix.startswith("average/") for prefix in reset):
+        average = averager.start(arrays.params)
+    return State(state.step, *arrays, average)
 
 
-def _rebuild_saved_plan(program: Program, saved: Mapping[str, Any]) -> Plan:
+def _rebuild_saved_plan(program: Program, saved: identity.Meta) -> Plan:
     """Plans the current model on the checkpoint's mesh, to recover its sharding."""
     old, _ = load_text(str(saved.get("scheme")))
     scheme = replace(

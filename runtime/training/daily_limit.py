@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
+from typing import NamedTuple
 
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.explain import format_quantity
@@ -26,8 +27,13 @@ from diamond.runtime import files
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.training.sent_bytes import make_byte_counter
 
-DAY = 24 * 60 * 60
+DAY = 24 * 60 * 60  # seconds
 MAX_LEDGER_BYTES = 2**20
+
+
+class _LedgerEntry(NamedTuple):
+    timestamp: float
+    num_bytes: float
 
 
 class DailyLimit:
@@ -44,7 +50,7 @@ class DailyLimit:
         >>> ledger = Path(tempfile.mkdtemp()) / "site.diamond.sent"
         >>> limit = DailyLimit(ledger, max_bytes=100, bytes_at=lambda _: 30, steps=9)
         >>> limit.reserve_bytes(0) is None, limit.reserve_bytes(2)
-        (True, "this site's policy allows 100 B a day, and 90 B ... go on after ...")
+        (True, "this site's policy allows 100 B a day, and 90 B ... resume after ...")
     """
 
     def __init__(
@@ -54,8 +60,10 @@ class DailyLimit:
         bytes_at: Callable[[int], float],
         steps: int,
     ) -> None:
-        self._ledger, self._max_bytes = ledger, max_bytes
-        self._bytes_at, self._steps = bytes_at, steps
+        self._ledger = ledger
+        self._max_bytes = max_bytes
+        self._bytes_at = bytes_at
+        self._total_steps = steps
         self._last_step: int | None = None
         self._reserved_until = 0  # All earlier steps are recorded in the ledger.
         self._next_exchange = -1  # No new reservation is needed until after this step.
@@ -77,7 +85,8 @@ class DailyLimit:
         elif step <= self._last_step:
             # The run rolled back and has since repeated one step. Repeated steps send
             # their bytes again, so they are charged again.
-            self._reserved_until, self._next_exchange = step - 1, -1
+            self._reserved_until = step - 1
+            self._next_exchange = -1
         self._last_step = step
         if step <= self._next_exchange:
             return None
@@ -86,15 +95,17 @@ class DailyLimit:
         # in flight. It has to follow them, so that exchange must already be covered.
         exchange = self._find_exchange(step)
         end = self._find_exchange(exchange + 1) + MAX_STEPS_IN_FLIGHT
-        end = min(end, self._steps)
+        end = min(end, self._total_steps)
         if end > self._reserved_until:
             needed = sum(map(self._bytes_at, range(self._reserved_until, end)))
             # Reserve up to 1% of the quota at once to avoid a file write per step.
-            chunk = self._max_bytes / 100
-            while end < self._steps and needed + self._bytes_at(end) <= chunk:
+            max_prepaid = self._max_bytes / 100
+            while (
+                end < self._total_steps and needed + self._bytes_at(end) <= max_prepaid
+            ):
                 needed += self._bytes_at(end)
                 end += 1
-            if error := self._reserve(needed):
+            if error := self._charge_ledger(needed):
                 return error
             self._reserved_until = end
         self._next_exchange = exchange
@@ -102,11 +113,11 @@ class DailyLimit:
 
     def _find_exchange(self, step: int) -> int:
         """Returns the first exchange at or after `step`, or a step past the last."""
-        while step < self._steps and not self._bytes_at(step):
+        while step < self._total_steps and not self._bytes_at(step):
             step += 1
         return step
 
-    def _reserve(self, needed: float) -> str | None:
+    def _charge_ledger(self, needed: float) -> str | None:
         """Adds `needed` bytes to the ledger, or returns why they do not fit."""
         limit = format_quantity(self._max_bytes, "B")
         if needed > self._max_bytes:
@@ -115,24 +126,24 @@ class DailyLimit:
                 f"send {format_quantity(needed, 'B')}: choose a smaller codec"
             )
         with self._edit_ledger() as entries:
-            total = sum(size for _, size in entries) + needed
-            if total <= self._max_bytes:
-                entries.append([int(time.time()), needed])
+            used = sum(entry.num_bytes for entry in entries)
+            if used + needed <= self._max_bytes:
+                entries.append(_LedgerEntry(int(time.time()), needed))
                 return None
-        sent, retry_time = format_quantity(total - needed, "B"), 0.0
+        sent = format_quantity(used, "B")
         # Expire entries, oldest first, to find out when the request will fit.
-        for timestamp, size in entries:
-            total, retry_time = total - size, timestamp + DAY
-            if total <= self._max_bytes:
+        for entry in entries:
+            used -= entry.num_bytes
+            if used + needed <= self._max_bytes:
                 break
-        retry_at = datetime.fromtimestamp(retry_time).strftime("%Y-%m-%d %H:%M")
+        expiry = datetime.fromtimestamp(entry.timestamp + DAY)
         return (
             f"this site's policy allows {limit} a day, and {sent} have left it in the "
-            f"last 24 hours: the same command can go on after {retry_at}"
+            f"last 24 hours: the same command can go on after {expiry:%Y-%m-%d %H:%M}"
         )
 
     @contextlib.contextmanager
-    def _edit_ledger(self) -> Iterator[list[list[float]]]:
+    def _edit_ledger(self) -> Iterator[list[_LedgerEntry]]:
         """Yields the unexpired entries under a lock, then writes the list back."""
         folder, name = self._ledger.parent, self._ledger.name
         try:
@@ -140,8 +151,9 @@ class DailyLimit:
                 entries = []
                 with contextlib.suppress(FileNotFoundError):
                     data = files.read_regular(folder, name, MAX_LEDGER_BYTES)
-                    entries = files.parse_json(data)
-                recent = [e for e in entries if e[0] > time.time() - DAY]
+                    entries = [_LedgerEntry(*row) for row in files.parse_json(data)]
+                cutoff = time.time() - DAY
+                recent = [entry for entry in entries if entry.timestamp > cutoff]
                 yield recent
                 files.write_atomic(folder, name, json.dumps(recent).encode())
         except (OSError, ValueError, TypeError, LookupError) as error:

@@ -8,7 +8,7 @@ With member logits f_k, student logits s, labels y, weight w and temperature T:
 T > 1 emphasizes unlikely classes, and the factor T^2 keeps the gradient's scale
 independent of T. The student is trained with plain data parallelism on the ensemble's
 mesh. Every device holds all members and computes z for its shard of the batch, so only
-gradients are communicated. A `Task` bundles a model, loss and optimizer.
+gradients are communicated.
 
 References: G. Hinton, O. Vinyals and J. Dean, "Distilling the knowledge in a neural
 network", arXiv 1503.02531, 2015.
@@ -96,13 +96,15 @@ def compile_student(
         data: The dataset, which determines the batch shapes.
         devices: Devices for the mesh. Defaults to JAX's devices.
     """
-    student_scheme, shapes = student_of(scheme), data.example_shapes()
-    task, predictions = make_task(student_scheme, data), teacher_task.predictions
+    student_scheme = student_of(scheme)
+    shapes = data.example_shapes()
+    task = make_task(student_scheme, data)
+    predictions = teacher_task.predictions
     assert predictions is not None and scheme.distill is not None
 
     def teacher(member_params: Params, batch: Batch) -> jax.Array:
         outputs = jax.vmap(predictions.predict, (0, None))(member_params, batch)
-        return average_predictions(outputs, True)
+        return average_predictions(outputs, are_logits=True)
 
     logit_shapes = {TEACHER_LOGITS: jax.eval_shape(teacher, member_params, shapes)}
     distillation = make_distillation_task(task, scheme.distill)
@@ -130,7 +132,8 @@ def make_reference_student(
     scheme: Scheme, teacher_task: Task, member_params: Params, data: Dataset
 ) -> Student:
     """Like `compile_student`, on the NumPy reference engine used for verification."""
-    student, num_members = student_of(scheme), len(jax.tree.leaves(member_params)[0])
+    student = student_of(scheme)
+    num_members = len(jax.tree.leaves(member_params)[0])
     assert scheme.distill is not None
     task = make_distillation_task(make_task(student, data), scheme.distill)
     models = [
@@ -158,7 +161,8 @@ def make_distillation_task(task: Task, term: Distill) -> Task:
             "statistics, dropout or other variables beside its parameters: name "
             "another `model` in `distill`"
         )
-    predictions, weight = task.predictions, term.weight
+    predictions = task.predictions
+    weight = term.weight
     assert predictions is not None
 
     def loss(params: Params, batch: Batch) -> jax.Array:

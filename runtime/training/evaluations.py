@@ -92,5 +92,6 @@ def should_stop_early(
     """
     scores = _compute_scores(evaluations, criterion)
     # `max` returns the earliest of tied steps, so matching the best is no improvement.
-    best_step = max(scores, key=scores.__getitem__, default=0)
-    return sum(step > best_step for step in evaluations) >= criterion.evaluations
+    best_step = max(scores, key=lambda step: scores[step], default=0)
+    later_steps = [step for step in evaluations if step > best_step]
+    return len(later_steps) >= criterion.evaluations

@@ -115,7 +115,9 @@ def train(
             dataset=dataset,
             schedule=schedule,
             checkpointer=checkpointer,
-            losses=LossTracker(log, progress, peers, batch_size, schedule.log_every),
+            loss_tracker=LossTracker(
+                log, progress, peers, batch_size, schedule.log_every
+            ),
             log=log,
             progress=progress,
             peers=peers,
@@ -134,7 +136,7 @@ class _Loop:
     dataset: Dataset
     schedule: TrainingSchedule
     checkpointer: Checkpointer
-    losses: LossTracker
+    loss_tracker: LossTracker
     log: MetricsLog | NullMetricsLog
     progress: Progress
     peers: Peers
@@ -145,14 +147,15 @@ class _Loop:
 
     def run(self, state: Any) -> TrainingResult:
         """Trains to the end, rolling back on non-finite values if so configured."""
-        first_step, store = int(state.step), self.checkpointer.store
+        first_step = int(state.step)
+        store = self.checkpointer.store
         while True:
             # Recompute after a rollback, since the best step may have failed to save.
             if keep := self.schedule.keep:
                 saved_steps = self.checkpointer.saved_steps
                 store.best_step = find_best(self.evaluations, keep, saved_steps)
             try:
-                state, (metrics, *sites) = self._run_steps(state)
+                state, (metrics, *site_metrics) = self._run_steps(state)
                 break
             except NonFiniteError as error:
                 if self.schedule.non_finite == "stop":
@@ -165,8 +168,8 @@ class _Loop:
             state = self._roll_back(failure)
         self.progress.stop()
         step = int(state.step)
-        rate = (step - first_step) / self.losses.stopwatch.total
-        best = self.evaluations.get(store.best_step or 0, {})
+        rate = (step - first_step) / self.loss_tracker.stopwatch.total
+        best = {} if store.best_step is None else self.evaluations[store.best_step]
         return TrainingResult(
             steps=step,
             loss=self.log.last_loss,
@@ -176,11 +179,14 @@ class _Loop:
             best_step=store.best_step,
             # Metrics read back from the JSON log have None for non-finite values.
             best_metrics={k: math.nan if v is None else v for k, v in best.items()},
-            sites=tuple(sites),
+            sites=tuple(site_metrics),
         )
 
     def _run_steps(self, state: Any) -> tuple[Any, list[dict[str, float]]]:
         """Runs the remaining steps, then saves and evaluates the final state.
+
+        Returns:
+            The final state and its `[overall, *per_site]` metrics.
 
         Raises:
             NonFiniteError: If a loss, or a state about to be saved, is not finite.
@@ -207,11 +213,13 @@ class _Loop:
                     self._stop_if_requested(state, prefetcher.error)
             self._save(state)
             with self.listener.exit_immediately():
-                return state, final_metrics or self._evaluate(state)
+                if final_metrics is None:
+                    final_metrics = self._evaluate(state)
+            return state, final_metrics
         except DataError as error:
             # Saving needs all ranks at the same step. That is impossible if a peer has
             # already started a step for which this rank has no batch.
-            if step and self._decide_stop(step, _DATA_FAILED) is not None:
+            if step > 0 and self._decide_stop(step, _DATA_FAILED) is not None:
                 self._save(state)
             raise RunError(f"{error}; {self.checkpointer.describe_latest()}") from error
 
@@ -223,35 +231,37 @@ class _Loop:
         step = int(state.step)
         with contextlib.ExitStack() as stack:
             if not self.engine.is_compiled(state):
-                stack.enter_context(self.losses.stopwatch.paused())
+                stack.enter_context(self.loss_tracker.stopwatch.paused())
                 stack.enter_context(self.progress.busy("compiling"))
                 # Compilation can take minutes. With no unsaved progress, a signal need
                 # not wait for it.
                 if step == (self.checkpointer.latest_step or 0):
                     stack.enter_context(self.listener.exit_immediately())
             state, outputs = self.engine.step(state, batch)
-        self.losses.add(step + 1, outputs)
+        self.loss_tracker.add(step + 1, outputs)
         return state
 
     def _evaluate(self, state: Any) -> list[dict[str, float]]:
         """Returns `[overall, *per_site]` metrics, and saves a new best state."""
-        self.losses.flush()
+        self.loss_tracker.flush()
         with fail_together(self.peers):
             held_out = self.dataset.held_out()
-        if not len(next(iter(held_out.values()))):
+        num_examples = len(next(iter(held_out.values())))
+        if num_examples == 0:
             return [{}]
         step = int(state.step)
-        with self.losses.stopwatch.paused():
-            metrics, *sites = self.evaluate(state, held_out)
-        self.log.write_evaluation(step, metrics, sites)
+        with self.loss_tracker.stopwatch.paused():
+            metrics, *site_metrics = self.evaluate(state, held_out)
+        self.log.write_evaluation(step, metrics, site_metrics)
         self.evaluations[step] = metrics
-        for line in describe_metrics(metrics, sites):
+        for line in describe_metrics(metrics, site_metrics):
             self.progress.note(f"step {step:,}: {line}")
-        keep, candidates = self.schedule.keep, {*self.checkpointer.saved_steps, step}
+        keep = self.schedule.keep
+        candidates = {*self.checkpointer.saved_steps, step}
         if keep and find_best(self.evaluations, keep, candidates) == step:
             self.checkpointer.store.best_step = step
             self._save(state)
-        return [metrics, *sites]
+        return [metrics, *site_metrics]
 
     def _should_stop_early(self) -> bool:
         """Returns whether the patience is exhausted, and tells the user if so."""
@@ -265,8 +275,8 @@ class _Loop:
 
     def _save(self, state: Any) -> None:
         # Flushing checks the losses, so no checkpoint follows a non-finite one.
-        self.losses.flush()
-        with self.losses.stopwatch.paused():
+        self.loss_tracker.flush()
+        with self.loss_tracker.stopwatch.paused():
             self.checkpointer.save(state)
 
     def _stop_if_requested(self, state: Any, data_error: BaseException | None) -> None:
@@ -294,7 +304,7 @@ class _Loop:
         )
 
     def _decide_stop(self, step: int, reason: int | None) -> int | None:
-        # The consensus needs a count that keeps growing across rollbacks.
+        # The consensus counts steps taken, including those that a rollback undid.
         steps_taken = step + self.checkpointer.skipped.num_discarded_steps
         return self.consensus.decide_stop(steps_taken, reason)
 
@@ -307,7 +317,7 @@ class _Loop:
             f"{failure}: going on from step {step} without the {len(skipped)} batches "
             "before it"
         )
-        self.losses.discard()
+        self.loss_tracker.discard()
         self.evaluations = {k: v for k, v in self.evaluations.items() if k <= step}
         self.log.rewind(step)
         self.log.write({"step": step, "left_out": skipped})

@@ -42,8 +42,11 @@ class LossTracker:
         batch_size: int,
         log_every: int,
     ) -> None:
-        self._log, self._progress, self._peers = log, progress, peers
-        self._batch_size, self._log_every = batch_size, log_every
+        self._log = log
+        self._progress = progress
+        self._peers = peers
+        self._batch_size = batch_size
+        self._log_every = log_every
         self.stopwatch = Stopwatch()
         self._pending: dict[int, dict[str, Any]] = {}  # Unread outputs, keyed by step.
         self._steps_since_lap = 0
@@ -79,26 +82,27 @@ class LossTracker:
         """
         if not self._pending:
             return
-        steps, outputs = zip(*self._pending.items(), strict=True)
-        aux_names = [name for name in outputs[0] if name != "loss"]
+        steps = list(self._pending)
+        aux_names = [name for name in self._pending[steps[0]] if name != "loss"]
+        local_means = [
+            [addressable_mean(self._pending[step][name]) for step in steps]
+            for name in ["loss", *aux_names]
+        ]
         # Gather `[ranks, metrics, steps]` on the host: a device collective could
         # deadlock with the collectives of the step in flight.
-        means = self._peers.all_gather(
-            [
-                [addressable_mean(x[name]) for x in outputs]
-                for name in ["loss", *aux_names]
-            ]
-        )
-        losses, *aux_values = np.mean(means, axis=0)
+        losses, *aux_values = np.mean(self._peers.all_gather(local_means), axis=0)
         for step, value in zip(steps, losses, strict=True):
             if not math.isfinite(value):
                 raise NonFiniteError(f"the loss of step {step} is not finite", step)
         self._pending.clear()
         # If no step has finished since the last lap, report the previous throughput.
-        if num_examples := (self._steps_since_lap - steps_in_flight) * self._batch_size:
+        num_examples = (self._steps_since_lap - steps_in_flight) * self._batch_size
+        if num_examples:
             self._examples_per_second = num_examples / self.stopwatch.lap()
             self._steps_since_lap = steps_in_flight
-        step, loss, rate = steps[-1], float(np.mean(losses)), self._examples_per_second
+        step = steps[-1]
+        loss = float(np.mean(losses))
+        rate = self._examples_per_second
         record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
         for name, values in zip(aux_names, aux_values, strict=True):
             record[name] = float(np.mean(values))

@@ -23,10 +23,7 @@ from types import NoneType
 from typing import Any, TypeAlias, TypeGuard
 
 from diamond.runtime import files
-from diamond.runtime.failures import (
-    RunError,
-    wrap_os_errors,
-)
+from diamond.runtime.failures import RunError, wrap_os_errors
 
 MAX_BYTES = 2**30
 Metrics = dict[str, float]
@@ -40,11 +37,11 @@ class MetricsLog:
 
     Args:
         path: The file. Created if it does not exist.
-        after: The step from which training resumes. Later records are dropped, because
-            their steps will be repeated.
+        resume_step: The step from which training resumes. Later records are dropped,
+            because their steps will be repeated.
         count_bytes: Maps a zero-based step to the bytes sent per device, by mesh axis.
             If None, `sent_bytes` is not added to the records.
-        log: Optional callback that receives the numbers of each record.
+        callback: Optional function that receives the numbers of each record.
 
     Attributes:
         last_loss: The most recently logged training loss, or None.
@@ -57,7 +54,7 @@ class MetricsLog:
     Example:
         >>> import tempfile
         >>> path = Path(tempfile.mkdtemp()) / "metrics.jsonl"
-        >>> with MetricsLog(path, after=0) as log:
+        >>> with MetricsLog(path, resume_step=0) as log:
         ...     log.write({"step": 10, "loss": 0.5})
         >>> json.loads(path.read_text())["loss"]
         0.5
@@ -66,26 +63,31 @@ class MetricsLog:
     def __init__(
         self,
         path: Path,
-        after: int,
+        resume_step: int,
         count_bytes: Callable[[int], Mapping[str, int]] | None = None,
-        log: Log | None = None,
+        callback: Log | None = None,
     ) -> None:
         self._path = path
         self._count_sent = count_bytes
-        self._callback = log
+        self._callback = callback
+        elapsed = self._truncate_and_open(resume_step)
         # Backdate the clock, so that `seconds` continues from the previous start.
-        self._start = time.monotonic() - self._open(after)
+        self._start = time.monotonic() - elapsed
 
-    def rewind(self, after: int) -> None:
-        """Drops the records beyond step `after`, following a rollback."""
+    def rewind(self, resume_step: int) -> None:
+        """Drops the records beyond `resume_step`, following a rollback."""
         self._file.close()
-        self._open(after)
+        self._truncate_and_open(resume_step)
 
-    def _open(self, after: int) -> float:
+    def _truncate_and_open(self, resume_step: int) -> float:
         """Truncates the log at a step, reloads the totals and returns `seconds`."""
         path = self._path
         with wrap_os_errors(f"{path} cannot be written"):
-            lines = {k: v for k, v in _parse_lines(path).items() if v["step"] <= after}
+            lines = {
+                line: record
+                for line, record in _parse_lines(path).items()
+                if record["step"] <= resume_step
+            }
             # Rewriting also removes a line torn by a crash, and detaches the file from
             # any hard-link backup before we append to it.
             text = b"".join(line + b"\n" for line in lines)
@@ -93,12 +95,14 @@ class MetricsLog:
             flags = os.O_WRONLY | os.O_APPEND
             descriptor = files.open_regular(path.parent, path.name, flags)
             self._file = os.fdopen(descriptor, "a", encoding="utf-8")
-        self._counted_steps, self.sent_bytes = 0, Counter[str]()
+        self._counted_steps = 0
+        self.sent_bytes = Counter[str]()
         records = lines.values()
         for record in records:
             sent = record.get("sent_bytes")
             if isinstance(sent, dict) and all(map(is_number, sent.values())):
-                self._counted_steps, self.sent_bytes = record["step"], Counter(sent)
+                self._counted_steps = record["step"]
+                self.sent_bytes = Counter(sent)
         losses = [record["loss"] for record in records if "loss" in record]
         self.last_loss: float | None = losses[-1] if losses else None
         self.evaluations = extract_evaluations(records)
@@ -142,7 +146,9 @@ class MetricsLog:
         if step not in self.evaluations:
             self.evaluations[step] = dict(metrics)
             record: dict[str, Any] = {"step": step, "evaluation": metrics}
-            self.write({**record, "sites": sites} if sites else record)
+            if sites:
+                record["sites"] = sites
+            self.write(record)
 
 
 def format_metrics(metrics: Metrics) -> str:
@@ -176,7 +182,7 @@ class NullMetricsLog:
     ) -> None:
         """Does nothing."""
 
-    def rewind(self, after: int) -> None:
+    def rewind(self, resume_step: int) -> None:
         """Does nothing."""
 
 

@@ -82,12 +82,12 @@ class _Panel(NamedTuple):
     curves: list[Curve]
 
 
-def plot_runs(folders: Sequence[Path], to: Path, axis: str | None = None) -> None:
+def plot_runs(folders: Sequence[Path], path: Path, axis: str | None = None) -> None:
     """Plots the losses of runs against steps, time and bytes sent, side by side.
 
     Args:
         folders: Run directories, which also serve as legend labels.
-        to: Output file. Its suffix selects the format, e.g. `.png` or `.pdf`.
+        path: Output file. Its suffix selects the format, e.g. `.png` or `.pdf`.
         axis: Mesh axis whose traffic is shown. Defaults to each run's outermost axis
             with traffic. The panel is omitted if no run has any.
 
@@ -95,11 +95,11 @@ def plot_runs(folders: Sequence[Path], to: Path, axis: str | None = None) -> Non
         SetupError: If a run has no losses yet, no run used `axis`, or saving fails.
     """
     curves = [read_curve(folder) for folder in folders]
-    # A run without traffic gets the name "", which matches no mesh axis.
-    mesh_axes = {c.name: axis or c.find_sending_axis() or "" for c in curves}
+    mesh_axes = {curve.name: axis or curve.find_sending_axis() for curve in curves}
 
     def get_bytes(curve: Curve, point: Point) -> float:
-        return point.sent.get(mesh_axes[curve.name], 0.0)
+        mesh_axis = mesh_axes[curve.name]
+        return 0.0 if mesh_axis is None else point.sent.get(mesh_axis, 0.0)
 
     senders = [curve for curve in curves if get_bytes(curve, curve.training[-1])]
     if axis and not senders:
@@ -118,6 +118,11 @@ def plot_runs(folders: Sequence[Path], to: Path, axis: str | None = None) -> Non
         axis_label = f"`{names.pop()}`" if len(names) == 1 else "the outermost axis"
         label = f"sent by a device over {axis_label}"
         panels.append(_Panel(label, get_bytes, EngFormatter("B"), senders))
+    _plot_panels(panels, curves, path)
+
+
+def _plot_panels(panels: Sequence[_Panel], curves: Sequence[Curve], path: Path) -> None:
+    """Saves a row of panels that share one loss axis and one legend."""
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(4.2 * len(panels), 4), dpi=200, layout="constrained")
         subplots = figure.subplots(1, len(panels), sharey=True)
@@ -144,17 +149,17 @@ def plot_runs(folders: Sequence[Path], to: Path, axis: str | None = None) -> Non
             ncols=4,
             frameon=False,
         )
-        _save(figure, to)
+        _save(figure, path)
 
 
-def plot_bars(bars: Mapping[str, float], label: str, unit: str, to: Path) -> None:
+def plot_bars(bars: Mapping[str, float], label: str, unit: str, path: Path) -> None:
     """Plots a horizontal bar chart.
 
     Args:
         bars: Value of each named bar, from top to bottom.
         label: Title of the value axis.
         unit: Unit of the values, e.g. `"s"`. SI prefixes are added automatically.
-        to: Output file. Its suffix selects the format.
+        path: Output file. Its suffix selects the format.
 
     Raises:
         SetupError: If saving fails.
@@ -170,14 +175,14 @@ def plot_bars(bars: Mapping[str, float], label: str, unit: str, to: Path) -> Non
         ax.margins(x=0.12)  # for the numbers beside the bars
         ax.xaxis.set_major_formatter(EngFormatter(unit))
         ax.set_xlabel(label)
-        _save(figure, to)
+        _save(figure, path)
 
 
-def _save(figure: Figure, to: Path) -> None:
+def _save(figure: Figure, path: Path) -> None:
     try:
-        figure.savefig(to)
+        figure.savefig(path)
     except (OSError, ValueError) as error:  # ValueError: an unknown suffix
-        raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
+        raise SetupError(f"{path} cannot be written: {format_reason(error)}") from error
 
 
 def read_curve(folder: Path) -> Curve:

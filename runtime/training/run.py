@@ -17,11 +17,7 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import devices, failures
 from diamond.runtime.checkpoints import CheckpointReader, abstract_state
-from diamond.runtime.checkpoints.identity import (
-    Meta,
-    describe_run,
-    describe_student,
-)
+from diamond.runtime.checkpoints.identity import Meta, describe_run, describe_student
 from diamond.runtime.data import Dataset, LocalDataset
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.progress import Progress
@@ -85,7 +81,8 @@ def run_session(
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
         peers.run_on_first(lambda: run.write_inputs(session.inputs))
         # Catch a misspelled metric now rather than at the first evaluation.
-        if criteria := [c for c in (scheme.train.keep, stop) if c is not None]:
+        criteria = [rule for rule in (scheme.train.keep, stop) if rule is not None]
+        if criteria:
             shapes = session.data.example_shapes()
             check_metrics(criteria, list_metrics(session.task, scheme.train, shapes))
         digests = session.data.fingerprint.digests
@@ -108,7 +105,7 @@ def run_session(
             may_resize=may_resize,
             may_change=may_change,
             evaluate=make_evaluate_fn(trainer, session.data, session.task, peers),
-            open_log=partial(MetricsLog, count_bytes=count_bytes, log=log),
+            open_log=partial(MetricsLog, count_bytes=count_bytes, callback=log),
         )
         if scheme.distill is None:
             return result
@@ -139,20 +136,23 @@ def _distill(
                 mesh_size(scheme), num_processes=peers.num_processes
             )
             student = compile_student(*student_args, mesh_devices)
-    meta = describe_student(scheme, meta, session.data.fingerprint.digests)
-    data, scheme = _select_local_data(session, student.engine), student_of(scheme)
-    steps, preprocessing = scheme.train.steps, session.data.fingerprint.preprocessing
+    fingerprint = session.data.fingerprint
+    student_meta = describe_student(scheme, meta, fingerprint.digests)
+    student_scheme = student_of(scheme)
+    options = student_scheme.train
     # The directory is named after `step`, so training the ensemble further starts a new
     # student instead of resuming one with an outdated teacher.
-    with open_run(run.student(step), scheme.name, peers, steps) as folder:
-        peers.run_on_first(lambda: folder.write_inputs(preprocessing))
+    with open_run(
+        run.student(step), student_scheme.name, peers, options.steps
+    ) as folder:
+        peers.run_on_first(lambda: folder.write_inputs(fingerprint.preprocessing))
         return train(
             student,
-            data,
-            make_schedule(scheme.train),
+            _select_local_data(session, student.engine),
+            make_schedule(options),
             folder,
-            seed=scheme.train.seed,
-            meta=meta,
+            seed=options.seed,
+            meta=student_meta,
             progress=progress,
             peers=peers,
         )

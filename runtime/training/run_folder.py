@@ -37,6 +37,8 @@ SENT = "sent.json"
 INPUTS = "inputs.json"
 # Allow 5 seconds for another host's write to show up on a network file system.
 NUM_TRIES, RETRY_SECONDS = 20, 0.25
+# A supervisor or an interrupted start may create these before `run.json` exists.
+_EARLY_FILES = (lock.RUN_LOCK, lock.RESTART_LOCK, CRASH, EVENTS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,8 +113,11 @@ def open_run(
         'metrics.jsonl'
     """
     path = path.resolve()
-    info = {"scheme": name} | ({} if steps is None else {"steps": steps})
-    info |= {} if stop is None else {"stop": format_term(stop)}
+    info: dict[str, Any] = {"scheme": name}
+    if steps is not None:
+        info["steps"] = steps
+    if stop is not None:
+        info["stop"] = format_term(stop)
     with contextlib.ExitStack() as stack:
         lock_text = peers.run_on_first(lambda: _claim_folder(path, info, stack))
         if peers.num_processes > 1:
@@ -137,20 +142,13 @@ def _claim_folder(path: Path, info: dict[str, Any], stack: contextlib.ExitStack)
     try:
         path.mkdir(parents=True, exist_ok=True)
         names = {entry.name.removesuffix(files.PARTIAL) for entry in path.iterdir()}
-        # Never adopt a directory with the user's own files. A supervisor or an
-        # interrupted start may have created these few before `run.json` was written.
-        if RUN_INFO not in names and names - {
-            lock.RUN_LOCK,
-            lock.RESTART_LOCK,
-            CRASH,
-            EVENTS,
-        }:
+        # Never adopt a directory with the user's own files.
+        if RUN_INFO not in names and not names.issubset(_EARLY_FILES):
             raise SetupError(
                 f"{path} is not empty and holds no run; give another folder with --out"
             )
         stack.enter_context(lock.hold_lock(path))
-        # Reject symlinks and special files now. Failing at a later write would lose
-        # steps.
+        # Reject symlinks and special files now, since a later failure would lose steps.
         for file_name in (METRICS, CRASH, EVENTS):
             with contextlib.suppress(FileNotFoundError):
                 os.close(files.open_regular(path, file_name))
@@ -166,16 +164,14 @@ def _claim_folder(path: Path, info: dict[str, Any], stack: contextlib.ExitStack)
 
 
 def _read_lock(path: Path) -> str:
-    return files.read_regular(path, lock.RUN_LOCK, lock.MAX_BYTES).decode(
-        errors="replace"
-    )
+    data = files.read_regular(path, lock.RUN_LOCK, lock.MAX_BYTES)
+    return data.decode(errors="replace")
 
 
 def _check_shared(path: Path, lock_text: str, peers: Peers) -> None:
     """Checks that all ranks see the same directory, at the same path.
 
-    The lock file names rank 0's host, PID and start time, so it identifies the
-    directory.
+    The lock file names rank 0's host, PID and start time, which makes it unique.
     """
     is_shared = False
     for _ in range(NUM_TRIES):
@@ -184,14 +180,15 @@ def _check_shared(path: Path, lock_text: str, peers: Peers) -> None:
         if is_shared:
             break
         time.sleep(RETRY_SECONDS)
-    reports = peers.all_gather([is_shared, str(path)])
-    if ranks := ", ".join(str(i) for i, (ok, _) in enumerate(reports) if not ok):
+    shared_by_rank = peers.all_gather(is_shared)
+    if not all(shared_by_rank):
+        ranks = ", ".join(str(rank) for rank, ok in enumerate(shared_by_rank) if not ok)
         raise SetupError(
             f"{path} must be one folder that all processes share, and process {ranks} "
             "sees another one, or none: give a shared one with --out"
         )
     # Orbax requires equal paths, but would only complain at the first save.
-    paths = sorted({path for _, path in reports})
+    paths = sorted(set(peers.all_gather(str(path))))
     if len(paths) > 1:
         raise SetupError(
             f"the processes know this folder by several names, {' and '.join(paths)}:"

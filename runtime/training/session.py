@@ -4,8 +4,6 @@ A scheme is the user's training configuration. `open_session` loads its data, se
 the devices and builds its task: the model, loss and optimizer as pure functions. The
 resulting `Session` lazily derives the plan (the compiler's schedule of communication)
 and the program (the compiled JAX step), so each command only pays for what it uses.
-
-A "site" is a participant in a federated run, whose "policy" limits what it sends.
 """
 
 import contextlib
@@ -101,7 +99,9 @@ class Session:
     def inputs(self) -> dict[str, Any]:
         """Preprocessing and pretrained-model files to save for inference and export."""
         inputs = dict(self.data.fingerprint.preprocessing)
-        return inputs | ({"pretrained": self.pretrained} if self.pretrained else {})
+        if self.pretrained:
+            inputs["pretrained"] = self.pretrained
+        return inputs
 
     @cached_property
     def plan(self) -> Plan:
@@ -124,7 +124,8 @@ class Session:
             sections.append(describe_parties(self.scheme.data))
         if pushes := describe_pushes(self.scheme, self.plan):
             sections.append(pushes)
-        axis, data = find_site_axis(self.scheme), self.data
+        axis = find_site_axis(self.scheme)
+        data = self.data
         if axis is not None and isinstance(data, SiteDataset):
             sections.append(describe_sites(data.counts, axis.name, data.absent))
         return "\n\n".join(sections)
@@ -166,7 +167,7 @@ class Session:
             raise UncertifiedError(str(error)) from error
 
     def enforce_policy(self, policy: Policy, ledger: Path) -> list[DailyLimit]:
-        """Checks a site's traffic limits before training.
+        """Checks the traffic limits of a site (a federated participant) up front.
 
         Args:
             policy: The site's restrictions.
@@ -240,8 +241,8 @@ def open_session(
     """
     num_processes = peers.num_processes
     _check_options(scheme, engine, num_devices, num_processes)
-    has_twins = engine == "mesh" and has_delayed_means(scheme)
-    has_twins &= num_processes > 1 if overlap is None else overlap
+    wants_overlap = num_processes > 1 if overlap is None else overlap
+    has_twins = wants_overlap and engine == "mesh" and has_delayed_means(scheme)
     has_quorum = any(isinstance(b.redundancy, Quorum) for b in scheme.replicas)
     if engine is not None and has_quorum:
         note(
@@ -262,8 +263,7 @@ def open_session(
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)
     if num_processes > 1:
-        # Compare before setting up devices, where different meshes would fail
-        # obscurely.
+        # Compare before setting up devices, where a mismatch would fail obscurely.
         settings = describe_settings(scheme, data.fingerprint)
         check_same_settings(peers, {**settings, "--overlap": str(has_twins)})
 
@@ -300,20 +300,31 @@ def open_session(
         task = start_from_weights(task, scheme, root)
         tokenizer = data.fingerprint.preprocessing.get("tokenizer")
         pretrained = encode_files(scheme, root, tokenizer)
-        description, student = user_parts.describe(task), None
+        description = user_parts.describe(task)
         if description and num_processes > 1:
             check_same_settings(peers, description)
-        if scheme.distill is not None:
-            student_scheme = student_of(scheme)
-            student = Session(
-                student_scheme, data, make_task(student_scheme, data), peers
-            )
         session = Session(
-            scheme, data, task, peers, has_twins, student, description, pretrained
+            scheme,
+            data,
+            task,
+            peers,
+            has_twins,
+            user_parts=description,
+            pretrained=pretrained,
+            student=_make_student_session(scheme, data, peers),
         )
         if overlap and not (has_twins and can_overlap(session.plan)):
             raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)
         return session
+
+
+def _make_student_session(
+    scheme: Scheme, data: Dataset, peers: Peers
+) -> Session | None:
+    if scheme.distill is None:
+        return None
+    student = student_of(scheme)
+    return Session(student, data, make_task(student, data), peers)
 
 
 def _check_options(

@@ -41,7 +41,7 @@ class SignalListener:
     def __init__(self, progress: Progress) -> None:
         self.signal_number: int | None = None
         self._progress = progress
-        self._exit_immediately = False
+        self._exits_on_first_signal = False
         self._previous_handlers: dict[int, Any] = {}
 
     @contextlib.contextmanager
@@ -68,13 +68,13 @@ class SignalListener:
 
         A signal that was received earlier takes effect on entry.
         """
-        self._exit_immediately = True
+        self._exits_on_first_signal = True
         if self.signal_number is not None:
             self._exit_now(self.signal_number)
         try:
             yield
         finally:
-            self._exit_immediately = False
+            self._exits_on_first_signal = False
 
     def _read_wakeups(self, reader: socket.socket) -> None:
         """Handles, on a background thread, the signals that had the default action."""
@@ -93,7 +93,7 @@ class SignalListener:
         # No lock is needed. We write `signal_number` and then read the flag, while
         # `exit_immediately` does the reverse, so at least one side sees both writes.
         previous_signal, self.signal_number = self.signal_number, number
-        if previous_signal is not None or self._exit_immediately:
+        if previous_signal is not None or self._exits_on_first_signal:
             self._exit_now(number)
         name = signal.Signals(number).name
         self._progress.note(

@@ -53,15 +53,17 @@ def make_evaluate_fn(
         return None
     if data.has_all_sites:
         return partial(_evaluate_centrally, engine, data.held_out_by_site())
-    # Joint losses and dataset-level scores such as AUC cannot be built from per-site
-    # sums.
+    # Joint losses and dataset-level scores such as AUC are not sums over sites.
     is_evaluated = any(site.held_out for site in data.counts)
-    if is_evaluated and (task.is_joint or task.score is not None):
+    if is_evaluated and task.is_joint:
         raise InvalidSchemeError(
-            "the examples of the sites are never in one place, but "
-            + ("the loss compares them" if task.is_joint else "`metrics` needs them")
-            + ": set `held_out = 0`"
-            + ("" if task.is_joint else ", or leave `metrics` out")
+            "the loss compares examples across sites, but each site's data is private: "
+            "set `held_out = 0`"
+        )
+    if is_evaluated and task.score is not None:
+        raise InvalidSchemeError(
+            "`metrics` needs the examples of all sites, but each site's data is "
+            "private: set `held_out = 0`, or remove `metrics`"
         )
     assert isinstance(engine, Program)
     return partial(_evaluate_federated, engine, data, jax.jit(task.measure), peers)
@@ -87,7 +89,7 @@ def _evaluate_federated(
 ) -> list[Metrics]:
     """Evaluates the local sites, then combines the metric sums of all processes."""
     params = program.local_params(state)
-    sums: list[Any] = []  # Per site. Empty for a site that belongs to another process.
+    sums: list[Metrics] = []  # Per site. Empty if another process owns the site.
     for rows in data.held_out_by_site():
         site_sums: dict[str, float] = defaultdict(float)
         for start in range(0, len(rows), program.plan.batch):
@@ -98,7 +100,9 @@ def _evaluate_federated(
         sums.append(site_sums)
     # Take each site from a single process, so that none is counted twice.
     for peer_sums in peers.all_gather(sums):
-        sums = [ours or theirs for ours, theirs in zip(sums, peer_sums, strict=True)]
+        for site, site_sums in enumerate(peer_sums):
+            if not sums[site]:
+                sums[site] = site_sums
     overall = Counter[str]()
     for site_sums in sums:
         overall.update(site_sums)
@@ -109,7 +113,8 @@ def _evaluate_federated(
         return program.task.report({name: x / count for name, x in totals.items()})
 
     counts = [site.held_out for site in data.counts]
-    return [average(overall, sum(counts)), *map(average, sums, counts)]
+    per_site = [average(sums[site], count) for site, count in enumerate(counts)]
+    return [average(overall, sum(counts)), *per_site]
 
 
 def find_worst_site(sites: Sequence[Metrics]) -> int | None:

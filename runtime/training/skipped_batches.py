@@ -91,8 +91,7 @@ class SkippedBatches:
                 f"{failure}, after {MAX_ROLLBACKS} returns to step {checkpoint_step} "
                 "with other batches: lower the learning rate, or clip gradients"
             )
-        # Two batches, because a bad update only shows in the loss of the following
-        # step.
+        # Two batches, because a bad update only shows in the next step's loss.
         first = checkpoint_step if skip_all else max(checkpoint_step, failure.step - 2)
         added = [self.batch_index(step) for step in range(first, failure.step)]
         self.batches = tuple(sorted({*self.batches, *added}))

@@ -26,7 +26,7 @@ from diamond.runtime.training.metrics import (
 )
 from diamond.runtime.training.run_folder import RUN_INFO, RunFolder
 
-MAX_BYTES = 2**16
+MAX_RUN_INFO_BYTES = 2**16
 NUM_INTERVALS = 10  # Recent logging intervals used to estimate the remaining time.
 
 
@@ -78,37 +78,43 @@ def read_status(folder: Path) -> RunStatus:
         ...     read_status(folder).state
         'training'
     """
-    run, info = RunFolder(folder), read_run_info(folder)
+    run = RunFolder(folder)
+    info = read_run_info(folder)
     with wrap_os_errors(f"{folder} cannot be read"):
         owner, supervisor = find_owner(folder), find_owner(folder, RESTART_LOCK)
         records = read_records(run.metrics)
-    losses = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
-    last_loss = losses[-1] if losses else {}
+    loss_records = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
+    last_record = loss_records[-1] if loss_records else {}
     evaluations = extract_evaluations(records)
     evaluated_step = max(evaluations, default=None)
-    saved_steps, steps = run.saved_steps(), info.get("steps")
+    saved_steps = run.saved_steps()
+    steps = info.get("steps")
     step = max([0, *saved_steps, *(record["step"] for record in records)])
+    stop_rule = _read_stop_rule(info)
     if owner:
         state = "training"
     elif steps is not None and step >= steps:
         state = "finished"
-    elif (stop := _read_stop_rule(info)) and should_stop_early(evaluations, stop):
+    elif stop_rule and should_stop_early(evaluations, stop_rule):
         state = "finished early"
     else:
         # Between two attempts only the supervisor's lock is held.
         state = "restarting" if supervisor else "stopped"
-    pace = _estimate_step_seconds(losses)
+    step_seconds = _estimate_step_seconds(loss_records)
+    seconds_left = None
+    if owner and steps and step_seconds:
+        seconds_left = step_seconds * (steps - step)
     return RunStatus(
         run=str(folder),
         scheme=str(info.get("scheme")),
         state=state,
         step=step,
         steps=steps,
-        loss=last_loss.get("loss"),
+        loss=last_record.get("loss"),
         evaluation={} if evaluated_step is None else evaluations[evaluated_step],
         evaluated_step=evaluated_step,
-        examples_per_second=last_loss.get("examples_per_second"),
-        seconds_left=pace * (steps - step) if owner and steps and pace else None,
+        examples_per_second=last_record.get("examples_per_second"),
+        seconds_left=seconds_left,
         checkpoint=max(saved_steps, default=None),
         process=owner,
     )
@@ -130,7 +136,9 @@ def read_run_info(folder: Path) -> Record:
         SetupError: If the file is missing or malformed.
     """
     try:
-        info = files.parse_json(files.read_regular(folder, RUN_INFO, MAX_BYTES))
+        info = files.parse_json(
+            files.read_regular(folder, RUN_INFO, MAX_RUN_INFO_BYTES)
+        )
     except (OSError, ValueError) as error:
         raise SetupError(
             f"{folder} holds no run: give a folder that `diamondc run` has trained in, "
@@ -141,11 +149,11 @@ def read_run_info(folder: Path) -> Record:
     return info
 
 
-def _estimate_step_seconds(losses: Sequence[Record]) -> float | None:
+def _estimate_step_seconds(loss_records: Sequence[Record]) -> float | None:
     """Returns the recent seconds per step, or None if there are too few records."""
     intervals = [
         (later["seconds"] - earlier["seconds"]) / (later["step"] - earlier["step"])
-        for earlier, later in pairwise(losses[-NUM_INTERVALS - 1 :])
+        for earlier, later in pairwise(loss_records[-NUM_INTERVALS - 1 :])
         if later["step"] > earlier["step"] and later["seconds"] > earlier["seconds"]
     ]
     # The median ignores intervals that include an evaluation, a save or a compilation.

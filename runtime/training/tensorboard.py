@@ -66,7 +66,8 @@ def tensorboard(folder: str | Path) -> Log:
         values = [Summary.Value(tag=n, simple_value=v) for n, v in metrics.items()]
         events.append(event_pb2.Event(summary=Summary(value=values)))
         for event in events:
-            event.step, event.wall_time = step, time.time()
+            event.step = step
+            event.wall_time = time.time()
             writer.add_event(event)
         writer.flush()
         last_step = step

@@ -1,16 +1,23 @@
 """Checkpoints that are read beside the run that writes them, and odd files there."""
 
+import contextlib
+import logging
 import os
 import shutil
+import threading
 import types
 from pathlib import Path
 
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
 import diamond
 from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
+from diamond.runtime.checkpoints.reader import wrap_io_errors
 from diamond.runtime.failures import RunError, SetupError
+from diamond.runtime.processes.peers import CoordinatedPeers
+from tests.runtime.processes.stores import Texts, in_threads
 
 
 def flat(value):
@@ -88,15 +95,63 @@ def test_a_step_that_the_run_deletes_meanwhile_is_no_damage(
 
 def test_a_step_that_is_deleted_while_it_is_checked_is_no_damage(store, warned):
     class Slow(CheckpointReader):
-        def _check(self, step):
+        def _verify(self, step):
             for later in range(step + 10, 50, 10):
                 store.save(later, flat(later / 10), {})
-            super()._check(step)
+            super()._verify(step)
 
     store.save(10, flat(1), {})
     store.save(20, flat(2), {})
     assert Slow(store.folder, warn=warned.append).latest_step() == 40
     assert not warned
+
+
+def test_processes_retry_together_if_one_finds_the_step_deleted(store):
+    class Racing(CheckpointReader):
+        """Rank 1 reads step 20 too late. Rank 0 has just seen it intact."""
+
+        def _load(self, step, targets):
+            if step == 20 and self._peers.rank == 1:
+                first_is_done.wait(0.3)
+                (store.path(20) / "MANIFEST.json").unlink()
+                raise RunError("deleted")
+            return flat(step)
+
+    def restore(rank):
+        reader = Racing(store.folder, peers=CoordinatedPeers(texts, rank, 2))
+        state = reader.restore_latest(flat(0))
+        first_is_done.set()
+        return state["x"][0]
+
+    store.save(10, flat(10), {})
+    store.save(20, flat(20), {})
+    texts, first_is_done = Texts(), threading.Event()
+    assert in_threads(2, restore) == [10, 10]
+
+
+def test_only_counters_outside_reset_subtrees_start_at_the_step(store):
+    zero = jnp.int32(0)
+    store.save(10, flat(1), {})
+    new = {"optimizer": {"count": zero}, "rules": {"a": {"count": zero, "v": zero}}}
+    initial = {"rules/a/count": zero, "rules/a/v": zero}
+    state, reset = store.restore_changed(10, flat(0) | new, initial)
+    assert reset == {"rules/a"}
+    assert state["optimizer"]["count"] == 10
+    assert state["rules"]["a"]["count"] == 0
+
+
+def test_overlapping_reads_silence_orbax_until_the_last_ends(monkeypatch):
+    logger, records = logging.getLogger("absl"), []
+    monkeypatch.setattr(logger, "disabled", False)
+    monkeypatch.setattr(logger, "filters", [])
+    monkeypatch.setattr(logger, "callHandlers", records.append)
+    with contextlib.ExitStack() as first:
+        first.enter_context(wrap_io_errors("first"))
+        with wrap_io_errors("second"):
+            first.close()
+            logger.critical("during")
+    logger.critical("after")
+    assert [record.msg for record in records] == ["after"]
 
 
 def test_steps_that_are_all_damaged_are_told(store, reader):

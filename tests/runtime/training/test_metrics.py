@@ -27,7 +27,7 @@ def test_broken_records_are_left_out(tmp_path: Path) -> None:
     whole = [{"step": 1, "loss": 0.5}, {"step": 2, "loss": None}]
     lines = [json.dumps(whole[0]), *BROKEN, json.dumps(whole[1])]
     path.write_text("\n".join(lines) + "\n")
-    with MetricsLog(path, after=5):
+    with MetricsLog(path, resume_step=5):
         kept = [json.loads(line) for line in path.read_text().splitlines()]
     assert kept == whole
 
@@ -37,7 +37,7 @@ def test_a_full_disk_is_told_with_the_path(tmp_path: Path) -> None:
     message = r"metrics\.jsonl cannot be written: no space left"
     with (
         pytest.raises(RunError, match=message),
-        MetricsLog(tmp_path / "metrics.jsonl", after=0) as log,
+        MetricsLog(tmp_path / "metrics.jsonl", resume_step=0) as log,
     ):
         os.dup2(os.open("/dev/full", os.O_WRONLY), log._file.fileno())
         log.write({"step": 1})
@@ -46,7 +46,7 @@ def test_a_full_disk_is_told_with_the_path(tmp_path: Path) -> None:
 def test_a_folder_in_its_place_is_told(tmp_path: Path) -> None:
     (tmp_path / "metrics.jsonl").mkdir()
     with pytest.raises(SetupError, match=r"metrics\.jsonl cannot be written"):
-        MetricsLog(tmp_path / "metrics.jsonl", after=0)
+        MetricsLog(tmp_path / "metrics.jsonl", resume_step=0)
 
 
 def test_bytes_and_seconds_count_on_over_starts(
