@@ -82,7 +82,7 @@ def prepare_devices(
         platforms = os.environ.get("JAX_PLATFORMS")
         setting = f" (JAX_PLATFORMS={platforms})" if platforms else ""
         reason = f": {error}" if str(error) else ""
-        raise SetupError(f"JAX finds no device{setting}{reason}") from error
+        raise SetupError(f"JAX found no device{setting}{reason}") from error
     platform = devices[0].platform
     if platform == "cpu":
         num_local = num_virtual
@@ -98,7 +98,7 @@ def prepare_devices(
     if fewest < num_local:
         rank = counts.index(fewest)
         raise PeerLostError(
-            f"process {rank} has {fewest} devices, and needs {num_local}"
+            f"process {rank} has {fewest} devices but needs {num_local}"
         )
     return [device for local in devices_by_rank for device in local[:num_local]]
 
@@ -118,10 +118,10 @@ def _describe_shortage(
     flag = re.search(rf"{DEVICE_COUNT_FLAG}=(\d+)", os.environ.get("XLA_FLAGS", ""))
     if flag and int(flag[1]) < needed:
         return (
-            f"{text}, as XLA_FLAGS asks for; set {DEVICE_COUNT_FLAG}={needed} "
-            "or leave it out"
+            f"{text}, as set in XLA_FLAGS; set {DEVICE_COUNT_FLAG}={needed} or remove "
+            "the flag"
         )
-    return f"{text}: JAX was in use before the devices were made"
+    return f"{text}: JAX was initialized before virtual devices could be configured"
 
 
 # `mallopt` parameter numbers from <malloc.h>.

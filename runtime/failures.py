@@ -130,7 +130,7 @@ def truncate_lines(lines: list[str], limit: int = 8) -> list[str]:
 
 
 OUT_OF_MEMORY_ADVICE = (
-    "take a smaller batch, a smaller model or, for text, a shorter context"
+    "use a smaller batch, a smaller model or, for text, a shorter context"
 )
 # Compared by name, so that this module need not import jax.
 _JAX_ERRORS = ("XlaRuntimeError", "JaxRuntimeError")

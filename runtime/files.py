@@ -19,8 +19,8 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 PARTIAL = ".partial"  # Suffix of a file that `write_atomic` has not renamed yet.
-NOT_REGULAR = "is no plain file of this folder"
-NOT_A_FOLDER = "is no folder, or a link"
+NOT_REGULAR = "is a link or not a regular file"
+NOT_A_FOLDER = "is a link or not a directory"
 # Raised for a symlink, a symlinked directory and a FIFO without a reader, respectively.
 _NOT_REGULAR_ERRNOS = {errno.ELOOP, errno.ENOTDIR, errno.ENXIO}
 # `O_NONBLOCK` keeps `open` from hanging on a FIFO. Regular files ignore it.
@@ -150,7 +150,7 @@ def parse_json(data: bytes) -> Any:
     try:
         return json.loads(data)
     except RecursionError as error:
-        raise ValueError("nested too deep") from error
+        raise ValueError("nested too deeply") from error
 
 
 def check_type(cls: type[T], value: Any) -> T:

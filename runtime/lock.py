@@ -113,10 +113,10 @@ def _try_acquire(folder: Path, name: str) -> int | None:
 
 def _make_in_use_error(folder: Path, owner: dict[str, Any]) -> SetupError:
     return SetupError(
-        f"{folder} is in use by process {owner.get('pid', 'unknown')}"
-        f" on {owner.get('host', 'an unknown host')},"
-        f" started {owner.get('started', 'just now')};"
-        " wait for it to end, or give another folder with --out"
+        f"{folder} is in use by process {owner.get('pid', 'unknown')} on "
+        f"{owner.get('host', 'an unknown host')}, started "
+        f"{owner.get('started', 'just now')}; wait for it to finish, or choose another "
+        "directory with --out"
     )
 
 

@@ -80,7 +80,7 @@ def test_a_run_goes_on_with_fewer_hosts_and_takes_them_back(tmp_path, name):
     assert "continuing with 2 of 2 hosts (host = 2)" in errors
 
     lost, back = map(
-        int, re.findall(r"going on from the checkpoint of step (\d+)", errors)
+        int, re.findall(r"resuming from the checkpoint of step (\d+)", errors)
     )
     assert lost < back == events[1]["step"] < STEPS
     ended(launch(scheme, calm, "--set", f"train.steps={lost}"))

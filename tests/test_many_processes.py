@@ -235,7 +235,7 @@ def test_a_rank_is_killed_and_the_run_ends_bit_for_bit_the_same(tmp_path, rank):
     os.kill(pids[rank], signal.SIGKILL)
     _, errors = process.communicate(timeout=240)
     assert process.returncode == 0, errors
-    assert "going on from the checkpoint of step" in errors
+    assert "resuming from the checkpoint of step" in errors
     crash = json.loads((tmp_path / "killed" / "crash.json").read_text())
     assert (crash["rank"], crash["kind"], crash["code"]) == (rank, "signal", 9)
     assert not any(Path("/proc", str(pid)).exists() for pid in pids.values())

@@ -102,14 +102,14 @@ def _parse_record(path: Path, data: bytes) -> dict[str, Checksums]:
         # unpacks to more than its own size.
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             if sum(entry.file_size for entry in archive.infolist()) > len(data):
-                raise ValueError("it holds more than `write` has written")
+                raise ValueError("its contents are larger than the archive")
         with np.load(io.BytesIO(data), allow_pickle=False) as saved:
             checksums = {name: saved[name] for name in saved.files}
         if any(x.dtype != np.uint32 or x.ndim != 1 for x in checksums.values()):
-            raise ValueError("it holds something else than checksums")
+            raise ValueError("expected one-dimensional uint32 arrays")
     except Exception as error:  # NumPy and zipfile do not document what they raise
         raise SetupError(
-            f"{path} cannot be read: {format_reason(error)}; delete it to go on "
-            "without knowing whether the data have changed"
+            f"{path} cannot be read: {format_reason(error)}; delete it to resume "
+            "without checking the data for changes"
         ) from error
     return checksums

@@ -104,7 +104,7 @@ def describe_student(
         if meta["fields"].get(name) != value:
             meta["fields"][f"members' {name}"] = value
     # Overrides the remedy that `check_identity` suggests on a mismatch.
-    meta["way_out"] = "move the student's folder away to distill it again"
+    meta["way_out"] = "remove the student's directory to distill it again"
     return meta
 
 
@@ -250,21 +250,23 @@ def note_changes(saved: Meta, current: Meta, note: Callable[[str], None]) -> Non
     if schedules and before != after:
         names = ", ".join(f"`{name}`" for name in schedules)
         note(
-            f"train.steps was {before} and is {after}: {names}, which spans all steps,"
-            " goes on by the new number"
+            f"train.steps changed from {before} to {after}: {names} will be rescaled "
+            "to the new length"
         )
     if is_resharded(saved, current):
         old = _read_strings(saved, "fields").get(MESH) or "one device"
         new = _read_strings(current, "fields").get(MESH) or "one device"
         note(
-            f"the state was shared by {old}, and is by {new} now: sums are formed in "
-            "another order, so bits may differ"
+            f"resharding the state from {old} to {new}: the summation order changes, "
+            "so rounding may differ"
         )
     versions = describe_differences(
         _read_strings(saved, "versions"), _read_strings(current, "versions")
     )
     if versions:
-        note("the checkpoint is from other versions, so bits may differ:")
+        note(
+            "the checkpoint was saved with different versions, so rounding may differ:"
+        )
         for line in versions:
             note(line)
 

@@ -135,7 +135,7 @@ def read_manifest(folder: Path) -> Manifest:
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptCheckpointError(f"{path}: the manifest cannot be read") from error
     if not is_unchanged:
-        raise CorruptCheckpointError(f"{path}: the manifest is not what was written")
+        raise CorruptCheckpointError(f"{path}: the manifest has been modified")
     return manifest
 
 
@@ -156,7 +156,7 @@ def check_files(manifest: Manifest, folder: Path, subdirectory: str) -> None:
         files.check_folder(folder / subdirectory)
         for path in _list_files(folder / subdirectory):
             if path not in recorded:  # Orbax might read an unverified file.
-                raise CorruptCheckpointError(f"{path}: the manifest names no such file")
+                raise CorruptCheckpointError(f"{path}: not listed in the manifest")
 
 
 def sync_folder(folder: Path) -> None:
@@ -202,7 +202,7 @@ def _check_file(folder: Path, record: FileRecord) -> None:
         else:
             return
     raise CorruptCheckpointError(
-        f"{path}: the file is not what was written ({difference} differs)"
+        f"{path}: the file has been modified ({difference} differs)"
     )
 
 
@@ -217,8 +217,8 @@ def _classify_read_errors(path: Path) -> Iterator[None]:
         reason = format_reason(error)
         if error.errno not in _CORRUPTION_ERRNOS:
             raise SetupError(
-                f"{path} cannot be read: {reason}; its step may be whole: start again"
-                " once it can be read, or move the step away to go on from an older one"
+                f"{path} cannot be read: {reason}; the checkpoint may be intact: retry "
+                "once it is readable, or move it elsewhere to resume from an older one"
             ) from error
         warning = _ESCAPE_WARNING if reason == files.NOT_REGULAR else ""
         raise CorruptCheckpointError(f"{path}: {reason}{warning}") from error

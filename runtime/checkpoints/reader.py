@@ -91,7 +91,7 @@ class CheckpointReader:
         """
 
         def warn(step: int, error: CorruptCheckpointError) -> None:
-            self._warn(f"the checkpoint of step {step} is damaged: {error}")
+            self._warn(f"the checkpoint of step {step} is corrupt: {error}")
 
         return self._peers.run_on_first(lambda: self._find_latest_intact(warn))
 
@@ -168,8 +168,8 @@ class CheckpointReader:
         def convert(host_arrays: Arrays, targets: Arrays) -> Arrays:
             if any(name.startswith(residual_prefixes) for name in names):
                 self._warn(
-                    "the residuals of a codec belong to blocks of the old shards: they "
-                    "start with zeros"
+                    "resetting the codec's residuals to zero, since they depend on the "
+                    "old sharding"
                 )
             arrays = {}
             for name, target in targets.items():
@@ -281,9 +281,9 @@ class CheckpointReader:
             if saved.dtype in _X64_DTYPES:
                 # Orbax restores in threads, which `with jax.enable_x64` does not reach.
                 raise SetupError(
-                    f"`{saved.name}` of the checkpoint is {saved.dtype} and was "
-                    f"restored as {array.dtype}: switch 64-bit types on for the whole "
-                    'process, with `jax.config.update("jax_enable_x64", True)`'
+                    f"`{saved.name}` in the checkpoint is {saved.dtype} but was "
+                    f"restored as {array.dtype}: enable 64-bit types globally with "
+                    '`jax.config.update("jax_enable_x64", True)`'
                 )
         return arrays
 
@@ -325,7 +325,7 @@ class CheckpointReader:
             else:
                 return newest
         if corrupt:
-            raise RunError(f"every checkpoint in {self.folder} is damaged")
+            raise RunError(f"every checkpoint in {self.folder} is corrupt")
         return None
 
     def _verify(self, step: int) -> None:
@@ -353,7 +353,7 @@ def _make_mismatch_error(saved: _Records, abstract: Any) -> SetupError:
         {leaf.name: leaf.format_type() for leaf in saved},
         {leaf.name: leaf.format_type() for leaf in leaves.record_leaves(abstract)},
     )
-    title = "the checkpoint holds another state than this scheme trains:"
+    title = "the checkpoint's arrays do not match this scheme:"
     return SetupError("\n".join([title, *truncate_lines(lines)]))
 
 

@@ -38,9 +38,8 @@ class ReshardError(SetupError):
 
     def __init__(self, name: str) -> None:
         super().__init__(
-            f"`{name}` of the checkpoint belongs to the devices that it was saved "
-            "from: go on with the same mesh and parallelism, or give another "
-            "folder with --out"
+            f"`{name}` in the checkpoint cannot be resharded: resume with the same "
+            "mesh and parallelism, or choose another directory with --out"
         )
 
 

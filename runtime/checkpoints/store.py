@@ -100,7 +100,7 @@ class CheckpointStore(CheckpointReader):
             return self._find_latest_intact(self._quarantine)
         except RunError as error:
             raise RunError(
-                f"{error}; they were set aside and the next start begins at step 0"
+                f"{error}; they were renamed, and the next run will start at step 0"
             ) from error
 
     def check_free_space(self, state: Any) -> None:
@@ -125,9 +125,10 @@ class CheckpointStore(CheckpointReader):
             # File systems that do not track their capacity report zero blocks.
             if disk.f_blocks and free < needed:
                 raise SetupError(
-                    f"{self.folder} has no room for one checkpoint, of "
-                    f"{format_quantity(needed, 'B')}: {format_quantity(free, 'B')} are "
-                    "free; give a folder on another disk with --out"
+                    f"{self.folder} has too little space for a checkpoint "
+                    f"({format_quantity(needed, 'B')} needed, "
+                    f"{format_quantity(free, 'B')} free); choose a directory on "
+                    "another disk with --out"
                 )
 
         self._peers.run_on_first(check)
@@ -184,8 +185,8 @@ class CheckpointStore(CheckpointReader):
             renamed = path.with_suffix(f".damaged{number}")
         path.rename(renamed)
         self._warn(
-            f"the checkpoint of step {step} is damaged and was set aside"
-            f" as {renamed.name}: {corruption}"
+            f"the checkpoint of step {step} is corrupt and was renamed to "
+            f"{renamed.name}: {corruption}"
         )
 
 

@@ -77,14 +77,14 @@ def find_cluster(
             return cluster
     if coordinator is None or num_processes is None or process_id is None:
         raise SetupError(
-            "several processes need all of --coordinator HOST:PORT, --num-processes N "
-            "and --process-id I"
+            "a multi-process run needs all of --coordinator HOST:PORT, --num-processes "
+            "N and --process-id I"
         )
     _check_address(coordinator)
     if process_id >= num_processes:
         raise SetupError(
-            f"--process-id {process_id} of --num-processes {num_processes}: the last "
-            f"id is {num_processes - 1}"
+            f"--process-id {process_id} is out of range for --num-processes "
+            f"{num_processes}: the last id is {num_processes - 1}"
         )
     return Cluster("options", coordinator, num_processes, process_id)
 

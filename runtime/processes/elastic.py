@@ -97,7 +97,7 @@ def check_partition(scheme: Scheme) -> None:
     # `data` may be None, and not every data source supports partitioning.
     if getattr(scheme.data, "partition", None) is not None:
         raise SetupError(
-            "the number of copies cannot change with `partition`, which gives each "
+            "the number of replicas cannot change with `partition`, which gives each "
             "site its own examples: use a fixed number of hosts, without --resize"
         )
 

@@ -89,7 +89,7 @@ def report_aborts(
     _native_logs.append(log)
     atexit.register(log.unlink, missing_ok=True)
     # Publish the path now, because no handler runs if the process is killed.
-    set_exit_reason(f"the log of native code is in {log}")
+    set_exit_reason(f"the native log is in {log}")
 
     def handle(number: int) -> None:
         output = log.read_text(errors="replace")
@@ -98,7 +98,7 @@ def report_aborts(
             # JAX names the process if its heartbeats stopped.
             match = re.search(r"stopped sending heartbeats\):\n(\d+)\n", output)
             peer = f"process {match[1]}" if match else "another process"
-            failure = PeerLostError(f"{peer} was lost; the log of JAX is in {log}")
+            failure = PeerLostError(f"{peer} was lost; JAX's log is in {log}")
         set_exit_reason(str(failure))
         exit_with(failure)
 
@@ -115,7 +115,7 @@ def report_native_log(code: int, note: Callable[[str], None]) -> None:
     """
     for log in _native_logs:
         if code < 128 and log.exists() and log.stat().st_size:
-            note(f"the log of native code is in {log}")
+            note(f"the native log is in {log}")
         else:
             log.unlink(missing_ok=True)
 

@@ -128,7 +128,7 @@ def _listen(port: int) -> socket.socket:
             ("", port), family=family, dualstack_ipv6=dual_stack
         )
     except OSError as error:
-        advice = "give all processes another one, with --coordinator HOST:PORT"
+        advice = "choose another port for all processes with --coordinator HOST:PORT"
         if error.errno == errno.EADDRINUSE:
             raise PortInUseError(
                 f"port {port} of this host is in use: {advice}"
@@ -161,7 +161,7 @@ def _admit(
             refusal = None
             if hello["run"] != local.run:
                 refusal = (
-                    "another run, with a different scheme or folder, uses "
+                    "another run, with a different scheme or directory, uses "
                     f"{local.address}: give each run its own port, with --coordinator "
                     "HOST:PORT"
                 )

@@ -107,7 +107,7 @@ def supervise(config: LaunchConfig) -> None:
             if cause.is_final:
                 raise ChildExitError(summary, cause.code or 0)
             if restarts_left == 0:
-                raise RunError(f"{summary}; no restart is left")
+                raise RunError(f"{summary}; no restarts left")
             if num_restarts == 0:
                 # Optional: this lock only lets `diamondc status` show "restarting".
                 with contextlib.suppress(OSError, SetupError):

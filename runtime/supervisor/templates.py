@@ -67,11 +67,11 @@ def _render_slurm(job: SchedulerJob) -> str:
 #SBATCH --gpus-per-node={job.devices_per_host}
 #SBATCH --signal=TERM@120
 #SBATCH --requeue
-# On CPUs, leave --gpus-per-node out. The signal makes a run save and stop before its
+# On CPUs, omit --gpus-per-node. The signal makes a run save and stop before its
 # time is up; the same script continues from there.
-# The run folder must be on a file system that all nodes share.
+# The run directory must be on a file system that all nodes share.
 export JAX_LOCAL_DEVICE_IDS={job.local_devices}
-# JAX finds the processes by SLURM's variables. On CPUs, add --interface NAME where
+# JAX finds the processes from SLURM's variables. On CPUs, add --interface NAME if
 # the nodes' names do not resolve to the network to use.
 srun --kill-on-bad-exit=1 {job.command}
 """
@@ -81,11 +81,11 @@ def _render_mpi(job: SchedulerJob) -> str:
     """Returns a shell script that calls `mpirun` on the first host."""
     return f"""#!/bin/bash
 # Run on the first host; hosts.txt has a line "NAME slots=1" for each host.
-# The run folder must be on a file system that all hosts share.
+# The run directory must be on a file system that all hosts share.
 export JAX_LOCAL_DEVICE_IDS={job.local_devices}
-# Open MPI tells each process its number. Its version 5 no longer tells where the first
-# one is, so that this is said here, for every version; other jobs have other ports.
-# Without --bind-to none it would give each of two processes a single core.
+# Open MPI provides the ranks, but since version 5 not the address of rank 0, so
+# --coordinator passes it. The port is random to avoid clashes with other jobs.
+# Without --bind-to none, mpirun would give each of two processes a single core.
 mpirun -n {job.num_hosts} --hostfile hosts.txt --map-by node --bind-to none \\
   -x JAX_LOCAL_DEVICE_IDS \\
   {job.command} \\
@@ -101,7 +101,7 @@ def _render_k8s(job: SchedulerJob) -> str:
         f"            - {_quote_yaml(text)}" for text in ("run", *job.arguments)
     )
     return f"""# Needs an image with diamondc, and a volume claim `{name}` that all
-# pods may write to (ReadWriteMany): the scheme, its data and the run folder are there.
+# pods may write to (ReadWriteMany), holding the scheme, its data and the run directory.
 apiVersion: v1
 kind: Service
 metadata:
@@ -138,7 +138,7 @@ spec:
             - "--process-id=$(JOB_COMPLETION_INDEX)"
           resources:
             limits:
-              # Leave it out on CPUs.
+              # Omit this on CPUs.
               nvidia.com/gpu: {job.devices_per_host}
           volumeMounts:
             - name: shared

@@ -182,16 +182,16 @@ class Checkpointer:
                 state = store.restore_resharded(step, abstract, old_plan, engine.plan)
             else:
                 state = store.restore(step, abstract)
-        note = f"going on from the checkpoint of step {step}"
+        note = f"resuming from the checkpoint of step {step}"
         if resized_axis is not None:
-            note += f", with another number of copies over {resized_axis}"
+            note += f", with a different number of replicas over {resized_axis}"
         if step == total_steps:
             note += "; nothing is left to train"
         self._progress.note(note)
         if name := self._find_non_finite(state):
             raise RunError(
-                f"`{name}` in the checkpoint of step {step} is not finite: move"
-                f" {store.path(step)} away, or give another folder with --out"
+                f"`{name}` in the checkpoint of step {step} is not finite: move "
+                f"{store.path(step)} elsewhere, or choose another directory with --out"
             )
         return state
 
@@ -216,8 +216,8 @@ def _restart_exchanges(engine: Engine, state: Any, reset: set[str]) -> Any:
         return state
     if not isinstance(engine, Program):
         raise SetupError(
-            "the reference engine cannot begin exchanges anew: go on with them as they "
-            "were, or give another folder with --out"
+            "the reference engine cannot reinitialize exchanges: resume with the "
+            "original settings, or choose another directory with --out"
         )
     exchanges = [
         bound
@@ -227,9 +227,9 @@ def _restart_exchanges(engine: Engine, state: Any, reset: set[str]) -> Any:
     for bound in exchanges:
         if engine.plan.axis(bound.wire.axis).is_loose:
             raise SetupError(
-                f"the copies over `{bound.wire.axis}` differ, and cannot begin with "
-                "another `consistency`: go on with it as it was, or give another "
-                "folder with --out"
+                "cannot change `consistency`, because the replicas over "
+                f"`{bound.wire.axis}` have different parameters: resume with the "
+                "original setting, or choose another directory with --out"
             )
     names = frozenset(bound.exchange.name for bound in exchanges)
     # The slice omits the state's first and last fields, `step` and `average`.

@@ -138,8 +138,8 @@ class DailyLimit:
                 break
         expiry = datetime.fromtimestamp(entry.timestamp + DAY)
         return (
-            f"this site's policy allows {limit} a day, and {sent} have left it in the "
-            f"last 24 hours: the same command can go on after {expiry:%Y-%m-%d %H:%M}"
+            f"this site's policy allows {limit} a day, and {sent} were sent in the "
+            f"last 24 hours: rerun the command to resume after {expiry:%Y-%m-%d %H:%M}"
         )
 
     @contextlib.contextmanager
@@ -158,8 +158,8 @@ class DailyLimit:
                 files.write_atomic(folder, name, json.dumps(recent).encode())
         except (OSError, ValueError, TypeError, LookupError) as error:
             raise SetupError(
-                f"{self._ledger}, which counts what has left this site, cannot be "
-                f"used: {format_reason(error)}"
+                f"the traffic ledger {self._ledger} cannot be used: "
+                f"{format_reason(error)}"
             ) from error
 
 

@@ -16,6 +16,7 @@ network", arXiv 1503.02531, 2015.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any
 
 import jax
@@ -136,9 +137,7 @@ def make_reference_student(
     num_members = len(jax.tree.leaves(member_params)[0])
     assert scheme.distill is not None
     task = make_distillation_task(make_task(student, data), scheme.distill)
-    models = [
-        jax.tree.map(lambda x, k=k: x[k], member_params) for k in range(num_members)
-    ]
+    models = [jax.tree.map(itemgetter(k), member_params) for k in range(num_members)]
     engine = ReferenceEngine(student, task)
     return Student(
         engine, engine, lambda batch: predict_ensemble(teacher_task, models, batch)
@@ -157,9 +156,8 @@ def make_distillation_task(task: Task, term: Distill) -> Task:
     """
     if task.variables is not None:
         raise ValueError(
-            "`distill` trains a student on whole predictions, and this one has batch "
-            "statistics, dropout or other variables beside its parameters: name "
-            "another `model` in `distill`"
+            "`distill` does not support a student with batch statistics, dropout or "
+            "other non-parameter variables: choose a different `model` in `distill`"
         )
     predictions = task.predictions
     weight = term.weight

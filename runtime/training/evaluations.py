@@ -30,9 +30,8 @@ def check_metrics(criteria: Iterable[Best | Patience], names: Sequence[str]) -> 
     for criterion in criteria:
         if criterion.metric not in names:
             raise InvalidSchemeError(
-                f"`{term_name(criterion)}` cannot compare evaluations by "
-                f"`{criterion.metric}`: those of this run have "
-                f"{join_words(names, 'and')}"
+                f"`{term_name(criterion)}` uses the unknown metric "
+                f"`{criterion.metric}`: this run reports {join_words(names, 'and')}"
             )
 
 

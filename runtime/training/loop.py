@@ -38,8 +38,8 @@ from diamond.runtime.training.skipped_batches import NonFiniteError
 # Stop reasons that processes exchange. Any positive reason is a signal number.
 _DATA_FAILED, _QUOTA_EXCEEDED = 0, -1
 _PEER_STOP_MESSAGES = {
-    _DATA_FAILED: "another process cannot read its data any more",
-    _QUOTA_EXCEEDED: "the policy of another site lets no more bytes leave it today",
+    _DATA_FAILED: "another process can no longer read its data",
+    _QUOTA_EXCEEDED: "another site has reached its daily traffic limit",
 }
 
 
@@ -298,8 +298,7 @@ class _Loop:
             cause = data_error or quota_error or _PEER_STOP_MESSAGES[reason]
             raise RunError(f"{cause}; {self.checkpointer.describe_latest()}")
         raise RunInterruptedError(
-            f"stopped after step {step}; all is saved, and the same command goes on "
-            "from here",
+            f"stopped after step {step}; checkpoint saved, rerun the command to resume",
             signal_number=reason,
         )
 
@@ -314,8 +313,8 @@ class _Loop:
         skip_all = self.schedule.non_finite == "roll_back"
         skipped = self.checkpointer.skipped.add(step, failure, skip_all=skip_all)
         self.progress.note(
-            f"{failure}: going on from step {step} without the {len(skipped)} batches "
-            "before it"
+            f"{failure}: rolling back to step {step} and skipping {len(skipped)} "
+            "batches"
         )
         self.loss_tracker.discard()
         self.evaluations = {k: v for k, v in self.evaluations.items() if k <= step}

@@ -111,7 +111,7 @@ def plot_runs(folders: Sequence[Path], path: Path, axis: str | None = None) -> N
     format_time = FuncFormatter(lambda seconds, _: format_duration(seconds))
     panels = [
         _Panel("steps", lambda _, point: point.step, EngFormatter(sep=""), curves),
-        _Panel("time of training", lambda _, point: point.seconds, format_time, curves),
+        _Panel("training time", lambda _, point: point.seconds, format_time, curves),
     ]
     if senders:
         names = {mesh_axes[curve.name] for curve in senders}

@@ -69,7 +69,9 @@ class TrainingResult:
             (1, 10)
         """
         if self.program is None:
-            raise ValueError("only `diamond.run` with the engine `mesh` has a program")
+            raise ValueError(
+                "`load_model` requires a result of `diamond.run` on the `mesh` engine"
+            )
         reader = CheckpointReader(self.checkpoint.parent)
         step = self.best_step or self.steps
         state = reader.restore(step, self.program.abstract_state)

@@ -90,7 +90,7 @@ def run_session(
         trainer = session.engine(engine)
         if isinstance(trainer, Program) and trainer.executables.overlapped:
             axes = join_words(trainer.executables.overlapped, "and")
-            progress.note(f"exchanges over {axes} cross beside the next steps")
+            progress.note(f"exchanges over {axes} overlap with the next steps")
         # The reference engine only simulates communication, so it logs no traffic.
         count_bytes = make_byte_counter(session.plan) if engine == "mesh" else None
         result = train(

@@ -133,7 +133,9 @@ def list_runs(parent: Path) -> list[Path]:
     """
     folders = sorted(info.parent for info in parent.glob(f"*/{RUN_INFO}"))
     if not folders:
-        raise SetupError(f"there are no runs in {parent}/: name their folders")
+        raise SetupError(
+            f"there are no runs in {parent}/: pass the run directories as arguments"
+        )
     return folders
 
 
@@ -145,7 +147,8 @@ def _claim_folder(path: Path, info: dict[str, Any], stack: contextlib.ExitStack)
         # Never adopt a directory with the user's own files.
         if RUN_INFO not in names and not names.issubset(_EARLY_FILES):
             raise SetupError(
-                f"{path} is not empty and holds no run; give another folder with --out"
+                f"{path} is neither empty nor a run directory; choose another "
+                "directory with --out"
             )
         stack.enter_context(lock.hold_lock(path))
         # Reject symlinks and special files now, since a later failure would lose steps.
@@ -184,13 +187,13 @@ def _check_shared(path: Path, lock_text: str, peers: Peers) -> None:
     if not all(shared_by_rank):
         ranks = ", ".join(str(rank) for rank, ok in enumerate(shared_by_rank) if not ok)
         raise SetupError(
-            f"{path} must be one folder that all processes share, and process {ranks} "
-            "sees another one, or none: give a shared one with --out"
+            f"{path} is not shared with process {ranks}: choose a directory on a "
+            "shared file system with --out"
         )
     # Orbax requires equal paths, but would only complain at the first save.
     paths = sorted(set(peers.all_gather(str(path))))
     if len(paths) > 1:
         raise SetupError(
-            f"the processes know this folder by several names, {' and '.join(paths)}:"
-            " mount it at the same place on every host"
+            "the processes see the run directory under different paths, "
+            f"{' and '.join(paths)}: mount it at the same path on every host"
         )

@@ -80,5 +80,5 @@ def check_sent_bytes(
         raise InvalidSchemeError(
             f"{format_quantity(sent, 'B')} would leave this site in {plan.steps:,} "
             f"steps, and its policy allows {format_quantity(policy.bytes, 'B')}: "
-            "exchange less often, in a smaller codec, or for fewer steps"
+            "exchange less often, use a smaller codec, or train for fewer steps"
         )

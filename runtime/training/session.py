@@ -303,28 +303,17 @@ def open_session(
         description = user_parts.describe(task)
         if description and num_processes > 1:
             check_same_settings(peers, description)
+        student = None
+        if scheme.distill is not None:
+            student_scheme = student_of(scheme)
+            student_task = make_task(student_scheme, data)
+            student = Session(student_scheme, data, student_task, peers)
         session = Session(
-            scheme,
-            data,
-            task,
-            peers,
-            has_twins,
-            user_parts=description,
-            pretrained=pretrained,
-            student=_make_student_session(scheme, data, peers),
+            scheme, data, task, peers, has_twins, student, description, pretrained
         )
         if overlap and not (has_twins and can_overlap(session.plan)):
             raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)
         return session
-
-
-def _make_student_session(
-    scheme: Scheme, data: Dataset, peers: Peers
-) -> Session | None:
-    if scheme.distill is None:
-        return None
-    student = student_of(scheme)
-    return Session(student, data, make_task(student, data), peers)
 
 
 def _check_options(
@@ -333,8 +322,8 @@ def _check_options(
     """Raises `SetupError` unless the engine and the counts fit the scheme's mesh."""
     if engine not in ("mesh", "reference", None):
         raise SetupError(
-            f"`engine` is `mesh` or `reference`, not `{engine}`; actors are started "
-            "by `diamondc launch FILE.diamond --engine actors`"
+            f"`engine` must be `mesh` or `reference`, not `{engine}`; actors are "
+            "started by `diamondc launch FILE.diamond --engine actors`"
         )
     size = mesh_size(scheme)
     if num_devices is not None and num_devices != size:
@@ -346,8 +335,8 @@ def _check_options(
             if num_devices * axis.size % size == 0
         )
         raise SetupError(
-            f"--devices {num_devices}, but the mesh ({axes}) has {size} members; "
-            f"change the mesh{next(hints, '')}, or leave --devices out"
+            f"--devices {num_devices}, but the mesh ({axes}) has {size} devices; "
+            f"change the mesh{next(hints, '')}, or omit --devices"
         )
     if num_processes > 1 and engine != "mesh":
         raise SetupError(

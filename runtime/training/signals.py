@@ -105,7 +105,7 @@ class SignalListener:
         if callable(handler):
             handler(number, None)
             return  # The handler did not raise, so stop gracefully after this step.
-        self._progress.note(f"{signal.Signals(number).name}: leaving")
+        self._progress.note(f"{signal.Signals(number).name}: exiting")
         self._progress.stop()
         # `sys.exit` cannot interrupt a main thread that is busy inside XLA.
         os._exit(128 + number)

@@ -88,8 +88,8 @@ class SkippedBatches:
         self.num_rollbacks += 1
         if self.num_rollbacks > MAX_ROLLBACKS:
             raise RunError(
-                f"{failure}, after {MAX_ROLLBACKS} returns to step {checkpoint_step} "
-                "with other batches: lower the learning rate, or clip gradients"
+                f"{failure}, after {MAX_ROLLBACKS} rollbacks to step "
+                f"{checkpoint_step}: lower the learning rate, or clip gradients"
             )
         # Two batches, because a bad update only shows in the next step's loss.
         first = checkpoint_step if skip_all else max(checkpoint_step, failure.step - 2)

@@ -141,11 +141,11 @@ def read_run_info(folder: Path) -> Record:
         )
     except (OSError, ValueError) as error:
         raise SetupError(
-            f"{folder} holds no run: give a folder that `diamondc run` has trained in, "
-            "such as runs/NAME"
+            f"{folder} is not a run directory: pass an output directory of `diamondc "
+            "run`, such as runs/NAME"
         ) from error
     if not isinstance(info, dict) or not isinstance(info.get("steps"), int | None):
-        raise SetupError(f"{folder / RUN_INFO} is not what a run has written")
+        raise SetupError(f"{folder / RUN_INFO} is malformed")
     return info
 
 

@@ -224,7 +224,7 @@ def test_what_is_late_crosses_on_twins(call, tmp_path, scheme):
     late = ["--overlap", "--set", rule, "--set", "replicas.site.compression=none"]
     code, _, err = call("run", scheme, "--out", tmp_path / "out", *late)
     assert code == 0
-    assert "exchanges over `site` cross beside the next steps" in err
+    assert "exchanges over `site` overlap with the next steps" in err
     code, _, err = call("run", scheme, "--out", tmp_path / "other", "--overlap")
     assert code == 1
     assert "it needs `pipelined`, or `local` with a delay" in err

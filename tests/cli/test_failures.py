@@ -36,7 +36,7 @@ def test_out_of_memory_says_what_to_do(call, scheme, tmp_path, monkeypatch, kind
     monkeypatch.setattr("diamond.compiler.program.program.Program.step", burst)
     code, out, err = call("run", scheme, "--out", tmp_path / "run")
     assert (code, out) == (3, "")
-    assert "error: out of memory: take a smaller batch" in err
+    assert "error: out of memory: use a smaller batch" in err
     assert "planned memory per device" in err
     assert "parameters: 2.38 KiB" in err
 
@@ -48,7 +48,7 @@ def test_out_of_memory_elsewhere_is_no_bug(call, scheme, monkeypatch):
     monkeypatch.setattr("diamond.compiler.program.program.Program.certify", burst)
     code, _, err = call("explain", scheme, "--certify")
     assert (code, err.count("\n")) == (3, 1)
-    assert err.startswith("error: out of memory: take a smaller batch")
+    assert err.startswith("error: out of memory: use a smaller batch")
 
 
 def test_a_full_disk_is_no_bug(scheme):
@@ -130,7 +130,7 @@ def test_what_is_in_the_way_is_found_before_the_first_step(call, scheme, tmp_pat
     (out / "checkpoints").write_text("mine")
     code, _, err = call("run", scheme, "--out", out, "--set", "train.steps=300")
     assert (code, err.count("\n")) == (2, 1)
-    assert "checkpoints cannot be used: is no folder" in err
+    assert "checkpoints cannot be used: is a link or not a dir" in err
 
 
 def test_our_bug_ends_with_70_and_a_report(call, scheme, monkeypatch, tmp_path):

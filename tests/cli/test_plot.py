@@ -32,7 +32,7 @@ def test_runs_in_one_picture(call, folder, tmp_path):
     code, out, err = call("plot", folder, folder, "--to", picture)
     assert (code, out, err) == (0, f"plotted 2 runs in {picture}\n", "")
     text = picture.read_text()
-    for label in (str(folder), "steps", "time of training", "over `site`"):
+    for label in (str(folder), "steps", "training time", "over `site`"):
         assert label in text
     assert 2 <= text.count("B</text>") <= 6  # more labels of bytes run together
     call("plot", folder, "--axis", "chip", "--to", picture)

@@ -61,7 +61,7 @@ def test_a_run_goes_on_another_day(call, scheme, policy, tmp_path, monkeypatch):
     monkeypatch.setattr("diamond.runtime.training.daily_limit.DAY", 0)
     code, _, err = call(*arguments)
     assert code == 0
-    assert "going on from the checkpoint of step 3" in err
+    assert "resuming from the checkpoint of step 3" in err
 
 
 def test_actors_refuse_what_they_do_not_certify(call, scheme, policy):

@@ -38,7 +38,7 @@ def test_run_goes_on_and_ends_the_same(call, scheme, tmp_path):
     arguments = ("--format", "json", "--out")
     code, twice, err = call("run", scheme, *arguments, tmp_path / "twice")
     assert code == 0
-    assert "going on from the checkpoint of step 5" in err
+    assert "resuming from the checkpoint of step 5" in err
     _, once, _ = call("run", scheme, *arguments, tmp_path / "once")
     assert json.loads(twice)["metrics"] == json.loads(once)["metrics"]
 

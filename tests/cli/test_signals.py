@@ -95,8 +95,8 @@ def test_signals_at_moments_of_steps_evaluations_and_saves(scheme, tmp_path):
         saved = last_saved(out)
         assert process.returncode == 128 + number
         # Right after a save, while it compiles, it has nothing to save and leaves.
-        left = errors.endswith(": leaving\n")
-        assert left or f"stopped after step {saved}; all is saved" in errors
+        left = errors.endswith(": exiting\n")
+        assert left or f"stopped after step {saved}; checkpoint saved" in errors
 
 
 IN_TERMINAL = """

@@ -116,7 +116,7 @@ def test_all_runs_as_a_table(call, folder, tmp_path, monkeypatch):
 def test_what_is_no_run_is_refused(call, tmp_path, monkeypatch):
     code, out, err = call("status", tmp_path)
     assert (code, out) == (2, "")
-    assert "holds no run: give a folder that `diamondc run` has trained in" in err
+    assert "is not a run directory: pass an output directory of `diamondc run`" in err
     monkeypatch.chdir(tmp_path)
     assert "there are no runs in runs/" in call("status")[2]
 

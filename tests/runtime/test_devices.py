@@ -64,7 +64,7 @@ def test_a_platform_that_is_not_there_is_no_bug_of_ours():
         text=True,
         check=True,
     )
-    assert done.stdout.startswith("JAX finds no device (JAX_PLATFORMS=cuda)")
+    assert done.stdout.startswith("JAX found no device (JAX_PLATFORMS=cuda)")
 
 
 def test_fewer_than_there_are_may_be_used():

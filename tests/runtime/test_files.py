@@ -8,7 +8,7 @@ import pytest
 
 from diamond.runtime import files
 
-REFUSED = r"plain file|directory"
+REFUSED = r"regular file|directory"
 ODD: dict[str, object] = {
     "link": lambda path: path.symlink_to("notes"),
     "link to a device": lambda path: path.symlink_to("/dev/zero"),
@@ -45,14 +45,14 @@ def test_no_link_is_followed_on_the_way(folder):
     (folder / "inner" / "file").write_text("x")
     (folder / "way").symlink_to("inner")
     assert files.read_regular(folder, "inner/file", 1) == b"x"
-    with pytest.raises(OSError, match="plain file"):
+    with pytest.raises(OSError, match="regular file"):
         files.read_regular(folder, "way/file", 1)
 
 
 def test_a_file_with_another_name_elsewhere_is_not_written_over(folder):
     os.link(folder / "notes", folder / "mine")
     assert files.read_regular(folder, "mine", 8) == b"precious"
-    with pytest.raises(OSError, match="plain file"):
+    with pytest.raises(OSError, match="regular file"):
         files.open_regular(folder, "mine", os.O_WRONLY)
     files.write_atomic(folder, "mine", b"new")
     assert (folder / "notes").read_text() == "precious"

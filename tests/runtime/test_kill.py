@@ -76,7 +76,7 @@ def test_a_signal_saves_and_ends_with_its_code(tmp_path, number):
     assert process.returncode == 128 + number
     assert f"{number.name}: stopping after this step" in errors
     step = last_saved(folder)
-    assert f"stopped after step {step}; all is saved" in errors
+    assert f"stopped after step {step}; checkpoint saved" in errors
     assert params_of(folder, step).tobytes() == final_params(step).tobytes()
 
 

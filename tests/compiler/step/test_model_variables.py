@@ -240,7 +240,7 @@ def test_a_model_is_given_back_ready_to_be_used() -> None:
 
 def test_a_student_has_no_such_layers() -> None:
     task = make_task(Scheme("own", train=Train(precision="fp64")), model=Net)
-    with pytest.raises(ValueError, match="`distill` trains a student on whole"):
+    with pytest.raises(ValueError, match="`distill` does not support a student"):
         make_distillation_task(task, Distill())
 
 

@@ -107,5 +107,7 @@ def test_what_is_no_folder_of_records_is_refused_at_the_start(tmp_path, put):
     record(tmp_path, opened(tmp_path, 0)).write()
     (tmp_path / "blocks").rename(tmp_path / "other")
     put(tmp_path / "other", tmp_path / "blocks")
-    with pytest.raises(SetupError, match="blocks cannot be read: is no folder"):
+    with pytest.raises(
+        SetupError, match="blocks cannot be read: is a link or not a dir"
+    ):
         record(tmp_path, opened(tmp_path)).load()

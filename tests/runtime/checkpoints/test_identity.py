@@ -103,7 +103,7 @@ def test_training_may_become_longer_and_schedules_with_it():
         for steps in (10, 20)
     )
     (note,) = differences(saved, now)
-    assert note.startswith("train.steps was 10 and is 20: `warmup_cosine`, which spans")
+    assert note.startswith("train.steps changed from 10 to 20: `warmup_cosine` will")
 
 
 def test_without_such_a_schedule_there_is_nothing_to_tell():
@@ -138,7 +138,7 @@ def test_replicas_of_the_outermost_axis_come_and_go_where_they_may(name):
     now = describe_run(changed(mesh=MESHES[name]), "mesh", DATA)
     check_identity(saved, now, may_resize=True)
     assert find_resized_axis(saved, now) == "site"
-    with pytest.raises(SetupError, match="come and go with --resize"):
+    with pytest.raises(SetupError, match="new replica count with --resize"):
         check_identity(saved, now)
 
 
@@ -169,14 +169,16 @@ def test_a_file_that_changed_is_named():
         check_identity(saved, describe_run(SCHEME, "mesh", after))
     head, _, tail = str(error.value).splitlines()
     assert head == "`y.npy` has changed since this run began:"
-    assert tail == "go on with the data as it was, or give another folder with --out"
+    assert (
+        tail == "resume with the original data, or choose another directory with --out"
+    )
 
 
 def test_other_versions_are_told():
     now = describe_run(SCHEME, "mesh", DATA)
     now["versions"] = {**now["versions"], "jax": "99"}
     head, line = held_against(now)
-    assert "other versions" in head
+    assert "different versions" in head
     assert line.endswith("now 99")
 
 
@@ -207,7 +209,7 @@ def test_data_that_still_have_one_digest_need_no_other():
 @pytest.mark.parametrize("odd", ["text", ["a"], None, 1])
 def test_a_description_of_odd_types_is_another_scheme(odd):
     saved = migrate_digests({"fields": odd}, Fingerprint(DATA))
-    with pytest.raises(SetupError, match="another scheme"):
+    with pytest.raises(SetupError, match="a different scheme"):
         check_identity(saved, describe_run(SCHEME, "mesh", DATA))
 
 

@@ -44,7 +44,7 @@ def test_a_manifest_that_was_written_anew_by_hand_is_refused(folder):
     path = folder / "MANIFEST.json"
     path.write_text(path.read_text().replace('"step": 7', '"step": 8'))
     with pytest.raises(
-        CorruptCheckpointError, match=r"MANIFEST\.json: the manifest is not what"
+        CorruptCheckpointError, match=r"MANIFEST\.json: the manifest has been mod"
     ):
         manifest.read_manifest(folder)
 

@@ -57,11 +57,11 @@ def test_reading_changes_nothing(store, reader, warned):
     assert reader.latest_step() == 10
     assert reader.restore_latest(flat(0))["x"][0] == 1
     program = types.SimpleNamespace(abstract_state=flat(0))
-    with pytest.warns(UserWarning, match="step 20 is damaged"):
+    with pytest.warns(UserWarning, match="step 20 is corrupt"):
         state = diamond.restore(program, store.folder.parent)
     assert state["x"][0] == 1
     assert content_of(store.folder) == before
-    assert "step 20 is damaged" in warned[0]
+    assert "step 20 is corrupt" in warned[0]
     assert store.recover() == 10
     assert content_of(store.folder) != before
 
@@ -208,7 +208,7 @@ def test_what_has_the_name_of_the_folder_and_is_none_is_refused(
     (tmp_path / "other").mkdir()
     ODD[name](store.folder, tmp_path / "other")
     for use in (store.recover, reader.latest_step):
-        with pytest.raises((SetupError, RunError), match="is no folder"):
+        with pytest.raises((SetupError, RunError), match="is a link or not a dir"):
             use()
 
 
@@ -227,5 +227,5 @@ def test_no_room_for_a_checkpoint_is_found_before_it_is_needed(store, monkeypatc
         return types.SimpleNamespace(f_bavail=1, f_frsize=63, f_blocks=1)
 
     monkeypatch.setattr("os.statvfs", nearly_full)
-    with pytest.raises(SetupError, match=r"no room .* 64 B: 63 B are free"):
+    with pytest.raises(SetupError, match=r"little space .*64 B needed, 63 B free"):
         store.check_free_space(flat(0))

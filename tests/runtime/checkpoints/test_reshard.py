@@ -121,7 +121,7 @@ def test_residuals_in_blocks_start_anew(tmp_path, name) -> None:
     other, _ = open_at(BLOCKS[name].replace("host = 2", "host = 4"))
     state = store.restore_resharded(1, other.abstract_state, program.plan, other.plan)
     assert not any(np.any(leaf) for leaf in jax.tree.leaves(state.mixers))
-    assert "start with zeros" in notes[0]
+    assert "residuals to zero" in notes[0]
     other.step(state, data.batch_at(1))
 
 
@@ -129,7 +129,7 @@ def test_what_belongs_to_devices_is_refused(tmp_path) -> None:
     clauses = over_site("compression = powersgd(rank = 2, feedback = true)", 2)
     for steps, text in ((2, clauses), (4, clauses.replace("host = 2", "host = 4"))):
         if steps == 4:
-            with pytest.raises(SetupError, match="go on with the same mesh"):
+            with pytest.raises(SetupError, match="resume with the same mesh"):
                 diamond.run(scheme_of(text, steps), tmp_path / "run")
         else:
             diamond.run(scheme_of(text, steps), tmp_path / "run")

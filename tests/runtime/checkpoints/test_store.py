@@ -339,7 +339,7 @@ def test_a_file_that_cannot_be_read_now_is_not_damaged(store, monkeypatch, name,
 
     with monkeypatch.context() as patch:
         patch.setattr(manifest.files, "open_regular", refuse)
-        with pytest.raises(SetupError, match=r"cannot be read: .*start again"):
+        with pytest.raises(SetupError, match=r"cannot be read: .*retry once"):
             store.recover()
     assert [path.name for path in store.folder.iterdir()] == ["step-00000010"]
     assert store.recover() == 10
@@ -355,11 +355,13 @@ def without_records(path):
 def test_a_state_that_the_manifest_does_not_name_is_refused(store, tmp_path):
     path = store.save(10, flat(1), {})
     without_records(path)
-    with pytest.raises(CorruptCheckpointError, match="names no such file"):
+    with pytest.raises(CorruptCheckpointError, match="not listed in the manifest"):
         store.restore(10, flat(0))
     (path / "state").rename(tmp_path / "other")
     (path / "state").symlink_to(tmp_path / "other")
-    with pytest.raises(CorruptCheckpointError, match="state: is no folder, or a link"):
+    with pytest.raises(
+        CorruptCheckpointError, match="state: is a link or not a directory"
+    ):
         store.restore(10, flat(0))
 
 
@@ -367,6 +369,6 @@ def test_a_file_more_than_the_manifest_names_is_refused(store):
     path = store.save(10, flat(1), {})
     (path / "state" / "more").write_text("")
     with pytest.raises(
-        CorruptCheckpointError, match="state/more: the manifest names no such file"
+        CorruptCheckpointError, match="state/more: not listed in the manifest"
     ):
         store.restore(10, flat(0))

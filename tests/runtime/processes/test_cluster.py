@@ -74,9 +74,9 @@ def test_a_pod_needs_what_jax_detects_it_with(monkeypatch):
 @pytest.mark.parametrize(
     ("given", "words"),
     [
-        (("a:1", 2, None), "need all of"),
-        ((None, 2, 0), "need all of"),
-        (("a:1", None, None), "need all of"),
+        (("a:1", 2, None), "needs all of"),
+        ((None, 2, 0), "needs all of"),
+        (("a:1", None, None), "needs all of"),
         (("a:1", 2, 2), "the last id is 1"),
         (("a", 2, 0), "is not of the form HOST:PORT"),
         (("a:99999", 2, 0), "is not of the form HOST:PORT"),

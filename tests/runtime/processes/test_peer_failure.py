@@ -96,7 +96,7 @@ def test_what_native_code_prints_is_kept_at_a_bad_end_without_an_abort(end):
     )
     at_start, at_end = done.stdout.splitlines()
     assert at_start == at_end
-    log = Path(re.search(r"log of native code is in (\S+)$", at_end)[1])
+    log = Path(re.search(r"native log is in (\S+)$", at_end)[1])
     assert log.exists() == (end == "bad")
     if end == "bad":
         assert log.read_text() == "NCCL WARN"

@@ -53,7 +53,7 @@ def test_a_port_that_is_taken_is_named(address):
     [
         (
             {"num_processes": 2, "rank": 1, "run": "other"},
-            "another run, with a different scheme or folder, uses",
+            "another run, with a different scheme or directory, uses",
         ),
         (
             {"num_processes": 3, "rank": 2, "run": "tiny"},

@@ -43,7 +43,7 @@ def test_another_folder_by_the_same_name_is_refused(tmp_path, is_old):
         opened([paths[1]])
     results = opened(paths)
     assert {type(each) for each in results} == {SetupError}
-    assert all("process 1 sees another one" in str(each) for each in results)
+    assert all("not shared with process 1:" in str(each) for each in results)
 
 
 def test_one_folder_by_many_names(tmp_path):
@@ -59,7 +59,7 @@ def test_names_that_only_the_hosts_know_as_one_are_refused(tmp_path, monkeypatch
     monkeypatch.setattr(Path, "resolve", lambda path: path)
     results = opened([tmp_path / "run", tmp_path / "mount"])
     assert {type(each) for each in results} == {SetupError}
-    assert all("by several names" in str(each) for each in results)
+    assert all("under different paths" in str(each) for each in results)
 
 
 def test_a_folder_in_use_is_refused_to_all(tmp_path):
@@ -85,4 +85,4 @@ def test_a_student_elsewhere_is_refused(tmp_path):
     opened([tmp_path / "run"])
     (tmp_path / "run" / "student-00000020").symlink_to(tmp_path)
     (refusal,) = opened([tmp_path / "run"])
-    assert "`student-00000020`: is no folder, or a link" in str(refusal)
+    assert "`student-00000020`: is a link or not a directory" in str(refusal)

@@ -70,5 +70,5 @@ def test_a_run_that_is_stuck_is_stuck_where_it_is_furthest_back():
 
 
 def test_a_process_that_could_not_explain_its_end_has_left_word_of_its_log():
-    seen = WorkerStatus(1, -11, 0.1, 3, reason="the log of native code is in a.log")
+    seen = WorkerStatus(1, -11, 0.1, 3, reason="the native log is in a.log")
     assert find_cause([seen], 30).reason == seen.reason

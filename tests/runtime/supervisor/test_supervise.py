@@ -112,7 +112,7 @@ def test_a_report_that_cannot_be_written_ends_nothing(
     monkeypatch.setenv("STUB", "well SIGKILL")
     launched(tmp_path)
     none_is_left(starts, 4)
-    assert "crash.json could not be written: is no plain" in capfd.readouterr().err
+    assert "crash.json could not be written: is a link or" in capfd.readouterr().err
     assert (tmp_path / "notes").read_text() == "precious"
 
 

@@ -85,5 +85,5 @@ def test_another_optimizer_is_refused(tmp_path) -> None:
     lion = diamond.Call("lion", (("lr", 1e-3),))
     train = dataclasses.replace(scheme(6).train, optimizer=lion)
     other = dataclasses.replace(scheme(6), train=train)
-    with pytest.raises(SetupError, match="holds another state"):
+    with pytest.raises(SetupError, match="arrays do not match"):
         diamond.run(other, tmp_path, change=True)

@@ -84,5 +84,5 @@ def test_a_step_that_could_not_be_saved_is_not_the_best(tmp_path) -> None:
 def test_it_stops_by_default_and_where_no_batch_helps(tmp_path) -> None:
     with pytest.raises(RunError, match="so training stopped"):
         run(tmp_path / "stop", WithBadBatch(), "stop")
-    with pytest.raises(RunError, match="after 10 returns to step 10"):
+    with pytest.raises(RunError, match="after 10 rollbacks to step 10"):
         run(tmp_path / "skip", WithBadBatch(last=999), "skip")

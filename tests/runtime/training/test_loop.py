@@ -250,7 +250,7 @@ def test_no_room_for_a_checkpoint_ends_a_run_before_its_first_step(
     full = types.SimpleNamespace(f_bavail=0, f_frsize=512, f_blocks=9)
     monkeypatch.setattr("os.statvfs", lambda path: full)
     engine = Drift(bad_loss_at=1)
-    with pytest.raises(SetupError, match="no room for one checkpoint"):
+    with pytest.raises(SetupError, match="too little space for a checkpoint"):
         run(tmp_path, TrainingSchedule(20), engine)
     monkeypatch.undo()
     run(tmp_path, TrainingSchedule(20))
@@ -282,7 +282,7 @@ def test_it_is_refused_before_anything_is_told(tmp_path):
         meta={**meta, "steps": 9},
         progress=ProgressLines(told),
     )
-    assert "train.steps was 8 and is 9: `cosine`" in told.getvalue()
+    assert "train.steps changed from 8 to 9: `cosine`" in told.getvalue()
 
 
 def test_a_damaged_checkpoint_is_gone_around(tmp_path):
@@ -302,7 +302,7 @@ def test_a_checkpoint_of_another_scheme_is_refused(tmp_path):
 
 def test_a_folder_with_other_content_is_refused(tmp_path):
     (tmp_path / "thesis.tex").write_text("")
-    with pytest.raises(SetupError, match="holds no run"):
+    with pytest.raises(SetupError, match="nor a run directory"):
         run(tmp_path, TrainingSchedule(2))
 
 

@@ -38,6 +38,6 @@ def test_ctrl_c_during_a_run_saves_and_is_raised_in_the_caller(tmp_path):
         os.kill(os.getpid(), signal.SIGINT)
 
     threading.Thread(target=interrupt, daemon=True).start()
-    with pytest.raises(KeyboardInterrupt, match="all is saved"):
+    with pytest.raises(KeyboardInterrupt, match="checkpoint saved"):
         diamond.run(scheme, tmp_path / "run")
     assert list((tmp_path / "run" / "checkpoints").glob("step-*/MANIFEST.json"))

@@ -61,5 +61,5 @@ def test_sites_evaluated_apart():
 def test_metrics_that_need_all_examples_in_one_place():
     scheme, _ = load_text(TEXT.replace("mesh", "train { metrics = [f1] }\nmesh"))
     program, data = diamond.compile(scheme), diamond.open_data(scheme)
-    with pytest.raises(InvalidSchemeError, match="`metrics` needs them"):
+    with pytest.raises(InvalidSchemeError, match="`metrics` needs the examples"):
         make_evaluate_fn(program, of_process(data, (0,)), program.task, ALONE)
