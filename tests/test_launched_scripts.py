@@ -34,6 +34,7 @@ result = diamond.run(
     loss=lambda model, batch: jnp.mean((model(batch["x"])[:, 0] - batch["y"]) ** 2),
     data=diamond.dataset({"x": x, "y": x[:, 0]}, batch=8, held_out=0.5),
 )
+assert diamond.restore(result.program, sys.argv[1]).step == 6
 print(json.dumps(result.metrics))
 if "fail" in sys.argv:
     sys.argv[9]

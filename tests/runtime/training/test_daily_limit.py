@@ -34,7 +34,7 @@ def test_a_run_stops_before_it_sends_more(file, monkeypatch):
     limit = DailyLimit(file, 3 * SIZE, send_every, steps=100)
     # The third is kept for others that are in it when this process has to stop.
     assert follow(limit, 0, 100) == 2 * EVERY
-    assert "300 B a day, and 300 B have left" in limit.reserve_bytes(2 * EVERY)
+    assert "300 B a day, and 300 B were sent" in limit.reserve_bytes(2 * EVERY)
     # Another start knows of it, and the next day is another day.
     limit = DailyLimit(file, 3 * SIZE, send_every, steps=100)
     assert follow(limit, 2 * EVERY, 100) == 2 * EVERY
@@ -94,5 +94,5 @@ def test_an_exchange_that_no_day_allows(file):
 
 def test_a_damaged_count_is_not_ignored(file):
     file.write_text("[[1")
-    with pytest.raises(SetupError, match=r"site.diamond.sent, which counts"):
+    with pytest.raises(SetupError, match=r"site.diamond.sent cannot be used"):
         DailyLimit(file, 3 * SIZE, send_every, steps=100).reserve_bytes(0)
