@@ -307,7 +307,11 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
     peers: Peers = ALONE
     if jax.process_count() > 1:  # All processes must choose the same step.
         launched = LAUNCHED.get()
-        peers = find_peers(HEARTBEAT) if launched is None else launched.peers
+        peers = (
+            find_peers(DEFAULT_HEARTBEAT_SECONDS)
+            if launched is None
+            else launched.peers
+        )
     reader = CheckpointReader(RunFolder(Path(out)).checkpoints, peers=peers)
     state: State | None
     if step is None:
