@@ -2,15 +2,12 @@
 
 Exchanges between replicas use these instead of `jax.random` for stochastic rounding,
 simulated delays and random sparsity. There is no generator state, so a resumed run
-reproduces the samples of an uninterrupted one. Each sample is a cheap hash:
+reproduces the samples of an uninterrupted one. Each sample is a cheap hash of a key and
+the sample's position:
 
-    bits(key)[k] = mix(k g XOR key)          key = mix(mix(mix(seed) + count) + member)
-
-Here g is 2^32 divided by the golden ratio, `mix` is a bijective 32-bit hash, `count` is
-a step or exchange counter, and `member` is the rank along a mesh axis. A seed is
-derived by folding integers into h = 0, which keeps different uses independent:
-
-    h <- mix(h + word)       words: stream, axis, run seed, outer rank (, leaf index)
+    seed = seed_from(stream, ...)          # one per purpose
+    key = make_key(seed, count, member)    # one per step and rank along a mesh axis
+    noise = uniform(key, shape)
 
 References: C. Wellons, Prospecting for Hash Functions, 2018 ("lowbias32").
 """
@@ -23,6 +20,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+# 2^32 divided by the golden ratio. Multiplying by it scatters consecutive positions.
 _GOLDEN_RATIO = 0x9E3779B9
 _MODULUS = 2**32
 _Words = TypeVar("_Words", jax.Array, np.ndarray)
@@ -122,7 +120,7 @@ def _to_unit_interval(words: jax.Array) -> jax.Array:
 
 
 def _bits_at(key: jax.Array, positions: jax.Array) -> jax.Array:
-    words: jax.Array = _mix(positions * jnp.uint32(_GOLDEN_RATIO) ^ key)
+    words: jax.Array = _mix((positions * jnp.uint32(_GOLDEN_RATIO)) ^ key)
     return words
 
 

@@ -5,9 +5,9 @@ each component is a NamedTuple of pure functions returned by a factory. A `Rule`
 what to average and when, and a `Mixer` does the communication, optionally through a
 `Compressor` or `Codec`. Inside `shard_map`, a training step combines them as follows:
 
-    contribution = rule.contribute(values, x, rule_state)
+    contribution = rule.contribute(values, old_params, rule_state)
     mean, mixer_state = mixer.mean(contribution, mixer_state, pattern)
-    values, rule_state = rule.apply_mean(values, mean, x, rule_state)
+    values, rule_state = rule.apply_mean(values, mean, old_params, rule_state)
 
 Some algorithms cycle through several communication patterns, such as gossip partners.
 The index `pattern` is a Python int, so each pattern is traced without branches.
@@ -31,11 +31,18 @@ Payload = Any
 Leaves = list[Any]
 Shape = tuple[int, ...]
 OptimizerStatePolicy = Literal["keep", "average", "reset"]
+# The `reason` that a mixer displays on an axis of size 1.
+SINGLE_MEMBER_REASON = "one member: nothing is sent"
 
 
 def map_leaves(function: Callable[..., Any], *trees: Leaves | None) -> Leaves:
     """`jax.tree.map` with a precise return type; None entries are passed through."""
     return list(jax.tree.map(function, *trees))
+
+
+def map_with_index(function: Callable[[int, Any], Any], leaves: Leaves) -> Leaves:
+    """Applies `function(index, leaf)`. None entries are passed through but counted."""
+    return [None if x is None else function(i, x) for i, x in enumerate(leaves)]
 
 
 def skip_vectors(shape: Shape) -> str:
@@ -52,9 +59,9 @@ def skip_smaller_than(block: int) -> Callable[[Shape], str]:
     """
 
     def find_reason(shape: Shape) -> str:
-        if len(shape) < 2 or math.prod(shape) >= block:
-            return skip_vectors(shape)
-        return f"smaller than a block of {block}"
+        if len(shape) >= 2 and math.prod(shape) < block:
+            return f"smaller than a block of {block}"
+        return skip_vectors(shape)
 
     return find_reason
 
@@ -221,28 +228,29 @@ class DriftCorrection(NamedTuple):
 class Rule(NamedTuple):
     """A consistency model: what replicas average, when, and how they use the mean.
 
-    Below, `values` are gradients or updated parameters, depending on `subject`, and `x`
-    is the parameters at the start of the step.
+    Below, `values` are gradients or updated parameters, depending on `subject`, and
+    `old_params` are the parameters at the start of the step.
 
     Attributes:
         subject: "gradients" (before the optimizer) or "parameters" (after it).
         every: Number of steps between exchanges.
         init: `(params, mean_template) -> state` for one device.
-        contribute: `(values, x, state) -> leaves` to be averaged.
-        apply_mean: `(values, mean, x, state) -> (values, state)`.
+        contribute: `(values, old_params, state) -> leaves` to be averaged.
+        apply_mean: `(values, mean, old_params, state) -> (values, state)`.
         equations: The rule in symbols, with the mean written as `mean[...]`.
         begin: `(params, state) -> state`, called when a schedule activates the rule.
         reset_anchor: `(params, state) -> state`, called after all exchanges of a step
             to record the point from which the next displacement is measured.
         on_outer_move: `state -> state`, called after an exchange over an enclosing mesh
             axis has changed the parameters.
-        view: `(x, state) -> params` at which to evaluate the gradient. None means `x`.
+        view: `(old_params, state) -> params` at which to evaluate the gradient. None
+            means `old_params`.
         pending_means: Set if means are applied some steps after they are computed.
         delay: Steps until a mean is applied, if that happens between exchanges.
         is_shared: Whether all members hold the same state (gradient rules only).
         optimizer_state: Whether an exchange keeps, averages or resets that state.
-        correct_gradients: `(gradients, x, state) -> gradients`, called before the
-            optimizer at every step, whether or not an exchange is due.
+        correct_gradients: `(gradients, old_params, state) -> gradients`, called before
+            the optimizer at every step, whether or not an exchange is due.
         correct_params: `(params, state) -> params`, likewise after the optimizer.
     """
 

@@ -23,8 +23,9 @@ def format_sum(*terms: tuple[float, str]) -> str:
             continue
         factor = f"{abs(weight):g}"
         product = term if factor == "1" else f"{factor} {term}"
-        if text:
-            text += f" {'-' if weight < 0 else '+'} {product}"
+        if not text:
+            sign = "-" if weight < 0 else ""
         else:
-            text = f"-{product}" if weight < 0 else product
+            sign = " - " if weight < 0 else " + "
+        text += sign + product
     return text or "0"

@@ -12,12 +12,13 @@ u is a hash of the seed, the axis, the step and the replica's rank along this an
 outer axes, so a resumed run sees the same delays as an uninterrupted one.
 """
 
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Leaves
+from diamond.compiler.exchange.contract import Leaves, Rule
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.random_bits import Stream, make_key, uniform
 
@@ -71,10 +72,33 @@ def push_version(params: Leaves, versions: Versions) -> Versions:
     if versions.past is None:
         return Versions(clock + 1, None)
 
-    def replace_oldest(leaf: jax.Array, past: jax.Array) -> Any:
+    def replace_oldest(leaf: jax.Array, past: jax.Array) -> jax.Array:
         return jax.lax.dynamic_update_index_in_dim(past, leaf, clock % len(past), 0)
 
     return Versions(clock + 1, jax.tree.map(replace_oldest, params, versions.past))
+
+
+def make_stale_rule(
+    depth: int, view: Callable[[Leaves, Versions], Leaves], equations: tuple[str, ...]
+) -> Rule:
+    """Returns a rule that averages gradients and records the parameters at every step.
+
+    Args:
+        depth: Number of past versions to store.
+        view: `(params, versions) -> params` at which to evaluate the gradient.
+        equations: The rule in symbols, for display.
+    """
+    return Rule(
+        subject="gradients",
+        every=1,
+        init=lambda params, mean: init_versions(params, depth),
+        begin=lambda params, state: init_versions(params, depth),
+        view=view,
+        contribute=lambda gradients, params, state: gradients,
+        # `params` precede this step's update, so they have age 1 at the next step.
+        apply_mean=lambda _, mean, params, state: (mean, push_version(params, state)),
+        equations=equations,
+    )
 
 
 class DelayDistribution(NamedTuple):

@@ -78,7 +78,7 @@ Encoder = TypeVar("Encoder", Codec, Compressor)
 
 
 def _make_allreduce(
-    term: Any, compression: Compression, context: ExchangeContext
+    term: vocabulary.AllReduce, compression: Compression, context: ExchangeContext
 ) -> Mixer:
     if term.reduce == "adasum":
         return adasum(
@@ -90,7 +90,7 @@ def _make_allreduce(
         # Voting works for any shape, so only the `exclude` patterns exempt tensors.
         return majority(
             wire=context.wire,
-            uncompressed=_uncompressed_leaves(compression, context, none()),
+            uncompressed=_find_exempt_leaves(compression, context, none()),
         )
     return allreduce(
         wire=context.wire,
@@ -105,18 +105,20 @@ def _make_server(
     # The shard layout is fixed for the run, so it must suit every scheduled codec.
     schedule = context.all_compressions or (compression,)
     blocks = [make_codec(phase).block for phase in schedule]
-    uncompressed = [_uncompressed_leaves(phase, context) for phase in schedule]
+    uncompressed = [_find_exempt_leaves(phase, context) for phase in schedule]
     return parameter_server(
         wire=context.wire,
         codec=make_codec(compression),
         groups=group_leaves(blocks, uncompressed, len(context.tensors)),
-        uncompressed=_uncompressed_leaves(compression, context),
+        uncompressed=_find_exempt_leaves(compression, context),
         shards=term.shards,
         backup=term.backup,
     )
 
 
-def _make_local(term: Any, context: ExchangeContext, **options: Any) -> Rule:
+def _make_local(
+    term: vocabulary.Local, context: ExchangeContext, **options: Any
+) -> Rule:
     """Builds plain local SGD, or Streaming DiLoCo if any streaming option is set."""
     outer = _look_up(OUTERS, term.outer)(term.outer, context)
     if term.fragments == 1 and term.delay == 0 and term.merge == 0:
@@ -165,11 +167,11 @@ COMPRESSORS: dict[type, Callable[[Any, ExchangeContext], Compressor]] = {
         seed=context.wire.shared_seed_for(Stream.FACTORS),
     ),
     vocabulary.Ternary: lambda term, context: ternary(
-        clip=term.clip, size=context.wire.size
+        clip=term.clip, num_members=context.wire.size
     ),
     # The planner splits `onebit` into two stages, the second with `start = 0`.
     vocabulary.OneBit: lambda term, context: onebit(
-        warm=term.start > 0, adam=context.adam, size=context.wire.size
+        is_warmup=term.start > 0, adam=context.adam, num_members=context.wire.size
     ),
     vocabulary.Gradiveq: lambda term, context: gradiveq(
         slice=term.slice,
@@ -185,7 +187,7 @@ MIXERS: dict[type, Callable[[Any, Any, ExchangeContext], Mixer]] = {
     vocabulary.Gossip: lambda term, compression, context: gossip(
         wire=context.wire,
         codec=make_codec(compression),
-        uncompressed=_uncompressed_leaves(compression, context),
+        uncompressed=_find_exempt_leaves(compression, context),
         topology=term.topology,
         push_sum=term.push_sum,
     ),
@@ -200,7 +202,7 @@ OUTERS: dict[type, Callable[[Any, ExchangeContext], OuterOptimizer]] = {
         lr=term.lr,
         momentum=term.momentum,
         nesterov=term.nesterov,
-        size=context.wire.size,
+        num_replicas=context.wire.size,
     ),
 }
 CORRECTIONS: dict[type, Callable[[Any, vocabulary.Local], DriftCorrection]] = {
@@ -233,12 +235,12 @@ RULES: dict[type, Callable[..., Rule]] = {
 }
 
 # A missing implementation fails at import, not in the middle of a run.
-_FILE = "of compiler/exchange/tables.py"
-check_implementations("compression", (*CODECS, *COMPRESSORS), f"CODECS {_FILE}")
-check_implementations("centralization", MIXERS, f"MIXERS {_FILE}")
-check_implementations("outer", OUTERS, f"OUTERS {_FILE}")
-check_implementations("correction", CORRECTIONS, f"CORRECTIONS {_FILE}")
-check_implementations("consistency", RULES, f"RULES {_FILE}")
+_LOCATION = "of compiler/exchange/tables.py"
+check_implementations("compression", (*CODECS, *COMPRESSORS), f"CODECS {_LOCATION}")
+check_implementations("centralization", MIXERS, f"MIXERS {_LOCATION}")
+check_implementations("outer", OUTERS, f"OUTERS {_LOCATION}")
+check_implementations("correction", CORRECTIONS, f"CORRECTIONS {_LOCATION}")
+check_implementations("consistency", RULES, f"RULES {_LOCATION}")
 assert set(BLOCKWISE_CODECS) <= set(CODECS), (
     "a codec declared `is_blockwise` needs a row in CODECS"
 )
@@ -254,7 +256,7 @@ def make_codec(term: object) -> Codec:
         >>> make_codec(vocabulary.Int8(block=64)).block
         64
     """
-    return _skip_vectors(_look_up(CODECS, term)(term), term)
+    return _exempt_vectors(_look_up(CODECS, term)(term), term)
 
 
 def make_compressor(term: Compression, context: ExchangeContext) -> Compressor:
@@ -266,14 +268,14 @@ def make_compressor(term: Compression, context: ExchangeContext) -> Compressor:
     if type(term) in CODECS:
         compressor = compressed_mean(make_codec(term), context.wire.size)
     else:
-        compressor = _skip_vectors(_look_up(COMPRESSORS, term)(term, context), term)
+        compressor = _exempt_vectors(_look_up(COMPRESSORS, term)(term, context), term)
     reasons = find_uncompressed(
         context.tensors, compressor, getattr(term, "exclude", ())
     )
     return leave_uncompressed(compressor, reasons, len(context.tensors))
 
 
-def _skip_vectors(codec: Encoder, term: object) -> Encoder:
+def _exempt_vectors(codec: Encoder, term: object) -> Encoder:
     """Makes a codec or compressor skip vectors, unless it `encodes_vectors`."""
     if isinstance(term, VECTOR_CODECS):
         return codec
@@ -329,11 +331,12 @@ def is_exact(compression: Compression, centralization: Centralization) -> bool:
     return type(compression) in CODECS and make_codec(compression).is_exact
 
 
-def _uncompressed_leaves(
+def _find_exempt_leaves(
     compression: Compression, context: ExchangeContext, codec: Codec | None = None
 ) -> frozenset[int]:
     """Returns the indices of the leaves that the term excludes or the codec skips."""
-    codec = codec or make_codec(compression)
+    if codec is None:
+        codec = make_codec(compression)
     exclude = getattr(compression, "exclude", ())
     return frozenset(find_uncompressed(context.tensors, codec, exclude))
 

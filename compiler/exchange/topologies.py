@@ -1,8 +1,8 @@
 """Gossip topologies, as mixing matrices and as sequences of `ppermute` calls.
 
-In one round of gossip, member i of the N replicas along a mesh axis computes sum_j w_ij
-x_j for a mixing matrix W. The off-diagonal entries are decomposed into *hops*,
-permutations in which each member sends and receives at most once.
+In one round of gossip, member i of N along a mesh axis computes
+sum_j w_ij x_j for a mixing matrix W. The off-diagonal entries are decomposed into
+*hops*, permutations in which each member sends and receives at most once.
 
     complete      1 round: weight 1/N for every member
     ring          1 round: weight 1/3 for itself and for each neighbour
@@ -11,7 +11,7 @@ permutations in which each member sends and receives at most once.
     hypercube     log2 N rounds r: averages with member i XOR 2^r
     pairs         N - 1 rounds: averages with its opponent in a round-robin tournament
 
-Identical replicas stay identical if the rows of W sum to 1, and their mean is preserved
+Identical members stay identical if the rows of W sum to 1, and their mean is preserved
 if the columns do. A chain is only column-stochastic, so it needs push-sum.
 
 References: X. Lian et al., Can Decentralized Algorithms Outperform Centralized
@@ -64,8 +64,8 @@ class Mixing(NamedTuple):
 
 
 @functools.cache
-def make_mixings(topology: str, size: int) -> tuple[Mixing, ...]:
-    """Returns the repeating sequence of rounds for a topology of `size` members.
+def make_mixings(topology: str, num_members: int) -> tuple[Mixing, ...]:
+    """Returns the repeating sequence of rounds for a named topology.
 
     Raises:
         ValueError: If "hypercube" gets a size that is not a power of two, or "pairs" an
@@ -77,9 +77,9 @@ def make_mixings(topology: str, size: int) -> tuple[Mixing, ...]:
         >>> [round.hops[0].pairs[0] for round in make_mixings("exponential", 4)]
         [(3, 0), (2, 0)]
     """
-    if size == 1:
+    if num_members == 1:
         return (Mixing((1.0,), ()),)
-    return _TOPOLOGIES[topology](size)
+    return _TOPOLOGIES[topology](num_members)
 
 
 def mixing_matrix(mixing: Mixing) -> np.ndarray:
@@ -97,10 +97,10 @@ def mixing_matrix(mixing: Mixing) -> np.ndarray:
 
 
 @functools.cache
-def spectral_gap(topology: str, size: int) -> float:
+def spectral_gap(topology: str, num_members: int) -> float:
     """Returns the consensus rate per round, 1 - |lambda_2| of the mixing matrix.
 
-    A gap of 1 means that one cycle reaches the exact mean, and 0 that the replicas
+    A gap of 1 means that one cycle reaches the exact mean, and 0 that the members
     never converge. For a cycle of R rounds, |lambda_2| is the R-th root of the second
     largest eigenvalue modulus of the matrix product.
 
@@ -108,12 +108,12 @@ def spectral_gap(topology: str, size: int) -> float:
         >>> spectral_gap("complete", 4), round(spectral_gap("ring", 4), 3)
         (1.0, 0.667)
     """
-    rounds = make_mixings(topology, size)
-    product = np.eye(size)
+    rounds = make_mixings(topology, num_members)
+    product = np.eye(num_members)
     for mixing in rounds:
         product = mixing_matrix(mixing) @ product
     moduli = np.sort(np.abs(np.linalg.eigvals(product)))
-    second = float(moduli[-2]) if size > 1 else 0.0
+    second = float(moduli[-2]) if num_members > 1 else 0.0
     if second <= _EIGENVALUE_TOLERANCE:
         return 1.0
     per_round: float = second ** (1 / len(rounds))
@@ -122,35 +122,38 @@ def spectral_gap(topology: str, size: int) -> float:
 
 def _make_mixing(*senders: Sequence[int]) -> Mixing:
     """Builds a uniform round in which member i receives `senders[h][i]` in hop h."""
-    size = len(senders[0])
+    num_members = len(senders[0])
     self_weight = 1 / (len(senders) + 1)
-    weights = ((1 - self_weight) / len(senders),) * size
+    weights = ((1 - self_weight) / len(senders),) * num_members
     hops = [Hop(weights, tuple((j, i) for i, j in enumerate(hop))) for hop in senders]
-    return Mixing((self_weight,) * size, tuple(hops))
+    return Mixing((self_weight,) * num_members, tuple(hops))
 
 
-def _shift_ranks(distance: int, size: int) -> list[int]:
-    return [(i - distance) % size for i in range(size)]
+def _shift_ranks(distance: int, num_members: int) -> list[int]:
+    return [(i - distance) % num_members for i in range(num_members)]
 
 
-def _complete(size: int) -> tuple[Mixing, ...]:
-    senders = [_shift_ranks(distance, size) for distance in range(1, size)]
+def _complete(num_members: int) -> tuple[Mixing, ...]:
+    senders = [
+        _shift_ranks(distance, num_members) for distance in range(1, num_members)
+    ]
     return (_make_mixing(*senders)._replace(is_mean=True),)
 
 
-def _ring(size: int) -> tuple[Mixing, ...]:
-    if size == 2:  # The two neighbours coincide.
+def _ring(num_members: int) -> tuple[Mixing, ...]:
+    if num_members == 2:  # The two neighbours coincide.
         return _hypercube(2)
-    return (_make_mixing(_shift_ranks(1, size), _shift_ranks(-1, size)),)
+    return (_make_mixing(_shift_ranks(1, num_members), _shift_ranks(-1, num_members)),)
 
 
-def _chain(size: int) -> tuple[Mixing, ...]:
-    if size == 2:
+def _chain(num_members: int) -> tuple[Mixing, ...]:
+    if num_members == 2:
         return _hypercube(2)
     # Sender j uses the weight 1 / (1 + degree), so each column of W sums to 1.
-    weights = [1 / (1 + (j > 0) + (j < size - 1)) for j in range(size)]
-    rightward = tuple((j, j + 1) for j in range(size - 1))
-    leftward = tuple((j + 1, j) for j in range(size - 1))
+    degrees = [1] + [2] * (num_members - 2) + [1]
+    weights = [1 / (1 + degree) for degree in degrees]
+    rightward = tuple((j, j + 1) for j in range(num_members - 1))
+    leftward = tuple((j + 1, j) for j in range(num_members - 1))
     hops = (
         Hop((0.0, *weights[:-1]), rightward),
         Hop((*weights[1:], 0.0), leftward),
@@ -158,24 +161,27 @@ def _chain(size: int) -> tuple[Mixing, ...]:
     return (Mixing(tuple(weights), hops),)
 
 
-def _exponential(size: int) -> tuple[Mixing, ...]:
-    distances = [2**r for r in range((size - 1).bit_length())]
-    return tuple(_make_mixing(_shift_ranks(d, size)) for d in distances)
+def _exponential(num_members: int) -> tuple[Mixing, ...]:
+    distances = [2**r for r in range((num_members - 1).bit_length())]
+    return tuple(_make_mixing(_shift_ranks(d, num_members)) for d in distances)
 
 
-def _hypercube(size: int) -> tuple[Mixing, ...]:
-    levels = doubling_pairs(size, "topology = hypercube")
-    return tuple(_make_mixing([i ^ bit for i in range(size)]) for bit, _ in levels)
+def _hypercube(num_members: int) -> tuple[Mixing, ...]:
+    levels = doubling_pairs(num_members, "topology = hypercube")
+    return tuple(
+        _make_mixing([i ^ bit for i in range(num_members)]) for bit, _ in levels
+    )
 
 
-def _pairs(size: int) -> tuple[Mixing, ...]:
-    if size % 2:
+def _pairs(num_members: int) -> tuple[Mixing, ...]:
+    if num_members % 2:
         raise ValueError(
-            f"`topology = pairs` needs an even number of members, not {size}"
+            f"`topology = pairs` needs an even number of members, not {num_members}"
         )
     # Circle method: in round r, i and j are paired if i + j = 2r modulo N - 1. That
     # would pair member r with itself, so it takes the last member instead.
-    last, rounds = size - 1, []
+    last = num_members - 1
+    rounds = []
     for r in range(last):
         partners = [last if i == r else (2 * r - i) % last for i in range(last)]
         rounds.append(_make_mixing([*partners, r]))
@@ -223,7 +229,7 @@ def mix_compressed(
         codec: Encoding C, whose block size divides n.
         key: Key for stochastic rounding.
         mixing: Weights and hops of the round.
-        wire: Collectives over the replica axis.
+        wire: Collectives over the mesh axis.
 
     Returns:
         x_i + sum_{j != i} w_ij C(x_j) - (1 - w_ii) C(x_i).
@@ -232,11 +238,8 @@ def mix_compressed(
     decoded = codec.decode(payload, vector.dtype)
     if mixing.is_mean:
         payloads = jax.tree.map(wire.all_gather, payload)
-        return (
-            vector
-            + average_payloads(payloads, wire.size, codec, vector.dtype)
-            - decoded
-        )
+        mean = average_payloads(payloads, wire.size, codec, vector.dtype)
+        return vector + mean - decoded
     total = vector
     for hop in mixing.hops:
         received = jax.tree.map(lambda x, hop=hop: wire.permute(x, hop.pairs), payload)
@@ -256,28 +259,28 @@ def _local_weight(
     return jnp.asarray(weights, dtype)[wire.rank()]
 
 
-def check_power_of_two(size: int, setting: str) -> None:
-    """Raises a ValueError that names `setting` unless `size` is a power of two."""
-    if size & (size - 1):
+def check_power_of_two(num_members: int, setting: str) -> None:
+    """Raises a ValueError naming `setting` unless `num_members` is a power of two."""
+    if num_members & (num_members - 1):
         raise ValueError(
-            f"`{setting}` needs a power of two as the number of members, not {size}"
+            f"`{setting}` requires a power-of-two axis size, got {num_members}"
         )
 
 
-def doubling_pairs(size: int, setting: str) -> list[tuple[int, Pairs]]:
+def doubling_pairs(num_members: int, setting: str) -> list[tuple[int, Pairs]]:
     """Returns `(distance, ppermute pairs)` for each level of recursive doubling.
 
     Args:
-        size: Number of members along the axis.
+        num_members: Number of members along the axis.
         setting: The user's option that requires doubling, for the error message.
 
     Raises:
-        ValueError: If `size` is not a power of two.
+        ValueError: If `num_members` is not a power of two.
 
     Example:
         >>> [distance for distance, _ in doubling_pairs(8, "tree")]
         [1, 2, 4]
     """
-    check_power_of_two(size, setting)
-    distances = [2**level for level in range(size.bit_length() - 1)]
-    return [(d, tuple((i, i ^ d) for i in range(size))) for d in distances]
+    check_power_of_two(num_members, setting)
+    distances = [2**level for level in range(num_members.bit_length() - 1)]
+    return [(d, tuple((i, i ^ d) for i in range(num_members))) for d in distances]

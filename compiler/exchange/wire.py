@@ -102,7 +102,9 @@ class Wire(NamedTuple):
             >>> wire.seed_for(Stream.AGES) == wire.seed_for(Stream.AGES, seed=4)
             False
         """
-        words = stream, self._axis_hash, self.seed if seed is None else seed
+        if seed is None:
+            seed = self.seed
+        words = (stream, self._axis_hash, seed)
         if self.outer_rank is None:
             return seed_from(*words, 0)
         return fold_in(seed_from(*words), self.outer_rank())
@@ -185,13 +187,13 @@ class MessageRecorder:
 
         def record_sum(tree: Any) -> Any:
             """Records one message per dtype, because XLA fuses such all-reduces."""
-            sizes: Counter[str] = Counter()
+            elements_by_dtype: Counter[str] = Counter()
             for leaf in jax.tree.leaves(tree):
-                sizes[hlo_dtype(leaf.dtype)] += int(leaf.size)
+                elements_by_dtype[hlo_dtype(leaf.dtype)] += int(leaf.size)
             if size > 1:
                 self.messages += [
                     Message("all-reduce", dtype, elements, axis=axis)
-                    for dtype, elements in sizes.items()
+                    for dtype, elements in elements_by_dtype.items()
                 ]
             return tree
 

@@ -37,7 +37,7 @@ from diamond.compiler.plan.plan import (
 )
 from diamond.compiler.program.executables import Executables, add_shardings
 from diamond.compiler.program.program import Program
-from diamond.compiler.step.clip_and_accumulate import Gradients
+from diamond.compiler.step.clip_and_accumulate import GradientResult
 from diamond.compiler.step.lower import lower
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import BatchShapes, Metrics, Task
@@ -74,7 +74,7 @@ class PendingStep(NamedTuple):
     state: State
     batch: Batch
     rank: int
-    gradients: Gradients | None
+    gradients: GradientResult | None
 
 
 class _GroupStep(NamedTuple):

@@ -71,16 +71,17 @@ def bind_exchange(
             trace without a mesh.
     """
     agreement = exchange.agreement
+    axis = plan.axis(agreement.axis)
 
     def find_positions(index: int) -> jax.Array:
-        sizes = {axis.name: axis.size for axis in plan.axes}
+        sizes = {mesh_axis.name: mesh_axis.size for mesh_axis in plan.axes}
         return global_indices(plan.tensors[exchange.leaves[index]], sizes)
 
     wire = _bind_wire(plan, agreement.axis, make_wire)
     if getattr(agreement.centralization, "weights", "equal") == "examples":
         # Weight each member by the size of its dataset, as in federated averaging.
-        examples = plan.axis(agreement.axis).examples
-        wire = wire._replace(weights=tuple(num / sum(examples) for num in examples))
+        total = sum(axis.examples)
+        wire = wire._replace(weights=tuple(count / total for count in axis.examples))
     context = ExchangeContext(
         wire=wire,
         tensors=tuple(plan.local_tensors[index] for index in exchange.leaves),
@@ -91,7 +92,7 @@ def bind_exchange(
             if other.axis == agreement.axis
         ),
         sharding_axes=find_sharding_axes(
-            [_bind_wire(plan, axis, make_wire) for axis in plan.shard_axes],
+            [_bind_wire(plan, name, make_wire) for name in plan.shard_axes],
             [axes_within_layers(plan.tensors[index]) for index in exchange.leaves],
         ),
         global_positions=find_positions if plan.shard_axes else None,
@@ -99,6 +100,7 @@ def bind_exchange(
     # The state keys appear in checkpoints, so their format must not change.
     fragment = f".{exchange.fragment}" if exchange.fragment else ""
     subject = f"{agreement.axis}.{exchange.subject}"
+    is_last_fragment = exchange.fragment == count_fragments(agreement) - 1
     return BoundExchange(
         exchange=exchange,
         rule=bind_rule(plan, agreement, context),
@@ -106,9 +108,7 @@ def bind_exchange(
         wire=context.wire,
         rule_key=clause_key(agreement) + fragment,
         mixer_key=f"{subject}.{agreement.codec_index}{fragment}",
-        carries_variables=bool(plan.variables)
-        and plan.axis(agreement.axis).is_loose
-        and exchange.fragment == count_fragments(agreement) - 1,
+        carries_variables=bool(plan.variables) and axis.is_loose and is_last_fragment,
     )
 
 
@@ -119,25 +119,26 @@ def count_fragments(agreement: Agreement) -> int:
 
 
 def _bind_wire(plan: Plan, name: str, make_wire: WireFactory) -> Wire:
-    sizes = [(axis.name, axis.size) for axis in plan.axes]
-    outer = tuple(sizes[: [axis for axis, _ in sizes].index(name)])
+    """Returns the seeded collectives over the mesh axis `name`."""
+    position = [axis.name for axis in plan.axes].index(name)
+    outer = tuple((axis.name, axis.size) for axis in plan.axes[:position])
     return make_wire(name, plan.axis(name).size, outer)._replace(seed=plan.seed)
 
 
 def bind_rule(plan: Plan, agreement: Agreement, context: ExchangeContext) -> Rule:
     """Builds the consistency rule of an agreement."""
-    repeats = plan.axis(agreement.axis).repeats
-    if repeats > 1:
+    axis = plan.axis(agreement.axis)
+    if axis.repeats > 1:
         # Gradient coding replaces `synchronous`, the only rule it is legal with.
-        return coded(stragglers=repeats - 1, wire=context.wire)
+        return coded(stragglers=axis.repeats - 1, wire=context.wire)
+    is_lossless = is_exact(agreement.compression, agreement.centralization)
     return make_rule(
         agreement.consistency,
         agreement.centralization,
         context,
         # With a quorum, a late member must send its displacement. Averaging in its
         # stale parameters would undo the other members' progress.
-        is_exact=is_exact(agreement.compression, agreement.centralization)
-        and not plan.axis(agreement.axis).has_quorum,
+        is_exact=is_lossless and not axis.has_quorum,
         has_anchor=_needs_anchor(plan, agreement),
     )
 

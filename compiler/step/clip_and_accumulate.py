@@ -57,12 +57,12 @@ def with_clipping(
         return optimizer
 
     def update(gradients: Params, state: optax.OptState, params: Params = None) -> Any:
-        leaves, tree = jax.tree.flatten(gradients)
+        leaves, treedef = jax.tree.flatten(gradients)
         if needs_gradient is not None:
             pairs = zip(leaves, needs_gradient, strict=True)
             leaves = [x if is_needed else jnp.zeros_like(x) for x, is_needed in pairs]
         clipped = clip_by_global_norm(leaves, sharding_axes, max_norm)
-        return optimizer.update(jax.tree.unflatten(tree, clipped), state, params)
+        return optimizer.update(jax.tree.unflatten(treedef, clipped), state, params)
 
     return optax.GradientTransformation(optimizer.init, update)
 
@@ -98,17 +98,17 @@ def find_sharded_parameters(
     return find_sharding_axes(wires, [tensor.axes for tensor in tensors])
 
 
-Gradients = tuple[Metrics, Params, Any]
+GradientResult = tuple[Metrics, Params, Any]
 """(metrics including "loss", gradients, updated non-parameter variables)."""
 
 
 def accumulate_gradients(
-    value_and_grad: Callable[[Params, Any, Batch], Gradients],
+    value_and_grad: Callable[[Params, Any, Batch], GradientResult],
     params: Params,
     variables: Any,
     batch: Batch,
     microbatches: int,
-) -> Gradients:
+) -> GradientResult:
     """Averages metrics and gradients over sequential microbatches.
 
     Args:
@@ -135,20 +135,19 @@ def accumulate_gradients(
         # Make the parameters depend on the microbatch. Otherwise XLA hoists ZeRO's
         # all-gather out of the loop, and the full parameters stay in memory throughout.
         tied_params, microbatch = jax.lax.optimization_barrier((params, microbatch))
-        total, variables = carry
-        *result, variables = value_and_grad(tied_params, variables, microbatch)
-        total = jax.tree.map(
-            lambda total, new: total + new * (1 / microbatches), total, result
+        totals, variables = carry
+        metrics, grads, variables = value_and_grad(tied_params, variables, microbatch)
+        totals = jax.tree.map(
+            lambda total, x: total + x * (1 / microbatches), totals, (metrics, grads)
         )
-        return (total, variables), None
+        return (totals, variables), None
 
     # Trace for the accumulator's shapes: gradients may be sharded unlike `params`.
     first = {name: array[0] for name, array in stacked.items()}
-    *shapes, _ = jax.eval_shape(value_and_grad, params, variables, first)
-    zeros = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), shapes)
-    ((metrics, gradients), variables), _ = jax.lax.scan(
-        add, (zeros, variables), stacked
-    )
+    metrics, gradients, _ = jax.eval_shape(value_and_grad, params, variables, first)
+    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), (metrics, gradients))
+    (totals, variables), _ = jax.lax.scan(add, (zeros, variables), stacked)
+    metrics, gradients = totals
     return metrics, gradients, variables
 
 

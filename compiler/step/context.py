@@ -123,7 +123,8 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
     needs_gradient = [tensor.needs_gradient for tensor in plan.tensors]
     optimizer = with_clipping(task.optimizer, plan.clip, sharding_axes, needs_gradient)
     # XLA handles the partitioned axis, so the manually sharded model must not see it.
-    manual_axes = [a for a in plan.axes if not partition or a.name != partition.axis]
+    xla_axis = partition.axis if partition else None
+    manual_axes = [axis for axis in plan.axes if axis.name != xla_axis]
     return StepContext(
         plan=plan,
         task=task._replace(optimizer=optimizer),

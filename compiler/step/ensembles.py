@@ -50,7 +50,8 @@ def make_measure(axes: Sequence[MeshAxis], task: Task) -> MeasureFn:
         return task.measure
     assert isinstance(axis.strategy, vocabulary.Ensemble)
     assert task.predictions is not None
-    predictions, consolidation = task.predictions, axis.strategy.consolidation
+    predictions = task.predictions
+    consolidation = axis.strategy.consolidation
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
         # All members see the same batch. `outputs` is [members, examples, ...].

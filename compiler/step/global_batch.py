@@ -21,7 +21,7 @@ batch size under memory limited setup", arXiv 2101.06983, 2021.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -31,13 +31,19 @@ from diamond.compiler.compat import dce_jaxpr
 from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to_fp32
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.clip_and_accumulate import (
-    Gradients,
+    GradientResult,
     accumulate_gradients,
     split_microbatches,
 )
 from diamond.compiler.step.local_loss import Loss
 from diamond.compiler.step.model_variables import Variables, is_float
-from diamond.compiler.step.task import Batch, Metrics, Params, override_gather
+from diamond.compiler.step.task import (
+    Batch,
+    BatchShapes,
+    Metrics,
+    Params,
+    override_gather,
+)
 
 EXAMPLES_SCOPE = "examples"  # suffix of the named scope of the gathers
 _GRADIENT = "diamond.gradient"  # prefix of the batch keys of cached cotangents
@@ -113,7 +119,7 @@ def make_gradient_cached_loss(
 
     def differentiate(
         differentiable: Outputs, variables: Variables, batch: Batch
-    ) -> Gradients:
+    ) -> GradientResult:
         gradient, (metrics, variables) = jax.grad(loss_of_outputs, has_aux=True)(
             differentiable, variables, batch
         )
@@ -156,19 +162,27 @@ def _replace_output(
     return replaced
 
 
+class GatherUsage(NamedTuple):
+    """Describes the calls that a loss makes to `gather_batch`.
+
+    Attributes:
+        have_gradients: For each gathered array, whether gradients flow through it.
+        is_nested: Whether any gathered array depends on another one.
+    """
+
+    have_gradients: tuple[bool, ...]
+    is_nested: bool
+
+
 def find_gathered(
-    loss: Callable[..., Any], params: Params, batch: Any
-) -> tuple[tuple[bool, ...], bool]:
+    loss: Callable[..., Any], params: Params, batch: BatchShapes
+) -> GatherUsage:
     """Traces a loss, without running it, to analyze its calls to `gather_batch`.
 
     Args:
         loss: `(params, batch) -> loss`.
         params: Abstract parameters.
         batch: Abstract batch.
-
-    Returns:
-        A flag per gathered array that is True if gradients flow through it to the
-        parameters, and whether any gathered array depends on another one.
     """
 
     def gather(params: Params, marker: Any, batch: Batch) -> list[jax.Array]:
@@ -187,7 +201,8 @@ def find_gathered(
         def gather_floats(params: Params) -> list[jax.Array]:
             return [x for x in gather(params, True, batch) if is_float(x)]
 
-        return jax.vjp(gather_floats, params)[1](cotangents)
+        _, pullback = jax.vjp(gather_floats, params)
+        return pullback(cotangents)
 
     traced = jax.make_jaxpr(gather)(params, True, batch)
     floats = [x for x in traced.out_avals if is_float(x)]
@@ -197,9 +212,10 @@ def find_gathered(
     # An output is differentiable if the VJP uses its cotangent (the last inputs).
     gradient = jax.make_jaxpr(differentiate)(params, batch, floats)
     _, is_used = dce_jaxpr(gradient.jaxpr, [True] * len(gradient.out_avals))
+    # Only float outputs have a cotangent, so only they consume a flag.
     is_live = iter(is_used[len(is_used) - len(floats) :])
     have_gradients = tuple(is_float(x) and next(is_live) for x in traced.out_avals)
-    return have_gradients, is_nested
+    return GatherUsage(have_gradients, is_nested)
 
 
 def _gather_axis(x: jax.Array, axis: str) -> jax.Array:

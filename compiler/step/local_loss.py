@@ -22,7 +22,7 @@ from diamond.compiler.step.weighted_loss import pop_weight_factor
 Loss = Callable[[Params, Variables, Batch], tuple[Any, Variables]]
 """(params, variables, batch) -> (`loss` or `(loss, aux)`, updated variables)."""
 
-# The part of the model that each strategy shards, for error messages.
+# The part of the model that each field of `ModelAxes` shards, for error messages.
 _SHARDED_PARTS = {
     "tensor": "layers",
     "sequence": "tokens",
@@ -45,11 +45,10 @@ def make_local_loss(axes: Sequence[MeshAxis], groups: ModelAxes, task: Task) -> 
         ValueError: If `groups` shards a model that has no sharded implementation.
     """
     if groups != UNSHARDED and task.sharded_loss is None:
-        group = next(group for group in groups if group is not None)
-        strategy = group.scope.rpartition(".")[2]  # Scopes end in `axis.strategy`.
+        strategy = next(name for name in _SHARDED_PARTS if getattr(groups, name))
         raise ValueError(
-            f"`{strategy} over {group.axis}` cuts the {_SHARDED_PARTS[strategy]} of "
-            "a built-in model, but this model is user-defined: use `zero`, or a "
+            f"`{strategy} over {getattr(groups, strategy).axis}` cannot shard the "
+            f"{_SHARDED_PARTS[strategy]} of a user-defined model: use `zero` or a "
             "built-in model"
         )
     loss: Loss
@@ -61,6 +60,7 @@ def make_local_loss(axes: Sequence[MeshAxis], groups: ModelAxes, task: Task) -> 
     elif groups != UNSHARDED and task.sharded_loss is not None:
         loss = _pass_variables(task.sharded_loss(groups))
     else:
+        # Use the most informative variant that the task has.
         loss = _pass_variables(task.loss_and_aux or task.weighted_loss or task.loss)
 
     def normalized_loss(params: Params, variables: Variables, batch: Batch) -> Any:

@@ -36,10 +36,10 @@ from diamond.compiler.step.model_variables import (
     init_variables,
 )
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
-from diamond.compiler.step.task import Batch, Params
+from diamond.compiler.step.task import Batch, Metrics, Params
 from diamond.compiler.step.xla_partition import XlaPartition
 
-Step = Callable[[StateArrays, Batch], tuple[StateArrays, Any]]
+Step = Callable[[StateArrays, Batch], tuple[StateArrays, Metrics]]
 
 
 class Lowering(NamedTuple):
@@ -77,31 +77,32 @@ class Lowering(NamedTuple):
 
 def lower(context: StepContext) -> Lowering:
     """Builds the initialization, step and consolidation functions for a context."""
-    plan, task, model = context.plan, context.task, context.model
+    task, model = context.task, context.model
     specs = context.specs
-    ensemble = find_ensemble_axis(plan.axes)
+    ensemble = find_ensemble_axis(context.plan.axes)
     # Ensemble members are never averaged, so their leading dim is preserved.
     member_dims = 1 if ensemble else 0
 
     def init_replicas(params: Params, variables: Variables) -> StateArrays:
+        """Builds one device's state from the initial model."""
         params = drop_dims(params, member_dims)
         variables = drop_dims(variables, member_dims)
         local = init_state(params, variables, task, model, context.exchanges)
         return context.add_replica_dims(local)
 
     def make_step(due: DueExchanges) -> Step:
+        """Returns the step function that runs exactly the exchanges in `due`."""
         active = context.select_due(due)
         if context.partition is not None:
             return _make_partitioned_step(context, context.partition, active)
 
-        def body(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Any]:
+        def body(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Metrics]:
             local = context.drop_replica_dims(arrays)
-            local, loss = member_step(local, batch, task, model, active)
-            # Return one loss per batch shard, so that logging needs no collective.
-            losses = add_dims(loss, len(specs.losses))
-            return context.add_replica_dims(local), losses
+            local, metrics = member_step(local, batch, task, model, active)
+            # Return one value per batch shard, so that logging needs no collective.
+            return context.add_replica_dims(local), add_dims(metrics, len(specs.losses))
 
-        def step(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Any]:
+        def step(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Metrics]:
             # The specs depend on the batch's keys, which are known only at call time.
             in_specs = (specs.state, specs.for_batch(batch))
             run = context.shard_map(body, in_specs, (specs.state, specs.losses))
@@ -110,6 +111,7 @@ def lower(context: StepContext) -> Lowering:
         return step
 
     def make_start(names: frozenset[str]) -> Callable[[StateArrays], StateArrays]:
+        """Returns the function that activates the named exchanges."""
         starting = [b for b in context.exchanges if b.exchange.name in names]
 
         def body(arrays: StateArrays) -> StateArrays:
@@ -119,17 +121,18 @@ def lower(context: StepContext) -> Lowering:
         return context.shard_map(body, (specs.state,), specs.state)
 
     def consolidate(params: Params, variables: Variables) -> tuple[Params, Variables]:
+        """Averages the replicas into one model per ensemble member."""
         dims = tuple(range(member_dims, len(context.replica_dims.params)))
         means = jax.tree.map(lambda leaf: leaf.mean(dims), params)
         return means, consolidate_variables(variables, dims)
 
-    def for_members(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]:
+    def vectorize_init(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]:
         return init_per_member(init, ensemble.size) if ensemble else init
 
     in_specs = specs.one_replica, specs.one_replica_variables
     return Lowering(
-        init_params=for_members(task.init),
-        init_variables=for_members(init_variables(task)),
+        init_params=vectorize_init(task.init),
+        init_variables=vectorize_init(init_variables(task)),
         init_state=context.shard_map(init_replicas, in_specs, specs.state),
         step=make_step,
         start_agreements=make_start,
@@ -139,42 +142,45 @@ def lower(context: StepContext) -> Lowering:
 
 def make_partitioned_gradient(
     context: StepContext, partition: XlaPartition, active: ActiveExchanges
-) -> Callable[[StateArrays, Batch], tuple[Any, Params]]:
+) -> Callable[[StateArrays, Batch], tuple[Metrics, Params]]:
     """Builds the gradient computation for a model sharded by XLA's partitioner.
 
     Returns:
         A function `(state, batch) -> (metrics, gradients)`. The gradients are not yet
         averaged, and have one leading dim per replica axis.
     """
-    specs, model, replica_axes = context.specs, context.model, context.plan.replica_axes
-    has_views = any(bound.rule.view is not None for bound, _ in active)
+    specs = context.specs
+    replica_axes = context.plan.replica_axes
+    reads_stale = any(bound.rule.view is not None for bound, _ in active)
     # Replicas that stay identical share one set of parameters in the state. Under a
     # stale rule each may read a different version, which needs a dim for every axis.
-    leading_axes = replica_axes if has_views else context.replica_dims.params
+    leading_axes = replica_axes if reads_stale else context.replica_dims.params
 
     def find_point(arrays: StateArrays) -> Params:
         local = context.drop_replica_dims(arrays)
-        return add_dims(find_gradient_point(local, model, active), len(replica_axes))
+        point = find_gradient_point(local, context.model, active)
+        return add_dims(point, len(replica_axes))
 
-    def differentiate(params: Params, batch: Batch) -> tuple[Any, Params]:
+    def differentiate(params: Params, batch: Batch) -> tuple[Metrics, Params]:
         params = drop_dims(params, len(leading_axes))
-        loss, gradients, _ = model.value_and_grad(
+        metrics, gradients, _ = context.model.value_and_grad(
             params, variables=None, point=None, batch=batch
         )
-        return add_dims(loss, len(specs.losses)), add_dims(gradients, len(replica_axes))
+        metrics = add_dims(metrics, len(specs.losses))
+        return metrics, add_dims(gradients, len(replica_axes))
 
-    def run(arrays: StateArrays, batch: Batch) -> tuple[Any, Params]:
+    def run(arrays: StateArrays, batch: Batch) -> tuple[Metrics, Params]:
         params = arrays.params
-        if has_views:
+        if reads_stale:
             view = context.shard_map(find_point, (specs.state,), specs.per_replica)
             params = view(arrays)
-        losses, gradients = partition.shard_map(
+        metrics, gradients = partition.shard_map(
             differentiate,
             context.mesh,
             (PartitionSpec(*leading_axes), specs.for_batch(batch)),
             (specs.losses, PartitionSpec(*replica_axes)),
         )(params, batch)
-        return losses, gradients
+        return metrics, gradients
 
     return run
 
@@ -196,9 +202,9 @@ def _make_partitioned_step(
         local = apply_gradients(local, gradients, context.task, context.model, active)
         return context.add_replica_dims(local)
 
-    def step(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Any]:
-        losses, gradients = differentiate(arrays, batch)
+    def step(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Metrics]:
+        metrics, gradients = differentiate(arrays, batch)
         run = context.shard_map(update, (specs.state, specs.per_replica), specs.state)
-        return run(arrays, gradients), losses
+        return run(arrays, gradients), metrics
 
     return step

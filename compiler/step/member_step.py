@@ -23,7 +23,7 @@ from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT, Subject
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.bound_exchanges import ActiveExchanges, BoundExchange
-from diamond.compiler.step.clip_and_accumulate import Gradients
+from diamond.compiler.step.clip_and_accumulate import GradientResult
 from diamond.compiler.step.model_variables import Variables, average_floats
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.state import StateArrays
@@ -57,8 +57,9 @@ def init_state(
     rules: dict[str, Tree] = {}
     mixers = model.init_residuals(params)
     for bound in exchanges:
-        selected, server = select_leaves(leaves, bound), bound.mixer.server
-        # Consecutive phases of a schedule may share a key, and hence a state.
+        selected = select_leaves(leaves, bound)
+        server = bound.mixer.server
+        # Consecutive entries of a schedule may share a key, and hence a state.
         mixers.setdefault(bound.mixer_key, bound.mixer.init(selected))
         # Rules that buffer means need their shape, which is one shard under a server.
         mean = selected if server is None else [server.local_shard(selected)]
@@ -70,13 +71,14 @@ def init_state(
 def start_agreements(
     state: StateArrays, model: ShardedModel, exchanges: Sequence[BoundExchange]
 ) -> StateArrays:
-    """Runs the `begin` hooks of exchanges whose phase in the schedule starts now."""
+    """Runs the `begin` hooks of exchanges that the schedule activates at this step."""
     leaves = jax.tree.leaves(model.to_owned(state.params))
     rules, mixers = dict(state.rules), dict(state.mixers)
     for bound in exchanges:
-        params, agreement = select_leaves(leaves, bound), bound.exchange.agreement
+        params = select_leaves(leaves, bound)
+        agreement = bound.exchange.agreement
         mixers[bound.mixer_key] = bound.mixer.begin(params, mixers[bound.mixer_key])
-        # A change of codec also starts a phase, but must not restart the rule.
+        # A change of codec also activates an exchange, but must not restart the rule.
         if agreement.start == agreement.rule_start:
             rules[bound.rule_key] = bound.rule.begin(params, rules[bound.rule_key])
     return state._replace(rules=rules, mixers=mixers)
@@ -108,7 +110,7 @@ def member_step(
 
 def compute_gradients(
     state: StateArrays, batch: Batch, model: ShardedModel, active: ActiveExchanges
-) -> Gradients:
+) -> GradientResult:
     """Runs phase 1, returning metrics, gradients and the updated model variables."""
     point = find_gradient_point(state, model, active)
     return model.value_and_grad(state.params, state.variables, point, batch)
@@ -118,7 +120,7 @@ def find_gradient_point(
     state: StateArrays, model: ShardedModel, active: ActiveExchanges
 ) -> Params | None:
     """Returns this device's shard of the stale parameters, or None if not stale."""
-    leaves, tree = jax.tree.flatten(model.to_owned(state.params))
+    leaves, treedef = jax.tree.flatten(model.to_owned(state.params))
     point = leaves
     for bound, _ in select_exchanges(active, "gradients"):
         if bound.rule.view is not None:
@@ -127,7 +129,7 @@ def find_gradient_point(
             if viewed is not selected:
                 point = _replace_leaves(point, bound, viewed)
     # With None, ZeRO-1/2 need not gather parameters that it already stores in full.
-    return None if point is leaves else jax.tree.unflatten(tree, point)
+    return None if point is leaves else jax.tree.unflatten(treedef, point)
 
 
 def apply_gradients(
@@ -178,7 +180,7 @@ def update_and_exchange(
 ) -> StateArrays:
     """Runs phases 3 to 5 on the exchanged gradients and returns the new state."""
     owned = model.to_owned(state.params)
-    old_leaves, tree = jax.tree.flatten(owned)
+    old_leaves, treedef = jax.tree.flatten(owned)
     leaves, opt_state = _run_optimizer(values.leaves, owned, state, task, active)
     values = values._replace(leaves=leaves)
 
@@ -197,12 +199,26 @@ def update_and_exchange(
             if bound.rule.optimizer_state == "average":
                 opt_state = average_floats(opt_state, bound.wire)
             if bound.rule.optimizer_state == "reset":
-                params = jax.tree.unflatten(tree, values.leaves)
+                params = jax.tree.unflatten(treedef, values.leaves)
                 exchanges = [exchange for exchange, _ in active]
                 opt_state = task.optimizer.init(_optimizer_params(params, exchanges))
 
     # Phase 5 must follow all of phase 4. With an earlier anchor, an inner axis would
     # count the outer axis's update in its next displacement, and undo it.
+    values = _reset_anchors(values, due)
+    params = model.to_stored(jax.tree.unflatten(treedef, values.leaves))
+
+    # Variables such as batch statistics are averaged only in steps that communicate.
+    variables = state.variables
+    for bound, pattern in active:
+        if bound.carries_variables and pattern not in (APPLY_PENDING, CORRECT_DRIFT):
+            with _scope(bound):
+                variables = average_floats(variables, bound.wire)
+    return StateArrays(params, opt_state, values.rules, values.mixers, variables)
+
+
+def _reset_anchors(values: StepValues, due: ActiveExchanges) -> StepValues:
+    """Runs phase 5, and notifies each exchange if an outer axis has run after it."""
     rules, mixers = dict(values.rules), dict(values.mixers)
     for index, (bound, pattern) in enumerate(due):
         params = select_leaves(values.leaves, bound)
@@ -214,15 +230,7 @@ def update_and_exchange(
         if any(later.wire.axis != bound.wire.axis for later, _ in due[index + 1 :]):
             rules[rule_key] = bound.rule.on_outer_move(rules[rule_key])
             mixers[mixer_key] = bound.mixer.on_outer_move(params, mixers[mixer_key])
-    params = model.to_stored(jax.tree.unflatten(tree, values.leaves))
-
-    # Variables such as batch statistics are averaged only in steps that communicate.
-    variables = state.variables
-    for bound, pattern in active:
-        if bound.carries_variables and pattern not in (APPLY_PENDING, CORRECT_DRIFT):
-            with _scope(bound):
-                variables = average_floats(variables, bound.wire)
-    return StateArrays(params, opt_state, rules, mixers, variables)
+    return StepValues(values.leaves, rules, mixers)
 
 
 def _run_optimizer(
@@ -235,7 +243,7 @@ def _run_optimizer(
     """Runs phase 3, returning the new parameter leaves and optimizer state."""
     gradient_exchanges = [bound for bound, _ in select_exchanges(active, "gradients")]
     parameter_exchanges = [bound for bound, _ in select_exchanges(active, "parameters")]
-    old_leaves, tree = jax.tree.flatten(owned)
+    old_leaves, treedef = jax.tree.flatten(owned)
     # Under a server, `gradients` is one flat shard. The scheme checker rejects gradient
     # corrections in that case.
     if not any(bound.mixer.server for bound in gradient_exchanges):
@@ -246,7 +254,7 @@ def _run_optimizer(
                 state.rules[bound.rule_key],
             )
             gradients = _replace_leaves(gradients, bound, corrected)
-        gradients = jax.tree.unflatten(tree, gradients)
+        gradients = jax.tree.unflatten(treedef, gradients)
 
     params = _optimizer_params(owned, gradient_exchanges)
     updates, opt_state = task.optimizer.update(gradients, state.optimizer, params)

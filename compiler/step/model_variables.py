@@ -44,7 +44,8 @@ from diamond.compiler.step.task import (
 )
 
 # Suffixes of the named scopes that identify these collectives in compiled HLO.
-STATISTICS_SCOPE, VARIABLES_SCOPE = "statistics", "variables"
+STATISTICS_SCOPE = "statistics"
+VARIABLES_SCOPE = "variables"
 Variables = Any
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -68,7 +69,8 @@ def find_pooled_axes(task: Task, axes: Sequence[MeshAxis]) -> tuple[str, ...]:
 
 def with_statistics_scope(function: F, axes: Sequence[str]) -> F:
     """Runs `function` in the named scope that labels batch-statistics collectives."""
-    return jax.named_scope(f"{SCOPE}{'.'.join([*axes, STATISTICS_SCOPE])}")(function)
+    name = ".".join([*axes, STATISTICS_SCOPE])
+    return jax.named_scope(SCOPE + name)(function)
 
 
 def add_example_indices(batch: Batch, axes: Sequence[MeshAxis]) -> Batch:
@@ -83,8 +85,9 @@ def add_example_indices(batch: Batch, axes: Sequence[MeshAxis]) -> Batch:
             rank = jax.lax.axis_index(axis.name).astype(jnp.uint32)
             # Under gradient coding, `repeats` consecutive ranks hold the same shard.
             shard = shard * (axis.size // axis.repeats) + rank // axis.repeats
-    size = len(next(iter(batch.values())))
-    return {**batch, EXAMPLE_INDICES: shard * size + jnp.arange(size, dtype=jnp.uint32)}
+    num_examples = len(next(iter(batch.values())))
+    indices = shard * num_examples + jnp.arange(num_examples, dtype=jnp.uint32)
+    return {**batch, EXAMPLE_INDICES: indices}
 
 
 def synchronize_variables(
@@ -99,7 +102,7 @@ def synchronize_variables(
         model: Identifies the batch statistics and advances the random streams.
         axes: Mesh axes, outermost first.
     """
-    leaves, tree = jax.tree.flatten(variables)
+    leaves, treedef = jax.tree.flatten(variables)
     are_statistics = jax.tree.leaves(model.are_statistics)
     for axis in reversed(find_tight_axes(axes)):
         # Running averages of pooled statistics are already equal along the axis.
@@ -112,7 +115,7 @@ def synchronize_variables(
             with jax.named_scope(f"{SCOPE}{axis.name}.{VARIABLES_SCOPE}"):
                 wire = mesh_wire(axis.name, axis.size)
                 leaves = _average_leaves(leaves, needs_mean, wire)
-    return model.start_next_step(jax.tree.unflatten(tree, leaves))
+    return model.start_next_step(jax.tree.unflatten(treedef, leaves))
 
 
 def average_floats(state: Any, wire: Wire) -> Any:
@@ -121,16 +124,15 @@ def average_floats(state: Any, wire: Wire) -> Any:
     Uses the wire's member weights, if any. Integer leaves, such as step counts, are
     assumed to be equal and are returned unchanged.
     """
-    leaves, tree = jax.tree.flatten(state)
+    leaves, treedef = jax.tree.flatten(state)
     are_floats = [is_float(leaf) for leaf in leaves]
-    return jax.tree.unflatten(tree, _average_leaves(leaves, are_floats, wire))
+    return jax.tree.unflatten(treedef, _average_leaves(leaves, are_floats, wire))
 
 
 def consolidate_variables(variables: Variables, dims: tuple[int, ...]) -> Variables:
     """Reduces over the replica `dims`: the mean of floats, the minimum of integers."""
     return jax.tree.map(
-        lambda leaf: leaf.mean(dims) if is_float(leaf) else leaf.min(dims),
-        variables,
+        lambda leaf: leaf.mean(dims) if is_float(leaf) else leaf.min(dims), variables
     )
 
 

@@ -33,7 +33,10 @@ from diamond.compiler.parallelism.zero_compressed import (
     make_compressed_reduce_scatter,
 )
 from diamond.compiler.plan import MeshAxis, TensorSpec, local_tensor
-from diamond.compiler.step.clip_and_accumulate import Gradients, accumulate_gradients
+from diamond.compiler.step.clip_and_accumulate import (
+    GradientResult,
+    accumulate_gradients,
+)
 from diamond.compiler.step.global_batch import (
     gather_over_mesh,
     make_gradient_cached_loss,
@@ -109,7 +112,7 @@ class ShardedModel(NamedTuple):
 
     def value_and_grad(
         self, params: Params, variables: Variables, point: Params | None, batch: Batch
-    ) -> Gradients:
+    ) -> GradientResult:
         """Computes the local loss and the replica's gradient.
 
         Args:
@@ -154,9 +157,10 @@ class ShardedModel(NamedTuple):
 
     def _sum_gradients(
         self, params: Params, variables: Variables, batch: Batch
-    ) -> Gradients:
+    ) -> GradientResult:
         """Reduces gradients over microbatches and over the replica's devices."""
-        zero, grad_fn = self.zero, self._microbatch_gradients
+        zero = self.zero
+        grad_fn = self._microbatch_gradients
         gathers_in_loss = zero is not None and zero.stage == 3 and not self.pipeline
         if zero and gathers_in_loss:
             grad_fn = functools.partial(self._zero_3_gradients, zero)
@@ -190,7 +194,7 @@ class ShardedModel(NamedTuple):
 
     def _microbatch_gradients(
         self, params: Params, variables: Variables, batch: Batch
-    ) -> Gradients:
+    ) -> GradientResult:
         """Differentiates one microbatch, given full parameters."""
         if self.pipeline is not None:
             loss, gradients, variables = self.pipeline(params, variables, batch)
@@ -205,7 +209,7 @@ class ShardedModel(NamedTuple):
 
     def _zero_3_gradients(
         self, zero: ZeroGroup, shards: Params, variables: Variables, batch: Batch
-    ) -> Gradients:
+    ) -> GradientResult:
         """Differentiates one microbatch, gathering the parameters inside the loss."""
         gather = zero.all_gather_bf16 if self.precision == "bf16" else zero.all_gather
 
@@ -227,7 +231,7 @@ class ShardedModel(NamedTuple):
             params = zero.all_gather_without_transpose(gather, shards, slots)
             return self._scaled_loss(params, *inputs)
 
-        leaves, tree = jax.tree.flatten(shards)
+        leaves, treedef = jax.tree.flatten(shards)
         # Undo only ZeRO's sharding; the other strategies still split the tensors.
         sizes = {axis.name: axis.size for axis in self.axes} | {zero.axis: 1}
         slots = [
@@ -236,7 +240,7 @@ class ShardedModel(NamedTuple):
         ]
         grad_fn = jax.grad(zero.checkpoint(loss_of_slots, self.remat), has_aux=True)
         gradients, (metrics, variables) = grad_fn(slots, shards, variables, batch)
-        return metrics, jax.tree.unflatten(tree, gradients), variables
+        return metrics, jax.tree.unflatten(treedef, gradients), variables
 
     def _scaled_loss(
         self, params: Params, variables: Variables, batch: Batch
@@ -252,12 +256,10 @@ class ShardedModel(NamedTuple):
 
     def _stop_frozen(self, params: Params) -> Params:
         """Stops the gradients of frozen parameters, so that they are never sent."""
-        leaves, tree = jax.tree.flatten(params)
+        leaves, treedef = jax.tree.flatten(params)
         pairs = zip(leaves, self.tensors, strict=True)
-        return jax.tree.unflatten(
-            tree,
-            [x if t.needs_gradient else jax.lax.stop_gradient(x) for x, t in pairs],
-        )
+        leaves = [x if t.needs_gradient else jax.lax.stop_gradient(x) for x, t in pairs]
+        return jax.tree.unflatten(treedef, leaves)
 
     def init_residuals(self, params: Params) -> Residuals:
         """Returns ZeRO's initial error-feedback state, as entries of `State.mixers`."""
@@ -277,9 +279,9 @@ class ShardedModel(NamedTuple):
         if self.compressed is None:
             return gradients, {}
         key = self.compressed.key
-        leaves, tree = jax.tree.flatten(gradients)
+        leaves, treedef = jax.tree.flatten(gradients)
         shards, residual = self.compressed.mean(leaves, residuals[key])
-        return jax.tree.unflatten(tree, shards), {key: residual}
+        return jax.tree.unflatten(treedef, shards), {key: residual}
 
 
 def shard_model(
@@ -299,18 +301,20 @@ def shard_model(
         ValueError: If the task's model or loss does not support a strategy.
     """
     groups = find_model_axes(axes)
-    zero = next((z for axis in axes if (z := make_zero_group(axis, tensors))), None)
+    zero_groups = (make_zero_group(axis, tensors) for axis in axes)
+    zero = next((group for group in zero_groups if group is not None), None)
     compressed = make_compressed_reduce_scatter(axes, tensors, seed)
     # Devices in these groups see different examples or tokens, and their gradients are
     # summed. A compressed reduce-scatter already computes a mean.
     summing_groups = (None if compressed else zero, groups.sequence, groups.expert)
     scale = 1 / math.prod(group.size for group in summing_groups if group)
-    stage_axis, loss, pipeline = find_pipeline_axis(axes), None, None
+    stage_axis = find_pipeline_axis(axes)
     if stage_axis is not None and task.gathered:
         raise ValueError(
-            f"`pipeline over {stage_axis.name}` takes the loss on its last stage "
-            "alone, which cannot gather the outputs of other replicas: use `zero`"
+            f"`pipeline over {stage_axis.name}` does not support `gather_batch`, "
+            "because only the last stage computes the loss: use `zero`"
         )
+    loss = pipeline = None
     if stage_axis is None:
         loss = make_local_loss(axes, groups, task)
     elif task.pipeline_parts is None:

@@ -82,12 +82,14 @@ class ReplicaDims(NamedTuple):
 def find_replica_dims(plan: Plan, exchanges: tuple[BoundExchange, ...]) -> ReplicaDims:
     """Determines the mesh axes along which each part of the state differs."""
     all_axes = tuple(axis.name for axis in plan.axes)
-    optimizer, rules, mixers = plan.loose_axes, {}, {}
+    optimizer = plan.loose_axes
+    rules, mixers = {}, {}
     for bound in exchanges:
         axis = bound.exchange.agreement.axis
         loose_and_current = _in_mesh_order(plan, {axis, *plan.loose_axes})
         if bound.exchange.subject == "parameters":
-            rule_axes, mixer_axes = plan.loose_axes, loose_and_current
+            rule_axes = plan.loose_axes
+            mixer_axes = loose_and_current
         else:
             # Inner axes have averaged the gradients already, but outer axes have not.
             outer_axes = all_axes[: all_axes.index(axis)]
@@ -100,7 +102,8 @@ def find_replica_dims(plan: Plan, exchanges: tuple[BoundExchange, ...]) -> Repli
         if bound.mixer.server:
             # Each member of the server's axis optimizes a different flat shard.
             optimizer = loose_and_current + plan.shard_axes
-    mixers |= {strategy_scope(a): all_axes for a in plan.axes if is_compressed_zero(a)}
+    for zero_axis in filter(is_compressed_zero, plan.axes):
+        mixers[strategy_scope(zero_axis)] = all_axes
     return ReplicaDims(plan.loose_axes, optimizer, rules, mixers)
 
 
@@ -108,14 +111,14 @@ def _in_mesh_order(plan: Plan, names: set[str]) -> tuple[str, ...]:
     return tuple(axis.name for axis in plan.axes if axis.name in names)
 
 
-def add_dims(tree: Tree, num: int) -> Tree:
-    """Adds `num` leading dims of size 1 to each array."""
-    return jax.tree.map(lambda leaf: leaf.reshape((1,) * num + leaf.shape), tree)
+def add_dims(tree: Tree, count: int) -> Tree:
+    """Adds `count` leading dims of size 1 to each array."""
+    return jax.tree.map(lambda leaf: leaf.reshape((1,) * count + leaf.shape), tree)
 
 
-def drop_dims(tree: Tree, num: int) -> Tree:
-    """Drops `num` leading dims of size 1 of each array."""
-    return jax.tree.map(lambda leaf: leaf.reshape(leaf.shape[num:]), tree)
+def drop_dims(tree: Tree, count: int) -> Tree:
+    """Drops `count` leading dims of size 1 of each array."""
+    return jax.tree.map(lambda leaf: leaf.reshape(leaf.shape[count:]), tree)
 
 
 class ArraySpecs(NamedTuple):
@@ -190,8 +193,11 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
 
     batch_axes = tuple(axis.name for axis in plan.axes if axis.splits_batch)
     token_axes = tuple(axis.name for axis in plan.axes if axis.splits_tokens)
-    batch = PartitionSpec(batch_axes or None, *([token_axes] if token_axes else []))
-    features, ensemble = find_features_axis(plan.axes), find_ensemble_axis(plan.axes)
+    batch = PartitionSpec(batch_axes or None)
+    if token_axes:
+        batch = PartitionSpec(batch_axes or None, token_axes)
+    features = find_features_axis(plan.axes)
+    ensemble = find_ensemble_axis(plan.axes)
     ensemble_axes = (ensemble.name,) if ensemble else ()
     eval_axes = tuple(name for name in batch_axes if name not in ensemble_axes) or None
     feature_axes = (features.name,) if features else ()

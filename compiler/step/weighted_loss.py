@@ -67,7 +67,8 @@ def add_weight_factor(
     # unused forward pass.
     zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), task.abstract_params())
     mean = task.weighted_loss(zeros, batch)
-    weight, num_parts = mean.weight.astype(mean.sum.dtype), microbatches
+    weight = mean.weight.astype(mean.sum.dtype)
+    num_parts = microbatches
     for axis in reversed(axes):
         # Replicas along a loose axis (e.g. local SGD) train independently, so each
         # normalizes by the weight of its local batch.

@@ -72,15 +72,15 @@ class XlaPartition(NamedTuple):
         self, params: Params, mesh: Mesh | AbstractMesh, manual_axes: frozenset[str]
     ) -> Params:
         """Constrains the last dims of parameters to their specs."""
-        leaves, tree = jax.tree.flatten(params)
+        leaves, treedef = jax.tree.flatten(params)
         constrained = []
         for leaf, spec in zip(leaves, self.specs, strict=True):
             leading = (None,) * (leaf.ndim - len(spec))
-            sharding: Any = PartitionSpec(*leading, *spec)
+            full_spec = PartitionSpec(*leading, *spec)
             # A bare spec needs the ambient mesh that only `shard_map` provides.
-            sharding = sharding if manual_axes else NamedSharding(mesh, sharding)
+            sharding = full_spec if manual_axes else NamedSharding(mesh, full_spec)
             constrained.append(jax.lax.with_sharding_constraint(leaf, sharding))
-        return jax.tree.unflatten(tree, constrained)
+        return jax.tree.unflatten(treedef, constrained)
 
 
 def find_partition(
@@ -101,19 +101,17 @@ def find_partition(
     axis = next((a for a in tensor_axes if a.size > 1), None)
     if axis is None or task.sharded_loss or task.pipeline_parts:
         return None
+    cause = f"`tensor over {axis.name}` uses XLA's partitioner for user-defined models"
     for other in axes:
         if other is not axis and not other.holds_replicas and other.size > 1:
             raise ValueError(
-                f"`tensor over {axis.name}` leaves the layers of your own model to "
-                f"XLA's partitioner, and `{term_name(other.strategy)} over "
-                f"{other.name}` is sharded manually: replace one of the two with "
-                "replicas"
+                f"{cause}, but `{term_name(other.strategy)} over {other.name}` is "
+                "sharded manually: replace one of the two with replicas"
             )
     if task.variables is not None:
         raise ValueError(
-            f"`tensor over {axis.name}` leaves the layers of your own model to XLA's "
-            "partitioner, and this model has batch statistics, dropout or other "
-            "variables beside its parameters: use `zero`"
+            f"{cause}, which rules out batch statistics, dropout and other "
+            "non-parameter variables: use `zero`"
         )
     specs = tuple(_partition_spec(tensor) for tensor in tensors)
     return XlaPartition(axis.name, specs, f"{axis.name}.{term_name(axis.strategy)}")

@@ -46,7 +46,10 @@ def test_ternaries_of_what_hogwild_looks_at_are_right_on_average() -> None:
     """The old coordinates are 0.2 and the others 1: none is sent more often for it."""
 
     def run(wire, x):
-        rule, compressor = hogwild(max_staleness=1, wire=wire), ternary(clip=0, size=2)
+        rule, compressor = (
+            hogwild(max_staleness=1, wire=wire),
+            ternary(clip=0, num_members=2),
+        )
 
         def once(carry, _):
             (state, kept), (seen, made) = carry

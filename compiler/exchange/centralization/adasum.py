@@ -1,6 +1,6 @@
 """Adasum: adds orthogonal gradients and averages parallel ones.
 
-Adasum replaces the mean over the N members (replicas) of a mesh axis with a tree of
+Adasum replaces the mean over the N members of a mesh axis with a tree of
 pairwise combinations, applied to each tensor separately:
 
     A(a, b) = a (1 - a.b / 2|a|^2) + b (1 - a.b / 2|b|^2)
@@ -53,7 +53,7 @@ def adasum(
     """Returns a mixer whose `mean` computes the adaptive sum over a mesh axis.
 
     Args:
-        wire: Collectives over the replica axis.
+        wire: Collectives over the mesh axis.
         sharding_axes: Other mesh axes over which the tensors are sharded.
         stacked: Indices of the tensors whose leading dim stacks several layers.
 
@@ -70,6 +70,7 @@ def adasum(
     def mean(
         values: Leaves, state: tuple[()], pattern: int
     ) -> tuple[Leaves, tuple[()]]:
+        """Combines the values with one partner per level of the tree."""
         del pattern
         for distance, partners in levels:
             vector, unravel = ravel(values)
@@ -85,9 +86,10 @@ def adasum(
                 inner_products(a, b, is_stacked=index in stacked)
                 for index, (a, b) in enumerate(pairs)
             ]
-            products = sum_over_shards(products, sharding_axes)
+            totals = sum_over_shards(products, sharding_axes)
             values = [
-                adaptive_sum(*pair, p) for pair, p in zip(pairs, products, strict=True)
+                adaptive_sum(a, b, total)
+                for (a, b), total in zip(pairs, totals, strict=True)
             ]
         return values, state
 
@@ -109,8 +111,11 @@ def inner_products(
     a: jax.Array, b: jax.Array, is_stacked: bool = False
 ) -> InnerProducts:
     """Reduces over all dims, except the leading one if it stacks layers."""
-    dims = tuple(range(int(is_stacked), a.ndim))
-    return InnerProducts(*(jnp.sum(x * y, dims) for x, y in ((a, b), (a, a), (b, b))))
+    first_dim = 1 if is_stacked else 0
+    dims = tuple(range(first_dim, a.ndim))
+    return InnerProducts(
+        jnp.sum(a * b, dims), jnp.sum(a * a, dims), jnp.sum(b * b, dims)
+    )
 
 
 def adaptive_sum(a: jax.Array, b: jax.Array, products: InnerProducts) -> jax.Array:

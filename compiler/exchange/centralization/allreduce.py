@@ -1,4 +1,4 @@
-"""All-reduce: every replica receives the mean over all N members of a mesh axis.
+"""All-reduce: each of the N members of a mesh axis receives the mean over all.
 
     y = (1/N) sum_i v_i
     y = sum_i (n_i/n) v_i           with `weights = examples`, n_i of n at member i
@@ -48,7 +48,7 @@ def allreduce(
     """Returns a mixer that averages over a mesh axis, for use inside `shard_map`.
 
     Args:
-        wire: Collectives over the replica axis, and the members' weights, if any.
+        wire: Collectives over the mesh axis, and the members' weights, if any.
         compressor: Computes the mean using the collectives of the wire.
         algorithm: Implementation of the sums that the compressor requests.
 
@@ -100,6 +100,7 @@ def _sum_pytree(tree: Tree, algorithm: Algorithm, wire: Wire) -> Tree:
         group = {i: leaf for i, leaf in enumerate(leaves) if leaf.dtype == dtype}
         vector, unravel = ravel(group, chunks=chunks)
         if vector.size:
-            for i, total in unravel(_VECTOR_SUMS[algorithm](vector, wire)).items():
+            totals = unravel(_VECTOR_SUMS[algorithm](vector, wire))
+            for i, total in totals.items():
                 leaves[i] = total
     return jax.tree.unflatten(treedef, leaves)

@@ -1,31 +1,26 @@
-"""Gossip: each replica averages its parameters with its neighbours only.
+"""Gossip: each member averages its parameters with its neighbours only.
 
-Member i of the N replicas along a mesh axis updates its parameters x_i as
+Each of the N members of a mesh axis holds its own parameters x_i. Instead of joining a
+global all-reduce, it takes a weighted average over a few peers in each round:
 
-    x_i <- w_ii x_i + sum_{j != i} w_ij x_j
+    x_i <- sum_j w_ij x_j
 
-where W is the mixing matrix of a topology. Some topologies cycle through several
-matrices, one per round r:
+The `topology` determines the mixing matrix W of these weights. Peers are fixed in a
+`ring`, a `chain` and a `complete` graph. They change with the round r for `exponential`
+(member i - 2^r), `hypercube` (member i XOR 2^r) and `pairs` (a round-robin tournament).
 
-    complete      weight 1/N for every member
-    ring          weight 1/3 for itself and for each neighbour
-    exponential   averages with member i - 2^r
-    hypercube     averages with member i XOR 2^r
-    pairs         averages with its opponent in a round-robin tournament
-    chain         a line in which each member splits its value equally between itself
-                  and its neighbours; needs push_sum, as the ends have one neighbour
-
-With a lossy codec C, each member retains its rounding error, which preserves the mean
-over replicas:
+If messages pass through a lossy codec C, a member subtracts exactly what its neighbours
+receive, so rounding never changes the mean:
 
     x_i <- x_i + sum_{j != i} w_ij C(x_j) - (1 - w_ii) C(x_i)
 
-Push-sum only requires the columns of W to sum to 1. It mixes a scalar weight o along
-with the numerators y, and their ratio converges to the mean:
+In a `chain`, the weights that a member receives do not sum to 1, which would bias the
+result. `push_sum` removes that bias by mixing a scalar weight o, initially 1, along
+with numerators y:
 
-    y_i <- y_i + (x_i - y_i / o_i)     y, o <- W y, W o     x_i <- y_i / o_i
-
-After an exchange over an outer mesh axis has changed x_i, y_i is reset to o_i x_i.
+    y_i <- y_i + (x_i - y_i / o_i)      add the local updates since the last round
+    y, o <- W y, W o                    mix both
+    x_i <- y_i / o_i
 
 Cost: each hop sends the parameters to one neighbour. A round takes one hop
 (exponential, hypercube, pairs) or two (ring, chain). Complete uses an all-reduce, or an
@@ -45,18 +40,29 @@ here without estimates of the neighbours).
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Codec, Leaves, Mixer, map_leaves
+from diamond.compiler.exchange.contract import (
+    SINGLE_MEMBER_REASON,
+    Codec,
+    Leaves,
+    Mixer,
+    map_leaves,
+)
 from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.compressed_mean import (
     increment_count,
     rounding_key,
 )
-from diamond.compiler.exchange.payloads.uncompressed import merge_leaves, select_leaves
+from diamond.compiler.exchange.payloads.uncompressed import (
+    merge_leaves,
+    omit_leaves,
+    select_leaves,
+)
 from diamond.compiler.exchange.topologies import (
     Mixing,
     apply_mixing,
@@ -105,10 +111,10 @@ def gossip(
     """Returns a mixer that averages parameters with neighbours along a mesh axis.
 
     Args:
-        wire: Collectives over the replica axis.
+        wire: Collectives over the mesh axis.
         codec: Encoding of the messages. Error feedback is not applied.
         uncompressed: Indices of the leaves that bypass the codec.
-        topology: Name of the neighbour graph; see the module docstring.
+        topology: Name of the neighbour graph.
         push_sum: Whether to correct for a mixing matrix that is not row-stochastic.
 
     Raises:
@@ -122,79 +128,78 @@ def gossip(
     """
     if topology == "chain" and not push_sum:
         raise ValueError("`topology = chain` needs `push_sum = true`")
-    rounds = make_mixings(topology, wire.size)
+    mixings = make_mixings(topology, wire.size)
 
-    def init(values: Leaves) -> GossipState:
+    def init(params: Leaves) -> GossipState:
+        """Allocates the state at the start of the run."""
         num_rounds = jnp.uint32(0) if codec.is_random else None
-        return begin(values, GossipState(num_rounds, None))
+        return restart_push_sum(params, GossipState(num_rounds, push_sum=None))
 
-    def begin(values: Leaves, state: GossipState) -> GossipState:
+    def restart_push_sum(params: Leaves, state: GossipState) -> GossipState:
+        """Sets y = x and o = 1, as needed whenever a schedule switches to gossip."""
         if not push_sum:
             return state
-        dtype = jax.tree.leaves(values)[0].dtype
-        push = PushSum(jax.tree.map(jnp.copy, values), jnp.ones((), dtype))
-        return GossipState(state.num_rounds, push)
+        weight = jnp.ones((), jax.tree.leaves(params)[0].dtype)
+        return state._replace(push_sum=PushSum(map_leaves(jnp.copy, params), weight))
 
-    def on_outer_move(values: Leaves, state: GossipState) -> GossipState:
+    def reset_numerators(params: Leaves, state: GossipState) -> GossipState:
+        """Restores x = y / o after an exchange over an outer axis has changed x."""
         if state.push_sum is None:
             return state
         weight = state.push_sum.weight
-        numerators = jax.tree.map(lambda x: x * weight, values)
-        return GossipState(state.num_rounds, PushSum(numerators, weight))
+        numerators = map_leaves(lambda x: x * weight, params)
+        return state._replace(push_sum=PushSum(numerators, weight))
 
-    def mix(values: Leaves, num_rounds: jax.Array | None, mixing: Mixing) -> Leaves:
-        def mix_plain(vector: jax.Array) -> jax.Array:
-            return apply_mixing(vector, mixing, wire)
-
-        def mix_encoded(vector: jax.Array) -> jax.Array:
-            return mix_compressed(vector, codec, key, mixing, wire)
-
+    def mix(values: Leaves, mixing: Mixing, num_rounds: jax.Array | None) -> Leaves:
+        """Applies one mixing matrix, encoding all leaves except `uncompressed`."""
+        mix_exact = partial(apply_mixing, mixing=mixing, wire=wire)
         if codec.is_exact:
-            return _map_as_vector(mix_plain, values, block=1)
+            return _map_as_vector(mix_exact, values)
         key = rounding_key(num_rounds, wire)
-        compressed = frozenset(range(len(values))) - uncompressed
+        mix_lossy = partial(
+            mix_compressed, codec=codec, key=key, mixing=mixing, wire=wire
+        )
         return merge_leaves(
-            _map_as_vector(mix_encoded, select_leaves(values, compressed), codec.block),
-            _map_as_vector(mix_plain, select_leaves(values, uncompressed), block=1),
+            _map_as_vector(mix_lossy, omit_leaves(values, uncompressed), codec.block),
+            _map_as_vector(mix_exact, select_leaves(values, uncompressed)),
         )
 
     def mean(
-        values: Leaves, state: GossipState, pattern: int
+        params: Leaves, state: GossipState, pattern: int
     ) -> tuple[Leaves, GossipState]:
-        num_rounds = increment_count(state.num_rounds)
+        """Runs one round with the neighbours given by `mixings[pattern]`."""
+        next_state = state._replace(num_rounds=increment_count(state.num_rounds))
         if wire.size == 1:
-            return values, state._replace(num_rounds=num_rounds)
+            return params, next_state
+        mixing = mixings[pattern]
         if state.push_sum is None:
-            return mix(values, state.num_rounds, rounds[pattern]), GossipState(
-                num_rounds, None
-            )
-        # Fold the optimizer updates since the last round, x - y / o, into the
-        # numerators.
-        inverse = 1 / state.push_sum.weight
-        numerators = jax.tree.map(
-            lambda y, x: y + (x - y * inverse), state.push_sum.numerators, values
+            return mix(params, mixing, state.num_rounds), next_state
+        # x - y / o is the sum of the optimizer's updates since the last round.
+        inverse_weight = 1 / state.push_sum.weight
+        numerators = map_leaves(
+            lambda y, x: y + (x - y * inverse_weight), state.push_sum.numerators, params
         )
-        numerators = mix(numerators, state.num_rounds, rounds[pattern])
+        numerators = mix(numerators, mixing, state.num_rounds)
         # The weight is a single scalar and is never compressed.
-        weight = apply_mixing(state.push_sum.weight, rounds[pattern], wire)
+        weight = apply_mixing(state.push_sum.weight, mixing, wire)
         params = map_leaves(lambda y: y * (1 / weight), numerators)
-        return params, GossipState(num_rounds, PushSum(numerators, weight))
+        return params, next_state._replace(push_sum=PushSum(numerators, weight))
 
     return Mixer(
         init=init,
         mean=mean,
-        equations=_equations(wire.axis, codec, topology, push_sum),
+        equations=_format_equations(wire.axis, codec, topology, push_sum),
         route="neighbours",
         reason=_describe_convergence(topology, wire.size),
         # Each round has different partners and is compiled as a separate pattern.
-        cycle=tuple(range(len(rounds))),
-        begin=begin,
-        on_outer_move=on_outer_move,
+        cycle=tuple(range(len(mixings))),
+        begin=restart_push_sum,
+        on_outer_move=reset_numerators,
     )
 
 
 def _map_as_vector(
-    function: Callable[[jax.Array], jax.Array], values: Leaves, block: int
+    function: Callable[[jax.Array], jax.Array], values: Leaves, block: int = 1
 ) -> Leaves:
     """Applies a function to all leaves as one vector, so that a hop is one message."""
     if not jax.tree.leaves(values):
@@ -203,26 +208,27 @@ def _map_as_vector(
     return unravel(function(vector))
 
 
-def _describe_convergence(topology: str, size: int) -> str:
-    if size == 1:
-        return "one member: nothing is sent"
-    gap = spectral_gap(topology, size)
+def _describe_convergence(topology: str, num_members: int) -> str:
+    if num_members == 1:
+        return SINGLE_MEMBER_REASON
+    gap = spectral_gap(topology, num_members)
     if gap == 1:
-        mixings = len(make_mixings(topology, size))
-        return f"spectral gap 1: the exact mean after {format_count(mixings, 'mixing')}"
+        cycle = format_count(len(make_mixings(topology, num_members)), "mixing")
+        return f"spectral gap 1: the exact mean after {cycle}"
     return f"spectral gap {gap:.3g}: a mixing leaves {1 - gap:.3g} of the disagreement"
 
 
-def _equations(
+def _format_equations(
     axis: str, codec: Codec, topology: str, push_sum: bool
 ) -> tuple[str, ...]:
+    """Returns the update in symbols, for `diamondc explain`."""
     neighbours = f"j of {axis} by {topology}"
-    u = "y" if push_sum else "{x}"
-    mixed = f"sum_j w_ij {u}_j, {neighbours}"
+    v = "y" if push_sum else "{x}"
+    mixed = f"sum_j w_ij {v}_j, {neighbours}"
     lines = []
     if not codec.is_exact:
         lines.append(codec.equation)
-        mixed = f"{u} + sum_(j != i) w_ij C({u}_j) - (1 - w_ii) C({u}), {neighbours}"
+        mixed = f"{v} + sum_(j != i) w_ij C({v}_j) - (1 - w_ii) C({v}), {neighbours}"
     if not push_sum:
         return (*lines, f"{{y}} = {mixed}")
     lines += ["y <- y + ({x} - y/o)", f"y <- {mixed}", "o <- sum_j w_ij o_j"]

@@ -1,6 +1,6 @@
-"""Majority vote: replaces the mean gradient with the sign that most replicas report.
+"""Majority vote: replaces the mean gradient with the sign that most members report.
 
-With v_i the gradient of member i of the N replicas along a mesh axis, elementwise:
+With v_i the gradient of member i of N along a mesh axis, elementwise:
 
     y = 1 where sum_i sgn(v_i) >= 0, else -1        sgn(0) = 1
 
@@ -29,6 +29,7 @@ from diamond.compiler.exchange.payloads import integers
 from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.uncompressed import (
     merge_leaves,
+    omit_leaves,
     select_leaves,
     uncompressed_mean,
 )
@@ -39,7 +40,7 @@ def majority(*, wire: Wire, uncompressed: frozenset[int] = frozenset()) -> Mixer
     """Returns a mixer whose `mean` computes the majority sign, +1 or -1 per value.
 
     Args:
-        wire: Collectives over the replica axis.
+        wire: Collectives over the mesh axis.
         uncompressed: Indices of the leaves that are averaged exactly instead.
 
     Example:
@@ -51,19 +52,19 @@ def majority(*, wire: Wire, uncompressed: frozenset[int] = frozenset()) -> Mixer
     def mean(
         values: Leaves, state: tuple[()], pattern: int
     ) -> tuple[Leaves, tuple[()]]:
+        """Votes on the compressed leaves and averages the others."""
         del pattern
-        voting = frozenset(range(len(values))) - uncompressed
         means = uncompressed_mean(select_leaves(values, uncompressed), wire)
-        signs = _majority_signs(select_leaves(values, voting), wire)
+        signs = _majority_signs(omit_leaves(values, uncompressed), wire)
         return merge_leaves(signs, means), state
 
-    note = (
-        (f"{len(uncompressed)} tensors are sent uncompressed",) if uncompressed else ()
-    )
+    equations = [f"{{y}} = sgn(sum of sgn({{x}}) over {wire.axis})"]
+    if uncompressed:
+        equations.append(f"{len(uncompressed)} tensors are sent uncompressed")
     return Mixer(
         init=lambda values: (),
         mean=mean,
-        equations=(f"{{y}} = sgn(sum of sgn({{x}}) over {wire.axis})", *note),
+        equations=tuple(equations),
         route="two_phase",
         reason="each member counts the votes on one chunk; all messages are bits",
     )
@@ -82,9 +83,6 @@ def _majority_signs(values: Leaves, wire: Wire) -> Leaves:
     num_positive = jnp.sum(received, axis=0, dtype=jnp.int32)
     outcome = (2 * num_positive >= wire.size).astype(jnp.uint8)
     outcomes = wire.all_gather(integers.pack(outcome[None], 1)[0])
+    is_positive = integers.unpack(outcomes, 1, chunk_size).reshape(-1)
     # Map the bits {0, 1} to the signs {-1, +1}.
-    signs = (
-        2 * integers.unpack(outcomes, 1, chunk_size).reshape(-1).astype(vector.dtype)
-        - 1
-    )
-    return unravel(signs)
+    return unravel(2 * is_positive.astype(vector.dtype) - 1)

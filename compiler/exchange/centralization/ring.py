@@ -39,16 +39,17 @@ def ring_sum(vector: jax.Array, wire: Wire) -> jax.Array:
         >>> [message.elements for message in recorder.messages]
         [2, 2, 2, 2, 2, 2]
     """
-    size, rank = wire.size, wire.rank()
-    chunks = vector.reshape(size, -1)
-    successors: Pairs = tuple((i, (i + 1) % size) for i in range(size))
+    num_members, rank = wire.size, wire.rank()
+    chunks = vector.reshape(num_members, -1)
+    successors: Pairs = tuple((i, (i + 1) % num_members) for i in range(num_members))
     # Reduce-scatter: after N - 1 hops, `message` is the total of chunk `rank`.
-    message = chunks[(rank - 1) % size]
-    for hop in range(1, size):
-        message = wire.permute(message, successors) + chunks[(rank - 1 - hop) % size]
+    message = chunks[(rank - 1) % num_members]
+    for hop in range(1, num_members):
+        received = wire.permute(message, successors)
+        message = received + chunks[(rank - 1 - hop) % num_members]
     # All-gather: the total received at hop h originated at member `rank - h`.
     totals = chunks.at[rank].set(message)
-    for hop in range(1, size):
+    for hop in range(1, num_members):
         message = wire.permute(message, successors)
-        totals = totals.at[(rank - hop) % size].set(message)
+        totals = totals.at[(rank - hop) % num_members].set(message)
     return totals.reshape(-1)

@@ -36,7 +36,7 @@ _DTYPES = {
 
 
 def cast(*, to: str = "bf16", feedback: bool = False) -> Codec:
-    """Returns a codec (an encode/decode pair) that rounds to a narrow float type.
+    """Returns a codec that rounds to a narrow float type.
 
     Args:
         to: Target type: "bf16", "fp16", "fp8_e4m3" or "fp8_e5m2".

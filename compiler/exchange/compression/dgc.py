@@ -1,6 +1,6 @@
 """Deep gradient compression: top-k sparsification of accumulated momentum.
 
-Each of the N members (replicas) of a mesh axis processes its gradient v as follows, and
+Each of the N members of a mesh axis processes its gradient v as follows, and
 passes y to the optimizer:
 
     u  <- momentum u + v
@@ -73,6 +73,7 @@ def dgc(*, density: float = 0.001, momentum: float = 0.9) -> Compressor:
     def mean(
         values: Leaves, state: DgcState, wire: Wire, pattern: int
     ) -> tuple[Leaves, DgcState]:
+        """Accumulates momentum locally and averages its largest entries."""
         del pattern
         momenta = jax.tree.map(lambda u, v: momentum * u + v, state.momentum, values)
         accumulated = add_residual(momenta, state.residual)

@@ -1,13 +1,12 @@
 """GradiVeQ: sends PCA coefficients in a basis learned from earlier mean gradients.
 
 Each tensor v is reshaped into a matrix X(v) with `slice` columns. At every L-th
-exchange (L = `every`), starting with the first, the N members (replicas) of a mesh axis
+exchange (L = `every`), starting with the first, the N members of a mesh axis
 average uncompressed and refit the basis U. The residual e is zero without feedback.
 
     y   = (1/N) sum_i p_i         p = v + e
     mu <- mean row of X(y)
     U  <- orthonormal columns of S U, twice        S = (X - mu)^T (X - mu)
-          from U, with its initial columns in place of those that are 0
     e  <- 0
 
 At all other exchanges, only the coefficients are sent:
@@ -41,7 +40,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Compressor, Leaves
+from diamond.compiler.exchange.contract import Compressor, Leaves, map_with_index
 from diamond.compiler.exchange.payloads.bucket import round_up
 from diamond.compiler.exchange.payloads.per_tensor import (
     add_residual,
@@ -70,7 +69,7 @@ class Basis(NamedTuple):
 
 
 class GradiveqState(NamedTuple):
-    """Per-device GradiVeQ state.
+    """Per-member GradiVeQ state.
 
     Attributes:
         bases: One `Basis` per tensor, identical on all members.
@@ -106,35 +105,28 @@ def gradiveq(
         (0, 1, 1)
     """
     if keep > slice:
-        raise ValueError(
-            f"`keep = {keep}` coefficients of `slice = {slice}` values: at most "
-            f"{slice} can be kept"
-        )
+        raise ValueError(f"`keep` must be at most `slice` ({slice}), got {keep}")
 
-    def initial_columns(values: Leaves) -> Leaves:
-        """Returns orthonormal noise, `[slice, keep]` per leaf."""
-        size = (slice, keep)
-        return [
-            v if v is None else gram_schmidt(noise_matrix(seed, index, size, v.dtype))
-            for index, v in enumerate(values)
-        ]
+    def sample_columns(index: int, leaf: jax.Array) -> jax.Array:
+        """Returns a leaf's initial basis: orthonormal noise, `[slice, keep]`."""
+        return gram_schmidt(noise_matrix(seed, index, (slice, keep), leaf.dtype))
 
     def init(values: Leaves) -> GradiveqState:
         bases = jax.tree.map(
             lambda columns: Basis(columns, jnp.zeros(slice, columns.dtype)),
-            initial_columns(values),
+            map_with_index(sample_columns, values),
         )
         return GradiveqState(bases, zeros_like(values) if feedback else None)
 
     def mean(
         values: Leaves, state: GradiveqState, wire: Wire, pattern: int
     ) -> tuple[Leaves, GradiveqState]:
+        """Refits the bases or sends coefficients, depending on `pattern`."""
         compensated = add_residual(values, state.residual)
         if pattern == FIT_BASIS:
             means = mean_in_one_message(compensated, wire)
-            bases = jax.tree.map(
-                _update_basis, means, state.bases, initial_columns(values)
-            )
+            initial = map_with_index(sample_columns, values)
+            bases = jax.tree.map(_update_basis, means, state.bases, initial)
             # All values were sent uncompressed, so the residual is zero.
             return means, GradiveqState(bases, zeros_like(values) if feedback else None)
         coefficients = jax.tree.map(_encode, compensated, state.bases)
@@ -149,10 +141,10 @@ def gradiveq(
     return Compressor(
         init=init,
         mean=mean,
-        equations=_equations(slice, keep, every, feedback),
+        equations=_format_equations(slice, keep, every, feedback),
         route="sum",
         reason="all members use one basis, so an all-reduce can sum the coefficients",
-        cycle=(FIT_BASIS, *[PROJECT] * (every - 1)),
+        cycle=(FIT_BASIS,) + (PROJECT,) * (every - 1),
     )
 
 
@@ -189,7 +181,10 @@ def _decode(template: jax.Array, coefficients: jax.Array, basis: Basis) -> jax.A
     return rows.reshape(-1)[: template.size].reshape(template.shape)
 
 
-def _equations(slice: int, keep: int, every: int, feedback: bool) -> tuple[str, ...]:
+def _format_equations(
+    slice: int, keep: int, every: int, feedback: bool
+) -> tuple[str, ...]:
+    """Returns the update in symbols, for `diamondc explain`."""
     total = "{x} + e" if feedback else "{x}"
     rows = f"X({total})" if feedback else f"X{total}"
     lines = [
@@ -198,5 +193,5 @@ def _equations(slice: int, keep: int, every: int, feedback: bool) -> tuple[str, 
         f"else: {{y}} = (mean of {rows} - mu) U U^T + mu",
     ]
     if feedback:
-        lines.append("e <- what U and mu lose of {x} + e, 0 once in " + str(every))
+        lines.append(f"e <- what U and mu lose of {{x}} + e, 0 once in {every}")
     return tuple(lines)

@@ -53,7 +53,7 @@ class Int4Payload(NamedTuple):
 
 
 def int4(*, block: int = 128, feedback: bool = True) -> Codec:
-    """Returns a codec (an encode/decode pair) for blockwise 4-bit quantization.
+    """Returns a codec for blockwise 4-bit quantization.
 
     Args:
         block: Number of values that share a scale. Must be even and divide the length

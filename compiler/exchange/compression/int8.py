@@ -42,7 +42,7 @@ class Int8Payload(NamedTuple):
 
 
 def int8(*, block: int = 256, feedback: bool = True) -> Codec:
-    """Returns a codec (an encode/decode pair) for blockwise 8-bit quantization.
+    """Returns a codec for blockwise 8-bit quantization.
 
     Args:
         block: Number of values that share a scale. Must divide the length of the

@@ -1,6 +1,6 @@
 """1-bit Adam: after a warm-up, Adam's second moment is frozen and only signs are sent.
 
-The compressor turns the gradients v_i of the N members (replicas) of a mesh axis into
+The compressor turns the gradients v_i of the N members of a mesh axis into
 the gradient y that Adam receives. For the first `start` steps y is the exact mean, and
 u mirrors Adam's momentum:
 
@@ -69,7 +69,7 @@ BLOCK = 1024
 
 
 class OneBitState(NamedTuple):
-    """Per-device state of 1-bit Adam.
+    """Per-member state of 1-bit Adam.
 
     Attributes:
         momentum: u, shaped like the gradients and identical on all members.
@@ -80,40 +80,42 @@ class OneBitState(NamedTuple):
     residual: FeedbackState
 
 
-def onebit(*, warm: bool, adam: AdamBetas | None, size: int) -> Compressor:
+def onebit(*, is_warmup: bool, adam: AdamBetas | None, num_members: int) -> Compressor:
     """Returns the compressor for one of the two stages of 1-bit Adam.
 
     Args:
-        warm: True for the uncompressed warm-up stage, False for the 1-bit stage.
+        is_warmup: True for the uncompressed warm-up stage, False for the 1-bit stage.
         adam: The optimizer's decay rates, or None if the optimizer is not Adam.
-        size: Number of members along the axis.
+        num_members: Number of members along the axis.
 
     Raises:
         ValueError: If `adam` is None.
 
     Example:
-        >>> onebit(warm=True, adam=AdamBetas(0.9, 0.999), size=8).route
+        >>> onebit(is_warmup=True, adam=AdamBetas(0.9, 0.999), num_members=8).route
         'sum'
-        >>> onebit(warm=False, adam=AdamBetas(0.9, 0.999), size=8).route
+        >>> onebit(is_warmup=False, adam=AdamBetas(0.9, 0.999), num_members=8).route
         'two_phase'
     """
     if adam is None:
         raise ValueError(
-            "`onebit` is a variant of Adam, but the optimizer is another one: train "
-            "with `adam(...)` or `adamw(...)`, or compress with `sign(...)`"
+            "`onebit` requires an Adam optimizer: train with `adam(...)` or "
+            "`adamw(...)`, or compress with `sign(...)`"
         )
-    signs = compressed_mean(sign(block=BLOCK, feedback=True), size)
+    signs = compressed_mean(sign(block=BLOCK, feedback=True), num_members)
 
     # Both stages have the same state, so that the second continues from the first.
     def init(values: Leaves) -> OneBitState:
         return OneBitState(zeros_like(values), signs.init(values))
 
-    if warm:
+    if is_warmup:
         return _make_warmup_stage(init, b1=adam.b1)
     return _make_sign_stage(init, signs, adam)
 
 
 def _make_warmup_stage(init: Callable[[Leaves], OneBitState], b1: float) -> Compressor:
+    """Returns the stage that averages exactly while tracking Adam's momentum."""
+
     def mean(
         values: Leaves, state: OneBitState, wire: Wire, pattern: int
     ) -> tuple[Leaves, OneBitState]:
@@ -138,18 +140,15 @@ def _make_warmup_stage(init: Callable[[Leaves], OneBitState], b1: float) -> Comp
 def _make_sign_stage(
     init: Callable[[Leaves], OneBitState], signs: Compressor, adam: AdamBetas
 ) -> Compressor:
+    """Returns the stage that averages momenta through the compressor `signs`."""
     b1 = adam.b1
 
     def mean(
         values: Leaves, state: OneBitState, wire: Wire, pattern: int
     ) -> tuple[Leaves, OneBitState]:
         local_momentum = _update_momentum(state.momentum, values, b1)
-        momentum, residual = signs.mean(
-            _mask_inactive(local_momentum, state.momentum),
-            state.residual,
-            wire,
-            pattern,
-        )
+        local_momentum = _mask_inactive(local_momentum, state.momentum)
+        momentum, residual = signs.mean(local_momentum, state.residual, wire, pattern)
         # Mask again, because the sign codec cannot represent an individual zero.
         momentum = _mask_inactive(momentum, state.momentum)
         # Invert Adam's momentum update, so that the optimizer reproduces `momentum`.
@@ -158,25 +157,28 @@ def _make_sign_stage(
         )
         return gradients, OneBitState(momentum, residual)
 
-    # The remainder only builds the equations for display.
-    momentum_text = format_sum((b1, "u"), (1 - b1, "{x}"))
-    if " + " in momentum_text:
-        momentum_text = f"({momentum_text})"
-    gradient_text = format_sum((1, "u'"), (-b1, "u"))
-    gradient_text = f"({gradient_text}) / {1 - b1:g}" if b1 else gradient_text
-    lines = [
-        line.replace("{y}", "u'").replace("{x}", momentum_text)
-        for line in signs.equations
-    ]
     return Compressor(
         init=init,
         mean=mean,
-        equations=(*lines, f"{{y}} = {gradient_text}", "u <- u'"),
+        equations=_format_equations(signs, b1),
         route=signs.route,
         reason=signs.reason,
         skip_reason=skip_smaller_than(BLOCK),
         fix_optimizer_state=functools.partial(freeze_second_moment, b2=adam.b2),
     )
+
+
+def _format_equations(signs: Compressor, b1: float) -> tuple[str, ...]:
+    """Returns the update in symbols, for `diamondc explain`."""
+    momentum = format_sum((b1, "u"), (1 - b1, "{x}"))
+    gradient = format_sum((1, "u'"), (-b1, "u"))
+    if b1 != 0:  # Both are sums of two terms.
+        momentum = f"({momentum})"
+        gradient = f"({gradient}) / {1 - b1:g}"
+    lines = [
+        line.replace("{y}", "u'").replace("{x}", momentum) for line in signs.equations
+    ]
+    return (*lines, f"{{y}} = {gradient}", "u <- u'")
 
 
 def _mask_inactive(values: Leaves, momentum: Leaves) -> Leaves:
@@ -213,9 +215,8 @@ def freeze_second_moment(before: Tree, after: Tree, b2: float) -> Tree:
             return new
 
         def rescale(nu: jax.Array) -> jax.Array:
-            new_divisor, old_divisor = (
-                jnp.expm1(t.astype(nu.dtype) * log_b2) for t in (new.count, old.count)
-            )
+            new_divisor = jnp.expm1(new.count.astype(nu.dtype) * log_b2)
+            old_divisor = jnp.expm1(old.count.astype(nu.dtype) * log_b2)
             return nu * (new_divisor / old_divisor)
 
         return new._replace(nu=jax.tree.map(rescale, old.nu))

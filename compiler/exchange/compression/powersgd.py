@@ -1,6 +1,6 @@
 """PowerSGD: sends low-rank factors, refined by one power iteration per exchange.
 
-The N members (replicas) of a mesh axis approximate the mean y of their gradients v_i by
+The N members of a mesh axis approximate the mean y of their gradients v_i by
 a product of rank r:
 
     M_i = v_i + e_i          each tensor as a matrix of n by m values
@@ -18,8 +18,8 @@ Cost: r (n + m) values per tensor instead of n m. Two all-reduces cover all tens
 send 2 b r (n + m) (N-1)/N bytes for values of b bytes. Memory: one copy of the values
 for e, and r m values for Q.
 
-Special cases: exact if the mean of M has rank at most r. Vectors, and tensors with 2 r
-(n + m) >= n m, are sent uncompressed.
+Special cases: exact if the mean of M has rank at most r. Vectors, and tensors with
+2 r (n + m) >= n m, are sent uncompressed.
 
 References: T. Vogels, S. Karimireddy, M. Jaggi, PowerSGD: Practical Low-Rank Gradient
 Compression for Distributed Optimization, arXiv 1905.13727, 2019.
@@ -31,7 +31,13 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Compressor, Leaves, Shape, skip_vectors
+from diamond.compiler.exchange.contract import (
+    Compressor,
+    Leaves,
+    Shape,
+    map_with_index,
+    skip_vectors,
+)
 from diamond.compiler.exchange.payloads.per_tensor import (
     add_residual,
     gram_schmidt,
@@ -44,7 +50,7 @@ from diamond.compiler.exchange.wire import Wire
 
 
 class PowerSgdState(NamedTuple):
-    """Per-device PowerSGD state.
+    """Per-member PowerSGD state.
 
     Attributes:
         right_factors: The factor Q, `[m, r]` per tensor, identical on all members.
@@ -70,6 +76,7 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
     """
 
     def skip_reason(shape: Shape) -> str:
+        """Skips tensors for which the factors would not halve the traffic."""
         if len(shape) < 2:
             return skip_vectors(shape)
         n, m = _matrix_shape(shape)
@@ -82,12 +89,13 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
             n, m = _matrix_shape(leaf.shape)
             return noise_matrix(seed, index, (m, min(rank, n, m)), leaf.dtype)
 
-        right = [v if v is None else init_factor(i, v) for i, v in enumerate(values)]
+        right = map_with_index(init_factor, values)
         return PowerSgdState(right, zeros_like(values) if feedback else None)
 
     def mean(
         values: Leaves, state: PowerSgdState, wire: Wire, pattern: int
     ) -> tuple[Leaves, PowerSgdState]:
+        """Runs one power iteration and returns the low-rank mean P Q^T."""
         del pattern
         matrices = jax.tree.map(
             lambda v: v.reshape(_matrix_shape(v.shape)),
@@ -96,7 +104,7 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
         # The first all-reduce yields P, `[n, r]`, and the second Q, `[m, r]`.
         products = jax.tree.map(matmul, matrices, state.right_factors)
         left = jax.tree.map(gram_schmidt, mean_in_one_message(products, wire))
-        local_right = jax.tree.map(lambda m, p: matmul(m.T, p), matrices, left)
+        local_right = jax.tree.map(lambda v, p: matmul(v.T, p), matrices, left)
         # A zero column of P would zero the same column of Q for all later iterations,
         # so keep the previous column in that case.
         right = jax.tree.map(
@@ -109,13 +117,13 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
         if not feedback:
             return means, PowerSgdState(right, None)
         decoded = jax.tree.map(_reconstruct, left, local_right, values)
-        residual = jax.tree.map(lambda m, c: m.reshape(c.shape) - c, matrices, decoded)
+        residual = jax.tree.map(lambda v, c: v.reshape(c.shape) - c, matrices, decoded)
         return means, PowerSgdState(right, residual)
 
     return Compressor(
         init=init,
         mean=mean,
-        equations=_equations(rank, feedback),
+        equations=_format_equations(rank, feedback),
         route="sum",
         reason="an all-reduce can sum the factors",
         skip_reason=skip_reason,
@@ -134,7 +142,8 @@ def _reconstruct(left: jax.Array, right: jax.Array, template: jax.Array) -> jax.
     return matmul(left, right.T).reshape(template.shape)
 
 
-def _equations(rank: int, feedback: bool) -> tuple[str, ...]:
+def _format_equations(rank: int, feedback: bool) -> tuple[str, ...]:
+    """Returns the update in symbols, for `diamondc explain`."""
     total = "({x} + e)" if feedback else "{x}"
     lines = (
         f"P = orthonormal columns of the mean of {total} Q, rank {rank}",

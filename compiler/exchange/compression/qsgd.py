@@ -56,7 +56,7 @@ class QsgdPayload(NamedTuple):
 
 
 def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
-    """Returns a codec (an encode/decode pair) for unbiased stochastic quantization.
+    """Returns a codec for unbiased stochastic quantization.
 
     Args:
         bits: Bits per value including the sign: 2, 4 or 8.
@@ -73,7 +73,7 @@ def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
     zero_point = max_level + 1
 
     def encode(vector: jax.Array, key: jax.Array) -> QsgdPayload:
-        buckets, dtype = vector.reshape(-1, bucket), vector.dtype
+        buckets = vector.reshape(-1, bucket)
         # Scale by a power of two first, because the squares of large values overflow.
         unit = power_of_two_below(max_abs(buckets))
         scaled = buckets * (1 / unit)[:, None]
@@ -82,13 +82,10 @@ def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
         overflowed = jnp.isinf(norms) & jnp.isfinite(jnp.sum(scaled, axis=1))
         norms = jnp.where(overflowed, jnp.finfo(jnp.float32).max, norms)
         # Quantize against the fp32 norm that the receiver sees, to stay unbiased.
-        decoded_norms = norms.astype(dtype)
-        level_scale = jnp.where(
-            decoded_norms < SMALLEST_SCALE,
-            0,
-            max_level * (1 / (decoded_norms * (1 / unit))),
-        )
-        noise = uniform(key, buckets.shape).astype(dtype)
+        decoded_norms = norms.astype(vector.dtype)
+        level_scale = max_level * (1 / (decoded_norms * (1 / unit)))
+        level_scale = jnp.where(decoded_norms < SMALLEST_SCALE, 0, level_scale)
+        noise = uniform(key, buckets.shape).astype(vector.dtype)
         levels = jnp.floor(jnp.abs(scaled) * level_scale[:, None] + noise)
         levels = jnp.minimum(levels, max_level)
         codes = jnp.where(buckets < 0, -levels, levels) + zero_point

@@ -1,19 +1,16 @@
-"""Random-k: sends the values at random indices that all replicas share.
+"""Random-k: sends the values at random indices that all members share.
 
-With v_i a tensor on member i of the N replicas along a mesh axis, and e the residual:
+Each of the N members of a mesh axis sends only k = max(1, round(density n)) of the n
+values in its gradient v. The members sample the same indices P from a shared seed, so
+an ordinary all-reduce can average the selected values.
 
-    P = k indices, drawn for each exchange, equal on all members
+With error feedback, unsent values accumulate in a residual e until they are selected:
+
     p   = v + e
     y   = (1/N) sum_i p_i at P, 0 elsewhere
     e  <- p with zeros at P
 
-Without error feedback, the values are scaled by n/k instead, which makes y unbiased.
-For a tensor of n values, k = max(1, round(density n)). Sampling is stratified, with one
-index in each of k strata and a common cyclic shift:
-
-    P_j = (j (n // k) + r_j + offset) mod n          r_j < n // k, offset < n
-
-This gives distinct, equally likely indices without sorting.
+Without feedback, the selected values are scaled by n/k, which makes y unbiased.
 
 Cost: an all-reduce of k values: 2 b k (N-1)/N bytes for values of b bytes; no indices
 are sent. Memory: one copy of the values for e.
@@ -29,7 +26,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Compressor, Leaves
+from diamond.compiler.exchange.contract import Compressor, Leaves, map_with_index
 from diamond.compiler.exchange.payloads.per_tensor import (
     add_residual,
     mean_in_one_message,
@@ -46,7 +43,7 @@ from diamond.compiler.random_bits import Stream, bits, fold_in, make_key
 
 
 class RandomKState(NamedTuple):
-    """Per-device random-k state.
+    """Per-member random-k state.
 
     Attributes:
         residual: Residual e, shaped like the values, or None without feedback.
@@ -71,11 +68,18 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
     """
 
     def init(values: Leaves) -> RandomKState:
-        return RandomKState(zeros_like(values) if feedback else None, jnp.uint32(0))
+        residual = zeros_like(values) if feedback else None
+        return RandomKState(residual, num_rounds=jnp.uint32(0))
+
+    def select(leaf: jax.Array, indices: jax.Array) -> jax.Array:
+        """Returns the k values to send, scaled up if the others are dropped."""
+        selected = take(leaf, indices)
+        return selected if feedback else selected * (leaf.size / selected.size)
 
     def mean(
         values: Leaves, state: RandomKState, wire: Wire, pattern: int
     ) -> tuple[Leaves, RandomKState]:
+        """Averages a fresh random subset of each leaf over the wire's axis."""
         del pattern
         compensated = add_residual(values, state.residual)
         seed = wire.seed_for(Stream.INDICES)
@@ -85,26 +89,17 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
             key = make_key(fold_in(seed, leaf_index), state.num_rounds, member=0)
             return random_indices(key, count_selected(density, leaf.size), leaf.size)
 
-        indices = [
-            None if leaf is None else sample_indices(leaf_index, leaf)
-            for leaf_index, leaf in enumerate(compensated)
-        ]
-        selected = jax.tree.map(take, compensated, indices)
-        if not feedback:
-            # Without feedback, scaling keeps the mean unbiased.
-            selected = jax.tree.map(
-                lambda s, v: s * (v.size / s.size), selected, compensated
-            )
-        means = jax.tree.map(
-            scatter, mean_in_one_message(selected, wire), indices, compensated
-        )
+        indices = map_with_index(sample_indices, compensated)
+        selected = jax.tree.map(select, compensated, indices)
+        selected_means = mean_in_one_message(selected, wire)
+        means = jax.tree.map(scatter, selected_means, indices, compensated)
         residual = zero_at(compensated, indices) if feedback else None
         return means, RandomKState(residual, state.num_rounds + 1)
 
     return Compressor(
         init=init,
         mean=mean,
-        equations=_equations(density, feedback),
+        equations=_format_equations(density, feedback),
         route="sum",
         reason="all members send the same indices, so an all-reduce can sum the values",
     )
@@ -113,24 +108,27 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
 def random_indices(key: jax.Array, k: int, size: int) -> jax.Array:
     """Samples `k` distinct indices from `range(size)`, as `int32[k]`.
 
+    Picks one index in each of k equal strata, then rotates all by a random offset.
+    Every index is equally likely, and unlike a permutation this needs no sort.
+
     Example:
         >>> indices = random_indices(make_key(1, 0, 0), 3, 10)
         >>> len(set(indices.tolist())), all(0 <= index < 10 for index in indices)
         (3, True)
     """
     samples = bits(key, k + 1)
-    stratum = size // k
-    starts = jnp.arange(k, dtype=jnp.uint32) * jnp.uint32(stratum)
-    jitter = samples[:k] % jnp.uint32(stratum)
-    # The shift gives the `size % k` positions beyond the last stratum an equal chance.
+    stratum_size = jnp.uint32(size // k)
+    starts = jnp.arange(k, dtype=jnp.uint32) * stratum_size
+    jitter = samples[:k] % stratum_size
+    # The offset gives the `size % k` positions beyond the last stratum an equal chance.
     offset = samples[k] % jnp.uint32(size)
     indices: jax.Array = (starts + jitter + offset) % jnp.uint32(size)
     return indices.astype(jnp.int32)
 
 
-def _equations(density: float, feedback: bool) -> tuple[str, ...]:
-    indices = f"P = {density:g} of each tensor's indices, equal on all members"
+def _format_equations(density: float, feedback: bool) -> tuple[str, ...]:
+    """Returns the update in symbols, for `diamondc explain`."""
+    selection = f"P = {density:g} of each tensor's indices, equal on all members"
     if not feedback:
-        return indices, "{y} = (size/k) mean of {x} at P, 0 elsewhere"
-    residual = "e <- {x} + e, 0 at P"
-    return indices, "{y} = mean of {x} + e at P, 0 elsewhere", residual
+        return selection, "{y} = (size/k) mean of {x} at P, 0 elsewhere"
+    return selection, "{y} = mean of {x} + e at P, 0 elsewhere", "e <- {x} + e, 0 at P"

@@ -53,7 +53,7 @@ class SignPayload(NamedTuple):
 
 
 def sign(*, block: int = 1024, feedback: bool = True) -> Codec:
-    """Returns a codec (an encode/decode pair) for scaled 1-bit quantization.
+    """Returns a codec for scaled 1-bit quantization.
 
     Args:
         block: Number of values that share a scale. Must be a multiple of 8.
@@ -72,6 +72,7 @@ def _make_codec(block: int, feedback: bool, counts: jax.Array | None) -> Codec:
     """Builds the codec, given the non-padding values per block (None if all full)."""
 
     def quantize(vector: jax.Array) -> tuple[jax.Array, jax.Array]:
+        """Returns the mask of non-negative values, and each block's scale."""
         blocks = vector.reshape(-1, block)
         num_values = (
             block if counts is None else jnp.maximum(counts, 1).astype(vector.dtype)

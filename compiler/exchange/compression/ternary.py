@@ -1,6 +1,6 @@
 """Ternary: sends each value as -1, 0 or 1 times a shared scale (TernGrad).
 
-The N members (replicas) of a mesh axis estimate the mean y of a tensor v as follows,
+The N members of a mesh axis estimate the mean y of a tensor v as follows,
 where sigma is the standard deviation of its values:
 
     s_i = min(max |v|, clip sigma(v)) of each tensor        clip = 0: max |v|
@@ -27,7 +27,12 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Compressor, Leaves
+from diamond.compiler.exchange.contract import (
+    SINGLE_MEMBER_REASON,
+    Compressor,
+    Leaves,
+    map_with_index,
+)
 from diamond.compiler.exchange.payloads import integers
 from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.finite_sums import power_of_two_below
@@ -38,7 +43,8 @@ from diamond.compiler.random_bits import Stream, fold_in, make_key, uniform
 # Break-even point of the two routes: (N-1)/4 <= 1.25 (N-1)/N holds up to N = 5.
 _MAX_GATHER_MEMBERS = 5
 _MAX_INT8_MEMBERS = 127
-_BITS, _CODES_PER_BYTE = 2, 4
+_CODE_BITS = 2
+_CODES_PER_BYTE = 8 // _CODE_BITS
 
 
 class TernaryState(NamedTuple):
@@ -47,32 +53,33 @@ class TernaryState(NamedTuple):
     num_rounds: jax.Array
 
 
-def ternary(*, clip: float = 2.5, size: int) -> Compressor:
+def ternary(*, clip: float = 2.5, num_members: int) -> Compressor:
     """Returns a compressor that averages stochastically ternarized tensors.
 
     Args:
         clip: Clipping threshold in standard deviations of each tensor; 0 disables it.
-        size: Number of members along the axis, which determines the collectives used.
+        num_members: Number of members along the axis, which selects the collectives.
 
     Example:
-        >>> ternary(size=5).route, ternary(size=6).route
+        >>> ternary(num_members=5).route, ternary(num_members=6).route
         ('gather', 'two_phase')
     """
-    route, reason = _choose_route(size)
+    route, reason = _choose_route(num_members)
 
     def mean(
         values: Leaves, state: TernaryState, wire: Wire, pattern: int
     ) -> tuple[Leaves, TernaryState]:
+        """Agrees on the scales, then sums the members' sampled codes."""
         del pattern
         scales = _shared_scales(values, clip, wire)
         codes = _sample_codes(values, scales, state.num_rounds, wire)
-        chunks = 1 if route == "gather" else wire.size
+        num_chunks = 1 if route == "gather" else wire.size
         # Pad so that every chunk fills a whole number of bytes.
-        vector, unravel = ravel(codes, chunks=_CODES_PER_BYTE * chunks)
-        total = _sum_codes(vector.reshape(chunks, -1), wire)
+        vector, unravel = ravel(codes, chunks=_CODES_PER_BYTE * num_chunks)
+        totals = _sum_codes(vector.reshape(num_chunks, -1), wire)
         means = jax.tree.map(
             lambda total, s: total.astype(s.dtype) * (s * (1 / wire.size)),
-            unravel(total),
+            unravel(totals),
             scales,
         )
         return means, TernaryState(state.num_rounds + 1)
@@ -80,7 +87,7 @@ def ternary(*, clip: float = 2.5, size: int) -> Compressor:
     return Compressor(
         init=lambda values: TernaryState(jnp.uint32(0)),
         mean=mean,
-        equations=_equations(clip),
+        equations=_format_equations(clip),
         route=route,
         reason=reason,
     )
@@ -88,14 +95,13 @@ def ternary(*, clip: float = 2.5, size: int) -> Compressor:
 
 def _shared_scales(values: Leaves, clip: float, wire: Wire) -> Leaves:
     """Returns each leaf's scalar s, maximized over the members in one collective."""
-    leaves, tree = jax.tree.flatten(values)
-    scales = jnp.stack([_clipped_max(leaf, clip) for leaf in leaves]).astype(
-        jnp.float32
-    )
+    leaves, treedef = jax.tree.flatten(values)
+    maxima = [_clipped_max(leaf, clip) for leaf in leaves]
+    scales = jnp.stack(maxima).astype(jnp.float32)
     # Not every backend propagates NaN through a maximum, but all propagate infinity.
     shared = wire.max(jnp.where(jnp.isnan(scales), jnp.inf, scales))
     leaf_scales = [shared[i].astype(leaf.dtype) for i, leaf in enumerate(leaves)]
-    return list(jax.tree.unflatten(tree, leaf_scales))
+    return list(jax.tree.unflatten(treedef, leaf_scales))
 
 
 def _clipped_max(leaf: jax.Array, clip: float) -> jax.Array:
@@ -103,8 +109,9 @@ def _clipped_max(leaf: jax.Array, clip: float) -> jax.Array:
     largest = jnp.max(jnp.abs(leaf))
     if not clip:
         return largest
-    inverse_size, unit = 1 / leaf.size, power_of_two_below(largest)
+    inverse_size = 1 / leaf.size
     # Scale by a power of two first, because the squares of large values overflow.
+    unit = power_of_two_below(largest)
     scaled = leaf * (1 / unit)
     centred = scaled - jnp.sum(scaled) * inverse_size
     sigma = jnp.sqrt(jnp.sum(centred * centred) * inverse_size) * unit
@@ -117,19 +124,17 @@ def _sample_codes(
     """Samples an int8 code of -1, 0 or 1 for each value."""
     seed = wire.seed_for(Stream.TERNARIES)
 
-    def sample(index: int, leaf: jax.Array, scale: jax.Array) -> jax.Array:
+    def sample(index: int, leaf: jax.Array) -> jax.Array:
+        scale = scales[index]
         key = make_key(fold_in(seed, index), num_rounds, wire.rank())
         threshold = uniform(key, leaf.shape).astype(leaf.dtype)
         # Divide in two steps, because the reciprocal of a huge scale underflows to 0.
-        unit = 1 / power_of_two_below(scale)
-        inverse = 1 / jnp.where(scale == 0, 1, scale * unit)
-        probability = jnp.abs(jnp.clip(leaf, -scale, scale)) * unit * inverse
+        prescale = 1 / power_of_two_below(scale)
+        inverse = 1 / jnp.where(scale == 0, 1, scale * prescale)
+        probability = jnp.abs(jnp.clip(leaf, -scale, scale)) * prescale * inverse
         return jnp.where(threshold < probability, jnp.sign(leaf), 0).astype(jnp.int8)
 
-    return [
-        None if leaf is None else sample(index, leaf, scale)
-        for index, (leaf, scale) in enumerate(zip(values, scales, strict=True))
-    ]
+    return map_with_index(sample, values)
 
 
 def _sum_codes(chunks: jax.Array, wire: Wire) -> jax.Array:
@@ -138,30 +143,31 @@ def _sum_codes(chunks: jax.Array, wire: Wire) -> jax.Array:
     Args:
         chunks: `int8[1, n]` to all-gather the codes, or `int8[N, n / N]` to have each
             member sum one chunk and broadcast the result.
-        wire: Collectives over the replica axis.
+        wire: Collectives over the mesh axis.
     """
     # Shift the codes to 0, 1, 2 for bit packing.
-    packed = integers.pack((chunks + 1).astype(jnp.uint8), _BITS)
+    packed = integers.pack((chunks + 1).astype(jnp.uint8), _CODE_BITS)
     is_gathered = len(chunks) == 1
     received = wire.all_gather(packed[0]) if is_gathered else wire.all_to_all(packed)
-    codes = integers.unpack(received, _BITS, chunks.shape[1]).astype(jnp.int8) - 1
+    codes = integers.unpack(received, _CODE_BITS, chunks.shape[1]).astype(jnp.int8) - 1
     if is_gathered:
         return jnp.sum(codes, axis=0, dtype=jnp.int8)
     dtype = jnp.int8 if wire.size <= _MAX_INT8_MEMBERS else jnp.int16
     return wire.all_gather(jnp.sum(codes, axis=0, dtype=dtype)).reshape(-1)
 
 
-def _choose_route(size: int) -> tuple[Route, str]:
+def _choose_route(num_members: int) -> tuple[Route, str]:
     """Returns the cheaper way to sum the codes, and an explanation for display."""
-    if size == 1:
-        return "gather", "one member: nothing is sent"
-    if size <= _MAX_GATHER_MEMBERS:
-        reason = f"with {size} members, gathering sends no more bytes than two phases"
-        return "gather", reason
+    if num_members == 1:
+        return "gather", SINGLE_MEMBER_REASON
+    if num_members <= _MAX_GATHER_MEMBERS:
+        reason = "gathering sends no more bytes than two phases"
+        return "gather", f"with {num_members} members, {reason}"
     return "two_phase", "an 8-bit sum is smaller than the codes of all members"
 
 
-def _equations(clip: float) -> tuple[str, ...]:
+def _format_equations(clip: float) -> tuple[str, ...]:
+    """Returns the update in symbols, for `diamondc explain`."""
     local_scale = f"min(max|{{x}}|, {clip:g} sigma)" if clip else "max|{x}|"
     return (
         f"s = the largest {local_scale} of any member, by tensor",

@@ -1,6 +1,6 @@
 """Top-k: sends only the largest values of each tensor, with their indices.
 
-The N members (replicas) of a mesh axis approximate the mean y of a tensor v, each with
+The N members of a mesh axis approximate the mean y of a tensor v, each with
 an error-feedback residual e:
 
     p   = v + e
@@ -60,6 +60,7 @@ def topk(*, density: float = 0.01, feedback: bool = True) -> Compressor:
     def mean(
         values: Leaves, state: TopKState, wire: Wire, pattern: int
     ) -> tuple[Leaves, TopKState]:
+        """Averages the members' largest values and carries over the rest."""
         del pattern
         compensated = add_residual(values, state.residual)
         # Select after adding the residual, so that small values eventually get sent.

@@ -4,7 +4,7 @@ This simulates asynchronous SGD, in which replica i read the parameters x some t
 steps before its gradient arrives. With T = `max_staleness`, the options for
 `compensation` are:
 
-    g_i = gradient at x(t - tau_i)         tau_i drawn, 0 .. T
+    g_i = gradient at x(t - tau_i)         tau_i sampled from 0 .. T
     none:    g <- mean of g_i
     damped:  g <- mean of g_i / max(tau_i, 1)
     dc:      g <- mean of g_i + strength g_i g_i (x(t) - x(t - tau_i))
@@ -17,8 +17,9 @@ run in lockstep, and a seed determines the simulated delays.
 
 Special cases: `max_staleness = 0` is `synchronous`, for any compensation.
 
-Pitfalls: at curvature h and a constant delay tau the learning rate must be less than
-(2/h) sin(pi / (4 tau + 2)): 2, 1, 0.62, 0.45 over h for tau = 0, 1, 2, 3.
+Pitfalls: staleness lowers the largest stable learning rate. At curvature h and a
+constant delay tau, the limit is (2/h) sin(pi / (4 tau + 2)), so a delay of one step
+already halves it.
 
 References: J. Dean et al., Large Scale Distributed Deep Networks, NIPS 2012 (Downpour);
 W. Zhang et al., Staleness-aware Async-SGD for Distributed Deep Learning, arXiv
@@ -33,9 +34,8 @@ from diamond.compiler.exchange.equations import format_sum
 from diamond.compiler.exchange.staleness import (
     DelayDistribution,
     Versions,
-    init_versions,
     leaf_at_age,
-    push_version,
+    make_stale_rule,
 )
 from diamond.compiler.exchange.wire import Wire
 
@@ -68,17 +68,18 @@ def asynchronous(
         'g <- mean[g]'
     """
 
-    def view(x: Leaves, state: Versions) -> Leaves:
+    def view(params: Leaves, state: Versions) -> Leaves:
         """Returns the stale parameters at which this replica evaluates its gradient."""
         if state.past is None:
-            return x
+            return params
         age = distribution.sample(state.clock, wire)
         return [
             leaf_at_age(leaf, past, state.clock, age)
-            for leaf, past in zip(x, state.past, strict=True)
+            for leaf, past in zip(params, state.past, strict=True)
         ]
 
-    def contribute(gradients: Leaves, x: Leaves, state: Versions) -> Leaves:
+    def contribute(gradients: Leaves, params: Leaves, state: Versions) -> Leaves:
+        """Returns the gradients to average, compensated for their staleness."""
         if compensation == "damped":
             # Sampling is a pure function of the clock, so this is the age `view` used.
             age = distribution.sample(state.clock, wire)
@@ -87,16 +88,10 @@ def asynchronous(
             return map_leaves(
                 lambda g, new, old: g + strength * g * g * (new - old),
                 gradients,
-                x,
-                view(x, state),
+                params,
+                view(params, state),
             )
         return gradients
-
-    def apply_mean(
-        gradients: Leaves, mean: Leaves, x: Leaves, state: Versions
-    ) -> tuple[Leaves, Versions]:
-        # `x` precedes this step's update, so it has age 1 at the next step.
-        return mean, push_version(x, state)
 
     correction = "g g (x - x of tau steps ago)"
     compensations = {
@@ -104,17 +99,10 @@ def asynchronous(
         "damped": ("g <- g / max(tau, 1)",),
         "dc": (f"g <- {format_sum((1, 'g'), (strength, correction))}",),
     }
-    return Rule(
-        subject="gradients",
-        every=1,
-        init=lambda params, mean: init_versions(params, max_staleness),
-        contribute=contribute,
-        apply_mean=apply_mean,
-        equations=(
-            f"g is taken at x of tau steps ago, tau drawn: {distribution.name}",
-            *compensations[compensation],
-            "g <- mean[g]",
-        ),
-        begin=lambda params, state: init_versions(params, max_staleness),
-        view=view,
+    equations = (
+        f"g is taken at x of tau steps ago, tau drawn: {distribution.name}",
+        *compensations[compensation],
+        "g <- mean[g]",
     )
+    rule = make_stale_rule(max_staleness, view, equations)
+    return rule._replace(contribute=contribute)

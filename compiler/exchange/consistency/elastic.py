@@ -1,26 +1,23 @@
 """Elastic averaging: pulls the replicas and a centre variable towards each other.
 
-The N replicas x_i along a mesh axis train independently and are coupled only through
-the centre c:
+The N replicas x_i along a mesh axis train independently, and are never made identical.
+Every H steps, each is pulled part of the way towards a shared centre c, as if by a
+spring, and the centre is pulled towards their mean:
 
-    at every H-th step:   m = mean of (x_i - c)
-                          x_i <- x_i - (rho/N) (x_i - c)
-                          c <- c + rho m
+    m    = mean of (x_i - c)
+    x_i <- x_i - (rho/N) (x_i - c)
+    c   <- c + rho m
 
-Both right-hand sides use the values before the pull, so the sum of c and all x_i is
-conserved. If an exchange over an outer mesh axis has moved the replicas, the stale
-centre would pull them back. The next pull therefore starts with
-
-    c <- mean of x_i
-
-Evaluation uses the mean of the replicas, as for every rule, rather than the centre.
+If an exchange over an outer mesh axis has moved the replicas, the centre is stale and
+would pull them back. The next pull therefore first resets c to the mean of x_i.
 
 Cost: one mean of the parameters every H steps; one copy of the parameters for c.
 
 Special cases: with `rho = 0` the replicas train independently.
 
-Pitfalls: under SGD at curvature h and learning rate e, with q = (1 - e h)^H, it is
-stable only if 2 q rho/N < (1 + q)(2 - rho). For e h < 2, rho <= 1 is sufficient.
+Pitfalls: evaluation uses the mean of the replicas, not the centre. A large rho can
+diverge, but on a quadratic loss rho <= 1 is stable whenever plain SGD is. The exact
+bound is 2 q rho/N < (1 + q)(2 - rho), if H local steps multiply the error by q.
 
 References: S. Zhang, A. Choromanska, Y. LeCun, Deep learning with Elastic Averaging
 SGD, arXiv 1412.6651, 2014, its synchronous form; rho = 0.9 is its beta, rho/N its
@@ -36,16 +33,14 @@ from diamond.compiler.exchange.contract import Leaves, Rule, map_leaves
 from diamond.compiler.exchange.equations import format_sum
 from diamond.compiler.exchange.wire import Wire
 
-_RECENTRING = "c <- c + m, m <- 0 if an outer axis has moved x since the last pull"
-
 
 class ElasticState(NamedTuple):
     """Per-replica state of elastic averaging.
 
     Attributes:
         centre: The centre variable c, shaped like the parameters.
-        is_stale: `bool[]`, whether the centre was left behind by an exchange over an
-            outer axis since the last pull. None if there is no outer axis.
+        is_stale: `bool[]`, whether an exchange over an outer axis has moved the
+            replicas since the last pull. None if there is no outer axis.
     """
 
     centre: Leaves
@@ -63,50 +58,65 @@ def elastic(*, every: int = 10, rho: float = 0.9, wire: Wire) -> Rule:
     Example:
         >>> from diamond.compiler.exchange.wire import mesh_wire
         >>> rule = elastic(every=5, rho=0.5, wire=mesh_wire("host", 2))
-        >>> rule.apply_mean([4.0], [6.0], [0.0], ElasticState([0.0]))
+        >>> params, mean_offset, state = [4.0], [6.0], ElasticState(centre=[0.0])
+        >>> rule.apply_mean(params, mean_offset, params, state)
         ([3.0], ElasticState(centre=[3.0], is_stale=None))
     """
     replica_rate = rho * (1 / wire.size)
     has_outer_axes = wire.outer_rank is not None
 
-    def begin(params: Leaves) -> ElasticState:
-        return ElasticState(params, jnp.bool(False) if has_outer_axes else None)
+    def make_state(centre: Leaves) -> ElasticState:
+        """Returns a state whose centre is up to date."""
+        return ElasticState(centre, jnp.bool(False) if has_outer_axes else None)
 
-    def contribute(params: Leaves, x: Leaves, state: ElasticState) -> Leaves:
+    def contribute(params: Leaves, old_params: Leaves, state: ElasticState) -> Leaves:
+        """Returns this replica's offset from the centre, which the caller averages."""
         return map_leaves(lambda x, c: x - c, params, state.centre)
 
     def apply_mean(
-        params: Leaves, mean: Leaves, x: Leaves, state: ElasticState
+        params: Leaves, mean_offset: Leaves, old_params: Leaves, state: ElasticState
     ) -> tuple[Leaves, ElasticState]:
-        centre, is_stale = state.centre, state.is_stale
+        """Pulls this replica and the centre towards each other."""
+        centre, is_stale = state
         if is_stale is not None:
-            # Move a stale centre to the replicas' mean, which makes the mean distance
+            # Move a stale centre to the replicas' mean, which makes the mean offset
             # zero. The flag is traced, hence `where` rather than `if`.
-            shift = jax.tree.map(lambda m: jnp.where(is_stale, m, 0), mean)
-            centre = jax.tree.map(lambda c, s: c + s, centre, shift)
-            mean = jax.tree.map(lambda m, s: m - s, mean, shift)
-        pulled = jax.tree.map(lambda x, c: x - replica_rate * (x - c), params, centre)
-        centre = jax.tree.map(lambda c, m: c + rho * m, centre, mean)
-        cleared = None if is_stale is None else jnp.zeros_like(is_stale)
-        return pulled, ElasticState(centre, cleared)
+            shift = map_leaves(lambda m: jnp.where(is_stale, m, 0), mean_offset)
+            centre = map_leaves(jnp.add, centre, shift)
+            mean_offset = map_leaves(jnp.subtract, mean_offset, shift)
+            is_stale = jnp.zeros_like(is_stale)
+        # Both updates use the old centre, which conserves the sum of c and all x_i.
+        params = map_leaves(lambda x, c: x - replica_rate * (x - c), params, centre)
+        centre = map_leaves(lambda c, m: c + rho * m, centre, mean_offset)
+        return params, ElasticState(centre, is_stale)
 
-    def on_outer_move(state: ElasticState) -> ElasticState:
+    def mark_stale(state: ElasticState) -> ElasticState:
+        """Records that an exchange over an outer axis has moved the replicas."""
         if state.is_stale is None:
             return state
-        return ElasticState(state.centre, jnp.ones_like(state.is_stale))
+        return state._replace(is_stale=jnp.ones_like(state.is_stale))
 
     return Rule(
         subject="parameters",
         every=every,
-        init=lambda params, mean: begin(jax.tree.map(jnp.copy, params)),
+        # `init` runs before step 0, and `begin` when a schedule switches to this rule.
+        init=lambda params, mean: make_state(map_leaves(jnp.copy, params)),
+        begin=lambda params, state: make_state(params),
         contribute=contribute,
         apply_mean=apply_mean,
-        equations=(
-            "m = mean[x - c]",
-            *([_RECENTRING] if has_outer_axes else []),
-            f"x <- x - {rho:g}/{wire.size} (x - c)",
-            f"c <- {format_sum((1, 'c'), (rho, 'm'))}",
-        ),
-        begin=lambda params, state: begin(params),
-        on_outer_move=on_outer_move,
+        on_outer_move=mark_stale,
+        equations=_format_equations(rho, wire.size, has_outer_axes),
     )
+
+
+def _format_equations(
+    rho: float, num_replicas: int, has_outer_axes: bool
+) -> tuple[str, ...]:
+    """Returns the update in symbols, for `diamondc explain`."""
+    lines = ["m = mean[x - c]"]
+    if has_outer_axes:
+        condition = "an outer axis has moved x since the last pull"
+        lines.append(f"c <- c + m, m <- 0 if {condition}")
+    lines.append(f"x <- x - {rho:g}/{num_replicas} (x - c)")
+    lines.append(f"c <- {format_sum((1, 'c'), (rho, 'm'))}")
+    return tuple(lines)

@@ -28,12 +28,7 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves, Rule
-from diamond.compiler.exchange.staleness import (
-    Versions,
-    init_versions,
-    leaf_at_age,
-    push_version,
-)
+from diamond.compiler.exchange.staleness import Versions, leaf_at_age, make_stale_rule
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.random_bits import Stream, fold_in, make_key, uniform, uniform_at
 
@@ -59,43 +54,27 @@ def hogwild(
     """
 
     def sample_ages(index: int, leaf: jax.Array, clock: jax.Array) -> jax.Array:
+        """Samples the staleness of every coordinate of one leaf."""
         seed = fold_in(wire.seed_for(Stream.AGES), index)
         key = make_key(seed, clock, wire.rank())
         # Index the noise by global position, so that sharding does not change ages.
-        noise = (
-            uniform_at(key, global_positions(index))
-            if global_positions
-            else uniform(key, leaf.shape)
-        )
+        if global_positions is not None:
+            noise = uniform_at(key, global_positions(index))
+        else:
+            noise = uniform(key, leaf.shape)
         # A 16-bit float would round samples up to 1, giving an age out of range.
         noise = noise.astype(jnp.promote_types(leaf.dtype, jnp.float32))
         return jnp.floor(noise * (max_staleness + 1)).astype("int32")
 
-    def view(x: Leaves, state: Versions) -> Leaves:
+    def view(params: Leaves, state: Versions) -> Leaves:
         """Returns the mixture of versions at which the gradient is evaluated."""
         if state.past is None:
-            return x
+            return params
         return [
             leaf_at_age(leaf, past, state.clock, sample_ages(index, leaf, state.clock))
-            for index, (leaf, past) in enumerate(zip(x, state.past, strict=True))
+            for index, (leaf, past) in enumerate(zip(params, state.past, strict=True))
         ]
 
-    def apply_mean(
-        gradients: Leaves, mean: Leaves, x: Leaves, state: Versions
-    ) -> tuple[Leaves, Versions]:
-        return mean, push_version(x, state)
-
-    return Rule(
-        subject="gradients",
-        every=1,
-        init=lambda params, mean: init_versions(params, max_staleness),
-        contribute=lambda gradients, x, state: gradients,
-        apply_mean=apply_mean,
-        equations=(
-            "g is taken at x of tau steps ago, tau drawn for each coordinate, "
-            f"evenly in 0 .. {max_staleness}",
-            "g <- mean[g]",
-        ),
-        begin=lambda params, state: init_versions(params, max_staleness),
-        view=view,
-    )
+    sampling = f"tau drawn for each coordinate, evenly in 0 .. {max_staleness}"
+    equations = (f"g is taken at x of tau steps ago, {sampling}", "g <- mean[g]")
+    return make_stale_rule(max_staleness, view, equations)

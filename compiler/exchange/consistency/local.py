@@ -85,20 +85,24 @@ def local(
         )
 
     def init(params: Leaves, mean: Leaves) -> LocalState:
+        """Allocates the state at the start of the run."""
         anchor = jax.tree.map(jnp.copy, params)
         return LocalState(anchor, outer.init(params), correction.init(params))
 
     def begin(params: Leaves, state: LocalState) -> LocalState:
+        """Restarts from `params` when a schedule switches to this rule."""
         return LocalState(params, state.outer, correction.init(params))
 
-    def contribute(params: Leaves, x: Leaves, state: LocalState) -> Leaves:
+    def contribute(params: Leaves, old_params: Leaves, state: LocalState) -> Leaves:
+        """Returns this replica's displacement a - x_i, which the caller averages."""
         return map_leaves(lambda a, x: a - x, state.anchor, params)
 
     def apply_mean(
-        params: Leaves, displacements: Leaves, x: Leaves, state: LocalState
+        params: Leaves, displacements: Leaves, old_params: Leaves, state: LocalState
     ) -> tuple[Leaves, LocalState]:
+        """Takes the outer step on the mean displacement and updates the correction."""
         # mean(a - x) - (a - x_i) = x_i - mean(x), which needs no extra communication.
-        local_displacements = contribute(params, x, state)
+        local_displacements = contribute(params, old_params, state)
         deviation = map_leaves(operator.sub, displacements, local_displacements)
         correction_state = correction.update(deviation, state.correction)
         params, outer_state = outer.step(state.anchor, displacements, state.outer)
@@ -108,9 +112,11 @@ def local(
     def reset_anchor(params: Leaves, state: LocalState) -> LocalState:
         return state._replace(anchor=params)
 
-    def correct_gradients(gradients: Leaves, x: Leaves, state: LocalState) -> Leaves:
+    def correct_gradients(
+        gradients: Leaves, old_params: Leaves, state: LocalState
+    ) -> Leaves:
         assert state.anchor is not None
-        return correction.correct_gradients(gradients, x, state.anchor)
+        return correction.correct_gradients(gradients, old_params, state.anchor)
 
     def correct_params(params: Leaves, state: LocalState) -> Leaves:
         return correction.correct_params(params, state.correction)
@@ -156,8 +162,8 @@ def average_parameters(
         subject="parameters",
         every=every,
         init=init,
-        contribute=lambda params, x, state: params,
-        apply_mean=lambda params, mean, x, state: (mean, state),
+        contribute=lambda params, old_params, state: params,
+        apply_mean=lambda params, mean, old_params, state: (mean, state),
         equations=("x <- mean[x]",),
         begin=reset_anchor,
         reset_anchor=reset_anchor,

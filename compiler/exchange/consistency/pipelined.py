@@ -12,12 +12,12 @@ Cost: one gradient mean per step, and D copies of the gradients in memory.
 
 Special cases: the gradients of `synchronous`, D steps later.
 
-Pitfalls: at curvature h, the largest stable learning rate drops to (2/h) sin(pi / (4 D
-+ 2)), which for D = 1 is half the synchronous limit. The paper's K is D + 1. When the
-run ends or switches to another rule, the last D means are discarded.
+Pitfalls: at curvature h, the largest stable learning rate drops to
+(2/h) sin(pi / (4 D + 2)), which for D = 1 is half the synchronous limit. When the run
+ends or switches to another rule, the last D means are discarded.
 
 References: Y. Li et al., Pipe-SGD: A Decentralized Pipelined SGD Framework for
-Distributed Deep Net Training, arXiv 1811.03619, 2018.
+Distributed Deep Net Training, arXiv 1811.03619, 2018. The paper's K is D + 1.
 """
 
 from typing import NamedTuple
@@ -67,8 +67,9 @@ def pipelined(*, delay: int = 1) -> Rule:
         )
 
     def apply_mean(
-        gradients: Leaves, mean: Leaves, x: Leaves, state: PipelinedState
+        gradients: Leaves, mean: Leaves, params: Leaves, state: PipelinedState
     ) -> tuple[Leaves, PipelinedState]:
+        """Enqueues the new mean and passes the oldest one to the optimizer."""
         oldest, *rest = state.means
         return oldest, PipelinedState((*rest, mean))
 
@@ -77,7 +78,7 @@ def pipelined(*, delay: int = 1) -> Rule:
         subject="gradients",
         every=1,
         init=init,
-        contribute=lambda gradients, x, state: gradients,
+        contribute=lambda gradients, params, state: gradients,
         apply_mean=apply_mean,
         equations=("m = mean[g]", f"g <- m of {delay_in_words}, 0 at first"),
         pending_means=PENDING_MEANS,

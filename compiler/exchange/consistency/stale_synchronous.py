@@ -72,8 +72,9 @@ def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
         return StaleSynchronousState(jnp.int32(0), jnp.int32(0), zeros)
 
     def contribute(
-        gradients: Leaves, x: Leaves, state: StaleSynchronousState
+        gradients: Leaves, params: Leaves, state: StaleSynchronousState
     ) -> Leaves:
+        """Returns r_i, the gradients that this replica sends in this step."""
         # Every replica must join the collective, so waiting replicas send zeros.
         return map_leaves(
             lambda g, p: jnp.where(state.wait == 0, p + g, 0),
@@ -82,15 +83,16 @@ def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
         )
 
     def apply_mean(
-        gradients: Leaves, mean: Leaves, x: Leaves, state: StaleSynchronousState
+        gradients: Leaves, mean: Leaves, params: Leaves, state: StaleSynchronousState
     ) -> tuple[Leaves, StaleSynchronousState]:
+        """Returns the optimizer's gradient, and advances the buffer and the timer."""
         # This replica has already applied its older gradients. Replace its contribution
         # r / N to the mean with the current gradient g / N.
         updates = jax.tree.map(
             lambda m, g, r: m + (g - r) * (1 / wire.size),
             mean,
             gradients,
-            contribute(gradients, x, state),
+            contribute(gradients, params, state),
         )
         is_sending = state.wait == 0
         unsent = jax.tree.map(

@@ -94,12 +94,14 @@ def streaming(
         snapshot = jax.tree.map(jnp.copy, params) if keeps_progress else None
         return StreamingState(anchor, pending_mean, outer.init(params), snapshot)
 
-    def contribute(params: Leaves, x: Leaves, state: StreamingState) -> Leaves:
+    def contribute(params: Leaves, old_params: Leaves, state: StreamingState) -> Leaves:
+        """Returns this replica's displacement a - x_i, which the caller averages."""
         return map_leaves(lambda a, x: a - x, state.anchor, params)
 
     def merge_mean(
         params: Leaves, mean: Leaves, state: StreamingState
     ) -> tuple[Leaves, StreamingState]:
+        """Takes the outer step and blends the new anchor into the parameters."""
         # Unlike in `local`, the anchor is never reset to the merged parameters, which
         # may differ between replicas.
         anchor, outer_state = outer.step(state.anchor, mean, state.outer)
@@ -107,24 +109,21 @@ def streaming(
         if keeps_progress:
             # Correct only the snapshot's distance to the new anchor. Later updates
             # are not part of the mean, so they are preserved.
-            params = jax.tree.map(
-                lambda x, a, sent: x + (1 - merge) * (a - sent),
-                params,
-                anchor,
-                state.snapshot,
-            )
-            return params, state
+            gaps = map_leaves(lambda a, p: a - p, anchor, state.snapshot)
+            return map_leaves(lambda x, gap: x + (1 - merge) * gap, params, gaps), state
         if merge == 0:
             return anchor, state
         params = jax.tree.map(lambda x, a: merge * x + (1 - merge) * a, params, anchor)
         return params, state
 
     def on_send(params: Leaves, state: StreamingState) -> StreamingState:
+        """Records the snapshot p, if local progress is kept."""
         return state._replace(snapshot=params) if keeps_progress else state
 
     def apply_mean(
-        params: Leaves, mean: Leaves, x: Leaves, state: StreamingState
+        params: Leaves, mean: Leaves, old_params: Leaves, state: StreamingState
     ) -> tuple[Leaves, StreamingState]:
+        """Merges a new mean, or stores it if there is a delay."""
         if delay:
             # Only store the mean. The training step calls `merge_mean` through
             # `pending_means` after `delay` steps.
@@ -147,23 +146,25 @@ def streaming(
         init=init,
         contribute=contribute,
         apply_mean=apply_mean,
-        equations=_equations(outer, delay, merge, keeps_progress),
+        equations=_format_equations(outer, delay, merge, keeps_progress),
         begin=lambda params, state: state._replace(anchor=params),
         pending_means=pending_means if delay else None,
         delay=delay,
     )
 
 
-def _equations(
+def _format_equations(
     outer: OuterOptimizer, delay: int, merge: float, keeps_progress: bool
 ) -> tuple[str, ...]:
-    send_lines = ("d = mean[a - x]", *(["p = x"] if keeps_progress else []))
-    when = "the next step" if delay == 1 else f"{delay} steps later"
-    delay_lines = (f"{when}, with this d:",) if delay else ()
-    outer_step = tuple(line.replace("x <-", "a <-") for line in outer.equations)
-    merged = (
-        format_sum((1, "x"), (1 - merge, "(a - p)"))
-        if keeps_progress
-        else format_sum((merge, "x"), (1 - merge, "a"))
-    )
-    return (*send_lines, *delay_lines, *outer_step, f"x <- {merged}")
+    """Returns the update in symbols, for `diamondc explain`."""
+    lines = ["d = mean[a - x]"]
+    if keeps_progress:
+        lines.append("p = x")
+        merged = format_sum((1, "x"), (1 - merge, "(a - p)"))
+    else:
+        merged = format_sum((merge, "x"), (1 - merge, "a"))
+    if delay:
+        when = "the next step" if delay == 1 else f"{delay} steps later"
+        lines.append(f"{when}, with this d:")
+    lines += [line.replace("x <-", "a <-") for line in outer.equations]
+    return (*lines, f"x <- {merged}")

@@ -21,7 +21,7 @@ def synchronous() -> Rule:
     """Returns a stateless rule that replaces each gradient with the replicas' mean.
 
     The training step averages the result of `contribute` over the replicas and passes
-    it to `apply_mean`. Both also receive the current parameters `x`, unused here.
+    it to `apply_mean`. Both also receive the current `params`, unused here.
 
     Example:
         >>> rule = synchronous()
@@ -32,7 +32,7 @@ def synchronous() -> Rule:
         subject="gradients",
         every=1,
         init=lambda params, mean: (),
-        contribute=lambda gradients, x, state: gradients,
-        apply_mean=lambda gradients, mean, x, state: (mean, state),
+        contribute=lambda gradients, params, state: gradients,
+        apply_mean=lambda gradients, mean, params, state: (mean, state),
         equations=("g <- mean[g]",),
     )

@@ -31,8 +31,8 @@ def proximal(*, mu: float = 0.01) -> DriftCorrection:
         [2.0]
     """
 
-    def correct_gradients(gradients: Leaves, x: Leaves, anchor: Leaves) -> Leaves:
-        return map_leaves(lambda g, x, a: g + mu * (x - a), gradients, x, anchor)
+    def correct_gradients(gradients: Leaves, params: Leaves, anchor: Leaves) -> Leaves:
+        return map_leaves(lambda g, x, a: g + mu * (x - a), gradients, params, anchor)
 
     return DriftCorrection(
         # The `local` rule stores the anchor, so the correction itself is stateless.

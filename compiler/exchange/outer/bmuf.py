@@ -42,23 +42,23 @@ def bmuf(
     lr: float = 1.0,
     momentum: float | None = None,
     nesterov: bool = True,
-    size: int,
+    num_replicas: int,
 ) -> OuterOptimizer:
     """Returns the BMUF outer optimizer.
 
     Args:
         lr: Block learning rate, which scales the mean displacement.
-        momentum: Decay rate of b, between 0 and 1. None selects `1 - 1 / size`.
+        momentum: Decay rate of b, between 0 and 1. None selects 1 - 1/N.
         nesterov: Whether to use Nesterov rather than classical block momentum.
-        size: Number of replicas N.
+        num_replicas: Number of replicas N.
 
     Example:
-        >>> bmuf(nesterov=False, size=2).step(5.0, 2.0, BmufState(-2.0))
+        >>> bmuf(nesterov=False, num_replicas=2).step(5.0, 2.0, BmufState(-2.0))
         (2.0, BmufState(momentum=-3.0))
-        >>> bmuf(size=2).step(5.0, 2.0, BmufState(-2.0))
+        >>> bmuf(num_replicas=2).step(5.0, 2.0, BmufState(-2.0))
         (1.5, BmufState(momentum=-3.0))
     """
-    decay = 1 - 1 / size if momentum is None else momentum
+    decay = 1 - 1 / num_replicas if momentum is None else momentum
 
     def init(params: Tree) -> BmufState:
         return BmufState(jax.tree.map(jnp.zeros_like, params))

@@ -26,7 +26,7 @@ def round_up(size: int, multiple: int) -> int:
         >>> round_up(10, 8)
         16
     """
-    return -(-size // multiple) * multiple
+    return (size + multiple - 1) // multiple * multiple
 
 
 class Bucket(NamedTuple):
@@ -34,7 +34,7 @@ class Bucket(NamedTuple):
 
     Attributes:
         shapes: Shape of each leaf, in the tree's order.
-        block: Each leaf is padded with zeros to a multiple of it.
+        block: Alignment in elements. Each leaf is zero-padded to a multiple of this.
         elements: Length of the vector, padding included.
     """
 
@@ -77,7 +77,8 @@ def count_block_values(bucket: Bucket, block: int) -> jax.Array | None:
         Array([3, 4, 4, 2], dtype=int32)
     """
     # Only the last block of each leaf can be partial. `start` counts blocks.
-    partial_blocks, counts, start = [], [], 0
+    partial_blocks, counts = [], []
+    start = 0
     for shape in bucket.shapes:
         full, remainder = divmod(math.prod(shape), block)
         if remainder:
@@ -92,7 +93,8 @@ def count_block_values(bucket: Bucket, block: int) -> jax.Array | None:
 
 def pack(tree: Any, bucket: Bucket) -> jax.Array:
     """Concatenates the leaves of a non-empty pytree into `[bucket.elements]`."""
-    pieces, length = [], 0
+    pieces = []
+    length = 0
     for leaf in jax.tree.leaves(tree):
         size = round_up(leaf.size, bucket.block)
         pieces.append(jnp.pad(leaf.reshape(-1), (0, size - leaf.size)))
@@ -103,7 +105,8 @@ def pack(tree: Any, bucket: Bucket) -> jax.Array:
 
 def unpack(vector: jax.Array, bucket: Bucket, template: T) -> T:
     """Inverts `pack`. Only the pytree structure of `template` is used."""
-    leaves, start = [], 0
+    leaves = []
+    start = 0
     for shape in bucket.shapes:
         size = math.prod(shape)
         leaves.append(vector[start : start + size].reshape(shape))

@@ -14,8 +14,8 @@ so the cheapest applicable route out of three is used:
 
       m_j = (1/N) sum_i C(v_i + e_i)[j] + s_j     y[j] = C(m_j)     s_j <- m_j - C(m_j)
 
-Cost, for a payload of p bytes: sum 2p(N-1)/N; gather p(N-1); two phases 2p(N-1)/N. At N
-= 2, gather and two phases send the same bytes, and gather rounds once less.
+Cost, for a payload of p bytes: sum 2p(N-1)/N; gather p(N-1); two phases 2p(N-1)/N.
+At N = 2, gather and two phases send the same bytes, and gather rounds once less.
 
 Special cases: with the codec `none` this is the plain data-parallel mean. With N = 1
 only the codec's rounding remains.
@@ -32,7 +32,13 @@ import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
-from diamond.compiler.exchange.contract import Codec, Compressor, Leaves, Payload
+from diamond.compiler.exchange.contract import (
+    SINGLE_MEMBER_REASON,
+    Codec,
+    Compressor,
+    Leaves,
+    Payload,
+)
 from diamond.compiler.exchange.payloads.bucket import (
     Bucket,
     count_block_values,
@@ -53,7 +59,7 @@ MAX_UNROLLED = 16
 
 
 class FeedbackState(NamedTuple):
-    """Per-device error-feedback state. Fields that a codec does not need are None.
+    """Per-member error-feedback state. Fields that a codec does not need are None.
 
     Attributes:
         worker: `[n]`, the residual e of this member's packed values.
@@ -66,14 +72,14 @@ class FeedbackState(NamedTuple):
     num_rounds: jax.Array | None = None
 
 
-def compressed_mean(codec: Codec, size: int) -> Compressor:
+def compressed_mean(codec: Codec, num_members: int) -> Compressor:
     """Returns a compressor that averages values encoded with `codec`.
 
     Args:
         codec: Encoding applied to all leaves, packed into one vector.
-        size: Number of members along the axis, which determines the route.
+        num_members: Number of members along the axis, which determines the route.
     """
-    route, reason = _choose_route(codec, size)
+    route, reason = _choose_route(codec, num_members)
     if route == "sum":
         return Compressor(
             init=lambda values: (),
@@ -83,34 +89,38 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
             reason=reason,
             is_exact=True,
         )
-    chunks = size if route == "two_phase" else 1
+    chunks = num_members if route == "two_phase" else 1
 
     def make_layout(values: Leaves) -> Bucket:
         return make_bucket(leaf_shapes(values), block=codec.block, chunks=chunks)
 
     def init(values: Leaves) -> FeedbackState:
+        """Allocates only the residuals and the counter that the codec needs."""
         num_rounds = jnp.uint32(0) if codec.is_random else None
         if not codec.feedback:
             return FeedbackState(None, None, num_rounds)
-        bucket, dtype = make_layout(values), jax.tree.leaves(values)[0].dtype
-        worker = jnp.zeros(bucket.elements, dtype)
+        dtype = jax.tree.leaves(values)[0].dtype
+        worker = jnp.zeros(make_layout(values).elements, dtype)
         server = None
         if route == "two_phase":
-            server = jnp.zeros(bucket.elements // size, dtype)
+            server = jnp.zeros(len(worker) // num_members, dtype)
         return FeedbackState(worker, server, num_rounds)
 
     def mean(
         values: Leaves, state: FeedbackState, wire: Wire, pattern: int
     ) -> tuple[Leaves, FeedbackState]:
+        """Encodes all leaves as one vector and averages it along the route."""
         del pattern
-        bucket, dtype = make_layout(values), jax.tree.leaves(values)[0].dtype
+        bucket = make_layout(values)
+        dtype = jax.tree.leaves(values)[0].dtype
         counts = block_counts(codec, bucket)
         vector_codec = with_block_counts(codec, counts)
-        vector, key = pack(values, bucket), rounding_key(state.num_rounds, wire)
+        vector = pack(values, bucket)
+        key = rounding_key(state.num_rounds, wire)
         payload, worker = encode_with_residual(vector, state.worker, vector_codec, key)
         if route == "gather":
             payloads = jax.tree.map(wire.all_gather, payload)
-            vector = average_payloads(payloads, size, vector_codec, dtype)
+            vector = average_payloads(payloads, num_members, vector_codec, dtype)
             server = None
         else:
             chunk, chunk_codec = average_local_chunk(
@@ -118,7 +128,7 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
             )
             # Offset the rank, so that the server's rounding noise is independent of
             # every worker's.
-            key = rounding_key(state.num_rounds, wire, offset=size)
+            key = rounding_key(state.num_rounds, wire, offset=num_members)
             payload, server = encode_with_residual(
                 chunk, state.server, chunk_codec, key
             )
@@ -132,14 +142,14 @@ def compressed_mean(codec: Codec, size: int) -> Compressor:
         state = FeedbackState(worker, server, increment_count(state.num_rounds))
         return unpack(vector, bucket, values), state
 
-    equations = _equations(codec, route)
+    equations = _format_equations(codec, route)
     return Compressor(
         init, mean, equations, route, reason, skip_reason=codec.skip_reason
     )
 
 
 def block_counts(codec: Codec, bucket: Bucket) -> jax.Array | None:
-    """Counts the non-padding values per block, or returns None if padding is moot."""
+    """Counts the non-padding values per block, or returns None if not needed."""
     return count_block_values(bucket, codec.block) if codec.with_counts else None
 
 
@@ -197,10 +207,9 @@ def average_local_chunk(
     Returns:
         The mean of this member's chunk, `[n / N]`, and the codec specialized to it.
     """
-    chunk_counts = (
-        None if counts is None else counts.reshape(wire.size, -1)[wire.rank()]
-    )
-    chunk_codec = with_block_counts(codec, chunk_counts)
+    if counts is not None:
+        counts = counts.reshape(wire.size, -1)[wire.rank()]
+    chunk_codec = with_block_counts(codec, counts)
     payloads = jax.tree.map(
         lambda part: wire.all_to_all(part.reshape(wire.size, -1, *part.shape[1:])),
         payload,
@@ -209,37 +218,35 @@ def average_local_chunk(
 
 
 def average_payloads(
-    payloads: Payload, size: int, codec: Codec, dtype: DTypeLike
+    payloads: Payload, num_members: int, codec: Codec, dtype: DTypeLike
 ) -> jax.Array:
-    """Decodes and averages `size` payloads that are stacked along the leading dim.
+    """Decodes and averages one payload per member, stacked along the leading dim.
 
     The sum runs in rank order, so every member computes a bitwise identical result.
     """
-    prescale, power = overflow_safe_scale(size)
+    prescale, power = overflow_safe_scale(num_members)
 
     def add(total: jax.Array, payload: Payload) -> tuple[jax.Array, None]:
         return total + codec.decode(payload, dtype) * prescale, None
 
-    # Decoding inside the scan avoids materializing all `size` decoded vectors.
+    # Decoding inside the scan avoids materializing all decoded vectors.
     first = codec.decode(jax.tree.map(lambda part: part[0], payloads), dtype) * prescale
     rest = jax.tree.map(lambda part: part[1:], payloads)
-    total, _ = jax.lax.scan(add, first, rest, unroll=min(size, MAX_UNROLLED))
-    return (total * (power * (1 / size))).astype(dtype)
+    total, _ = jax.lax.scan(add, first, rest, unroll=min(num_members, MAX_UNROLLED))
+    return (total * (power * (1 / num_members))).astype(dtype)
 
 
-def _choose_route(codec: Codec, size: int) -> tuple[Route, str]:
+def _choose_route(codec: Codec, num_members: int) -> tuple[Route, str]:
     """Returns the cheapest route and an explanation for display."""
     if codec.is_exact:
         return "sum", "an all-reduce can sum the values"
-    if size == 1:
-        return "gather", "one member: nothing is sent"
-    if size == 2:
+    if num_members == 1:
+        return "gather", SINGLE_MEMBER_REASON
+    if num_members == 2:
         reason = "two members: as many bytes as two phases, and one rounding less"
         return "gather", reason
-    reason = (
-        f"an all-reduce cannot sum encoded values; two phases send 2/{size} of a gather"
-    )
-    return "two_phase", reason
+    saving = f"two phases send 2/{num_members} of a gather"
+    return "two_phase", f"an all-reduce cannot sum encoded values; {saving}"
 
 
 def rounding_key(
@@ -250,7 +257,7 @@ def rounding_key(
     Args:
         num_rounds: Number of exchanges so far. None yields a dummy key, for
             deterministic codecs.
-        wire: The replica axis, which supplies the seed and the rank.
+        wire: The mesh axis, which supplies the seed and the rank.
         offset: Added to the rank to get a second, independent key.
     """
     if num_rounds is None:
@@ -258,7 +265,8 @@ def rounding_key(
     return make_key(wire.seed_for(Stream.ROUNDING), num_rounds, wire.rank() + offset)
 
 
-def _equations(codec: Codec, route: Route) -> tuple[str, ...]:
+def _format_equations(codec: Codec, route: Route) -> tuple[str, ...]:
+    """Returns the update in symbols, for `diamondc explain`."""
     sent = "{x} + e" if codec.feedback else "{x}"
     lines = [codec.equation]
     if route == "gather":

@@ -46,6 +46,5 @@ def power_of_two_below(magnitudes: jax.Array) -> jax.Array:
     power = jax.lax.bitcast_convert_type(bits & exponent_mask, jnp.float32)
     is_normal = (power > 0) & jnp.isfinite(power)
     # The cap keeps the reciprocal a normal number, which is not flushed to zero.
-    return jnp.where(is_normal, jnp.minimum(power, 2.0**125), 1).astype(
-        magnitudes.dtype
-    )
+    capped = jnp.minimum(power, 2.0**125)
+    return jnp.where(is_normal, capped, 1).astype(magnitudes.dtype)

@@ -77,7 +77,7 @@ def sparse_mean(values: Leaves, indices: Leaves, wire: Wire) -> Leaves:
     Args:
         values: This member's dense tensors.
         indices: Unique flat indices of the values to send, `int32[k]` per leaf.
-        wire: Collectives over the replica axis.
+        wire: Collectives over the mesh axis.
 
     Returns:
         Dense means shaped like `values`, in which unsent values count as zero.

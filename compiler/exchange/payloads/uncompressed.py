@@ -86,11 +86,12 @@ def leave_uncompressed(
     if not reasons or compressor.is_exact:
         return compressor
     uncompressed = frozenset(reasons)
-    compressed = frozenset(range(num_leaves)) - uncompressed
+    compresses_any = len(uncompressed) < num_leaves
     decay = compressor.dense_momentum
 
     def init(values: Leaves) -> State:
-        state = compressor.init(select_leaves(values, compressed)) if compressed else ()
+        compressed = omit_leaves(values, uncompressed)
+        state = compressor.init(compressed) if compresses_any else ()
         if not decay:
             return state
         zeros = jax.tree.map(jnp.zeros_like, select_leaves(values, uncompressed))
@@ -102,9 +103,9 @@ def leave_uncompressed(
         inner_state = state.inner_state if decay else state
         exact_means = uncompressed_mean(select_leaves(values, uncompressed), wire)
         lossy_means = [None] * num_leaves
-        if compressed:
+        if compresses_any:
             lossy_means, inner_state = compressor.mean(
-                select_leaves(values, compressed), inner_state, wire, pattern
+                omit_leaves(values, uncompressed), inner_state, wire, pattern
             )
         if not decay:
             return merge_leaves(lossy_means, exact_means), inner_state
@@ -119,7 +120,7 @@ def leave_uncompressed(
     wrapped = compressor._replace(
         init=init, mean=mean, equations=(*compressor.equations, *notes)
     )
-    if compressed:
+    if compresses_any:
         return wrapped
     # Every leaf is exempt, so report the exchange as a plain all-reduce.
     return wrapped._replace(
@@ -144,6 +145,11 @@ def describe_uncompressed(reasons: Mapping[int, str], num_leaves: int) -> str:
 def select_leaves(values: Leaves, indices: frozenset[int]) -> Leaves:
     """Keeps the leaves at `indices` and replaces all others with None."""
     return [leaf if index in indices else None for index, leaf in enumerate(values)]
+
+
+def omit_leaves(values: Leaves, indices: frozenset[int]) -> Leaves:
+    """Replaces the leaves at `indices` with None, the complement of `select_leaves`."""
+    return [None if index in indices else leaf for index, leaf in enumerate(values)]
 
 
 def merge_leaves(first: Leaves, second: Leaves) -> Leaves:

@@ -1,6 +1,6 @@
-"""Gradient coding: recovers the full-batch gradient from any N - s of N replicas.
+"""Gradient coding: recovers the full-batch gradient from any N - s of N members.
 
-The members (replicas) of a mesh axis form groups of s + 1 consecutive ranks r. Every
+The members of a mesh axis form groups of s + 1 consecutive ranks r. Every
 member of a group processes the same s + 1 shards of the batch (fractional repetition).
 With at most s stragglers, each group has a member that is on time:
 
@@ -57,7 +57,7 @@ def coded(*, stragglers: int, wire: Wire) -> Rule:
 
     Args:
         stragglers: Number of members s that are late at each step.
-        wire: The replica axis, whose size must be a multiple of `stragglers + 1`.
+        wire: The mesh axis, whose size must be a multiple of `stragglers + 1`.
 
     Example:
         >>> from diamond.compiler.exchange.wire import mesh_wire
@@ -66,7 +66,8 @@ def coded(*, stragglers: int, wire: Wire) -> Rule:
     """
     repeats = stragglers + 1
 
-    def contribute(gradients: Leaves, x: Leaves, state: CodedState) -> Leaves:
+    def contribute(gradients: Leaves, params: Leaves, state: CodedState) -> Leaves:
+        """Keeps the gradients only on the first on-time member of each group."""
         seed = wire.seed_for(Stream.LATENESS)
         is_late = sample_late_members(state.clock, stragglers, seed, wire.size)
         group, index = jnp.divmod(wire.rank(), repeats)
@@ -76,7 +77,7 @@ def coded(*, stragglers: int, wire: Wire) -> Rule:
         return [jnp.where(index == first, repeats * leaf, 0) for leaf in gradients]
 
     def apply_mean(
-        gradients: Leaves, mean: Leaves, x: Leaves, state: CodedState
+        gradients: Leaves, mean: Leaves, params: Leaves, state: CodedState
     ) -> tuple[Leaves, CodedState]:
         return mean, CodedState(state.clock + 1)
 

@@ -78,7 +78,7 @@ def test_what_is_too_small_to_weigh_counts_in_full(small) -> None:
 
 
 def test_three_members_are_refused() -> None:
-    with pytest.raises(ValueError, match="`reduce = adasum` needs a power of two"):
+    with pytest.raises(ValueError, match="`reduce = adasum` requires a power-of-two"):
         adasum(wire=mesh_wire("host", 3))
 
 

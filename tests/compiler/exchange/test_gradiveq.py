@@ -150,5 +150,5 @@ def test_a_basis_is_learned_from_values_whose_squares_vanish() -> None:
 
 
 def test_more_coefficients_than_values_are_refused() -> None:
-    with pytest.raises(ValueError, match="at most 8 can be kept"):
+    with pytest.raises(ValueError, match=r"`keep` must be at most `slice` \(8\)"):
         gradiveq(slice=8, keep=9)

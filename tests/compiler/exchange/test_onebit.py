@@ -156,9 +156,9 @@ def test_warming_up_is_adam() -> None:
 
 def test_residuals_are_zero_until_signs_cross() -> None:
     adam, rounds = AdamBetas(B1, B2), drawn(2, rounds=3)
-    _, warm = exchanged(onebit(warm=True, adam=adam, size=2), rounds)
+    _, warm = exchanged(onebit(is_warmup=True, adam=adam, num_members=2), rounds)
     assert not warm.residual.worker.any()
-    signed = onebit(warm=False, adam=adam, size=2)
+    signed = onebit(is_warmup=False, adam=adam, num_members=2)
 
     def go_on(wire, state, values):
         return signed.mean(values, state, wire, 0)[1]
@@ -168,7 +168,7 @@ def test_residuals_are_zero_until_signs_cross() -> None:
 
 def test_what_never_had_a_gradient_stands_still() -> None:
     adam, rounds = AdamBetas(B1, B2), drawn(2, rounds=1)
-    made, state = exchanged(onebit(warm=False, adam=adam, size=2), rounds)
+    made, state = exchanged(onebit(is_warmup=False, adam=adam, num_members=2), rounds)
     assert not any(leaf.any() for leaf in made[0] if leaf.ndim > 2)
     assert not any(leaf.any() for leaf in jax.tree.leaves(state.momentum))
 
@@ -200,7 +200,7 @@ def test_frozen_keeps_the_digits_of_a_slow_moment() -> None:
 
 
 def test_only_adam_will_do() -> None:
-    with pytest.raises(ValueError, match="`onebit` is a variant of Adam"):
+    with pytest.raises(ValueError, match="`onebit` requires an Adam optimizer"):
         make_compressor(OneBit(), ExchangeContext(mesh_wire(AXIS, 2), TENSORS))
     state = optax.sgd(0.1, momentum=0.9).init(np.ones(3))
     with pytest.raises(ValueError, match=r"has no `optax\.ScaleByAdamState`"):
@@ -211,13 +211,16 @@ def test_only_adam_will_do() -> None:
 def test_what_is_no_number_stays_in_sight(warm) -> None:
     rounds = drawn(4, rounds=1)
     rounds[0][1][1, 2, 3] = np.nan
-    [made], _ = exchanged(onebit(warm=warm, adam=AdamBetas(B1, B2), size=4), rounds)
+    [made], _ = exchanged(
+        onebit(is_warmup=warm, adam=AdamBetas(B1, B2), num_members=4), rounds
+    )
     assert np.isnan(made[1][:, 2, 3]).all()
 
 
 def test_one_bit_a_value_crosses_after_the_warm_up() -> None:
     warm, signed = (
-        onebit(warm=warm, adam=AdamBetas(B1, B2), size=4) for warm in (True, False)
+        onebit(is_warmup=warm, adam=AdamBetas(B1, B2), num_members=4)
+        for warm in (True, False)
     )
     assert messages_of(warm, 4) == [("all-reduce", "f32", 30 + 28)]
     # Two leaves of a block each, padded to one block a member.

@@ -47,12 +47,12 @@ def test_bmuf_starts_ahead_of_what_it_filters() -> None:
         model = model + b
         start = model + 0.75 * b
         seen.append(start)
-    _nearly(_stepped(bmuf(lr=0.8, size=4)), seen)
+    _nearly(_stepped(bmuf(lr=0.8, num_replicas=4)), seen)
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.5, 0.9])
 def test_slowmo_and_classic_bmuf_are_one_at_a_learning_rate_of_one(momentum) -> None:
-    block = bmuf(lr=1.0, momentum=momentum, nesterov=False, size=4)
+    block = bmuf(lr=1.0, momentum=momentum, nesterov=False, num_replicas=4)
     _nearly(_stepped(slowmo(lr=1.0, momentum=momentum)), _stepped(block))
 
 
@@ -61,8 +61,8 @@ def test_slowmo_and_classic_bmuf_are_one_at_a_learning_rate_of_one(momentum) -> 
     [
         nesterov(lr=1.0, momentum=0.0),
         slowmo(lr=1.0, momentum=0.0),
-        bmuf(lr=1.0, momentum=0.0, size=4),
-        bmuf(size=1),
+        bmuf(lr=1.0, momentum=0.0, num_replicas=4),
+        bmuf(num_replicas=1),
     ],
 )
 def test_without_momentum_all_are_the_average(outer) -> None:
@@ -70,10 +70,12 @@ def test_without_momentum_all_are_the_average(outer) -> None:
 
 
 def test_bmuf_s_momentum_is_that_of_its_copies() -> None:
-    _nearly(_stepped(bmuf(size=4)), _stepped(bmuf(momentum=0.75, size=4)))
+    _nearly(
+        _stepped(bmuf(num_replicas=4)), _stepped(bmuf(momentum=0.75, num_replicas=4))
+    )
 
 
-@pytest.mark.parametrize("outer", [slowmo(), bmuf(size=2)])
+@pytest.mark.parametrize("outer", [slowmo(), bmuf(num_replicas=2)])
 def test_the_state_is_like_the_parameters(outer) -> None:
     params = [np.ones((2, 3), np.float32), np.ones(3, np.float64)]
     with jax.enable_x64(True):

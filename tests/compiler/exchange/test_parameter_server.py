@@ -9,8 +9,8 @@ import pytest
 
 from diamond.compiler.exchange.centralization.parameter_server import (
     sample_late_members,
-    send_to_owners,
 )
+from diamond.compiler.exchange.payloads.owners import send_to_owners
 from diamond.compiler.random_bits import Stream
 from diamond.dsl.vocabulary import (
     Asynchronous,

@@ -119,9 +119,7 @@ def _adding():
 
 def test_a_tree_of_three_is_refused() -> None:
     compressor = compressed_mean(none(), 3)
-    with pytest.raises(
-        ValueError, match="a power of two as the number of members, not 3"
-    ):
+    with pytest.raises(ValueError, match="requires a power-of-two axis size, got 3"):
         allreduce(wire=mesh_wire("host", 3), compressor=compressor, algorithm="tree")
 
 

@@ -373,7 +373,7 @@ def test_a_model_or_a_loss_of_the_callers_own_is_refused() -> None:
 def test_a_task_that_knows_no_experts_is_refused() -> None:
     scheme = mixed(LANE, precision="fp32")
     task = task_of(scheme)._replace(sharded_loss=None)
-    with pytest.raises(ValueError, match="`expert over lane` cuts the experts"):
+    with pytest.raises(ValueError, match="`expert over lane` cannot shard the experts"):
         build_program(scheme, task, Tokens().example_shapes())
 
 

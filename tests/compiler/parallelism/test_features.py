@@ -190,7 +190,9 @@ def test_columns_that_do_not_divide_are_refused(shape, message) -> None:
 def test_a_model_of_the_callers_own_is_refused() -> None:
     scheme = columns_scheme(("party", 2, Features()), precision="fp32")
     task = columns_task(scheme)._replace(sharded_loss=None)
-    with pytest.raises(ValueError, match="`features over party` cuts the inputs"):
+    with pytest.raises(
+        ValueError, match="`features over party` cannot shard the inputs"
+    ):
         build_program(scheme, task, Images().example_shapes())
 
 

@@ -143,7 +143,9 @@ def test_examples_without_tokens_are_refused() -> None:
 def test_a_model_of_the_callers_own_is_refused() -> None:
     scheme = cut_scheme(("lane", 2, Sequence("ring")))
     task = task_of(scheme)._replace(sharded_loss=None)
-    with pytest.raises(ValueError, match="`sequence over lane` cuts the tokens"):
+    with pytest.raises(
+        ValueError, match="`sequence over lane` cannot shard the tokens"
+    ):
         build_program(scheme, task, Tokens().example_shapes())
 
 

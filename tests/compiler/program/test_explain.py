@@ -54,8 +54,8 @@ def test_the_stages_of_onebit_are_named_and_not_written_as_starts() -> None:
 
 def test_equations_leave_out_what_has_no_weight() -> None:
     adam = AdamBetas(b1=0.0, b2=0.999)
-    assert "u <- {y}" in onebit(warm=True, adam=adam, size=2).equations
-    assert "{y} = u'" in onebit(warm=False, adam=adam, size=2).equations
+    assert "u <- {y}" in onebit(is_warmup=True, adam=adam, num_members=2).equations
+    assert "{y} = u'" in onebit(is_warmup=False, adam=adam, num_members=2).equations
     outer = Nesterov(lr=1.0, momentum=0.0)
     text = explain(program_of(scheme_over((2, Local(3, outer), NoCompression()))).plan)
     assert "    b <- d\n    x <- a - d\n" in text
