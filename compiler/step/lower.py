@@ -159,6 +159,8 @@ def make_partitioned_gradient(
     def find_point(arrays: StateArrays) -> Params:
         local = context.drop_replica_dims(arrays)
         point = find_gradient_point(local, context.model, active)
+        if point is None:  # With `max_staleness = 0`, nothing is stale.
+            point = local.params
         return add_dims(point, len(replica_axes))
 
     def differentiate(params: Params, batch: Batch) -> tuple[Metrics, Params]:

@@ -112,6 +112,14 @@ def test_exchanges_of_whole_copies_mean_the_same(exchange: dict[str, Any]) -> No
     hold(compiled(own, 2, ("site", 2, exchange)), own)
 
 
+def test_a_staleness_of_zero_reads_the_current_parameters() -> None:
+    own = OWN["mlp by rules"]
+    fresh = {"consistency": Asynchronous(max_staleness=0)}
+    with pytest.warns(UserWarning, match="D066"):
+        program = compiled(own, 2, ("site", 2, fresh))
+    hold(program, own)
+
+
 def test_microbatches_are_added_up() -> None:
     own = OWN["mlp by rules"]
     hold(compiled(own, 2, ("site", 2, SYNCHRONOUS), accumulate=2), own)
