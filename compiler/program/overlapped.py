@@ -37,7 +37,7 @@ from diamond.compiler.program.wire_lane import (
     WireLane,
     find_lane_exchanges,
 )
-from diamond.compiler.step.member_step import select_leaves
+from diamond.compiler.step.member_step import get_leaves
 from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Task
 
@@ -110,7 +110,7 @@ class OverlappedExecutables(Executables):
         # Gradients are sent before the optimizer update, and parameters after it.
         partial, metrics = self._compile_before_lane(due)(state, batch)
         for name, pattern in lane.select_sent(due, "gradients").items():
-            gradients = select_leaves(partial.gradients, lane.exchanges[name])
+            gradients = get_leaves(partial.gradients, lane.exchanges[name])
             start_mean(name, pattern, gradients)
         state, contributions = self._compile_after_lane(due)(state, partial, due_means)
         for name, pattern in lane.select_sent(due, "parameters").items():
@@ -207,7 +207,7 @@ class OverlappedExecutables(Executables):
                 _, contributions = jax.eval_shape(after_lane, state, partial, means)
                 values = contributions[name]
             else:
-                values = select_leaves(partial.gradients, bound)
+                values = get_leaves(partial.gradients, bound)
             values = add_shardings(values, self._lane.device_spec, self._twin_mesh)
             args = values, self.arrays.mixers[bound.mixer_key], self._token
             part = self._twin_lane.on_lane(name, pattern)

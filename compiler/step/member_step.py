@@ -57,7 +57,7 @@ def init_state(
     rules: dict[str, Tree] = {}
     mixers = model.init_residuals(params)
     for bound in exchanges:
-        selected = select_leaves(leaves, bound)
+        selected = get_leaves(leaves, bound)
         server = bound.mixer.server
         # Consecutive entries of a schedule may share a key, and hence a state.
         mixers.setdefault(bound.mixer_key, bound.mixer.init(selected))
@@ -75,7 +75,7 @@ def start_agreements(
     leaves = jax.tree.leaves(model.to_owned(state.params))
     rules, mixers = dict(state.rules), dict(state.mixers)
     for bound in exchanges:
-        params = select_leaves(leaves, bound)
+        params = get_leaves(leaves, bound)
         agreement = bound.exchange.agreement
         mixers[bound.mixer_key] = bound.mixer.begin(params, mixers[bound.mixer_key])
         # A change of codec also activates an exchange, but must not restart the rule.
@@ -124,10 +124,10 @@ def find_gradient_point(
     point = leaves
     for bound, _ in select_exchanges(active, "gradients"):
         if bound.rule.view is not None:
-            selected = select_leaves(point, bound)
+            selected = get_leaves(point, bound)
             viewed = bound.rule.view(selected, state.rules[bound.rule_key])
             if viewed is not selected:
-                point = _replace_leaves(point, bound, viewed)
+                point = _set_leaves(point, bound, viewed)
     # With None, ZeRO-1/2 need not gather parameters that it already stores in full.
     return None if point is leaves else jax.tree.unflatten(treedef, point)
 
@@ -221,7 +221,7 @@ def _reset_anchors(values: StepValues, due: ActiveExchanges) -> StepValues:
     """Runs phase 5, and notifies each exchange if an outer axis has run after it."""
     rules, mixers = dict(values.rules), dict(values.mixers)
     for index, (bound, pattern) in enumerate(due):
-        params = select_leaves(values.leaves, bound)
+        params = get_leaves(values.leaves, bound)
         rule_key, mixer_key = bound.rule_key, bound.mixer_key
         # Replicas diverge while a delayed mean is in flight, so they yield no anchor.
         if pattern != APPLY_PENDING:
@@ -249,11 +249,11 @@ def _run_optimizer(
     if not any(bound.mixer.server for bound in gradient_exchanges):
         for bound in parameter_exchanges:
             corrected = bound.rule.correct_gradients(
-                select_leaves(gradients, bound),
-                select_leaves(old_leaves, bound),
+                get_leaves(gradients, bound),
+                get_leaves(old_leaves, bound),
                 state.rules[bound.rule_key],
             )
-            gradients = _replace_leaves(gradients, bound, corrected)
+            gradients = _set_leaves(gradients, bound, corrected)
         gradients = jax.tree.unflatten(treedef, gradients)
 
     params = _optimizer_params(owned, gradient_exchanges)
@@ -265,13 +265,13 @@ def _run_optimizer(
         if server := bound.mixer.server:
             # The plan counts the pull among this exchange's messages.
             with _scope(bound):
-                pulled = server.pull(leaves[0], select_leaves(old_leaves, bound))
-            leaves = _replace_leaves(old_leaves, bound, pulled)
+                pulled = server.pull(leaves[0], get_leaves(old_leaves, bound))
+            leaves = _set_leaves(old_leaves, bound, pulled)
 
     for bound in parameter_exchanges:
-        selected = select_leaves(leaves, bound)
+        selected = get_leaves(leaves, bound)
         corrected = bound.rule.correct_params(selected, state.rules[bound.rule_key])
-        leaves = _replace_leaves(leaves, bound, corrected)
+        leaves = _set_leaves(leaves, bound, corrected)
     return leaves, opt_state
 
 
@@ -279,7 +279,7 @@ def _optimizer_params(owned: Params, exchanges: Sequence[BoundExchange]) -> Para
     """Returns the parameters to optimize: `owned`, or one flat shard under a server."""
     for bound in exchanges:
         if server := bound.mixer.server:
-            return [server.local_shard(select_leaves(jax.tree.leaves(owned), bound))]
+            return [server.local_shard(get_leaves(jax.tree.leaves(owned), bound))]
     return owned
 
 
@@ -288,13 +288,13 @@ def _scope(bound: BoundExchange) -> AbstractContextManager[None]:
     return jax.named_scope(f"{SCOPE}{bound.exchange.name}")
 
 
-def select_leaves(leaves: Leaves, bound: BoundExchange) -> Leaves:
+def get_leaves(leaves: Leaves, bound: BoundExchange) -> Leaves:
     """Returns the subset of the model's leaves that an exchange covers."""
     return [leaves[index] for index in bound.exchange.leaves]
 
 
-def _replace_leaves(leaves: Leaves, bound: BoundExchange, selected: Leaves) -> Leaves:
-    """Writes `selected` back to the positions that `select_leaves` reads."""
+def _set_leaves(leaves: Leaves, bound: BoundExchange, selected: Leaves) -> Leaves:
+    """Writes `selected` back to the positions that `get_leaves` reads."""
     replaced = list(leaves)
     for index, leaf in zip(bound.exchange.leaves, selected, strict=True):
         replaced[index] = leaf
@@ -307,8 +307,8 @@ def _exchange(
     """Computes and applies a mean, or applies one that is pending from earlier."""
     rule, rule_state = bound.rule, values.rules[bound.rule_key]
     mixer, mixer_state = bound.mixer, values.mixers[bound.mixer_key]
-    selected = select_leaves(values.leaves, bound)
-    old_params = select_leaves(old_leaves, bound)
+    selected = get_leaves(values.leaves, bound)
+    old_params = get_leaves(old_leaves, bound)
     if pattern == APPLY_PENDING:
         pending = rule.pending_means
         assert pending is not None
@@ -322,7 +322,7 @@ def _exchange(
         selected, rule_state = rule.apply_mean(selected, mean, old_params, rule_state)
     # With a server, `selected` is one shard of all leaves.
     return StepValues(
-        selected if mixer.server else _replace_leaves(values.leaves, bound, selected),
+        selected if mixer.server else _set_leaves(values.leaves, bound, selected),
         {**values.rules, bound.rule_key: rule_state},
         {**values.mixers, bound.mixer_key: mixer_state},
     )
