@@ -72,7 +72,7 @@ def push_version(params: Leaves, versions: Versions) -> Versions:
     if versions.past is None:
         return Versions(clock + 1, None)
 
-    def replace_oldest(leaf: jax.Array, past: jax.Array) -> jax.Array:
+    def replace_oldest(leaf: jax.Array, past: jax.Array) -> Any:
         return jax.lax.dynamic_update_index_in_dim(past, leaf, clock % len(past), 0)
 
     return Versions(clock + 1, jax.tree.map(replace_oldest, params, versions.past))

@@ -78,7 +78,7 @@ Encoder = TypeVar("Encoder", Codec, Compressor)
 
 
 def _make_allreduce(
-    term: vocabulary.AllReduce, compression: Compression, context: ExchangeContext
+    term: Any, compression: Compression, context: ExchangeContext
 ) -> Mixer:
     if term.reduce == "adasum":
         return adasum(
@@ -116,9 +116,7 @@ def _make_server(
     )
 
 
-def _make_local(
-    term: vocabulary.Local, context: ExchangeContext, **options: Any
-) -> Rule:
+def _make_local(term: Any, context: ExchangeContext, **options: Any) -> Rule:
     """Builds plain local SGD, or Streaming DiLoCo if any streaming option is set."""
     outer = _look_up(OUTERS, term.outer)(term.outer, context)
     if term.fragments == 1 and term.delay == 0 and term.merge == 0:

@@ -1,8 +1,8 @@
 """Gossip topologies, as mixing matrices and as sequences of `ppermute` calls.
 
-In one round of gossip, member i of N along a mesh axis computes
-sum_j w_ij x_j for a mixing matrix W. The off-diagonal entries are decomposed into
-*hops*, permutations in which each member sends and receives at most once.
+In one round of gossip, member i of N along a mesh axis computes sum_j w_ij x_j for a
+mixing matrix W. The off-diagonal entries are decomposed into *hops*, permutations in
+which each member sends and receives at most once.
 
     complete      1 round: weight 1/N for every member
     ring          1 round: weight 1/3 for itself and for each neighbour
@@ -134,9 +134,7 @@ def _shift_ranks(distance: int, num_members: int) -> list[int]:
 
 
 def _complete(num_members: int) -> tuple[Mixing, ...]:
-    senders = [
-        _shift_ranks(distance, num_members) for distance in range(1, num_members)
-    ]
+    senders = [_shift_ranks(d, num_members) for d in range(1, num_members)]
     return (_make_mixing(*senders)._replace(is_mean=True),)
 
 
@@ -168,9 +166,8 @@ def _exponential(num_members: int) -> tuple[Mixing, ...]:
 
 def _hypercube(num_members: int) -> tuple[Mixing, ...]:
     levels = doubling_pairs(num_members, "topology = hypercube")
-    return tuple(
-        _make_mixing([i ^ bit for i in range(num_members)]) for bit, _ in levels
-    )
+    partners = [[i ^ bit for i in range(num_members)] for bit, _ in levels]
+    return tuple(map(_make_mixing, partners))
 
 
 def _pairs(num_members: int) -> tuple[Mixing, ...]:

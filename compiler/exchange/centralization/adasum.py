@@ -1,7 +1,7 @@
 """Adasum: adds orthogonal gradients and averages parallel ones.
 
-Adasum replaces the mean over the N members of a mesh axis with a tree of
-pairwise combinations, applied to each tensor separately:
+Adasum replaces the mean over the N members of a mesh axis with a tree of pairwise
+combinations, applied to each tensor separately:
 
     A(a, b) = a (1 - a.b / 2|a|^2) + b (1 - a.b / 2|b|^2)
 

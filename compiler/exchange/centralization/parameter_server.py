@@ -1,9 +1,9 @@
 """Parameter server: S of N members each own a shard of parameters and optimizer state.
 
-The servers are colocated with the N members of a mesh axis. The flattened
-parameters x are split into S equal shards, and member j < S owns shard j. Other members
-hold zeros of the same shape. Gradients v are pushed through a codec C with residual e,
-and updated parameters are pulled uncompressed:
+The servers are colocated with the N members of a mesh axis. The flattened parameters x
+are split into S equal shards, and member j < S owns shard j. Other members hold zeros
+of the same shape. Gradients v are pushed through a codec C with residual e, and updated
+parameters are pulled uncompressed:
 
     m[j] = (1/N) sum_i C(v_i + e_i)[j]  at its owner    e_i <- v_i + e_i - C(v_i + e_i)
     x[j] <- the optimizer on m[j]                       x <- all-gather of x[j]
@@ -191,9 +191,8 @@ def parameter_server(
             if counts is not None:
                 counts = select_local_row(counts.reshape(num_owners, -1), wire)
             decoder = with_block_counts(group_codec, counts)
-            shard_parts.append(
-                average_payloads(payloads, wire.size, decoder, vector.dtype)
-            )
+            row = average_payloads(payloads, wire.size, decoder, vector.dtype)
+            shard_parts.append(row)
             residuals.append(residual)
         shard = zero_unless_owner(jnp.concatenate(shard_parts), num_owners, wire)
         return [shard], ServerState(tuple(residuals), increment_count(state.num_rounds))

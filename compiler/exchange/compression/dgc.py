@@ -1,7 +1,7 @@
 """Deep gradient compression: top-k sparsification of accumulated momentum.
 
-Each of the N members of a mesh axis processes its gradient v as follows, and
-passes y to the optimizer:
+Each of the N members of a mesh axis processes its gradient v as follows, and passes y
+to the optimizer:
 
     u  <- momentum u + v
     w  <- w + u

@@ -1,8 +1,8 @@
 """1-bit Adam: after a warm-up, Adam's second moment is frozen and only signs are sent.
 
-The compressor turns the gradients v_i of the N members of a mesh axis into
-the gradient y that Adam receives. For the first `start` steps y is the exact mean, and
-u mirrors Adam's momentum:
+The compressor turns the gradients v_i of the N members of a mesh axis into the gradient
+y that Adam receives. For the first `start` steps y is the exact mean, and u mirrors
+Adam's momentum:
 
     y   = (1/N) sum_i v_i
     u  <- b1 u + (1 - b1) y

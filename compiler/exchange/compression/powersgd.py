@@ -1,7 +1,7 @@
 """PowerSGD: sends low-rank factors, refined by one power iteration per exchange.
 
-The N members of a mesh axis approximate the mean y of their gradients v_i by
-a product of rank r:
+The N members of a mesh axis approximate the mean y of their gradients v_i by a product
+of rank r:
 
     M_i = v_i + e_i          each tensor as a matrix of n by m values
     P   = orthonormal columns of (1/N) sum_i M_i Q

@@ -1,7 +1,7 @@
 """Ternary: sends each value as -1, 0 or 1 times a shared scale (TernGrad).
 
-The N members of a mesh axis estimate the mean y of a tensor v as follows,
-where sigma is the standard deviation of its values:
+The N members of a mesh axis estimate the mean y of a tensor v as follows, where sigma
+is the standard deviation of its values:
 
     s_i = min(max |v|, clip sigma(v)) of each tensor        clip = 0: max |v|
     s   = max_i s_i

@@ -1,7 +1,7 @@
 """Top-k: sends only the largest values of each tensor, with their indices.
 
-The N members of a mesh axis approximate the mean y of a tensor v, each with
-an error-feedback residual e:
+The N members of a mesh axis approximate the mean y of a tensor v, each with an
+error-feedback residual e:
 
     p   = v + e
     c   = the k largest |p|, ties to the lower index; 0 elsewhere

@@ -84,11 +84,11 @@ def elastic(*, every: int = 10, rho: float = 0.9, wire: Wire) -> Rule:
             shift = map_leaves(lambda m: jnp.where(is_stale, m, 0), mean_offset)
             centre = map_leaves(jnp.add, centre, shift)
             mean_offset = map_leaves(jnp.subtract, mean_offset, shift)
-            is_stale = jnp.zeros_like(is_stale)
+            state = state._replace(is_stale=jnp.zeros_like(is_stale))
         # Both updates use the old centre, which conserves the sum of c and all x_i.
         params = map_leaves(lambda x, c: x - replica_rate * (x - c), params, centre)
         centre = map_leaves(lambda c, m: c + rho * m, centre, mean_offset)
-        return params, ElasticState(centre, is_stale)
+        return params, state._replace(centre=centre)
 
     def mark_stale(state: ElasticState) -> ElasticState:
         """Records that an exchange over an outer axis has moved the replicas."""

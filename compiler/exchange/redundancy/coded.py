@@ -1,8 +1,8 @@
 """Gradient coding: recovers the full-batch gradient from any N - s of N members.
 
-The members of a mesh axis form groups of s + 1 consecutive ranks r. Every
-member of a group processes the same s + 1 shards of the batch (fractional repetition).
-With at most s stragglers, each group has a member that is on time:
+The members of a mesh axis form groups of s + 1 consecutive ranks r. Every member of a
+group processes the same s + 1 shards of the batch (fractional repetition). With at most
+s stragglers, each group has a member that is on time:
 
     g_r <- (s + 1) g_r    at the first member of each group that is on time
     g_r <- 0              at the others
