@@ -13,7 +13,7 @@ outer axes, so a resumed run sees the same delays as an uninterrupted one.
 """
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp

@@ -173,7 +173,7 @@ def _hypercube(num_members: int) -> tuple[Mixing, ...]:
 def _pairs(num_members: int) -> tuple[Mixing, ...]:
     if num_members % 2:
         raise ValueError(
-            f"`topology = pairs` needs an even number of members, not {num_members}"
+            f"`topology = pairs` requires an even axis size, got {num_members}"
         )
     # Circle method: in round r, i and j are paired if i + j = 2r modulo N - 1. That
     # would pair member r with itself, so it takes the last member instead.

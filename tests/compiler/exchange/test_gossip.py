@@ -252,7 +252,7 @@ def test_the_spectral_gap_tells_how_fast_copies_agree(topology, size) -> None:
     ("topology", "size"), [("hypercube", 6), ("pairs", 5), ("pairs", 3)]
 )
 def test_sizes_that_a_topology_does_not_have_are_refused(topology, size) -> None:
-    with pytest.raises(ValueError, match=f"of members, not {size}"):
+    with pytest.raises(ValueError, match=f"axis size, got {size}"):
         mixer_for(Gossip(topology))(mesh_wire("host", size))
 
 
