@@ -35,14 +35,16 @@ def record(cls: type[T]) -> type[T]:
     required = {name for name, default in defaults.items() if default is MISSING}
 
     def init(self: Any, /, *args: Any, **kwargs: Any) -> None:
-        values = dict(zip(defaults, args, strict=False), **kwargs)
-        # The counts differ if there are too many positional arguments or duplicates.
-        all_bound = len(values) == len(args) + len(kwargs)
-        if not (all_bound and required <= values.keys() <= defaults.keys()):
-            _raise_binding_error(record_cls, args, kwargs)
-        # Bypass the frozen `__setattr__`. Merging into `defaults` stores the values in
-        # field order, which `__hash__` and `__repr__` rely on.
-        vars(self).update(defaults | values)
+        values = dict(zip(defaults, args, strict=False))
+        if kwargs or len(args) != len(defaults):
+            values.update(kwargs)
+            # The counts differ for surplus positional arguments and for duplicates.
+            all_bound = len(values) == len(args) + len(kwargs)
+            if not (all_bound and required <= values.keys() <= defaults.keys()):
+                _raise_binding_error(record_cls, args, kwargs)
+            # Restore field order, which `__hash__` and `__repr__` rely on.
+            values = defaults | values
+        object.__setattr__(self, "__dict__", values)  # Bypasses the frozen setter.
         if hasattr(self, "__post_init__"):
             self.__post_init__()
 

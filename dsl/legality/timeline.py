@@ -115,14 +115,14 @@ def replicas_outermost_first(scheme: Scheme) -> list[Replicas]:
 def clause_phases(replicas: Replicas, clause: str) -> list[ClausePhase]:
     """Returns the phases of one clause, such as "consistency", in step order."""
     axis, schedule = replicas.axis, getattr(replicas, clause)
-    phases = []
-    for index, phase in enumerate(phases_of(schedule)):
-        path: SchemePath = ("replicas", axis, clause)
+    path = ("replicas", axis, clause)
+    if not isinstance(schedule, Scheduled):
         # A constant clause has a single phase, whose path carries no index.
-        if isinstance(schedule, Scheduled):
-            path = (*path, str(index))
-        phases.append(ClausePhase(axis, path, phase.value, phase.start, phase.stop))
-    return phases
+        return [ClausePhase(axis, path, schedule, 0, None)]
+    return [
+        ClausePhase(axis, (*path, str(index)), phase.value, phase.start, phase.stop)
+        for index, phase in enumerate(phases_of(schedule))
+    ]
 
 
 def iter_phases(

@@ -7,9 +7,10 @@ generated language reference all use these declarations, so they cannot disagree
 """
 
 import dataclasses
+import functools
 import math
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import MISSING
 from typing import Any, Literal
 
@@ -191,11 +192,14 @@ def _explain_type(value: object, field: Field) -> str:
     return text
 
 
-def fields_of(cls: type) -> Iterator[Field]:
-    """Yields the arguments of a term, in the order of their declaration."""
-    for field in dataclasses.fields(cls):
-        if "spec" in field.metadata:
-            yield Field(field.name, field.metadata["spec"], field.type, field.default)
+@functools.cache  # Read whenever a term is constructed.
+def fields_of(term_class: type) -> tuple[Field, ...]:
+    """Returns the arguments of a term, in the order of their declaration."""
+    return tuple(
+        Field(field.name, field.metadata["spec"], field.type, field.default)
+        for field in dataclasses.fields(term_class)
+        if "spec" in field.metadata
+    )
 
 
 def field_of(cls: type, name: str) -> Field | None:

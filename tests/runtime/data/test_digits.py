@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-from sklearn.datasets import load_digits
 
 from diamond.dsl.vocabulary.data import Digits
 from diamond.runtime.data.digits import open_digits
@@ -22,6 +21,8 @@ def test_images_and_labels() -> None:
 
 
 def test_they_are_those_of_scikit_learn() -> None:
+    from sklearn.datasets import load_digits  # Too slow to import in every worker.
+
     data, known = open_digits(Digits(), seed=0), load_digits()
     np.testing.assert_array_equal(data.arrays["x"][..., 0] * 16, known.images)
     np.testing.assert_array_equal(data.arrays["y"], known.target)
