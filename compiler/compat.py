@@ -31,8 +31,18 @@ def make_mesh(
 
 def make_abstract_mesh(axes: dict[str, int]) -> AbstractMesh:
     """Returns a device-free mesh for tracing, given a map of axis names to sizes."""
+    from jax._src import xla_bridge
+
+    device = None
+    # Starting the backend here would fix the number of virtual devices too early.
+    if xla_bridge.backends_are_initialized():
+        # JAX's tracing caches are keyed by the mesh, including its kind of device. With
+        # the real kind, compiling a step reuses the operations traced for its plan.
+        device = Mesh(jax.devices()[:1], ("device",)).abstract_mesh.abstract_device
     types = (AxisType.Auto,) * len(axes)
-    return AbstractMesh(tuple(axes.values()), tuple(axes), axis_types=types)
+    return AbstractMesh(
+        tuple(axes.values()), tuple(axes), axis_types=types, abstract_device=device
+    )
 
 
 def inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:

@@ -48,7 +48,7 @@ sys.dont_write_bytecode = False
 
 # Tracing makes many small objects that live on: looking for garbage among them as often
 # as Python does by default takes a tenth of all tests' time.
-gc.set_threshold(100_000)
+gc.set_threshold(1_000_000)
 
 # What one test compiled the others read: in this process, in another worker, and in
 # commands that tests start, all of which inherit these. A folder that is named outside

@@ -6,6 +6,7 @@ the host. Each distinct set of due exchanges therefore gets a separate executabl
 compiled on first use, and no collective has to be wrapped in a `lax.cond`.
 """
 
+from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
@@ -59,13 +60,11 @@ class Executables:
         self.examples_shardings = make_shardings(
             mesh, specs.for_evaluation(batch_shapes)
         )
-        # With explicit output shardings, a sharded model is initialized directly into
-        # its shards.
         params = make_shardings(mesh, specs.one_replica)
         variables = make_shardings(mesh, specs.one_replica_variables)
-        self._init_params = jax.jit(self._lowering.init_params, out_shardings=params)
-        self._init_variables = jax.jit(
-            self._lowering.init_variables, out_shardings=variables
+        self._init_params = _jit_initializer(self._lowering.init_params, params)
+        self._init_variables = _jit_initializer(
+            self._lowering.init_variables, variables
         )
         self._init_state = jax.jit(
             self._lowering.init_state, out_shardings=self._state_shardings
@@ -167,6 +166,19 @@ class Executables:
             name: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=shardings[name])
             for name, x in shapes.items()
         }
+
+
+def _jit_initializer(
+    init: Callable[[jax.Array], Any], shardings: Any
+) -> Callable[[jax.Array], Any]:
+    """Compiles `init(key)` so that its results have the given shardings."""
+    leaves = jax.tree.leaves(shardings)
+    if all(s.is_fully_replicated and s.is_fully_addressable for s in leaves):
+        # Every device would sample the same values. Sampling once and copying needs an
+        # executable that does not depend on the mesh, so all schemes can share it.
+        return lambda key: jax.device_put(jax.jit(init)(key), shardings)
+    # A sharded model may not fit on one device, and is initialized into its shards.
+    return jax.jit(init, out_shardings=shardings)
 
 
 def make_shardings(mesh: Mesh, specs: Any) -> Any:

@@ -193,11 +193,11 @@ def _explain_type(value: object, field: Field) -> str:
 
 
 @functools.cache  # Read whenever a term is constructed.
-def fields_of(term_class: type) -> tuple[Field, ...]:
+def fields_of(cls: type) -> tuple[Field, ...]:
     """Returns the arguments of a term, in the order of their declaration."""
     return tuple(
         Field(field.name, field.metadata["spec"], field.type, field.default)
-        for field in dataclasses.fields(term_class)
+        for field in dataclasses.fields(cls)
         if "spec" in field.metadata
     )
 

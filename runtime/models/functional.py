@@ -92,7 +92,10 @@ def functionalize(model: nnx.Module | ModuleFactory) -> FunctionalModule:
     template = _split_abstract(factory)
     if template is None:
         template = _split(factory(nnx.Rngs(0)))
-    return _make_functional(template, lambda key: _split(factory(nnx.Rngs(key))))
+    module = _make_functional(template, lambda key: _split(factory(nnx.Rngs(key))))
+    # Checks, planning and compilation all trace `init`. With jit they share one trace
+    # instead of each running the module's constructor.
+    return module._replace(init=jax.jit(module.init, inline=True))
 
 
 def select_submodule(
