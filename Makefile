@@ -54,6 +54,7 @@ format: $(STAMP)
 	$(BIN)/ruff check --fix
 
 # The environment is made anew when the interpreter, the lock or pyproject.toml changes.
+# Most installed modules are never imported, so bytecode is left to their first import.
 $(STAMP): requirements.lock pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 	  echo "Diamond needs Python 3.11 or newer: $(PYTHON) is $(or $(VERSION),not there)." >&2; \
@@ -61,7 +62,7 @@ $(STAMP): requirements.lock pyproject.toml
 	  exit 2; }
 	@echo "installing into $(VENV) for Python $(VERSION)"
 	@$(PYTHON) -m venv --clear $(VENV)
-	@$(PIP) install --quiet -r requirements.lock
+	@$(PIP) install --quiet --no-compile -r requirements.lock
 	@$(PIP) install --quiet --no-deps --no-build-isolation -e .
 	@touch $@
 

@@ -115,7 +115,7 @@ class Program:
         # A `State` is (step, *arrays, average). The step is a NumPy value, so reading
         # it never waits for a device.
         step = int(state.step)
-        arrays = StateArrays(*state[1:-1])
+        arrays = state.arrays
         _check_not_donated(arrays)
         sharded = batch if isinstance(batch, ShardedBatch) else self.shard(batch)
         due = due_exchanges(self.plan, step)

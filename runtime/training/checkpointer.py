@@ -14,7 +14,7 @@ from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.bound_exchanges import bind_exchanges
-from diamond.compiler.step.state import State, StateArrays
+from diamond.compiler.step.state import State
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointStore, abstract_state, identity
 from diamond.runtime.checkpoints.block_record import ChecksumStore
@@ -233,7 +233,7 @@ def _restart_exchanges(engine: Engine, state: Any, reset: set[str]) -> Any:
             )
     names = frozenset(bound.exchange.name for bound in exchanges)
     # The slice omits the state's first and last fields, `step` and `average`.
-    arrays = engine.executables.start_agreements(StateArrays(*state[1:-1]), names)
+    arrays = engine.executables.start_agreements(state.arrays, names)
     average = state.average
     averager = engine.executables.average
     if averager is not None and any(prefix.startswith("average/") for prefix in reset):

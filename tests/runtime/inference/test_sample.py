@@ -39,8 +39,10 @@ def test_the_likeliest_tokens_are_those_of_whole_passes(settings) -> None:
 
 
 def test_draws_depend_on_the_seed_and_the_temperature() -> None:
+    term, model, params = make({})
+
     def draw(**settings):
-        return list(sample_tokens(*make({}), PROMPT, 9, **settings))
+        return list(sample_tokens(term, model, params, PROMPT, 9, **settings))
 
     assert draw(seed=1) == draw(seed=1)
     assert draw(seed=1, temperature=9) != draw(seed=2, temperature=9)
