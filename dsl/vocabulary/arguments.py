@@ -192,9 +192,14 @@ def _explain_type(value: object, field: Field) -> str:
     return text
 
 
-@functools.cache  # Read whenever a term is constructed.
 def fields_of(cls: type) -> tuple[Field, ...]:
     """Returns the arguments of a term, in the order of their declaration."""
+    # The cache is a separate function because mypy rejects `type[T]` as its argument.
+    return _read_fields(cls)
+
+
+@functools.cache  # Called whenever a term is constructed.
+def _read_fields(cls: type) -> tuple[Field, ...]:
     return tuple(
         Field(field.name, field.metadata["spec"], field.type, field.default)
         for field in dataclasses.fields(cls)

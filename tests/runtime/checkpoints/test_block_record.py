@@ -32,7 +32,7 @@ def test_what_any_process_has_read_is_expected_of_all(tmp_path):
     file = opened(tmp_path, 3)
     record(tmp_path, file).load()
     assert [file.read(block) for block in (0, 1, 3)] == [b"a", b"b", b"D"]
-    with pytest.raises(DataError, match=r"a has changed .* from 2 on"):
+    with pytest.raises(DataError, match=r"a has changed .* at offset 2:"):
         file.read(2)
 
 
@@ -40,7 +40,7 @@ def test_what_was_read_before_is_judged_at_once(tmp_path):
     (tmp_path / "a").write_bytes(b"abcd")
     record(tmp_path, opened(tmp_path, 0, 1)).write()
     (tmp_path / "a").write_bytes(b"aXcd")
-    with pytest.raises(DataError, match=r"a has changed .* from 1 on"):
+    with pytest.raises(DataError, match=r"a has changed .* at offset 1:"):
         record(tmp_path, opened(tmp_path, 0, 1)).load()
 
 
