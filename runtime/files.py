@@ -34,8 +34,9 @@ def open_regular(
 
     Args:
         folder: Trusted base directory.
-        name: Relative POSIX path. The caller must rule out `..` components.
-        flags: Flags for `os.open`.
+        name: Relative POSIX path. The caller must rule out `..` and a leading `/`.
+        flags: Flags for `os.open`, without `O_TRUNC`, which would act before the check
+            for hard links.
         allow_hard_links: Whether a file with several hard links may be opened for
             writing. The caller must then check the link count before it writes.
 
@@ -102,10 +103,11 @@ def write_atomic(folder: Path, name: str, data: bytes) -> None:
     """
     with contextlib.suppress(FileNotFoundError):
         os.close(open_regular(folder, name))  # Opened only to check the file type.
-    partial = folder / f"{name}{PARTIAL}"
+    partial_name = f"{name}{PARTIAL}"
+    partial = folder / partial_name
     partial.unlink(missing_ok=True)  # May be left over from a crash, or be a symlink.
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-    with os.fdopen(open_regular(folder, partial.name, flags), "wb") as file:
+    with os.fdopen(open_regular(folder, partial_name, flags), "wb") as file:
         file.write(data)
         file.flush()
         # Without this, a power loss could persist the rename but not the data.

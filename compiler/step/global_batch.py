@@ -64,7 +64,7 @@ def make_gradient_cached_loss(
     scaled_loss: ScaledLoss,
     variables: Variables,
     batch: Batch,
-    microbatches: int,
+    num_microbatches: int,
     axes: Sequence[str],
     have_gradients: Sequence[bool],
 ) -> tuple[Loss, Batch]:
@@ -75,7 +75,7 @@ def make_gradient_cached_loss(
         scaled_loss: `loss` bound to the current parameters and scaled for the gradient.
         variables: Non-parameter model state at the start of the step.
         batch: This device's shard of the batch.
-        microbatches: Number of equal microbatches K.
+        num_microbatches: Number of equal microbatches K.
         axes: Mesh axes to gather over, outermost first.
         have_gradients: For each gathered array, whether it is differentiable.
 
@@ -88,7 +88,7 @@ def make_gradient_cached_loss(
         return {i: gather_over_mesh(x, axes) for i, x in outputs.items()}
 
     # Pass 1: the outputs of all microbatches, without keeping activations.
-    num_parts = microbatches * jax.lax.psum(1, tuple(axes))
+    num_parts = num_microbatches * jax.lax.psum(1, tuple(axes))
 
     def collect(variables: Variables, batch: Batch) -> tuple[Variables, Outputs]:
         outputs: Outputs = {}
@@ -103,7 +103,7 @@ def make_gradient_cached_loss(
         return variables, outputs
 
     _, stacked = jax.lax.scan(
-        collect, variables, split_microbatches(batch, microbatches)
+        collect, variables, split_microbatches(batch, num_microbatches)
     )
     outputs = {i: x.reshape(-1, *x.shape[2:]) for i, x in stacked.items()}
     gathered = gather(outputs)
@@ -127,11 +127,11 @@ def make_gradient_cached_loss(
 
     differentiable = {i: x for i, x in gathered.items() if have_gradients[i]}
     _, cotangents, _ = accumulate_gradients(
-        differentiate, differentiable, variables, batch, microbatches
+        differentiate, differentiable, variables, batch, num_microbatches
     )
     _, transpose = jax.vjp(gather, {i: outputs[i] for i in differentiable})
     # Undo the mean over microbatches, because pass 3 divides by K again.
-    [gradients] = transpose({i: x * microbatches for i, x in cotangents.items()})
+    [gradients] = transpose({i: x * num_microbatches for i, x in cotangents.items()})
     cache = {f"{_GRADIENT}.{i}": gradient for i, gradient in gradients.items()}
 
     # Pass 3, run by the caller: backpropagate the cached cotangents through the model.
@@ -185,12 +185,14 @@ def find_gathered(
         batch: Abstract batch.
     """
 
-    def gather(params: Params, marker: Any, batch: Batch) -> list[jax.Array]:
+    def collect_outputs(params: Params, marker: Any, batch: Batch) -> list[jax.Array]:
         outputs: list[jax.Array] = []
 
         def record(x: jax.Array) -> jax.Array:
             outputs.append(x)
-            # The marker survives dead-code elimination only if a gather feeds another.
+            # The value is `x` either way, but now depends on `marker`. Only the inputs
+            # of gathers are returned, so the marker survives dead-code elimination
+            # exactly if the result of one gather feeds another.
             return jnp.where(marker, x, x)
 
         with override_gather(record):
@@ -199,22 +201,24 @@ def find_gathered(
 
     def differentiate(params: Params, batch: Batch, cotangents: list[Any]) -> Params:
         def gather_floats(params: Params) -> list[jax.Array]:
-            return [x for x in gather(params, True, batch) if is_float(x)]
+            return [x for x in collect_outputs(params, True, batch) if is_float(x)]
 
         _, pullback = jax.vjp(gather_floats, params)
         return pullback(cotangents)
 
-    traced = jax.make_jaxpr(gather)(params, True, batch)
+    traced = jax.make_jaxpr(collect_outputs)(params, True, batch)
     floats = [x for x in traced.out_avals if is_float(x)]
-    _, is_used = dce_jaxpr(traced.jaxpr, [True] * len(traced.out_avals))
+    _, used_inputs = dce_jaxpr(traced.jaxpr, [True] * len(traced.out_avals))
     # The marker is the first jaxpr input after the parameter leaves.
-    is_nested = is_used[len(jax.tree.leaves(params))]
+    is_nested = used_inputs[len(jax.tree.leaves(params))]
     # An output is differentiable if the VJP uses its cotangent (the last inputs).
     gradient = jax.make_jaxpr(differentiate)(params, batch, floats)
-    _, is_used = dce_jaxpr(gradient.jaxpr, [True] * len(gradient.out_avals))
+    _, used_inputs = dce_jaxpr(gradient.jaxpr, [True] * len(gradient.out_avals))
     # Only float outputs have a cotangent, so only they consume a flag.
-    is_live = iter(is_used[len(is_used) - len(floats) :])
-    have_gradients = tuple(is_float(x) and next(is_live) for x in traced.out_avals)
+    used_cotangents = iter(used_inputs[len(used_inputs) - len(floats) :])
+    have_gradients = tuple(
+        is_float(x) and next(used_cotangents) for x in traced.out_avals
+    )
     return GatherUsage(have_gradients, is_nested)
 
 

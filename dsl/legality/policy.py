@@ -36,7 +36,7 @@ def check_policy(scheme: Scheme) -> Iterator[Finding]:
     # the sites.
     for parallel in scheme.parallelism:
         if parallel.axis == axis.name:
-            yield _report_violation(
+            yield _make_violation(
                 f"`{term_name(parallel.strategy)}` over `{axis.name}` sends "
                 "intermediate values at every step, but the policy only allows "
                 "exchanges between replicas",
@@ -58,7 +58,7 @@ def _check_segment(
     period = exchange_period(topology.term, rule.term) or 1
     path = (*rule.path, "every") if hasattr(rule.term, "every") else rule.path
     if period < policy.every:
-        yield _report_violation(
+        yield _make_violation(
             f"`{term_name(rule.term)}` over `{segment.axis}` exchanges every {period} "
             f"steps, but the policy allows at most one exchange every {policy.every} "
             "steps",
@@ -72,7 +72,7 @@ def _check_segment(
         steps = getattr(scheme.train, name)
         is_aligned = steps is None or (type(steps) is int and steps % period == 0)
         if not is_aligned and (policy.every > 1 or policy.examples > 1):
-            yield _report_violation(
+            yield _make_violation(
                 f"`{name}` would expose a site's parameters between two exchanges over "
                 f"`{segment.axis}`",
                 ("train", name),
@@ -80,11 +80,11 @@ def _check_segment(
                 "every" if policy.every > 1 else "examples",
             )
     # User-supplied data has no declared batch size, which counts as a violation.
-    batch = getattr(scheme.data, "batch", None)
-    examples = None if batch is None else batch // num_sites * period
-    if policy.examples > 1 and (examples is None or examples < policy.examples):
-        amount = "an unknown number of" if examples is None else f"{examples:,}"
-        yield _report_violation(
+    batch_size = getattr(scheme.data, "batch", None)
+    num_examples = None if batch_size is None else batch_size // num_sites * period
+    if policy.examples > 1 and (num_examples is None or num_examples < policy.examples):
+        amount = "an unknown number of" if num_examples is None else f"{num_examples:,}"
+        yield _make_violation(
             f"a site trains on {amount} examples between two exchanges over "
             f"`{segment.axis}`, but the policy requires {policy.examples:,}",
             path,
@@ -94,7 +94,7 @@ def _check_segment(
     # Codecs match by type, regardless of arguments. An empty list permits all codecs.
     allowed = {type(term): term_name(term) for term in policy.compression}
     if allowed and type(codec.term) not in allowed:
-        yield _report_violation(
+        yield _make_violation(
             "the policy does not allow `compression = "
             f"{term_name(codec.term)}` over `{segment.axis}`",
             codec.path,
@@ -103,7 +103,7 @@ def _check_segment(
         )
 
 
-def _report_violation(
+def _make_violation(
     message: str, path: SchemePath, expected: str, setting: str
 ) -> Finding:
     """Builds an error at `path` that also points at the policy's `setting`."""

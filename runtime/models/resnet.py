@@ -22,13 +22,21 @@ class NormedConv(nnx.Module):
     """A convolution followed by a normalization layer, which supplies the bias."""
 
     def __init__(
-        self, inputs: int, outputs: int, norm: str, *, size: int = 3, stride: int = 1
+        self,
+        in_channels: int,
+        out_channels: int,
+        norm: str,
+        *,
+        size: int = 3,
+        stride: int = 1,
     ) -> None:
-        self.conv = Conv(inputs, outputs, size=size, stride=stride, bias=False)
-        self.norm = CHANNEL_NORMS[norm](outputs)
+        self.conv = Conv(
+            in_channels, out_channels, size=size, stride=stride, bias=False
+        )
+        self.norm = CHANNEL_NORMS[norm](out_channels)
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """Maps `[batch, h, w, inputs]` to `[batch, h/stride, w/stride, outputs]`."""
+        """Maps `[n, h, w, in_channels]` to `[n, h/stride, w/stride, out_channels]`."""
         y: jax.Array = self.norm(self.conv(x))
         return y
 
@@ -37,26 +45,28 @@ class ResidualBlock(nnx.Module):
     """A basic block: `relu(norm(conv(relu(norm(conv(x))))) + shortcut(x))`.
 
     Args:
-        inputs: Number of input channels.
-        outputs: Number of output channels. The shortcut is the identity if this equals
-            `inputs`, and a 1 x 1 convolution otherwise.
+        in_channels: Number of input channels.
+        out_channels: Number of output channels. The shortcut is the identity if this
+            equals `in_channels`, and a 1 x 1 convolution otherwise.
         norm: `batchnorm` or `layernorm`.
         stride: Downsampling factor. Must be 1 with an identity shortcut.
     """
 
-    def __init__(self, inputs: int, outputs: int, norm: str, stride: int) -> None:
-        self.first = NormedConv(inputs, outputs, norm, stride=stride)
-        self.second = NormedConv(outputs, outputs, norm)
+    def __init__(
+        self, in_channels: int, out_channels: int, norm: str, stride: int
+    ) -> None:
+        self.first = NormedConv(in_channels, out_channels, norm, stride=stride)
+        self.second = NormedConv(out_channels, out_channels, norm)
         # The projection shortcut. The name `way` is fixed because it is a checkpoint
         # key.
         self.way = (
-            NormedConv(inputs, outputs, norm, size=1, stride=stride)
-            if inputs != outputs
+            NormedConv(in_channels, out_channels, norm, size=1, stride=stride)
+            if in_channels != out_channels
             else None
         )
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """Maps `[batch, h, w, inputs]` to `[batch, h/stride, w/stride, outputs]`."""
+        """Maps `[n, h, w, in_channels]` to `[n, h/stride, w/stride, out_channels]`."""
         y = self.second(jax.nn.relu(self.first(x)))
         shortcut = x if self.way is None else self.way(x)
         return jax.nn.relu(y + shortcut)

@@ -79,7 +79,7 @@ def to_classes(
 def count_outputs(
     scheme: Scheme,
     shapes: dict[str, jax.ShapeDtypeStruct],
-    classes: int | None,
+    num_classes: int | None,
     *,
     is_user_loss: bool,
 ) -> int:
@@ -88,7 +88,7 @@ def count_outputs(
     Args:
         scheme: Training configuration with the model and the loss.
         shapes: Shapes and dtypes of a batch.
-        classes: Class count or vocabulary size of the data, or None if it has none.
+        num_classes: Class count or vocabulary size of the data, if it has one.
         is_user_loss: Whether the loss is user-defined, which affects only errors.
 
     Raises:
@@ -107,18 +107,18 @@ def count_outputs(
     name = scheme.data.targets if isinstance(scheme.data, Arrays) else "y"
     shape_text = f"`{name}` has shape [{', '.join(map(str, ('rows', *target_shape)))}]"
     hint = "use `binary_cross_entropy` for several labels, 0 or 1, per example"
-    if classes is None and scheme.data is None and shapes["y"].dtype.kind in "iu":
+    if num_classes is None and scheme.data is None and shapes["y"].dtype.kind in "iu":
         raise ValueError(
             "cannot infer the number of classes: pass `classes` to `diamond.dataset`"
         )
     has_unsupported_tokens = are_tokens(shapes) and not is_transformer
-    if is_user_loss and (classes is None or has_unsupported_tokens):
+    if is_user_loss and (num_classes is None or has_unsupported_tokens):
         raise ValueError(
             "cannot infer the output width of a built-in model for a user-defined "
             f"loss: {shape_text} and does not contain one class per example; use a "
             "plugin model, or pass `model` from Python"
         )
-    if classes is None:
+    if num_classes is None:
         raise ValueError(
             f"`cross_entropy` needs one class per example, but {shape_text} and type "
             f"{shapes['y'].dtype}, and its values are not classes: store classes as "
@@ -130,14 +130,14 @@ def count_outputs(
             f"as tokens, which only `transformer` supports; {hint}"
         )
     if isinstance(scheme.model, Transformer) and scheme.model.vocabulary is not None:
-        if classes > scheme.model.vocabulary:
+        if num_classes > scheme.model.vocabulary:
             raise ValueError(
-                f"the data has {classes} tokens, but `transformer` has `vocabulary = "
-                f"{scheme.model.vocabulary}`: increase it to at least {classes}"
+                f"the data has {num_classes} tokens, but `transformer` has `vocabulary = "
+                f"{scheme.model.vocabulary}`: increase it to at least {num_classes}"
             )
         # An explicit vocabulary, e.g. of a pretrained model, may exceed the data's.
         return scheme.model.vocabulary
-    return classes
+    return num_classes
 
 
 def are_tokens(shapes: dict[str, jax.ShapeDtypeStruct]) -> bool:

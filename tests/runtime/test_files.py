@@ -77,3 +77,10 @@ def test_no_more_is_read_than_allowed(folder):
 def test_json_that_nests_without_end_is_no_json():
     with pytest.raises(ValueError, match="too deep"):
         files.parse_json(b"[" * 200_000)
+
+
+def test_a_nested_file_is_written_in_its_directory(tmp_path):
+    (tmp_path / "inner").mkdir()
+    files.write_atomic(tmp_path, "inner/file", b"data")
+    assert (tmp_path / "inner/file").read_bytes() == b"data"
+    assert os.listdir(tmp_path) == ["inner"]
