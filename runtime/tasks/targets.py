@@ -132,8 +132,9 @@ def count_outputs(
     if isinstance(scheme.model, Transformer) and scheme.model.vocabulary is not None:
         if num_classes > scheme.model.vocabulary:
             raise ValueError(
-                f"the data has {num_classes} tokens, but `transformer` has `vocabulary = "
-                f"{scheme.model.vocabulary}`: increase it to at least {num_classes}"
+                f"the data has {num_classes} tokens, but `transformer` has "
+                f"`vocabulary = {scheme.model.vocabulary}`: increase it to at least "
+                f"{num_classes}"
             )
         # An explicit vocabulary, e.g. of a pretrained model, may exceed the data's.
         return scheme.model.vocabulary

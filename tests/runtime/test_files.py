@@ -83,4 +83,4 @@ def test_a_nested_file_is_written_in_its_directory(tmp_path):
     (tmp_path / "inner").mkdir()
     files.write_atomic(tmp_path, "inner/file", b"data")
     assert (tmp_path / "inner/file").read_bytes() == b"data"
-    assert os.listdir(tmp_path) == ["inner"]
+    assert list(tmp_path.iterdir()) == [tmp_path / "inner"]

@@ -100,7 +100,7 @@ train { steps = 3 epochs; evaluate = 1 epoch; keep = best(metric = METRIC) }
 
 def test_a_metric_that_nobody_measures_is_refused_at_once(tmp_path) -> None:
     scheme, _ = load_text(SCHEME.replace("METRIC", "acuracy"))
-    with pytest.raises(InvalidSchemeError, match="have `loss` and `accuracy`"):
+    with pytest.raises(InvalidSchemeError, match="reports `loss` and `accuracy`"):
         diamond.run(scheme, tmp_path)
 
 
