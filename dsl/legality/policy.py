@@ -70,13 +70,19 @@ def _check_segment(
         # Both expose each site's current parameters, so they must coincide with a sync.
         # An interval in epochs is not a plain int and cannot be shown to align.
         steps = getattr(scheme.train, name)
-        is_aligned = steps is None or (type(steps) is int and steps % period == 0)
-        if not is_aligned and (policy.every > 1 or policy.examples > 1):
+        if steps is None or (policy.every <= 1 and policy.examples <= 1):
+            continue
+        expected = f"a multiple of {period} steps"
+        # A rule counts its period from the start of its phase, not from step 0.
+        is_shifted = rule.start % period != 0
+        if is_shifted:
+            expected += f", also for the start of the phase at step {rule.start}"
+        if is_shifted or type(steps) is not int or steps % period != 0:
             yield _make_violation(
                 f"`{name}` would expose a site's parameters between two exchanges over "
                 f"`{segment.axis}`",
                 ("train", name),
-                f"a multiple of {period} steps",
+                expected,
                 "every" if policy.every > 1 else "examples",
             )
     # User-supplied data has no declared batch size, which counts as a violation.

@@ -5,7 +5,6 @@ homogeneous tuples (`tuple[T, ...]`), and `Scheduled[T]` for a value that change
 training.
 """
 
-import functools
 import types
 import typing
 
@@ -24,7 +23,6 @@ def classes_of(hint: object) -> tuple[type, ...]:
     return tuple(member for member in _split_union(hint) if isinstance(member, type))
 
 
-@functools.cache
 def item_type_of(hint: object) -> type | None:
     """Returns `T` if the hint allows `tuple[T, ...]`, and None otherwise.
 
