@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from diamond.runtime.islands.journal import read_events
 from diamond.runtime.training.metrics import read_records
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 
 MEMBERS, STEP, CALM = 4, 0.05, 45.0  # seconds of a step, and of an undisturbed run
 DILOCO = "consistency = local(every = 10, outer = nesterov)"
@@ -78,7 +78,7 @@ def train(
     """Trains for some steps or seconds, and kills a member every so many seconds."""
     draw = random.Random(seed)
     with tempfile.TemporaryDirectory() as folder:
-        file, out = Path(folder, "losses.diamond"), RunFolder(Path(folder, "run"))
+        file, out = Path(folder, "losses.diamond"), RunDirectory(Path(folder, "run"))
         file.write_text(
             SCHEME.format(clauses=clauses, steps=steps, pace=pace, seed=seed)
         )
@@ -113,7 +113,7 @@ def train(
         return Outcome(events, rate, losses[-1], num_kills)
 
 
-def find_processes(out: RunFolder) -> list[int]:
+def find_processes(out: RunDirectory) -> list[int]:
     """Returns the processes that were started for a run, the oldest first."""
     command = ["ps", "-eww", "-o", "pid=,args=", "--sort", "start_time,pid"]
     lines = subprocess.check_output(command, text=True).splitlines()
@@ -121,7 +121,7 @@ def find_processes(out: RunFolder) -> list[int]:
     return [int(words[0]) for words in ours if "launch" not in words]
 
 
-def find_trainers(out: RunFolder) -> list[int]:
+def find_trainers(out: RunDirectory) -> list[int]:
     """Returns the processes of a run without its spares, whose loss costs nothing."""
     processes = find_processes(out)
     if len(processes) <= MEMBERS:
@@ -133,7 +133,7 @@ def find_trainers(out: RunFolder) -> list[int]:
     return [p for p, member in zip(processes, alive, strict=False) if member in seated]
 
 
-def read_step(out: RunFolder) -> int:
+def read_step(out: RunDirectory) -> int:
     """Returns the last step in the metrics of a run."""
     return max((each["step"] for each in read_records(out.metrics)), default=0)
 

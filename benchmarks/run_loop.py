@@ -14,7 +14,7 @@ from flax import nnx
 import diamond
 from benchmarks.interleave import Ratio, compared
 from diamond.runtime.training.loop import train
-from diamond.runtime.training.run_folder import open_run
+from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 
 STEPS, FEATURES, WIDTH = 200, 256, 1024

@@ -40,7 +40,7 @@ from diamond.runtime.tasks.user_parts import UserParts
 from diamond.runtime.training.metrics import Log
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run import run_session
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.training.session import open_session
 from diamond.runtime.weights.start import start_from_weights
 
@@ -312,7 +312,7 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
             if launched is None
             else launched.peers
         )
-    reader = CheckpointReader(RunFolder(Path(out)).checkpoints, peers=peers)
+    reader = CheckpointReader(RunDirectory(Path(out)).checkpoints, peers=peers)
     state: State | None
     if step is None:
         state = reader.restore_latest(program.abstract_state)

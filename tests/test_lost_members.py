@@ -10,7 +10,7 @@ import time
 import pytest
 
 from diamond.runtime.islands.journal import read_events
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 from tests.helpers.launching import environment, is_there, scheme_in
 
 DIAMONDC = [sys.executable, "-m", "diamond.runtime.cli"]
@@ -27,7 +27,7 @@ LOCAL = "consistency = local(every = 10)"
 def kill_and_stop(folder, size, clauses):
     """Kills a member at a random moment, and stops the run when it is replaced."""
     run, file = (
-        RunFolder(folder / "run"),
+        RunDirectory(folder / "run"),
         scheme_in(folder, SCHEME.format(size=size, clauses=clauses)),
     )
     command = [

@@ -87,47 +87,49 @@ class Manifest:
     files: tuple[FileRecord, ...]
 
 
-def record_files(folder: Path, subdirectory: str) -> tuple[FileRecord, ...]:
-    """Fsyncs and hashes every file below `folder / subdirectory`.
+def record_files(directory: Path, subdirectory: str) -> tuple[FileRecord, ...]:
+    """Fsyncs and hashes every file below `directory / subdirectory`.
 
     Returns:
-        One record per file, sorted by path relative to `folder`.
+        One record per file, sorted by path relative to `directory`.
     """
 
     def record(path: Path) -> FileRecord:
         with path.open("rb") as file:
             os.fsync(file.fileno())
             digest = hashlib.file_digest(file, "sha256").hexdigest()
-            return FileRecord(path.relative_to(folder).as_posix(), file.tell(), digest)
+            return FileRecord(
+                path.relative_to(directory).as_posix(), file.tell(), digest
+            )
 
-    entries = sorted((folder / subdirectory).rglob("*"))
+    entries = sorted((directory / subdirectory).rglob("*"))
     with ThreadPoolExecutor() as pool:  # hashlib releases the GIL.
         paths = [path for path in entries if path.is_file()]
         records = tuple(pool.map(record, paths))
     # A new file is only durable once its directory entry has been synced too.
-    for path in (*entries, folder / subdirectory):
+    for path in (*entries, directory / subdirectory):
         if path.is_dir():
-            sync_folder(path)
+            fsync_directory(path)
     return records
 
 
-def write_manifest(manifest: Manifest, folder: Path) -> None:
-    """Commits the checkpoint in `folder` by durably writing its manifest."""
-    files.write_atomic(folder, NAME, _encode(manifest))
-    sync_folder(folder)
-    sync_folder(folder.parent)
+def write_manifest(manifest: Manifest, directory: Path) -> None:
+    """Commits the checkpoint in `directory` by durably writing its manifest."""
+    files.write_atomic(directory, NAME, _encode(manifest))
+    fsync_directory(directory)
+    fsync_directory(directory.parent)
 
 
-def read_manifest(folder: Path) -> Manifest:
-    """Reads and validates the manifest in the step directory `folder`.
+def read_manifest(directory: Path) -> Manifest:
+    """Reads and validates the manifest in the step directory `directory`.
 
     Raises:
         CorruptCheckpointError: If the manifest is missing, malformed or modified.
         SetupError: On an I/O error that may be transient.
     """
-    path = folder / NAME
+    path = directory / NAME
     with _classify_read_errors(path):
-        data = files.read_regular(folder, NAME, MAX_BYTES)
+        data = files.read_regular(directory, NAME, MAX_BYTES)
     try:
         manifest = _decode(data)
         # Encoding recomputes the digest, so this checks it and the format version.
@@ -139,8 +141,8 @@ def read_manifest(folder: Path) -> Manifest:
     return manifest
 
 
-def check_files(manifest: Manifest, folder: Path, subdirectory: str) -> None:
-    """Verifies that `folder / subdirectory` holds exactly the files in `manifest`.
+def check_files(manifest: Manifest, directory: Path, subdirectory: str) -> None:
+    """Verifies that `directory / subdirectory` holds exactly the files in `manifest`.
 
     Raises:
         CorruptCheckpointError: For the first file that is missing, modified, not a
@@ -149,28 +151,28 @@ def check_files(manifest: Manifest, folder: Path, subdirectory: str) -> None:
     """
     with ThreadPoolExecutor() as pool:
         # Consuming the results re-raises exceptions from the worker threads.
-        list(pool.map(lambda record: _check_file(folder, record), manifest.files))
-    recorded = {folder / record.path for record in manifest.files}
-    with _classify_read_errors(folder / subdirectory):
-        files.check_folder(folder)
-        files.check_folder(folder / subdirectory)
-        for path in _list_files(folder / subdirectory):
+        list(pool.map(lambda record: _check_file(directory, record), manifest.files))
+    recorded = {directory / record.path for record in manifest.files}
+    with _classify_read_errors(directory / subdirectory):
+        files.check_folder(directory)
+        files.check_folder(directory / subdirectory)
+        for path in _list_files(directory / subdirectory):
             if path not in recorded:  # Orbax might read an unverified file.
                 raise CorruptCheckpointError(f"{path}: not listed in the manifest")
 
 
-def sync_folder(folder: Path) -> None:
+def fsync_directory(directory: Path) -> None:
     """Fsyncs a directory's entries, but not the contents of its files."""
-    descriptor = os.open(folder, os.O_RDONLY)
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def _list_files(folder: Path) -> Iterator[Path]:
+def _list_files(directory: Path) -> Iterator[Path]:
     """Yields files recursively, rejecting symlinks and FIFOs that Orbax would open."""
-    for path in folder.iterdir():
+    for path in directory.iterdir():
         mode = path.lstat().st_mode
         if stat.S_ISDIR(mode):
             yield from _list_files(path)
@@ -182,9 +184,9 @@ def _list_files(folder: Path) -> Iterator[Path]:
             )
 
 
-def _check_file(folder: Path, record: FileRecord) -> None:
+def _check_file(directory: Path, record: FileRecord) -> None:
     """Verifies the location, size and digest of a file named by an untrusted record."""
-    path = folder / record.path
+    path = directory / record.path
     relative = PurePosixPath(record.path)
     if relative.is_absolute() or ".." in relative.parts or not relative.parts:
         raise CorruptCheckpointError(
@@ -192,7 +194,7 @@ def _check_file(folder: Path, record: FileRecord) -> None:
         )
     with (
         _classify_read_errors(path),
-        os.fdopen(files.open_regular(folder, record.path), "rb") as file,
+        os.fdopen(files.open_regular(directory, record.path), "rb") as file,
     ):
         # Compare sizes first to avoid hashing an arbitrarily large file.
         if os.fstat(file.fileno()).st_size != record.bytes:

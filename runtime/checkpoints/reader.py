@@ -47,7 +47,7 @@ STATE_DIR = "state"  # The subdirectory of a step that Orbax writes.
 _X64_DTYPES = ("float64", "int64", "uint64", "complex128")
 # Subtrees of the state that may be reinitialized when the configuration changes.
 RESETTABLE_PREFIXES = ("rules/", "mixers/", "average/")
-_STEP_FOLDER = re.compile(r"step-(\d{8,})")
+_STEP_DIR_PATTERN = re.compile(r"step-(\d{8,})")
 
 _Records = tuple[LeafRecord, ...]
 
@@ -56,26 +56,26 @@ class CheckpointReader:
     """Lists, verifies and restores checkpoints.
 
     Args:
-        folder: Directory of `step-NNNNNNNN` subdirectories. It need not exist.
+        directory: Directory of `step-NNNNNNNN` subdirectories. It need not exist.
         warn: Receives warnings, e.g. when a corrupt step is skipped.
         peers: The process group. All of its processes must restore together.
     """
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         *,
         warn: Callable[[str], None] = warnings.warn,
         peers: Peers = ALONE,
     ) -> None:
-        # Resolve only the parent, so that a symlinked `folder` is still rejected later.
-        self.folder = folder.parent.resolve() / folder.name
+        # Resolve only the parent, so that a symlinked `directory` is rejected later.
+        self.directory = directory.parent.resolve() / directory.name
         self._warn = warn
         self._peers = peers
 
     def path(self, step: int) -> Path:
         """Returns the directory for `step`, whether or not it exists."""
-        return self.folder / f"step-{step:08d}"
+        return self.directory / f"step-{step:08d}"
 
     def all_steps(self) -> tuple[int, ...]:
         """Returns the steps that have a manifest, oldest first, without verifying."""
@@ -289,11 +289,11 @@ class CheckpointReader:
 
     def _iter_step_paths(self) -> Iterator[tuple[int, Path]]:
         """Yields `(step, path)` for each entry named like a step, of any file type."""
-        if not self.folder.exists():
+        if not self.directory.exists():
             return
-        files.check_folder(self.folder)
-        for path in self.folder.iterdir():
-            match = _STEP_FOLDER.fullmatch(path.name)
+        files.check_folder(self.directory)
+        for path in self.directory.iterdir():
+            match = _STEP_DIR_PATTERN.fullmatch(path.name)
             if match and path == self.path(int(match[1])):  # No extra leading zeros.
                 yield int(match[1]), path
 
@@ -311,7 +311,7 @@ class CheckpointReader:
         corrupt: set[int] = set()
         while True:
             # List again on each attempt, since a live run may have saved newer steps.
-            with wrap_io_errors(f"{self.folder} cannot be used"):
+            with wrap_io_errors(f"{self.directory} cannot be used"):
                 steps = set(self.all_steps()) - corrupt
             if not steps:
                 break
@@ -325,7 +325,7 @@ class CheckpointReader:
             else:
                 return newest
         if corrupt:
-            raise RunError(f"every checkpoint in {self.folder} is corrupt")
+            raise RunError(f"every checkpoint in {self.directory} is corrupt")
         return None
 
     def _verify(self, step: int) -> None:

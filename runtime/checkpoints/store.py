@@ -40,7 +40,7 @@ class CheckpointStore(CheckpointReader):
     """A `CheckpointReader` that can also save, rotate and recover checkpoints.
 
     Args:
-        folder: Checkpoint directory. Created on demand.
+        directory: Checkpoint directory. Created on demand.
         max_to_keep: Number of recent steps to retain. At least 2, so that there is a
             fallback if the newest one is corrupt.
         warn: Receives warnings, e.g. when a corrupt step is renamed.
@@ -60,7 +60,7 @@ class CheckpointStore(CheckpointReader):
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         *,
         max_to_keep: int = 2,
         warn: Callable[[str], None] = warnings.warn,
@@ -68,7 +68,7 @@ class CheckpointStore(CheckpointReader):
     ) -> None:
         if max_to_keep < 2:
             raise ValueError(f"at least 2 checkpoints must be kept, not {max_to_keep}")
-        super().__init__(folder, warn=warn, peers=peers)
+        super().__init__(directory, warn=warn, peers=peers)
         self.max_to_keep = max_to_keep
         self.best_step: int | None = None
 
@@ -88,8 +88,8 @@ class CheckpointStore(CheckpointReader):
         return self._peers.run_on_first(self._recover)
 
     def _recover(self) -> int | None:
-        with wrap_io_errors(f"{self.folder} cannot be used", SetupError):
-            files.make_folder(self.folder)
+        with wrap_io_errors(f"{self.directory} cannot be used", SetupError):
+            files.make_folder(self.directory)
             for step, path in list(self._iter_step_paths()):
                 if not self._is_complete(step):
                     _delete_step(path)
@@ -117,15 +117,15 @@ class CheckpointStore(CheckpointReader):
 
         def check() -> None:
             with (
-                wrap_io_errors(f"{self.folder} cannot be used", SetupError),
-                tempfile.TemporaryFile(dir=self.folder),  # Probes write permission.
+                wrap_io_errors(f"{self.directory} cannot be used", SetupError),
+                tempfile.TemporaryFile(dir=self.directory),  # Probes write permission.
             ):
-                disk = os.statvfs(self.folder)
+                disk = os.statvfs(self.directory)
             free = disk.f_bavail * disk.f_frsize
             # File systems that do not track their capacity report zero blocks.
             if disk.f_blocks and free < needed:
                 raise SetupError(
-                    f"{self.folder} has too little space for a checkpoint "
+                    f"{self.directory} has too little space for a checkpoint "
                     f"({format_quantity(needed, 'B')} needed, "
                     f"{format_quantity(free, 'B')} free); choose a directory on "
                     "another disk with --out"
@@ -149,7 +149,7 @@ class CheckpointStore(CheckpointReader):
         """
         path = self.path(step)
 
-        def make_folder() -> None:
+        def make_step_dir() -> None:
             _delete_step(path)  # An interrupted save may have left files behind.
             files.make_folder(path)
 
@@ -168,7 +168,7 @@ class CheckpointStore(CheckpointReader):
             # program per shape and device. That only pays off for large arrays.
             context.array.saving.min_slice_bytes_for_replica_parallel = 2**20
         with wrap_io_errors(f"the checkpoint of step {step} could not be written"):
-            self._peers.run_on_first(make_folder)
+            self._peers.run_on_first(make_step_dir)
             with context:
                 ocp.save(path / STATE_DIR, leaves.to_arrays(state))
             self._peers.all_gather("saved")  # Barrier: every shard is now written.

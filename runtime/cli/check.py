@@ -10,7 +10,7 @@ import click
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.cli import options
-from diamond.runtime.cli.garbage import freeze_imports
+from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import get_exit_code, print_diagnostics, print_json
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import find_policy_violations, load_policy

@@ -11,7 +11,7 @@ from importlib import import_module
 
 import click
 
-from diamond.runtime.cli.garbage import freeze_imports
+from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.guard import exit_now, run_guarded
 from diamond.runtime.cli.output import ignore_write_errors, print_note
 from diamond.runtime.cli.tracebacks import capture_tracebacks

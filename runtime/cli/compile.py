@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from diamond.runtime.cli import options
-from diamond.runtime.cli.garbage import freeze_imports
+from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme
 

@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from diamond.runtime.cli import options
-from diamond.runtime.cli.garbage import freeze_imports
+from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_json
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme

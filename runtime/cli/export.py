@@ -26,12 +26,13 @@ from diamond.runtime.cli.plugin import plugins
     required=True,
     type=click.Path(path_type=Path),
     metavar="FILE|DIR",
-    help="The .safetensors file to write, or a folder for Hugging Face's transformers.",
+    help="The .safetensors file to write, or a directory for Hugging Face's "
+    "transformers.",
 )
 @click.option(
     "--adapter",
     is_flag=True,
-    help="Export only the adapters of train.adapt; a folder gets peft's format.",
+    help="Export only the adapters of train.adapt; a directory gets peft's format.",
 )
 @click.option(
     "--dtype",

@@ -155,7 +155,7 @@ def _parse_resources(
     metavar="ADDRESS",
     help="With --engine actors, run on the Ray cluster that this machine belongs to: "
     "auto, or HOST:PORT of its head. It needs Ray's token, and the scheme, the data "
-    "and the run folder on a file system that all nodes share.",
+    "and the run directory on a file system that all nodes share.",
 )
 @click.option(
     "--resources",
@@ -175,14 +175,14 @@ def launch(**values: Any) -> None:
 
     Each process runs diamondc run on an equal part of the mesh, outermost axes first,
     like a separate host. If a process exits, hangs or misses its heartbeat, it is
-    recorded in crash.json in the run folder, and all processes restart from the last
+    recorded in crash.json in the run directory, and all processes restart from the last
     checkpoint. Set train.checkpoint, or they restart from step 0. Ctrl-C, SIGTERM and
     SIGHUP save and stop, as with run.
 
     With --engine actors only the lost process is replaced, while the others continue.
 
     FILE is a scheme, or a Python script that calls diamond.run, whose own arguments
-    follow after --. With a script, --out is the folder of crash.json.
+    follow after --. With a script, --out is the directory of crash.json.
     """
     plugin_files = click.get_current_context().meta[PLUGIN_FILES_KEY]
     args = LaunchOptions(plugin=plugin_files, **values)
@@ -201,13 +201,13 @@ def launch(**values: Any) -> None:
 
     # Load the scheme here so that its errors appear once, before any worker starts.
     scheme, _ = load_scheme(args.file, args.overrides, policy=load_policy(args.policy))
-    folder = args.out or Path("runs") / scheme.name
+    run_dir = args.out or Path("runs") / scheme.name
     if args.engine == "actors":
         from diamond.runtime.cli.launch_actors import launch_actors
 
-        launch_actors(scheme, folder, args)
+        launch_actors(scheme, run_dir, args)
     else:
-        _launch_mesh(scheme, folder, args)
+        _launch_mesh(scheme, run_dir, args)
 
 
 def _launch_script(args: LaunchOptions) -> None:
@@ -222,13 +222,13 @@ def _launch_script(args: LaunchOptions) -> None:
         raise SetupError(f"--hosts MIN:MAX {reason}")
     args.reject(f"--set --policy --format {TRAINING_FLAGS} --print", reason)
     num_hosts = args.hosts.maximum
-    folder = args.out or Path("runs") / Path(args.file).stem
+    run_dir = args.out or Path("runs") / Path(args.file).stem
     # JSON keeps the script's arguments apart from the worker's options.
     command = ["script", args.file, "--arguments", json.dumps(args.script_arguments)]
-    _supervise(command, folder, (args.devices or num_hosts) // num_hosts, args)
+    _supervise(command, run_dir, (args.devices or num_hosts) // num_hosts, args)
 
 
-def _launch_mesh(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
+def _launch_mesh(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
     """Supervises one `diamondc run` worker per host, or prints a job file for them."""
     min_hosts, max_hosts = args.hosts
     devices_per_host = devices_per_process(scheme.mesh, max_hosts)
@@ -241,9 +241,9 @@ def _launch_mesh(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
         elastic_mesh = find_elastic_mesh(scheme, min_hosts, max_hosts)
 
     forwarded = f"--devices --set --policy --plugin --format {TRAINING_FLAGS}"
-    arguments = [args.file, "--out", str(folder), *args.to_arguments(forwarded)]
+    arguments = [args.file, "--out", str(run_dir), *args.to_arguments(forwarded)]
     if args.scheduler is None:
-        _supervise(["run", *arguments], folder, devices_per_host, args, elastic_mesh)
+        _supervise(["run", *arguments], run_dir, devices_per_host, args, elastic_mesh)
         return
 
     from diamond.runtime.supervisor.templates import SchedulerJob, render_job_file
@@ -264,7 +264,7 @@ def _launch_mesh(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
 
 def _supervise(
     command: list[str],
-    folder: Path,
+    run_dir: Path,
     devices_per_host: int,
     args: LaunchOptions,
     elastic_mesh: ElasticMesh | None = None,
@@ -282,7 +282,7 @@ def _supervise(
         command=[sys.executable, *DIAMONDC_ARGS, *command],
         num_hosts=args.hosts.maximum,
         devices_per_host=devices_per_host,
-        folder=folder,
+        folder=run_dir,
         interface=interface,
         heartbeat_timeout=args.heartbeat_timeout,
         stall_timeout=args.patience,

@@ -26,12 +26,12 @@ from diamond.runtime.islands.transports.processes import ProcessTransport
 from diamond.runtime.training.metrics import format_metrics
 
 
-def launch_actors(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
+def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
     """Trains until the run completes, then prints a summary to stdout.
 
     Args:
         scheme: Validated training configuration, with `--set` overrides applied.
-        folder: Run directory for checkpoints and logs.
+        run_dir: Run directory for checkpoints and logs.
         args: Parsed command line.
 
     Raises:
@@ -53,7 +53,7 @@ def launch_actors(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
         )
     # All inner mesh axes are local to a member.
     num_devices = math.prod(inner.size for inner in scheme.mesh[1:])
-    arguments = [*DIAMONDC_ARGS, "member", args.file, "--out", str(folder)]
+    arguments = [*DIAMONDC_ARGS, "member", args.file, "--out", str(run_dir)]
     # Pass the scheme as text, with overrides applied. The file might be edited before a
     # replacement member starts.
     arguments += [*args.to_arguments("--plugin --patience"), "--scheme", emit(scheme)]
@@ -76,7 +76,7 @@ def launch_actors(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
             resources=args.resources or {},
             # Every node must see these files. The lock file identifies this process,
             # which distinguishes a shared directory from a mere copy.
-            shared=[*map(Path, (args.file, *args.plugin)), folder / lock.RUN_LOCK],
+            shared=[*map(Path, (args.file, *args.plugin)), run_dir / lock.RUN_LOCK],
             note=progress.note,
         )
     result = launch_islands(
@@ -84,7 +84,7 @@ def launch_actors(scheme: Scheme, folder: Path, args: LaunchOptions) -> None:
         transport,
         progress,
         root=Path(args.file).parent,
-        folder=folder,
+        folder=run_dir,
         min_members=min_hosts or 1,
         spares=args.spares or 0,
         restarts=args.restarts,

@@ -44,7 +44,7 @@ def member(file: str, out: Path, text: str, parent: int, patience: float | None)
             from diamond.runtime.devices import prepare_devices
             from diamond.runtime.islands.job import Job
             from diamond.runtime.islands.roles import compile_member
-            from diamond.runtime.training.run_folder import RunFolder
+            from diamond.runtime.training.run_directory import RunDirectory
             from diamond.runtime.training.session import open_session
 
             scheme, _ = load_text(text, f"{out}/scheme")
@@ -53,7 +53,7 @@ def member(file: str, out: Path, text: str, parent: int, patience: float | None)
             devices = prepare_devices(num_devices, precision=scheme.train.precision)
             # The scheme arrives as text. `file` only anchors its relative data paths.
             session = open_session(scheme, Path(file).parent, engine=None)
-            job = Job(session, RunFolder(out))
+            job = Job(session, RunDirectory(out))
             train = compile_member(job, devices)
             train(job, WatchdogLink(link, patience) if patience else link)
         except ConnectionError:

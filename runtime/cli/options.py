@@ -39,8 +39,8 @@ out = click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Folder for checkpoints and metrics; by default, runs/NAME with the scheme's "
-    "name.",
+    help="Directory for checkpoints and metrics; by default, runs/NAME with the "
+    "scheme's name.",
 )
 
 DEFAULT_HEARTBEAT_SECONDS = 30
@@ -80,7 +80,7 @@ change = click.option(
 tensorboard = click.option(
     "--tensorboard",
     is_flag=True,
-    help="Also write TensorBoard logs to the run folder, for "
+    help="Also write TensorBoard logs to the run directory, for "
     "`tensorboard --logdir runs`. Requires `pip install 'diamondc[tensorboard]'`.",
 )
 

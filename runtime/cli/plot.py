@@ -51,15 +51,15 @@ def require_matplotlib() -> Iterator[None]:
 def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> None:
     """Plot the loss curves of one or more runs.
 
-    Each RUN is a run folder; by default, all in runs/. The loss is plotted against
+    Each RUN is a run directory; by default, all in runs/. The loss is plotted against
     steps, wall-clock time and bytes sent per device. Requires matplotlib:
     `pip install 'diamondc[plot]'`.
     """
     from diamond.dsl.diagnostics.wording import format_count
-    from diamond.runtime.training.run_folder import list_runs
+    from diamond.runtime.training.run_directory import list_runs
 
     with require_matplotlib():
         from diamond.runtime.training.plot import plot_runs
-    folders = runs or list_runs(Path("runs"))
-    plot_runs(folders, to, axis)
-    click.echo(f"plotted {format_count(len(folders), 'run')} in {to}")
+    run_dirs = runs or list_runs(Path("runs"))
+    plot_runs(run_dirs, to, axis)
+    click.echo(f"plotted {format_count(len(run_dirs), 'run')} in {to}")

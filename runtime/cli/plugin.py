@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from diamond.runtime.cli.garbage import unfreeze_at_exit
+from diamond.runtime.cli.gc_freeze import unfreeze_at_exit
 from diamond.runtime.failures import SetupError
 
 PLUGIN_FILES_KEY = "diamond.plugins"

@@ -48,8 +48,8 @@ COLUMN_HEADERS = {
 def predict(run: Path, inputs: Path, to: Path) -> None:
     """Run a trained model on new examples.
 
-    INPUTS is an image folder or a table, matching the training data and preprocessed in
-    the same way. It can also be a .npy file with one row per example, or a .npz file
+    INPUTS is an image directory or a table, matching the training data and preprocessed
+    in the same way. It can also be a .npy file with one row per example, or a .npz file
     with the input key used in training. The output contains classes and their
     probabilities, or the predicted values for regression.
     """

@@ -16,7 +16,7 @@ from typing import Any
 import click
 
 from diamond.runtime.cli import options
-from diamond.runtime.cli.garbage import freeze_imports
+from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure, report_reason
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError

@@ -54,10 +54,10 @@ def replay(run: Path, engine: str) -> None:
     from diamond.runtime.islands.job import Job
     from diamond.runtime.islands.journal import read_events
     from diamond.runtime.islands.roles import compile_member
-    from diamond.runtime.training.run_folder import RunFolder
+    from diamond.runtime.training.run_directory import RunDirectory
     from diamond.runtime.training.session import open_session
 
-    events = replays.select_last_launch(read_events(RunFolder(run)))
+    events = replays.select_last_launch(read_events(RunDirectory(run)))
     # The first event records the scheme's text and the directory of its data.
     scheme, _ = load_text(events[0]["scheme"], f"{run}/scheme")
     precision = scheme.train.precision
@@ -67,7 +67,7 @@ def replay(run: Path, engine: str) -> None:
         num_devices = 1
     devices = prepare_devices(num_devices, precision=precision)
     session = open_session(scheme, Path(events[0]["root"]), engine=None)
-    job = Job(session, RunFolder(run))
+    job = Job(session, RunDirectory(run))
     job.find_start()  # Raises if the data has changed since the run.
     counts = Counter(e["event"] for e in events)
     progress = open_progress(sys.stderr)

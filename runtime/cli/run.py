@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import click
 
 from diamond.runtime.cli import options
-from diamond.runtime.cli.garbage import freeze_imports
+from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_json, print_summary
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.process import ProcessOptions, process_options
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 RESIZE_NEEDS_MESH = (
     "--resize only works with the mesh engine, since the reference engine has a state "
     "for each replica: remove --resize and resume with the same number of replicas, or "
-    "start again in another folder with --out"
+    "start again in another directory with --out"
 )
 
 
@@ -83,8 +83,8 @@ def run(
     to stdout.
 
     Several processes train one scheme if each has --coordinator, --num-processes and
-    --process-id, or if a scheduler has started them. They share the run folder, and the
-    first one reports the progress. See also diamondc launch.
+    --process-id, or if a scheduler has started them. They share the run directory, and
+    the first one reports the progress. See also diamondc launch.
     """
     with process.report_to_supervisor() as heartbeat:
         if resize and engine == "reference":
@@ -95,8 +95,8 @@ def run(
         scheme, source_map = load_scheme(
             file, overrides, quiet=is_quiet, policy=site_policy
         )
-        folder = out or Path("runs") / scheme.name
-        peers = process.join(f"{scheme.name} in {folder.resolve().name}", heartbeat)
+        run_dir = out or Path("runs") / scheme.name
+        peers = process.join(f"{scheme.name} in {run_dir.resolve().name}", heartbeat)
 
         with freeze_imports():
             from diamond.runtime.bar import open_progress
@@ -118,14 +118,14 @@ def run(
             overlap=overlap,
             note=heartbeat.note,
         )
-        log = open_tensorboard(folder / "tensorboard") if tensorboard else None
+        log = open_tensorboard(run_dir / "tensorboard") if tensorboard else None
         with source_map.locate_errors():
             limits = []
             if policy is not None and site_policy is not None and engine == "mesh":
                 # Byte budgets can span runs, so usage is logged beside the policy file.
                 limits = session.enforce_policy(site_policy, Path(f"{policy}.sent"))
             result = run_session(
-                session, folder, engine, heartbeat, resize, change, log, limits
+                session, run_dir, engine, heartbeat, resize, change, log, limits
             )
         if peers.rank == 0:
             wire_bytes = session.plan.wire_bytes()

@@ -18,7 +18,7 @@ def main() -> None:
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 
-    from diamond.runtime.cli.garbage import freeze_imports
+    from diamond.runtime.cli.gc_freeze import freeze_imports
 
     with freeze_imports():
         from diamond.runtime.cli.command import main as run_command

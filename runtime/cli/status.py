@@ -33,16 +33,16 @@ COLUMNS = ["run", "state", "step", "loss", "held out", "examples/s", "left", "sa
 def status(runs: tuple[Path, ...], output_format: str) -> None:
     """Show the progress of runs.
 
-    Each RUN is a run folder; by default, all in runs/. A row shows the step, loss,
+    Each RUN is a run directory; by default, all in runs/. A row shows the step, loss,
     latest evaluation, throughput, remaining time and latest checkpoint. The state is
-    `training` while a process on any host is training in the folder.
+    `training` while a process on any host is training in the directory.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.dsl.diagnostics.wording import format_table
-    from diamond.runtime.training.run_folder import list_runs
+    from diamond.runtime.training.run_directory import list_runs
     from diamond.runtime.training.status import read_status
 
-    statuses = [read_status(folder) for folder in runs or list_runs(Path("runs"))]
+    statuses = [read_status(run_dir) for run_dir in runs or list_runs(Path("runs"))]
     if output_format == "json":
         print_json([asdict(run) for run in statuses])
     else:

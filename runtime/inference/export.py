@@ -35,7 +35,7 @@ DTYPES = {"fp32": np.float32, "bf16": ml_dtypes.bfloat16, "fp16": np.float16}
 
 
 def export_weights(
-    folder: Path, to: Path, *, adapter: bool = False, dtype: str | None = None
+    run_dir: Path, to: Path, *, adapter: bool = False, dtype: str | None = None
 ) -> int:
     """Exports the checkpoint that `read_run` selects.
 
@@ -43,7 +43,7 @@ def export_weights(
     the model, e.g. `layers.0.kernel`.
 
     Args:
-        folder: Run directory.
+        run_dir: Run directory.
         to: A `.safetensors` file, or a path without a suffix for a Hugging Face
             directory. Existing files are replaced.
         adapter: Whether to export only the LoRA adapters. By default, they are merged
@@ -54,14 +54,14 @@ def export_weights(
         The training step of the exported weights.
 
     Raises:
-        SetupError: If `folder` contains no run or the output is not writable.
+        SetupError: If `run_dir` contains no run or the output is not writable.
         InvalidSchemeError: If `transformers` has no matching architecture, or a weight
             overflows `dtype`.
         ValueError: If `dtype` is unknown.
     """
     if dtype is not None and dtype not in DTYPES:
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
-    run = read_run(folder)
+    run = read_run(run_dir)
     scheme, tensors = run.scheme, run.tensors
     lora = scheme.train.adapt
     if lora is None and adapter:

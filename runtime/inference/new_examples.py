@@ -196,12 +196,12 @@ def _read_parties(run: TrainedRun, parties: Sequence[Any]) -> list[Any]:
     """Returns each party's preprocessing, which is inline or in a private file."""
     # Only the base name is used, so that a tampered run cannot point at other files.
     files = {i: Path(x).name for i, x in enumerate(parties) if isinstance(x, str)}
-    missing = [name for name in files.values() if not (run.folder / name).exists()]
+    missing = [name for name in files.values() if not (run.run_dir / name).exists()]
     if missing:
         raise DataError(
             "predictions need each party's private means and categories, stored in "
             f"`{CACHE_DIR}` next to its scheme: with the parties' consent, copy "
-            f"{' and '.join(missing)} from there to {run.folder}"
+            f"{' and '.join(missing)} from there to {run.run_dir}"
         )
     return [
         run.read_preprocessing(files[i]) if i in files else preprocessing

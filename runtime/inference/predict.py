@@ -21,12 +21,12 @@ BATCH_SIZE = 1024
 
 
 def predict_examples(
-    folder: Path, inputs: Source, model: UserModel | None = None
+    run_dir: Path, inputs: Source, model: UserModel | None = None
 ) -> dict[str, NDArray[Any]]:
     """Applies the model of a run to new examples.
 
     Args:
-        folder: Run directory.
+        run_dir: Run directory.
         inputs: An array, or paths of arrays, images or a table.
         model: The NNX module or its factory, if the run trained a user-defined model.
 
@@ -45,7 +45,7 @@ def predict_examples(
         DataError: If the examples are unreadable.
         InvalidSchemeError: If the examples do not fit the model.
     """
-    run = read_run(folder)
+    run = read_run(run_dir)
     examples = read_new_examples(run, inputs)
     example = examples.read(slice(1))
     try:

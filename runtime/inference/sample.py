@@ -87,14 +87,14 @@ class CachedAttention:
 
 
 def sample_text(
-    folder: Path, prompt: str, count: int, *, temperature: float = 1.0, seed: int = 0
+    run_dir: Path, prompt: str, count: int, *, temperature: float = 1.0, seed: int = 0
 ) -> Iterator[str]:
     """Yields the prompt, followed by pieces of generated text as they are sampled.
 
     Generation stops early at the document separator, if the training data has one.
 
     Args:
-        folder: Run directory.
+        run_dir: Run directory.
         prompt: Text to continue.
         count: Maximum number of new tokens, which are bytes without a tokenizer.
         temperature: Divisor of the logits. 0 selects greedy decoding.
@@ -104,7 +104,7 @@ def sample_text(
         InvalidSchemeError: If the run is not a transformer trained on text, or the
             sequence exceeds its learned position embeddings.
     """
-    run = read_run(folder)
+    run = read_run(run_dir)
     term, data = run.scheme.model, run.scheme.data
     if not isinstance(term, Transformer) or not isinstance(data, Text):
         raise InvalidSchemeError(

@@ -38,7 +38,7 @@ from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
 from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.training.evaluations import find_best
 from diamond.runtime.training.metrics import extract_evaluations, read_records
-from diamond.runtime.training.run_folder import INPUTS, RunFolder
+from diamond.runtime.training.run_directory import INPUTS, RunDirectory
 from diamond.runtime.weights.safetensors import Tensors
 
 MAX_PREPROCESSING_BYTES = 256 * 2**20
@@ -49,14 +49,14 @@ class TrainedRun(NamedTuple):
     """The weights and configuration of a run.
 
     Attributes:
-        folder: Run directory.
+        run_dir: Run directory.
         scheme: Configuration that the run was trained with.
         step: Training step of the weights.
         tensors: Parameters and batch statistics by dotted path, e.g. `layers.0.kernel`.
         has_user_loss: Whether a Python function overrode the scheme's loss.
     """
 
-    folder: Path
+    run_dir: Path
     scheme: Scheme
     step: int
     tensors: Tensors
@@ -65,7 +65,7 @@ class TrainedRun(NamedTuple):
     @property
     def has_preprocessing(self) -> bool:
         """Whether the run saved preprocessing state."""
-        return (self.folder / INPUTS).exists()
+        return (self.run_dir / INPUTS).exists()
 
     def read_preprocessing(self, name: str = INPUTS) -> dict[str, Any]:
         """Reads saved preprocessing state, such as the tokenizer or column means.
@@ -77,16 +77,16 @@ class TrainedRun(NamedTuple):
             SetupError: If the file is missing or corrupt.
         """
         try:
-            data = files.read_regular(self.folder, name, MAX_PREPROCESSING_BYTES)
+            data = files.read_regular(self.run_dir, name, MAX_PREPROCESSING_BYTES)
             return files.check_type(dict, files.parse_json(data))
         except (OSError, ValueError, TypeError) as error:
             raise SetupError(
-                f"{self.folder / name} cannot be read: {format_reason(error)}; restart "
-                "the run to regenerate it"
+                f"{self.run_dir / name} cannot be read: {format_reason(error)}; "
+                "restart the run to regenerate it"
             ) from error
 
 
-def read_run(folder: Path) -> TrainedRun:
+def read_run(run_dir: Path) -> TrainedRun:
     """Reads the best checkpoint if the scheme sets `keep`, and otherwise the latest.
 
     Diverged replicas are averaged. If the scheme sets `average`, the weights averaged
@@ -95,25 +95,25 @@ def read_run(folder: Path) -> TrainedRun:
     Raises:
         SetupError: If there is no usable checkpoint, or the run is an ensemble.
     """
-    run = RunFolder(folder)
+    run = RunDirectory(run_dir)
     reader = CheckpointReader(run.checkpoints)
     step = reader.latest_step()
     if step is None:
-        raise SetupError(f"{folder} contains no complete checkpoint")
+        raise SetupError(f"{run_dir} contains no complete checkpoint")
     meta = reader.metadata(step)
     engine = meta["fields"]["engine"]
     if engine == "reference":
         raise SetupError(
-            f"{folder} was trained with the reference engine: retrain it with another "
+            f"{run_dir} was trained with the reference engine: retrain it with another "
             "engine"
         )
     try:
         # The source name is deliberately not a real file. Settings must come from the
         # saved text, not from any pretrained weights that are in the directory now.
-        scheme, _ = load_text(meta["scheme"], f"{folder}/scheme")
+        scheme, _ = load_text(meta["scheme"], f"{run_dir}/scheme")
     except SchemeError as error:
         raise SetupError(
-            f"{folder} has a scheme that cannot be read: {error}; pass its plugins "
+            f"{run_dir} has a scheme that cannot be read: {error}; pass its plugins "
             "with --plugin"
         ) from error
     if scheme.train.keep is not None:
@@ -129,7 +129,7 @@ def read_run(folder: Path) -> TrainedRun:
             array = _average_replicas(scheme, array)
         tensors |= _unstack_blocks(scheme, path, array)
     has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
-    return TrainedRun(folder, scheme, step, tensors, has_user_loss)
+    return TrainedRun(run_dir, scheme, step, tensors, has_user_loss)
 
 
 def _average_replicas(scheme: Scheme, array: NDArray[Any]) -> NDArray[Any]:

@@ -22,7 +22,7 @@ from diamond.runtime.checkpoints import CheckpointStore, identity
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.training.session import Session
 
 _NAN_HINT = "; try a smaller learning rate or set `clip`"
@@ -38,7 +38,7 @@ class Job:
         store: The checkpoints in the run directory.
     """
 
-    def __init__(self, session: Session, run: RunFolder) -> None:
+    def __init__(self, session: Session, run: RunDirectory) -> None:
         scheme = session.scheme
         self.session, self._run = session, run
         self.has_server = members.needs_server(members.find_outer_replicas(scheme))

@@ -32,7 +32,7 @@ from diamond.runtime.failures import RunError, SetupError, format_reason
 from diamond.runtime.progress import Progress
 from diamond.runtime.supervisor.report import EVENTS
 from diamond.runtime.training.metrics import MetricsLog, format_metrics, to_json_line
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 
 LOG_EVERY = 10  # steps
 
@@ -138,7 +138,7 @@ class Journal:
 
 @contextlib.contextmanager
 def open_journal(
-    run: RunFolder, scheme: Scheme, progress: Progress
+    run: RunDirectory, scheme: Scheme, progress: Progress
 ) -> Iterator[Journal]:
     """Opens a run's logs for appending, with metrics rewound to the latest checkpoint.
 
@@ -156,7 +156,7 @@ def open_journal(
                 events.close()
 
 
-def read_events(run: RunFolder) -> list[dict[str, Any]]:
+def read_events(run: RunDirectory) -> list[dict[str, Any]]:
     """Reads all events of a run, skipping lines that were truncated by a crash.
 
     Raises:
@@ -170,7 +170,7 @@ def read_events(run: RunFolder) -> list[dict[str, Any]]:
     return [event for event in events if isinstance(event, dict) and "event" in event]
 
 
-def _open_events(run: RunFolder, flags: int, mode: str) -> IO[str]:
+def _open_events(run: RunDirectory, flags: int, mode: str) -> IO[str]:
     try:
         descriptor = files.open_regular(run.path, EVENTS, flags)
         return os.fdopen(descriptor, mode, errors="replace")

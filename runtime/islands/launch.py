@@ -22,7 +22,7 @@ from diamond.runtime.islands.roles import make_coordinator
 from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.progress import Progress
 from diamond.runtime.supervisor.watch import SignalCounter
-from diamond.runtime.training.run_folder import open_run
+from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.session import open_session
 
 

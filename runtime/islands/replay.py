@@ -35,7 +35,7 @@ from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.islands.transports.threads import ThreadTransport
 from diamond.runtime.reference.replay.rounds import RoundsReplay
 from diamond.runtime.reference.replay.server import ServerReplay
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 
 Events = Sequence[dict[str, Any]]
 MESSAGE_TIMEOUT = 60.0  # simulated seconds to wait for a logged message
@@ -103,7 +103,7 @@ def replay_compiled(
             is missing.
     """
     with tempfile.TemporaryDirectory() as folder:
-        rerun = Job(job.session, RunFolder(Path(folder)))
+        rerun = Job(job.session, RunDirectory(Path(folder)))
         coordinator = make_coordinator(
             rerun,
             min_members=events[0]["least"],
@@ -198,5 +198,5 @@ def _load_final(job: Job, events: Events) -> dict[str, Any]:
     """Loads all arrays of the last checkpoint mentioned in `events`."""
     step = max(event["step"] for event in _filter_events(events, "saved"))
     if step not in job.store.all_steps():
-        raise RunError(f"{job.store.folder} has no checkpoint for step {step:,}")
+        raise RunError(f"{job.store.directory} has no checkpoint for step {step:,}")
     return job.store.load_arrays(step, ("",))  # the empty prefix matches every name

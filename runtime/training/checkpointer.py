@@ -17,7 +17,7 @@ from diamond.compiler.step.bound_exchanges import bind_exchanges
 from diamond.compiler.step.state import State
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointStore, abstract_state, identity
-from diamond.runtime.checkpoints.block_record import ChecksumStore
+from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.checkpoints.reader import RESETTABLE_PREFIXES
 from diamond.runtime.data.dataset import Fingerprint
@@ -26,7 +26,7 @@ from diamond.runtime.processes.arrays import FiniteCheck
 from diamond.runtime.processes.peers import Peers, fail_together
 from diamond.runtime.progress import Progress
 from diamond.runtime.training.engine import Engine
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
 
 
@@ -51,7 +51,7 @@ class Checkpointer:
     def __init__(
         self,
         engine: Engine,
-        run: RunFolder,
+        run: RunDirectory,
         fingerprint: Fingerprint,
         meta: identity.Meta,
         progress: Progress,
@@ -156,7 +156,7 @@ class Checkpointer:
         engine, store, meta = self._engine, self.store, self._meta
         if step > total_steps:
             raise SetupError(
-                f"{store.folder.parent} is at step {step},"
+                f"{store.directory.parent} is at step {step},"
                 f" beyond the {total_steps} steps of the scheme"
             )
         identity.note_changes(saved, meta, self._progress.note)

@@ -145,17 +145,17 @@ class DailyLimit:
     @contextlib.contextmanager
     def _edit_ledger(self) -> Iterator[list[_LedgerEntry]]:
         """Yields the unexpired entries under a lock, then writes the list back."""
-        folder, name = self._ledger.parent, self._ledger.name
+        directory, name = self._ledger.parent, self._ledger.name
         try:
-            with files.lock_folder(folder):
+            with files.lock_folder(directory):
                 entries = []
                 with contextlib.suppress(FileNotFoundError):
-                    data = files.read_regular(folder, name, MAX_LEDGER_BYTES)
+                    data = files.read_regular(directory, name, MAX_LEDGER_BYTES)
                     entries = [_LedgerEntry(*row) for row in files.parse_json(data)]
                 cutoff = time.time() - DAY
                 recent = [entry for entry in entries if entry.timestamp > cutoff]
                 yield recent
-                files.write_atomic(folder, name, json.dumps(recent).encode())
+                files.write_atomic(directory, name, json.dumps(recent).encode())
         except (OSError, ValueError, TypeError, LookupError) as error:
             raise SetupError(
                 f"the traffic ledger {self._ledger} cannot be used: "

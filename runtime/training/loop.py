@@ -29,7 +29,7 @@ from diamond.runtime.training.evaluations import find_best, should_stop_early
 from diamond.runtime.training.loss_tracker import LossTracker
 from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog
 from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.training.schedule import TrainingSchedule, is_due
 from diamond.runtime.training.signals import SignalListener
 from diamond.runtime.training.site_metrics import EvaluateFn, describe_metrics
@@ -47,7 +47,7 @@ def train(
     engine: Engine,
     dataset: Dataset,
     schedule: TrainingSchedule,
-    run: RunFolder,
+    run: RunDirectory,
     *,
     seed: int = 0,
     meta: Mapping[str, Any] | None = None,

@@ -19,7 +19,7 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.progress import format_duration
 from diamond.runtime.training.metrics import is_number, read_records
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.training.status import read_run_info
 
 # A plot axis becomes logarithmic when its values differ by at least this factor.
@@ -82,11 +82,11 @@ class _Panel(NamedTuple):
     curves: list[Curve]
 
 
-def plot_runs(folders: Sequence[Path], path: Path, axis: str | None = None) -> None:
+def plot_runs(run_dirs: Sequence[Path], path: Path, axis: str | None = None) -> None:
     """Plots the losses of runs against steps, time and bytes sent, side by side.
 
     Args:
-        folders: Run directories, which also serve as legend labels.
+        run_dirs: Run directories, which also serve as legend labels.
         path: Output file. Its suffix selects the format, e.g. `.png` or `.pdf`.
         axis: Mesh axis whose traffic is shown. Defaults to each run's outermost axis
             with traffic. The panel is omitted if no run has any.
@@ -94,7 +94,7 @@ def plot_runs(folders: Sequence[Path], path: Path, axis: str | None = None) -> N
     Raises:
         SetupError: If a run has no losses yet, no run used `axis`, or saving fails.
     """
-    curves = [read_curve(folder) for folder in folders]
+    curves = [read_curve(run_dir) for run_dir in run_dirs]
     mesh_axes = {curve.name: axis or curve.find_sending_axis() for curve in curves}
 
     def get_bytes(curve: Curve, point: Point) -> float:
@@ -185,18 +185,18 @@ def _save(figure: Figure, path: Path) -> None:
         raise SetupError(f"{path} cannot be written: {format_reason(error)}") from error
 
 
-def read_curve(folder: Path) -> Curve:
+def read_curve(run_dir: Path) -> Curve:
     """Reads the finite losses from a run directory's metrics log.
 
     Raises:
         SetupError: If the directory is not a run or has no training loss yet.
     """
-    read_run_info(folder)  # Raises unless this is a run directory.
+    read_run_info(run_dir)  # Raises unless this is a run directory.
     training: list[Point] = []
     held_out: list[Point] = []
     # Evaluation records have no byte counts, and inherit the latest training record's.
     sent: dict[str, float] = {}
-    for record in read_records(RunFolder(folder).metrics):
+    for record in read_records(RunDirectory(run_dir).metrics):
         evaluation = record.get("evaluation")
         if isinstance(evaluation, dict):
             points, loss = held_out, evaluation.get("loss")
@@ -206,8 +206,8 @@ def read_curve(folder: Path) -> Curve:
         if is_number(loss) and is_number(record.get("seconds")):
             points.append(Point(loss, record["step"], record["seconds"], sent))
     if not training:
-        raise SetupError(f"{folder} has no loss yet: wait for its first steps")
-    return Curve(str(folder), training, held_out)
+        raise SetupError(f"{run_dir} has no loss yet: wait for its first steps")
+    return Curve(str(run_dir), training, held_out)
 
 
 def _draw_curve(

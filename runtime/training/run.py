@@ -34,7 +34,7 @@ from diamond.runtime.training.evaluations import check_metrics
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.metrics import Log, MetricsLog
 from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.run_folder import SENT, RunFolder, open_run
+from diamond.runtime.training.run_directory import SENT, RunDirectory, open_run
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.sent_bytes import make_byte_counter
 from diamond.runtime.training.session import Session, mesh_size, wrap_value_errors
@@ -116,7 +116,7 @@ def run_session(
 def _distill(
     session: Session,
     trainer: Engine,
-    run: RunFolder,
+    run: RunDirectory,
     meta: Meta,
     progress: Progress,
     step: int,
@@ -144,13 +144,13 @@ def _distill(
     # student instead of resuming one with an outdated teacher.
     with open_run(
         run.student(step), student_scheme.name, peers, options.steps
-    ) as folder:
-        peers.run_on_first(lambda: folder.write_inputs(fingerprint.preprocessing))
+    ) as run_dir:
+        peers.run_on_first(lambda: run_dir.write_inputs(fingerprint.preprocessing))
         return train(
             student,
             _select_local_data(session, student.engine),
             make_schedule(options),
-            folder,
+            run_dir,
             seed=options.seed,
             meta=student_meta,
             progress=progress,

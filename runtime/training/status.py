@@ -24,7 +24,7 @@ from diamond.runtime.training.metrics import (
     is_number,
     read_records,
 )
-from diamond.runtime.training.run_folder import RUN_INFO, RunFolder
+from diamond.runtime.training.run_directory import RUN_INFO, RunDirectory
 
 MAX_RUN_INFO_BYTES = 2**16
 NUM_INTERVALS = 10  # Recent logging intervals used to estimate the remaining time.
@@ -64,24 +64,24 @@ class RunStatus:
     process: dict[str, object] | None = None
 
 
-def read_status(folder: Path) -> RunStatus:
-    """Returns the current status of the run in `folder`.
+def read_status(run_dir: Path) -> RunStatus:
+    """Returns the current status of the run in `run_dir`.
 
     Raises:
         SetupError: If the directory is not a run or cannot be read.
 
     Example:
         >>> import tempfile
-        >>> from diamond.runtime.training.run_folder import open_run
-        >>> folder = Path(tempfile.mkdtemp())
-        >>> with open_run(folder, "tiny", steps=10):
-        ...     read_status(folder).state
+        >>> from diamond.runtime.training.run_directory import open_run
+        >>> run_dir = Path(tempfile.mkdtemp())
+        >>> with open_run(run_dir, "tiny", steps=10):
+        ...     read_status(run_dir).state
         'training'
     """
-    run = RunFolder(folder)
-    info = read_run_info(folder)
-    with wrap_os_errors(f"{folder} cannot be read"):
-        owner, supervisor = find_owner(folder), find_owner(folder, RESTART_LOCK)
+    run = RunDirectory(run_dir)
+    info = read_run_info(run_dir)
+    with wrap_os_errors(f"{run_dir} cannot be read"):
+        owner, supervisor = find_owner(run_dir), find_owner(run_dir, RESTART_LOCK)
         records = read_records(run.metrics)
     loss_records = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
     last_record = loss_records[-1] if loss_records else {}
@@ -105,7 +105,7 @@ def read_status(folder: Path) -> RunStatus:
     if owner and steps and step_seconds:
         seconds_left = step_seconds * (steps - step)
     return RunStatus(
-        run=str(folder),
+        run=str(run_dir),
         scheme=str(info.get("scheme")),
         state=state,
         step=step,
@@ -129,7 +129,7 @@ def _read_stop_rule(info: Record) -> Patience | None:
     return stop if isinstance(stop, Patience) else None
 
 
-def read_run_info(folder: Path) -> Record:
+def read_run_info(run_dir: Path) -> Record:
     """Returns the contents of `run.json`: `scheme`, and optionally `steps` and `stop`.
 
     Raises:
@@ -137,15 +137,15 @@ def read_run_info(folder: Path) -> Record:
     """
     try:
         info = files.parse_json(
-            files.read_regular(folder, RUN_INFO, MAX_RUN_INFO_BYTES)
+            files.read_regular(run_dir, RUN_INFO, MAX_RUN_INFO_BYTES)
         )
     except (OSError, ValueError) as error:
         raise SetupError(
-            f"{folder} is not a run directory: pass an output directory of `diamondc "
+            f"{run_dir} is not a run directory: pass an output directory of `diamondc "
             "run`, such as runs/NAME"
         ) from error
     if not isinstance(info, dict) or not isinstance(info.get("steps"), int | None):
-        raise SetupError(f"{folder / RUN_INFO} is malformed")
+        raise SetupError(f"{run_dir / RUN_INFO} is malformed")
     return info
 
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from diamond.runtime.training.run_folder import open_run
+from diamond.runtime.training.run_directory import open_run
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime.lock import RESTART_LOCK, hold_lock
-from diamond.runtime.training.run_folder import open_run
+from diamond.runtime.training.run_directory import open_run
 from tests.cli.test_commands import HEAVY, IMPORTED
 
 RECORDS = [

@@ -16,7 +16,7 @@ from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_compiled, replay_reference
 from diamond.runtime.islands.roles import compile_member, make_coordinator
 from diamond.runtime.islands.transports.threads import ThreadTransport
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.training.session import open_session
 
 STEPS, BOUND = 16, 1e-10
@@ -55,7 +55,7 @@ def compile_scheme(text):
     check_scheme(scheme, 1)
     session = open_session(scheme, Path(), engine=None)
     return session, compile_member(
-        Job(session, RunFolder(Path("unused"))), jax.devices()
+        Job(session, RunDirectory(Path("unused"))), jax.devices()
     )
 
 
@@ -91,7 +91,7 @@ def simulate(text, folder, *, seed=0, spares=0, min_members=1, stop_at=None, **f
     """Trains a scheme; `delays` and `kill_at` are those of `ThreadTransport`."""
     session, train = compile_scheme(text)
     job, events = (
-        Job(session, RunFolder(folder)),
+        Job(session, RunDirectory(folder)),
         [{"event": "started", "least": min_members}],
     )
 

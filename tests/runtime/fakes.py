@@ -13,7 +13,7 @@ from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import Failure
 from diamond.runtime.progress import ProgressLines
 from diamond.runtime.training.loop import train
-from diamond.runtime.training.run_folder import open_run
+from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 
 

@@ -36,7 +36,7 @@ def store(tmp_path, warned):
 
 @pytest.fixture
 def reader(store, warned):
-    return CheckpointReader(store.folder, warn=warned.append)
+    return CheckpointReader(store.directory, warn=warned.append)
 
 
 def content_of(folder):
@@ -53,17 +53,17 @@ def test_reading_changes_nothing(store, reader, warned):
     half = store.path(30) / "state.orbax-checkpoint-tmp"
     half.mkdir(parents=True)
     (half / "part").write_text("being written")
-    before = content_of(store.folder)
+    before = content_of(store.directory)
     assert reader.latest_step() == 10
     assert reader.restore_latest(flat(0))["x"][0] == 1
     program = types.SimpleNamespace(abstract_state=flat(0))
     with pytest.warns(UserWarning, match="step 20 is corrupt"):
-        state = diamond.restore(program, store.folder.parent)
+        state = diamond.restore(program, store.directory.parent)
     assert state["x"][0] == 1
-    assert content_of(store.folder) == before
+    assert content_of(store.directory) == before
     assert "step 20 is corrupt" in warned[0]
     assert store.recover() == 10
-    assert content_of(store.folder) != before
+    assert content_of(store.directory) != before
 
 
 @pytest.mark.parametrize("is_read_first", [False, True])
@@ -87,7 +87,7 @@ def test_a_step_that_the_run_deletes_meanwhile_is_no_damage(
 
     store.save(10, flat(1), {})
     store.save(20, flat(2), {})
-    reader = Slow(store.folder, warn=warned.append)
+    reader = Slow(store.directory, warn=warned.append)
     assert reader.restore_latest(flat(0))["x"][0] == 4
     assert store.all_steps() == (30, 40)
     assert not warned
@@ -102,7 +102,7 @@ def test_a_step_that_is_deleted_while_it_is_checked_is_no_damage(store, warned):
 
     store.save(10, flat(1), {})
     store.save(20, flat(2), {})
-    assert Slow(store.folder, warn=warned.append).latest_step() == 40
+    assert Slow(store.directory, warn=warned.append).latest_step() == 40
     assert not warned
 
 
@@ -118,7 +118,7 @@ def test_processes_retry_together_if_one_finds_the_step_deleted(store):
             return flat(step)
 
     def restore(rank):
-        reader = Racing(store.folder, peers=CoordinatedPeers(texts, rank, 2))
+        reader = Racing(store.directory, peers=CoordinatedPeers(texts, rank, 2))
         state = reader.restore_latest(flat(0))
         first_is_done.set()
         return state["x"][0]
@@ -188,7 +188,7 @@ def test_what_has_the_name_of_a_step_and_is_none_is_set_aside(store, reader, nam
     store.save(20, flat(2), {})
     assert store.recover() == 20
     if name == "link":
-        assert files_in(store.folder / "elsewhere") == files_in(whole)
+        assert files_in(store.directory / "elsewhere") == files_in(whole)
 
 
 def files_in(folder):
@@ -206,7 +206,7 @@ def test_what_has_the_name_of_the_folder_and_is_none_is_refused(
     store, reader, tmp_path, name
 ):
     (tmp_path / "other").mkdir()
-    ODD[name](store.folder, tmp_path / "other")
+    ODD[name](store.directory, tmp_path / "other")
     for use in (store.recover, reader.latest_step):
         with pytest.raises((SetupError, RunError), match="is a link or not a dir"):
             use()

@@ -102,7 +102,7 @@ def test_the_newest_two_are_kept(store):
     for step in (10, 20, 30):
         store.save(step, flat(step), {})
     assert store.all_steps() == (20, 30)
-    assert sorted(path.name for path in store.folder.iterdir()) == [
+    assert sorted(path.name for path in store.directory.iterdir()) == [
         "step-00000020",
         "step-00000030",
     ]
@@ -147,18 +147,18 @@ def test_a_flipped_bit_in_any_file_is_found_and_the_older_step_taken(store, tmp_
     store.save(10, state_at(10), {})
     path = store.save(20, state_at(20), {})
     whole = tmp_path / "whole"
-    shutil.copytree(store.folder, whole)
+    shutil.copytree(store.directory, whole)
     names = [each.relative_to(path) for each in full_files_of(path)]
     assert len(names) > 5
     for number, name in enumerate(names):
-        shutil.rmtree(store.folder)
-        shutil.copytree(whole, store.folder)
+        shutil.rmtree(store.directory)
+        shutil.copytree(whole, store.directory)
         WARNED.clear()
         flip(path / name, seed=number)
         assert store.recover() == 10
         assert len(WARNED) == 1
         assert str(name) in WARNED[0]
-        aside = store.folder / "step-00000020.damaged"
+        aside = store.directory / "step-00000020.damaged"
         assert aside.is_dir()
     same_bits(store.restore(10, state_at(0)), state_at(10))
 
@@ -186,7 +186,7 @@ def test_other_damage_is_found(store, name):
 def test_restoring_does_not_trust_a_file_outside(store):
     path = store.save(10, flat(1), {})
     victim = files_of(path / "state")[0]
-    moved = store.folder / "moved"
+    moved = store.directory / "moved"
     victim.rename(moved)
     victim.symlink_to(moved)
     with pytest.raises(CorruptCheckpointError, match="outside the checkpoint"):
@@ -221,7 +221,7 @@ def test_a_failed_save_leaves_the_older_step(store, monkeypatch):
             store.save(20, flat(2), {})
     assert store.recover() == 10
     assert store.restore(10, flat(0))["x"][0] == 1
-    assert not (store.folder / "step-00000020").exists()
+    assert not (store.directory / "step-00000020").exists()
 
 
 def test_a_full_disk_is_told_in_one_line(tmp_path):
@@ -341,7 +341,7 @@ def test_a_file_that_cannot_be_read_now_is_not_damaged(store, monkeypatch, name,
         patch.setattr(manifest.files, "open_regular", refuse)
         with pytest.raises(SetupError, match=r"cannot be read: .*retry once"):
             store.recover()
-    assert [path.name for path in store.folder.iterdir()] == ["step-00000010"]
+    assert [path.name for path in store.directory.iterdir()] == ["step-00000010"]
     assert store.recover() == 10
     assert not WARNED
 

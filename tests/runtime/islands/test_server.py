@@ -15,7 +15,7 @@ from diamond.runtime.islands.check import check_scheme
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_reference
 from diamond.runtime.islands.server.model import ServerModel
-from diamond.runtime.training.run_folder import RunFolder, open_run
+from diamond.runtime.training.run_directory import RunDirectory, open_run
 from diamond.runtime.training.session import open_session
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
 
@@ -90,7 +90,7 @@ def test_coded_members_train_exactly_without_the_slow_and_the_lost(tmp_path) -> 
 def test_fresh_pushes_under_sgd_are_a_synchronous_step(tmp_path) -> None:
     text = write_scheme("consistency = asynchronous", train="optimizer = sgd(lr = 0.5)")
     session = open_session(load_text(text)[0], tmp_path, engine=None)
-    job = Job(session, RunFolder(tmp_path))
+    job = Job(session, RunDirectory(tmp_path))
     model, x = ServerModel(job, 0), jax.jit(session.task.init)(jax.random.key(0))
     read, gradient = model.leaves, jax.jit(jax.grad(session.task.loss))
     for rank in range(4):

@@ -8,8 +8,8 @@ import pytest
 from diamond.runtime.failures import SetupError
 from diamond.runtime.lock import hold_lock
 from diamond.runtime.processes.peers import CoordinatedPeers
-from diamond.runtime.training import run_folder as folder
-from diamond.runtime.training.run_folder import open_run
+from diamond.runtime.training import run_directory as folder
+from diamond.runtime.training.run_directory import open_run
 from tests.runtime.processes.stores import Texts, in_threads
 
 

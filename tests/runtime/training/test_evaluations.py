@@ -11,7 +11,7 @@ from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.training.evaluations import find_best, should_stop_early
 from diamond.runtime.training.loop import train
-from diamond.runtime.training.run_folder import open_run
+from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.runtime.fakes import Drift, Numbers
 

@@ -14,7 +14,7 @@ from diamond.runtime.processes.arrays import FiniteCheck
 from diamond.runtime.processes.peers import CoordinatedPeers
 from diamond.runtime.progress import ProgressLines
 from diamond.runtime.training.loop import train
-from diamond.runtime.training.run_folder import open_run
+from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.runtime.fakes import Drift, Numbers, final_params
 from tests.runtime.processes.stores import Texts, in_threads

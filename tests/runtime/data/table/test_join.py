@@ -17,7 +17,7 @@ from diamond.runtime.data.open_sites import open_scheme_data
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.processes.peers import CoordinatedPeers, gather_results
-from diamond.runtime.training.run_folder import RunFolder
+from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.training.session import open_session
 from tests.runtime.processes.stores import Texts, in_threads
 
@@ -124,7 +124,7 @@ def test_new_rows_have_all_columns(root: Path, processes: int, scale: str) -> No
         return open_scheme_data(scheme, root, rank, processes, gather_results=gather)
 
     made = in_threads(processes, open_party)[0].fingerprint.preprocessing
-    RunFolder(root).write_inputs(made)
+    RunDirectory(root).write_inputs(made)
     run = TrainedRun(root, scheme, 0, {}, has_user_loss=False)
     if (processes, scale) == (2, "standard"):
         assert "survey" not in repr(made)

@@ -6,7 +6,7 @@ import os
 import numpy as np
 import pytest
 
-from diamond.runtime.checkpoints.block_record import ChecksumStore
+from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.data import DataError
 from diamond.runtime.data.blocks import BlockFile
 from diamond.runtime.failures import SetupError

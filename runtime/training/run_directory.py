@@ -42,7 +42,7 @@ _EARLY_FILES = (lock.RUN_LOCK, lock.RESTART_LOCK, CRASH, EVENTS)
 
 
 @dataclass(frozen=True, slots=True)
-class RunFolder:
+class RunDirectory:
     """Paths within a run directory. Constructing one neither creates nor locks it."""
 
     path: Path
@@ -92,7 +92,7 @@ def open_run(
     peers: Peers = ALONE,
     steps: int | None = None,
     stop: Patience | None = None,
-) -> Iterator[RunFolder]:
+) -> Iterator[RunDirectory]:
     """Creates or reopens a run directory, and locks it for the `with` block.
 
     Args:
@@ -119,10 +119,10 @@ def open_run(
     if stop is not None:
         info["stop"] = format_term(stop)
     with contextlib.ExitStack() as stack:
-        lock_text = peers.run_on_first(lambda: _claim_folder(path, info, stack))
+        lock_text = peers.run_on_first(lambda: _claim_directory(path, info, stack))
         if peers.num_processes > 1:
             _check_shared(path, lock_text, peers)
-        yield RunFolder(path)
+        yield RunDirectory(path)
 
 
 def list_runs(parent: Path) -> list[Path]:
@@ -131,15 +131,17 @@ def list_runs(parent: Path) -> list[Path]:
     Raises:
         SetupError: If there are none.
     """
-    folders = sorted(info.parent for info in parent.glob(f"*/{RUN_INFO}"))
-    if not folders:
+    run_dirs = sorted(info.parent for info in parent.glob(f"*/{RUN_INFO}"))
+    if not run_dirs:
         raise SetupError(
             f"there are no runs in {parent}/: pass the run directories as arguments"
         )
-    return folders
+    return run_dirs
 
 
-def _claim_folder(path: Path, info: dict[str, Any], stack: contextlib.ExitStack) -> str:
+def _claim_directory(
+    path: Path, info: dict[str, Any], stack: contextlib.ExitStack
+) -> str:
     """Locks the directory until `stack` closes, and returns the lock file's text."""
     try:
         path.mkdir(parents=True, exist_ok=True)

@@ -28,7 +28,7 @@ class ChecksumStore:
     """Saves and loads the block checksums of one process.
 
     Args:
-        folder: Directory shared by the records of all ranks. Created on demand.
+        directory: Directory shared by the records of all ranks. Created on demand.
         rank: Index of this process.
         data_files: Files that are read block by block, keyed by name. If empty, the
             store does nothing.
@@ -36,14 +36,14 @@ class ChecksumStore:
     Example:
         >>> import tempfile
         >>> from diamond.runtime.data.blocks import BlockFile
-        >>> folder = Path(tempfile.mkdtemp())
-        >>> _ = (folder / "a").write_bytes(b"abc")
-        >>> file = BlockFile(folder / "a")
+        >>> directory = Path(tempfile.mkdtemp())
+        >>> _ = (directory / "a").write_bytes(b"abc")
+        >>> file = BlockFile(directory / "a")
         >>> _ = file.read(0)
-        >>> ChecksumStore(folder / "blocks", 0, {"a": file}).write()
-        >>> _ = (folder / "a").write_bytes(b"abd")
-        >>> modified = BlockFile(folder / "a")
-        >>> ChecksumStore(folder / "blocks", 0, {"a": modified}).load()
+        >>> ChecksumStore(directory / "blocks", 0, {"a": file}).write()
+        >>> _ = (directory / "a").write_bytes(b"abd")
+        >>> modified = BlockFile(directory / "a")
+        >>> ChecksumStore(directory / "blocks", 0, {"a": modified}).load()
         >>> modified.read(0)
         Traceback (most recent call last):
         ...
@@ -51,9 +51,9 @@ class ChecksumStore:
     """
 
     def __init__(
-        self, folder: Path, rank: int, data_files: Mapping[str, BlockChecksums]
+        self, directory: Path, rank: int, data_files: Mapping[str, BlockChecksums]
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._rank = rank
         self._data_files = data_files
 
@@ -66,12 +66,12 @@ class ChecksumStore:
         """
         if not self._data_files:
             return
-        with wrap_os_errors(f"{self._folder} cannot be read"):
-            files.make_folder(self._folder)
-            paths = sorted(self._folder.glob("*.npz"))
+        with wrap_os_errors(f"{self._directory} cannot be read"):
+            files.make_folder(self._directory)
+            paths = sorted(self._directory.glob("*.npz"))
         for path in paths:
             with wrap_os_errors(f"{path} cannot be read"):
-                data = files.read_regular(self._folder, path.name, MAX_RECORD_BYTES)
+                data = files.read_regular(self._directory, path.name, MAX_RECORD_BYTES)
             for name, checksums in _parse_record(path, data).items():
                 if name in self._data_files:
                     self._data_files[name].expect(checksums)
@@ -89,10 +89,10 @@ class ChecksumStore:
         }
         buffer = io.BytesIO()
         np.savez(buffer, **checksums)
-        path = self._folder / f"{self._rank}.npz"
+        path = self._directory / f"{self._rank}.npz"
         with wrap_os_errors(f"{path} cannot be written", RunError):
-            files.make_folder(self._folder)
-            files.write_atomic(self._folder, path.name, buffer.getvalue())
+            files.make_folder(self._directory)
+            files.write_atomic(self._directory, path.name, buffer.getvalue())
 
 
 def _parse_record(path: Path, data: bytes) -> dict[str, Checksums]:
