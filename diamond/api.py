@@ -24,7 +24,6 @@ from diamond.compiler.step.state import State
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, verify_scheme
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.bar import open_progress
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.data import Dataset
@@ -36,6 +35,7 @@ from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.join import find_peers
 from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.progress import NoProgress
+from diamond.runtime.progress_bar import open_progress
 from diamond.runtime.tasks.user_parts import UserParts
 from diamond.runtime.training.metrics import Log
 from diamond.runtime.training.result import TrainingResult

@@ -85,19 +85,6 @@ class ChildExitError(Failure):
         self.exit_code = exit_code
 
 
-# Sent by Ctrl-C, by job schedulers, and by a closing terminal, respectively.
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
-def list_stop_signals() -> list[signal.Signals]:
-    """Returns the `STOP_SIGNALS` that this process should install handlers for.
-
-    Ignored signals must stay ignored: `nohup` ignores SIGHUP, and shell scripts ignore
-    SIGINT for background jobs.
-    """
-    return [s for s in STOP_SIGNALS if signal.getsignal(s) != signal.SIG_IGN]
-
-
 @contextlib.contextmanager
 def wrap_os_errors(message: str, cls: type[Failure] = SetupError) -> Iterator[None]:
     """Re-raises an `OSError` from the block as `cls("<message>: <reason>")`."""

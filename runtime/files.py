@@ -1,4 +1,4 @@
-"""Hardened file I/O for run directories and caches.
+"""Hardened file I/O for run subdirectories and caches.
 
 A run directory may have been downloaded or tampered with, so its contents are
 untrusted. These helpers never follow symlinks inside the directory, open only regular
@@ -9,31 +9,32 @@ chosen by the user and may be reached through symlinks.
 import contextlib
 import errno
 import fcntl
-import json
 import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
-from typing import Any, TypeVar
 
-T = TypeVar("T")
-
-PARTIAL = ".partial"  # Suffix of a file that `write_atomic` has not renamed yet.
+PARTIAL_SUFFIX = ".partial"  # Marks a file that `write_atomic` has not renamed yet.
 NOT_REGULAR = "is a link or not a regular file"
-NOT_A_FOLDER = "is a link or not a directory"
+NOT_A_DIRECTORY = "is a link or not a directory"
 # Raised for a symlink, a symlinked directory and a FIFO without a reader, respectively.
 _NOT_REGULAR_ERRNOS = {errno.ELOOP, errno.ENOTDIR, errno.ENXIO}
 # `O_NONBLOCK` keeps `open` from hanging on a FIFO. Regular files ignore it.
 _SAFE_FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | _SAFE_FLAGS
 
 
 def open_regular(
-    folder: Path, name: str, flags: int = os.O_RDONLY, *, allow_hard_links: bool = False
+    directory: Path,
+    name: str,
+    flags: int = os.O_RDONLY,
+    *,
+    allow_hard_links: bool = False,
 ) -> int:
-    """Opens a regular file below `folder` without following symlinks.
+    """Opens a regular file below `directory` without following symlinks.
 
     Args:
-        folder: Trusted base directory.
+        directory: Trusted base directory.
         name: Relative POSIX path. The caller must rule out `..` and a leading `/`.
         flags: Flags for `os.open`, without `O_TRUNC`, which would act before the check
             for hard links.
@@ -49,21 +50,20 @@ def open_regular(
 
     Example:
         >>> import tempfile
-        >>> folder = Path(tempfile.mkdtemp())
-        >>> (folder / "link").symlink_to("/dev/zero")
-        >>> open_regular(folder, "link")
+        >>> directory = Path(tempfile.mkdtemp())
+        >>> (directory / "link").symlink_to("/dev/zero")
+        >>> open_regular(directory, "link")
         Traceback (most recent call last):
         OSError: [Errno 22] is a link or not a regular file: 'link'
     """
-    *directories, file_name = PurePosixPath(name).parts
+    *subdirectories, file_name = PurePosixPath(name).parts
     with contextlib.ExitStack() as stack:
         # `O_NOFOLLOW` only checks the last path component, so open them one at a time.
-        parent = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        parent = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, parent)
         try:
-            for directory in directories:
-                folder_flags = os.O_RDONLY | os.O_DIRECTORY | _SAFE_FLAGS
-                parent = os.open(directory, folder_flags, dir_fd=parent)
+            for subdirectory in subdirectories:
+                parent = os.open(subdirectory, _DIRECTORY_FLAGS, dir_fd=parent)
                 stack.callback(os.close, parent)
             descriptor = os.open(file_name, flags | _SAFE_FLAGS, 0o644, dir_fd=parent)
         except OSError as error:
@@ -80,45 +80,45 @@ def open_regular(
     return descriptor
 
 
-def read_regular(folder: Path, name: str, max_bytes: int) -> bytes:
-    """Returns the contents of the regular file `folder / name`.
+def read_regular(directory: Path, name: str, max_bytes: int) -> bytes:
+    """Returns the contents of the regular file `directory / name`.
 
     Raises:
         OSError: If `open_regular` fails, or the file is larger than `max_bytes`.
     """
-    with os.fdopen(open_regular(folder, name), "rb") as file:
+    with os.fdopen(open_regular(directory, name), "rb") as file:
         data = file.read(max_bytes + 1)  # One extra byte reveals an oversized file.
     if len(data) > max_bytes:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), name)
     return data
 
 
-def write_atomic(folder: Path, name: str, data: bytes) -> None:
-    """Creates or replaces `folder / name` so that readers never see a partial file.
+def write_atomic(directory: Path, name: str, data: bytes) -> None:
+    """Creates or replaces `directory / name` so that readers never see a partial file.
 
-    Concurrent writers of the same file must hold a lock, such as `lock_folder`.
+    Concurrent writers of the same file must hold a lock, such as `lock_directory`.
 
     Raises:
         OSError: If writing fails, or the path exists and is not a regular file.
     """
     with contextlib.suppress(FileNotFoundError):
-        os.close(open_regular(folder, name))  # Opened only to check the file type.
-    partial_name = f"{name}{PARTIAL}"
-    partial = folder / partial_name
+        os.close(open_regular(directory, name))  # Opened only to check the file type.
+    partial_name = f"{name}{PARTIAL_SUFFIX}"
+    partial = directory / partial_name
     partial.unlink(missing_ok=True)  # May be left over from a crash, or be a symlink.
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-    with os.fdopen(open_regular(folder, partial_name, flags), "wb") as file:
+    with os.fdopen(open_regular(directory, partial_name, flags), "wb") as file:
         file.write(data)
         file.flush()
         # Without this, a power loss could persist the rename but not the data.
         os.fsync(file.fileno())
-    partial.rename(folder / name)
+    partial.rename(directory / name)
 
 
 @contextlib.contextmanager
-def lock_folder(folder: Path) -> Iterator[None]:
+def lock_directory(directory: Path) -> Iterator[None]:
     """Holds an advisory lock on a directory, waiting for other threads or processes."""
-    descriptor = os.open(folder, os.O_RDONLY)
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
@@ -126,7 +126,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def make_folder(path: Path) -> None:
+def make_directory(path: Path) -> None:
     """Creates a directory and its parents if they do not exist.
 
     Raises:
@@ -134,40 +134,10 @@ def make_folder(path: Path) -> None:
     """
     with contextlib.suppress(FileExistsError):
         path.mkdir(parents=True)
-    check_folder(path)
+    check_directory(path)
 
 
-def check_folder(path: Path) -> None:
+def check_directory(path: Path) -> None:
     """Raises `NotADirectoryError` unless `path` is a directory and not a symlink."""
     if path.is_symlink() or not path.is_dir():
-        raise NotADirectoryError(errno.ENOTDIR, NOT_A_FOLDER, str(path))
-
-
-def parse_json(data: bytes) -> Any:
-    """Parses untrusted JSON.
-
-    Raises:
-        ValueError: If `data` is malformed or exceeds Python's recursion limit.
-    """
-    try:
-        return json.loads(data)
-    except RecursionError as error:
-        raise ValueError("nested too deeply") from error
-
-
-def check_type(cls: type[T], value: Any) -> T:
-    """Returns `value` after checking that its type is exactly `cls`.
-
-    Raises:
-        TypeError: If it has any other type, including a subclass of `cls`.
-
-    Example:
-        >>> check_type(int, 3)
-        3
-        >>> check_type(int, True)
-        Traceback (most recent call last):
-        TypeError: bool, not int
-    """
-    if type(value) is not cls:
-        raise TypeError(f"{type(value).__name__}, not {cls.__name__}")
-    return value
+        raise NotADirectoryError(errno.ENOTDIR, NOT_A_DIRECTORY, str(path))

@@ -22,7 +22,8 @@ from pathlib import Path
 from typing import Any
 
 from diamond.runtime.failures import SetupError
-from diamond.runtime.files import open_regular, parse_json, write_atomic
+from diamond.runtime.files import open_regular, write_atomic
+from diamond.runtime.untrusted_json import parse_json
 
 RUN_LOCK = "run.lock"
 # Held by `diamondc launch` from its first restart onwards, so that `diamondc status`
@@ -34,11 +35,11 @@ LEASE_SECONDS = 2 * REFRESH_SECONDS
 
 
 @contextlib.contextmanager
-def hold_lock(folder: Path, name: str = RUN_LOCK) -> Iterator[None]:
+def hold_lock(run_dir: Path, name: str = RUN_LOCK) -> Iterator[None]:
     """Locks a run directory for the duration of the `with` block.
 
     Args:
-        folder: An existing directory.
+        run_dir: An existing directory.
         name: Name of the lock file, which is created if necessary.
 
     Raises:
@@ -46,20 +47,20 @@ def hold_lock(folder: Path, name: str = RUN_LOCK) -> Iterator[None]:
 
     Example:
         >>> import tempfile
-        >>> folder = Path(tempfile.mkdtemp())
-        >>> with hold_lock(folder):
-        ...     (folder / "run.lock").exists()
+        >>> run_dir = Path(tempfile.mkdtemp())
+        >>> with hold_lock(run_dir):
+        ...     (run_dir / "run.lock").exists()
         True
     """
     descriptor = None
     while descriptor is None:
-        descriptor = _try_acquire(folder, name)
+        descriptor = _try_acquire(run_dir, name)
     released = threading.Event()
 
     def refresh_mtime() -> None:
         while not released.wait(REFRESH_SECONDS):
             with contextlib.suppress(OSError):
-                os.utime(folder / name, follow_symlinks=False)
+                os.utime(run_dir / name, follow_symlinks=False)
 
     threading.Thread(target=refresh_mtime, daemon=True).start()
     try:
@@ -71,10 +72,10 @@ def hold_lock(folder: Path, name: str = RUN_LOCK) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _try_acquire(folder: Path, name: str) -> int | None:
+def _try_acquire(run_dir: Path, name: str) -> int | None:
     """Returns the locked descriptor, or None to retry because the file was replaced."""
     descriptor = open_regular(
-        folder, name, os.O_RDWR | os.O_CREAT, allow_hard_links=True
+        run_dir, name, os.O_RDWR | os.O_CREAT, allow_hard_links=True
     )
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, descriptor)
@@ -86,21 +87,21 @@ def _try_acquire(folder: Path, name: str) -> int | None:
                 if owner := _read_owner(descriptor):
                     break
                 time.sleep(0.05)
-            raise _make_in_use_error(folder, owner) from None
+            raise _make_in_use_error(run_dir, owner) from None
         owner = _read_owner(descriptor)
         host = platform.node()
         status = os.fstat(descriptor)
         age = time.time() - status.st_mtime
         # `flock` may not see a lock taken on another host, so check the lease as well.
         if owner.get("host", host) != host and abs(age) < LEASE_SECONDS:
-            raise _make_in_use_error(folder, owner)
+            raise _make_in_use_error(run_dir, owner)
         # Another process may have replaced the file since we opened it (see below).
-        if not os.path.samestat(status, (folder / name).lstat()):
+        if not os.path.samestat(status, (run_dir / name).lstat()):
             return None
         if status.st_nlink > 1:
             # A hard-link backup shares this file and must not change. Replacing it is
             # only safe while we hold its lock: otherwise a live run could lose its own.
-            write_atomic(folder, name, b"")
+            write_atomic(run_dir, name, b"")
             return None
         started = time.strftime("%Y-%m-%d %H:%M:%S %z")
         owner = {"host": host, "pid": os.getpid(), "started": started}
@@ -111,31 +112,31 @@ def _try_acquire(folder: Path, name: str) -> int | None:
     return descriptor
 
 
-def _make_in_use_error(folder: Path, owner: dict[str, Any]) -> SetupError:
+def _make_in_use_error(run_dir: Path, owner: dict[str, Any]) -> SetupError:
     return SetupError(
-        f"{folder} is in use by process {owner.get('pid', 'unknown')} on "
+        f"{run_dir} is in use by process {owner.get('pid', 'unknown')} on "
         f"{owner.get('host', 'an unknown host')}, started "
         f"{owner.get('started', 'just now')}; wait for it to finish, or choose another "
         "directory with --out"
     )
 
 
-def find_owner(folder: Path, name: str = RUN_LOCK) -> dict[str, Any] | None:
+def find_owner(run_dir: Path, name: str = RUN_LOCK) -> dict[str, Any] | None:
     """Returns the `host`, `pid` and `started` time of a lock's owner, or None if free.
 
     Does not probe the `flock`, since that could make a concurrent start fail.
 
     Example:
         >>> import tempfile
-        >>> folder = Path(tempfile.mkdtemp())
-        >>> with hold_lock(folder):
-        ...     find_owner(folder)["pid"] == os.getpid()
+        >>> run_dir = Path(tempfile.mkdtemp())
+        >>> with hold_lock(run_dir):
+        ...     find_owner(run_dir)["pid"] == os.getpid()
         True
-        >>> find_owner(folder) is None
+        >>> find_owner(run_dir) is None
         True
     """
     try:
-        descriptor = open_regular(folder, name)
+        descriptor = open_regular(run_dir, name)
     except FileNotFoundError:
         return None
     with os.fdopen(descriptor):

@@ -1,9 +1,9 @@
 """Progress reporting and timing for the training loop.
 
 The loop reports to a `Progress` and never prints directly. `ProgressLines` writes plain
-lines suitable for log files, `bar.ProgressBar` draws on a terminal, and `NoProgress` is
-silent. `Pace` estimates the remaining time for both displays, and `Stopwatch` provides
-the loop's throughput measurements.
+lines suitable for log files, `progress_bar.ProgressBar` draws on a terminal, and
+`NoProgress` is silent. Both displays show a `StatusLine`, and `Stopwatch` provides the
+loop's throughput measurements.
 """
 
 import contextlib
@@ -12,28 +12,28 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import TextIO
 
-LINE_INTERVAL = 5.0  # seconds
+LINE_INTERVAL_SECONDS = 5.0
 _MIN_SECONDS = 1e-9  # Lower bound of a stopwatch reading.
 
 
 class Progress:
     """Callbacks for the training loop. Each does nothing unless overridden."""
 
-    def start(self, done: int, total: int) -> None:
+    def start(self, step: int, num_steps: int) -> None:
         """Called when training starts, resumes or rolls back.
 
         Args:
-            done: Number of steps already completed.
-            total: Number of steps in the full run.
+            step: Number of steps already completed.
+            num_steps: Number of steps in the full run.
         """
 
     def advance(self, step: int) -> None:
         """Called with the number of completed steps, possibly more than once."""
 
-    def measure(self, loss: float, examples_per_second: float) -> None:
+    def report_metrics(self, loss: float, examples_per_second: float) -> None:
         """Called with the mean loss and throughput since the previous call."""
 
-    def busy(self, activity: str) -> AbstractContextManager[None]:
+    def show_activity(self, activity: str) -> AbstractContextManager[None]:
         """Returns a context that wraps slow one-off work, such as `"compiling"`."""
         return contextlib.nullcontext()
 
@@ -53,45 +53,48 @@ class ProgressLines(Progress):
 
     Args:
         stream: Destination of the lines. Flushed after each line.
-        every: Minimum seconds between status lines. The last step is always logged.
+        interval_seconds: Minimum time between status lines. The last step is always
+            logged.
     """
 
-    def __init__(self, stream: TextIO, every: float = LINE_INTERVAL) -> None:
+    def __init__(
+        self, stream: TextIO, interval_seconds: float = LINE_INTERVAL_SECONDS
+    ) -> None:
         self._stream = stream
-        self._interval = every
+        self._interval_seconds = interval_seconds
         self._next_line_time = 0.0
-        self._pace = Pace()
+        self._status = StatusLine()
 
-    def start(self, done: int, total: int) -> None:
+    def start(self, step: int, num_steps: int) -> None:
         """Resets the time estimate and schedules the first status line."""
-        self._pace = Pace(done, total)
-        self._next_line_time = time.monotonic() + self._interval
+        self._status = StatusLine(step, num_steps)
+        self._next_line_time = time.monotonic() + self._interval_seconds
 
     def advance(self, step: int) -> None:
         """Writes a status line if one is due."""
-        self._pace.advance(step)
-        # The last line is left to `measure`, so that it includes the final loss.
-        if time.monotonic() >= self._next_line_time and step < self._pace.total:
+        self._status.advance(step)
+        # The last line is left to `report_metrics`, which has the final loss.
+        if time.monotonic() >= self._next_line_time and step < self._status.num_steps:
             self._write_status()
 
-    def measure(self, loss: float, examples_per_second: float) -> None:
+    def report_metrics(self, loss: float, examples_per_second: float) -> None:
         """Records the loss and throughput for the next status line."""
-        self._pace.measurement = format_measurement(loss, examples_per_second)
-        if self._pace.step == self._pace.total:
+        self._status.set_metrics(loss, examples_per_second)
+        if self._status.step == self._status.num_steps:
             self._write_status()
 
     def _write_status(self) -> None:
-        self.note(self._pace.format_line())
-        self._next_line_time = time.monotonic() + self._interval
+        self.note(self._status.render())
+        self._next_line_time = time.monotonic() + self._interval_seconds
 
     @contextlib.contextmanager
-    def busy(self, activity: str) -> Iterator[None]:
+    def show_activity(self, activity: str) -> Iterator[None]:
         """Announces `activity`, and logs its duration if it took a second or more."""
         self.note(f"{activity} ...")
         start = time.monotonic()
         yield
         seconds = time.monotonic() - start
-        self._pace.exclude(seconds)
+        self._status.exclude_time(seconds)
         if seconds >= 1:
             self.note(f"{activity} took {seconds:.1f} s")
 
@@ -100,58 +103,60 @@ class ProgressLines(Progress):
         print(text, file=self._stream, flush=True)
 
 
-class Pace:
-    """Estimates the remaining training time from the mean step duration.
+class StatusLine:
+    """The step, the latest metrics, and the time left at the mean step duration.
 
     The first step and the first evaluation include one-off work such as compilation, so
     the mean excludes the first step and the slowest step after it.
 
     Attributes:
-        total: Number of steps in the full run.
+        num_steps: Number of steps in the full run.
         step: Number of completed steps.
-        measurement: Latest result of `format_measurement`, or an empty string.
     """
 
-    def __init__(self, done: int = 0, total: int = 0) -> None:
-        self.total = total
-        self.step = done
-        self.measurement = ""
+    def __init__(self, step: int = 0, num_steps: int = 0) -> None:
+        self.num_steps = num_steps
+        self.step = step
+        self._metrics: list[str] = []
         self._last_report_time: float | None = None
-        self._num_steps = 0  # Steps whose duration is included in `_seconds`.
-        self._seconds = self._max_step_seconds = 0.0
+        self._num_timed_steps = 0
+        self._timed_seconds = self._max_step_seconds = 0.0
 
     def advance(self, step: int) -> None:
         """Records that `step` steps are complete. Repeated reports are ignored."""
         now = time.monotonic()
-        num_steps = step - self.step
-        if num_steps <= 0:
+        num_new_steps = step - self.step
+        if num_new_steps <= 0:
             return
         if self._last_report_time is not None:
             seconds = now - self._last_report_time
-            self._seconds += seconds
-            self._max_step_seconds = max(self._max_step_seconds, seconds / num_steps)
-            self._num_steps += num_steps
+            self._timed_seconds += seconds
+            self._max_step_seconds = max(
+                self._max_step_seconds, seconds / num_new_steps
+            )
+            self._num_timed_steps += num_new_steps
         self.step = step
         self._last_report_time = now
 
-    def format_line(self) -> str:
-        """Returns a status line such as `step 30/110  40 s left`."""
-        line = f"step {self.step:,}/{self.total:,}{self.measurement}"
-        # The slowest step is dropped, so an estimate needs at least two.
-        if self._num_steps < 2:
-            return line
-        pace = (self._seconds - self._max_step_seconds) / (self._num_steps - 1)
-        return f"{line}  {format_duration(pace * (self.total - self.step))} left"
+    def set_metrics(self, loss: float, examples_per_second: float) -> None:
+        """Replaces the loss and throughput that the line shows."""
+        self._metrics = [f"loss {loss:.4g}", f"{examples_per_second:,.0f} examples/s"]
 
-    def exclude(self, seconds: float) -> None:
+    def render(self) -> str:
+        """Returns the text, such as `step 30/110  40 s left`."""
+        columns = [f"step {self.step:,}/{self.num_steps:,}", *self._metrics]
+        # The slowest step is dropped, so an estimate needs at least two.
+        if self._num_timed_steps >= 2:
+            seconds = self._timed_seconds - self._max_step_seconds
+            step_seconds = seconds / (self._num_timed_steps - 1)
+            seconds_left = step_seconds * (self.num_steps - self.step)
+            columns.append(f"{format_duration(seconds_left)} left")
+        return "  ".join(columns)
+
+    def exclude_time(self, seconds: float) -> None:
         """Deducts time spent on other work from the duration of the current step."""
         if self._last_report_time is not None:
             self._last_report_time += seconds
-
-
-def format_measurement(loss: float, examples_per_second: float) -> str:
-    """Formats the loss and throughput as a suffix for the status line."""
-    return f"  loss {loss:.4g}  {examples_per_second:,.0f} examples/s"
 
 
 def format_duration(seconds: float) -> str:
@@ -177,7 +182,7 @@ class Stopwatch:
         >>> watch = Stopwatch()
         >>> with watch.paused():
         ...     time.sleep(0.01)
-        >>> watch.total < 0.01
+        >>> watch.total_seconds < 0.01
         True
     """
 
@@ -186,14 +191,14 @@ class Stopwatch:
         self._last_lap = 0.0
 
     @property
-    def total(self) -> float:
+    def total_seconds(self) -> float:
         """Unpaused seconds since construction."""
         return max(time.monotonic() - self._start, _MIN_SECONDS)
 
     def lap(self) -> float:
         """Returns the unpaused seconds since the previous lap or the start."""
         last_lap = self._last_lap
-        self._last_lap = self.total
+        self._last_lap = self.total_seconds
         return max(self._last_lap - last_lap, _MIN_SECONDS)
 
     @contextlib.contextmanager

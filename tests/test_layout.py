@@ -42,10 +42,12 @@ ROOMS = {
     ),
     "runtime": (
         "failures",
+        "stop_signals",
+        "untrusted_json",
         "files",
         "lock",
         "progress",
-        "bar",
+        "progress_bar",
         "data",
         "models",
         "reference",

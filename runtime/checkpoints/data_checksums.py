@@ -67,7 +67,7 @@ class ChecksumStore:
         if not self._data_files:
             return
         with wrap_os_errors(f"{self._directory} cannot be read"):
-            files.make_folder(self._directory)
+            files.make_directory(self._directory)
             paths = sorted(self._directory.glob("*.npz"))
         for path in paths:
             with wrap_os_errors(f"{path} cannot be read"):
@@ -91,7 +91,7 @@ class ChecksumStore:
         np.savez(buffer, **checksums)
         path = self._directory / f"{self._rank}.npz"
         with wrap_os_errors(f"{path} cannot be written", RunError):
-            files.make_folder(self._directory)
+            files.make_directory(self._directory)
             files.write_atomic(self._directory, path.name, buffer.getvalue())
 
 

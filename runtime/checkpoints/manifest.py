@@ -20,10 +20,10 @@ from typing import Any
 
 from diamond.runtime import files
 from diamond.runtime.failures import RunError, SetupError, format_reason
-from diamond.runtime.files import check_type
+from diamond.runtime.untrusted_json import check_type, parse_json
 
 NAME = "MANIFEST.json"
-PARTIAL = f"{NAME}{files.PARTIAL}"
+PARTIAL = f"{NAME}{files.PARTIAL_SUFFIX}"
 FORMAT_VERSION = 1
 MAX_BYTES = 64 * 2**20
 _ESCAPE_WARNING = ", and may lead outside the checkpoint"
@@ -154,8 +154,8 @@ def check_files(manifest: Manifest, directory: Path, subdirectory: str) -> None:
         list(pool.map(lambda record: _check_file(directory, record), manifest.files))
     recorded = {directory / record.path for record in manifest.files}
     with _classify_read_errors(directory / subdirectory):
-        files.check_folder(directory)
-        files.check_folder(directory / subdirectory)
+        files.check_directory(directory)
+        files.check_directory(directory / subdirectory)
         for path in _list_files(directory / subdirectory):
             if path not in recorded:  # Orbax might read an unverified file.
                 raise CorruptCheckpointError(f"{path}: not listed in the manifest")
@@ -236,7 +236,7 @@ def _encode(manifest: Manifest) -> bytes:
 
 def _decode(data: bytes) -> Manifest:
     """Parses untrusted JSON, checking the type of each field but not the digest."""
-    content = files.parse_json(data)
+    content = parse_json(data)
     leaves = tuple(
         LeafRecord(
             check_type(str, leaf["name"]),

@@ -291,7 +291,7 @@ class CheckpointReader:
         """Yields `(step, path)` for each entry named like a step, of any file type."""
         if not self.directory.exists():
             return
-        files.check_folder(self.directory)
+        files.check_directory(self.directory)
         for path in self.directory.iterdir():
             match = _STEP_DIR_PATTERN.fullmatch(path.name)
             if match and path == self.path(int(match[1])):  # No extra leading zeros.

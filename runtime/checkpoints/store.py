@@ -89,12 +89,14 @@ class CheckpointStore(CheckpointReader):
 
     def _recover(self) -> int | None:
         with wrap_io_errors(f"{self.directory} cannot be used", SetupError):
-            files.make_folder(self.directory)
+            files.make_directory(self.directory)
             for step, path in list(self._iter_step_paths()):
                 if not self._is_complete(step):
                     _delete_step(path)
                 if path.is_symlink() or (path.exists() and not path.is_dir()):
-                    corruption = CorruptCheckpointError(f"{path}: {files.NOT_A_FOLDER}")
+                    corruption = CorruptCheckpointError(
+                        f"{path}: {files.NOT_A_DIRECTORY}"
+                    )
                     self._quarantine(step, corruption)
         try:
             return self._find_latest_intact(self._quarantine)
@@ -151,7 +153,7 @@ class CheckpointStore(CheckpointReader):
 
         def make_step_dir() -> None:
             _delete_step(path)  # An interrupted save may have left files behind.
-            files.make_folder(path)
+            files.make_directory(path)
 
         def commit() -> None:
             records = manifest.record_files(path, STATE_DIR)

@@ -24,7 +24,7 @@ from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.elastic import ElasticMesh, find_elastic_mesh
-from diamond.runtime.processes.layout import devices_per_process
+from diamond.runtime.processes.layout import count_local_devices
 
 TRAINING_FLAGS = "--overlap --resize --change --tensorboard"
 SCHEDULERS = ("slurm", "mpi", "k8s")
@@ -231,7 +231,7 @@ def _launch_script(args: LaunchOptions) -> None:
 def _launch_mesh(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
     """Supervises one `diamondc run` worker per host, or prints a job file for them."""
     min_hosts, max_hosts = args.hosts
-    devices_per_host = devices_per_process(scheme.mesh, max_hosts)
+    devices_per_host = count_local_devices(scheme.mesh, max_hosts)
     elastic_mesh = None
     if min_hosts and args.is_elastic:
         reason = f"needs a fixed number of --hosts, not {min_hosts}:{max_hosts}"
@@ -282,11 +282,11 @@ def _supervise(
         command=[sys.executable, *DIAMONDC_ARGS, *command],
         num_hosts=args.hosts.maximum,
         devices_per_host=devices_per_host,
-        folder=run_dir,
+        run_dir=run_dir,
         interface=interface,
         heartbeat_timeout=args.heartbeat_timeout,
         stall_timeout=args.patience,
-        restarts=args.restarts,
+        max_restarts=args.restarts,
         elastic=ElasticConfig(elastic_mesh, rejoin) if elastic_mesh else None,
     )
     supervise(config)

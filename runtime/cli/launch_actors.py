@@ -16,13 +16,13 @@ from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.emit import emit
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime import lock
-from diamond.runtime.bar import open_progress
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
 from diamond.runtime.cli.output import print_json, print_summary
 from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.launch import launch_islands
 from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.islands.transports.processes import ProcessTransport
+from diamond.runtime.progress_bar import open_progress
 from diamond.runtime.training.metrics import format_metrics
 
 
@@ -84,10 +84,10 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         transport,
         progress,
         root=Path(args.file).parent,
-        folder=run_dir,
+        run_dir=run_dir,
         min_members=min_hosts or 1,
-        spares=args.spares or 0,
-        restarts=args.restarts,
+        num_spares=args.spares or 0,
+        max_restarts=args.restarts,
     )
     if args.output_format == "json":
         print_json(result)

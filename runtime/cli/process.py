@@ -98,7 +98,7 @@ class ProcessOptions:
                 cluster,
                 heartbeat_timeout=self.heartbeat_timeout,
                 interface=self.interface,
-                run=run_id,
+                run_id=run_id,
                 start_timeout=self.start_timeout,
                 note=print_note,
             )

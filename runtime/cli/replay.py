@@ -48,12 +48,12 @@ def replay(run: Path, engine: str) -> None:
     drift apart, so the command only reports how long they agree.
     """
     from diamond.dsl.load import load_text
-    from diamond.runtime.bar import open_progress
     from diamond.runtime.devices import prepare_devices
     from diamond.runtime.islands import replay as replays
     from diamond.runtime.islands.job import Job
     from diamond.runtime.islands.journal import read_events
     from diamond.runtime.islands.roles import compile_member
+    from diamond.runtime.progress_bar import open_progress
     from diamond.runtime.training.run_directory import RunDirectory
     from diamond.runtime.training.session import open_session
 
@@ -77,7 +77,7 @@ def replay(run: Path, engine: str) -> None:
         f"{counts['lost']} lost, {counts['joined']} joined"
     )
     if engine != "reference":
-        with progress.busy("replaying the compiled steps"):
+        with progress.show_activity("replaying the compiled steps"):
             mismatches = replays.replay_compiled(
                 job, events, compile_member(job, devices)
             )
@@ -89,7 +89,7 @@ def replay(run: Path, engine: str) -> None:
             )
         click.echo("  actors     the last checkpoint is equal bit for bit")
     if engine != "actors":
-        with progress.busy("replaying with the reference engine"):
+        with progress.show_activity("replaying with the reference engine"):
             loss_errors, param_error = replays.replay_reference(job, events)
         tolerance = TOLERANCES[precision]
         # Unlike `error > tolerance`, this comparison also catches NaN.

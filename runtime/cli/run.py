@@ -99,8 +99,8 @@ def run(
         peers = process.join(f"{scheme.name} in {run_dir.resolve().name}", heartbeat)
 
         with freeze_imports():
-            from diamond.runtime.bar import open_progress
             from diamond.runtime.progress import NoProgress
+            from diamond.runtime.progress_bar import open_progress
             from diamond.runtime.training.run import run_session
             from diamond.runtime.training.session import open_session
             from diamond.runtime.training.tensorboard import (

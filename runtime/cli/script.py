@@ -30,9 +30,9 @@ def script(file: str, arguments: str, process: ProcessOptions) -> None:
         # single-process mode.
         peers = process.join(Path(file).name, heartbeat)
 
-        from diamond.runtime.bar import open_progress
         from diamond.runtime.processes.launched import LAUNCHED, LaunchedProcess
         from diamond.runtime.progress import NoProgress
+        from diamond.runtime.progress_bar import open_progress
 
         heartbeat.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
         LAUNCHED.set(LaunchedProcess(peers, heartbeat))

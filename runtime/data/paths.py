@@ -29,9 +29,9 @@ def make_cache_dir(root: Path) -> Path:
         OSError: If the directory is not writable.
     """
     folder = root / CACHE_DIR
-    files.make_folder(folder)
+    files.make_directory(folder)
     # Several processes of a run may get here at the same time.
-    with files.lock_folder(folder):
+    with files.lock_directory(folder):
         if not (folder / ".gitignore").exists():
             files.write_atomic(folder, ".gitignore", b"*\n")
     return folder

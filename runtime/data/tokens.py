@@ -99,7 +99,7 @@ def encode_documents(
     parts: list[TokenIds] = []
     try:
         # Other processes wait, and then read what this one has encoded.
-        with files.lock_folder(make_cache_dir(root)):
+        with files.lock_directory(make_cache_dir(root)):
             for document in documents:
                 for text in _split_into_parts(document):
                     key = make_cache_key(settings + b"\0" + text)

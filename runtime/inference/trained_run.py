@@ -39,6 +39,7 @@ from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.training.evaluations import find_best
 from diamond.runtime.training.metrics import extract_evaluations, read_records
 from diamond.runtime.training.run_directory import INPUTS, RunDirectory
+from diamond.runtime.untrusted_json import check_type, parse_json
 from diamond.runtime.weights.safetensors import Tensors
 
 MAX_PREPROCESSING_BYTES = 256 * 2**20
@@ -78,7 +79,7 @@ class TrainedRun(NamedTuple):
         """
         try:
             data = files.read_regular(self.run_dir, name, MAX_PREPROCESSING_BYTES)
-            return files.check_type(dict, files.parse_json(data))
+            return check_type(dict, parse_json(data))
         except (OSError, ValueError, TypeError) as error:
             raise SetupError(
                 f"{self.run_dir / name} cannot be read: {format_reason(error)}; "

@@ -30,7 +30,7 @@ from diamond.dsl.vocabulary.members import count_batch_shards
 from diamond.runtime import files
 from diamond.runtime.failures import RunError, SetupError, format_reason
 from diamond.runtime.progress import Progress
-from diamond.runtime.supervisor.report import EVENTS
+from diamond.runtime.supervisor.report import EVENTS_FILE
 from diamond.runtime.training.metrics import MetricsLog, format_metrics, to_json_line
 from diamond.runtime.training.run_directory import RunDirectory
 
@@ -78,7 +78,7 @@ class Journal:
             print(line, file=self._events, flush=event != "heard")
         except OSError as error:
             reason = format_reason(error)
-            raise RunError(f"cannot write {EVENTS}: {reason}") from error
+            raise RunError(f"cannot write {EVENTS_FILE}: {reason}") from error
         self.counts[event] += 1
         self._report(event, fields)
 
@@ -131,7 +131,7 @@ class Journal:
             sent_bytes = {self._axis.name: self._sent_bytes // self._axis.size}
             record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
             self.log.write({**record, "sent_bytes": sent_bytes})
-            self._progress.measure(loss, rate)
+            self._progress.report_metrics(loss, rate)
             self._losses = []
             self._window_start = now
 
@@ -172,8 +172,8 @@ def read_events(run: RunDirectory) -> list[dict[str, Any]]:
 
 def _open_events(run: RunDirectory, flags: int, mode: str) -> IO[str]:
     try:
-        descriptor = files.open_regular(run.path, EVENTS, flags)
+        descriptor = files.open_regular(run.path, EVENTS_FILE, flags)
         return os.fdopen(descriptor, mode, errors="replace")
     except OSError as error:
         reason = format_reason(error)
-        raise SetupError(f"cannot open {run.path / EVENTS}: {reason}") from error
+        raise SetupError(f"cannot open {run.path / EVENTS_FILE}: {reason}") from error

@@ -21,7 +21,7 @@ from diamond.runtime.islands.journal import open_journal
 from diamond.runtime.islands.roles import make_coordinator
 from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.progress import Progress
-from diamond.runtime.supervisor.watch import SignalCounter
+from diamond.runtime.stop_signals import SignalCounter
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.session import open_session
 
@@ -32,10 +32,10 @@ def launch_islands(
     progress: Progress,
     *,
     root: Path,
-    folder: Path,
+    run_dir: Path,
     min_members: int,
-    spares: int,
-    restarts: int,
+    num_spares: int,
+    max_restarts: int,
 ) -> dict[str, Any]:
     """Trains a scheme to completion, resuming from the latest checkpoint if any.
 
@@ -43,13 +43,13 @@ def launch_islands(
 
     Args:
         scheme: A validated training configuration.
-        unopened_transport: Starts the members. It is entered once `folder` is locked.
+        unopened_transport: Starts the members. It is entered once `run_dir` is locked.
         progress: Receives progress updates and notes for the user.
         root: Directory against which relative paths in `scheme` are resolved.
-        folder: Run directory for checkpoints and logs.
+        run_dir: Run directory for checkpoints and logs.
         min_members: Smallest number of live members with which training continues.
-        spares: Number of extra members that compile and stand by.
-        restarts: How many times all members may be lost without any progress.
+        num_spares: Number of extra members that compile and stand by.
+        max_restarts: How many times all members may be lost without any progress.
 
     Returns:
         The summary that `--format json` prints: final step, loss, held-out metrics,
@@ -68,10 +68,10 @@ def launch_islands(
         scheme, root, engine=None, force_virtual=True, note=progress.note
     )
     scheme = session.scheme
-    num_members = session.plan.axes[0].size + spares
+    num_members = session.plan.axes[0].size + num_spares
     with contextlib.ExitStack() as stack:
         run = stack.enter_context(
-            open_run(folder, scheme.name, steps=scheme.train.steps)
+            open_run(run_dir, scheme.name, steps=scheme.train.steps)
         )
         CheckpointStore(run.checkpoints, warn=progress.note).recover()
         job = Job(session, run)
@@ -106,7 +106,7 @@ def launch_islands(
             num_members,
             log_event,
             should_stop=should_stop,
-            max_restarts=restarts,
+            max_restarts=max_restarts,
         )
     if signals.signal_number is not None and journal.saved_step < journal.num_steps:
         raise RunInterruptedError(

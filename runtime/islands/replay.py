@@ -102,8 +102,8 @@ def replay_compiled(
         RunError: If a member does not send a logged message, or if the final checkpoint
             is missing.
     """
-    with tempfile.TemporaryDirectory() as folder:
-        rerun = Job(job.session, RunDirectory(Path(folder)))
+    with tempfile.TemporaryDirectory() as directory:
+        rerun = Job(job.session, RunDirectory(Path(directory)))
         coordinator = make_coordinator(
             rerun,
             min_members=events[0]["least"],

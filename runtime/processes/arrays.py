@@ -1,7 +1,7 @@
 """Host-side inspection of arrays that may be sharded across processes.
 
 In a multi-process run, `np.asarray` fails on an array with shards on other hosts.
-`gather_to_host` fetches such arrays with a collective. `addressable_mean` and
+`gather_to_host` fetches such arrays with a collective. `average_local_shards` and
 `FiniteCheck` read local shards only, so the training loop can call them while other
 collectives are in flight.
 """
@@ -48,11 +48,11 @@ def _identity(arrays: list[jax.Array]) -> list[jax.Array]:
     return arrays
 
 
-def addressable_mean(array: Any) -> float:
+def average_local_shards(array: Any) -> float:
     """Returns the mean of this process's shards of `array`, accumulated in float64.
 
     Example:
-        >>> addressable_mean(jax.numpy.array([1.0, 2.0]))
+        >>> average_local_shards(jax.numpy.array([1.0, 2.0]))
         1.5
     """
     if _is_distributed(array):

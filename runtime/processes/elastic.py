@@ -12,7 +12,7 @@ from diamond.dsl.legality import iter_findings
 from diamond.dsl.vocabulary import ParameterServer, Scheme
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.failures import SetupError
-from diamond.runtime.processes.layout import devices_per_process, join_choices
+from diamond.runtime.processes.layout import check_process_count, join_choices
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> Elastic
         >>> find_elastic_mesh(scheme, 1, 4).axis_sizes  # 3 does not divide 32.
         {1: 1, 2: 2, 4: 4}
     """
-    devices_per_process(scheme.mesh, max_hosts)  # Called only for its validation.
+    check_process_count(scheme.mesh, max_hosts)
     axis = find_elastic_axis(scheme)
     sizes, problems = {}, {}
     # Include counts below `min_hosts`, so that the error can list every valid choice.

@@ -86,23 +86,23 @@ class Heartbeat(Progress):
         with contextlib.suppress(OSError):
             self.write()
 
-    def start(self, done: int, total: int) -> None:
+    def start(self, step: int, num_steps: int) -> None:
         """Records the initial step and forwards the call."""
-        self._step = done
-        self.progress.start(done, total)
+        self._step = step
+        self.progress.start(step, num_steps)
 
     def advance(self, step: int) -> None:
         """Records `step` for the next heartbeat and forwards the call."""
         self._step = step
         self.progress.advance(step)
 
-    def measure(self, loss: float, examples_per_second: float) -> None:
-        """Forwards to `progress.measure`."""
-        self.progress.measure(loss, examples_per_second)
+    def report_metrics(self, loss: float, examples_per_second: float) -> None:
+        """Forwards to `progress.report_metrics`."""
+        self.progress.report_metrics(loss, examples_per_second)
 
-    def busy(self, activity: str) -> AbstractContextManager[None]:
-        """Forwards to `progress.busy`."""
-        return self.progress.busy(activity)
+    def show_activity(self, activity: str) -> AbstractContextManager[None]:
+        """Forwards to `progress.show_activity`."""
+        return self.progress.show_activity(activity)
 
     def note(self, text: str) -> None:
         """Forwards to `progress.note`."""

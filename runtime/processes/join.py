@@ -34,7 +34,7 @@ def join_cluster(
     *,
     heartbeat_timeout: int,
     interface: str | None,
-    run: str = "",
+    run_id: str = "",
     start_timeout: int = 300,
     note: Callable[[str], None] = print,
 ) -> CoordinatedPeers:
@@ -47,8 +47,8 @@ def join_cluster(
         heartbeat_timeout: Seconds of silence from one process before JAX aborts all.
         interface: Network interface for CPU collectives, or None for the one that the
             host name resolves to.
-        run: Identifier that must match across processes. It keeps two runs that use the
-            same port from joining each other.
+        run_id: Identifier that must match across processes. It keeps two runs that use
+            the same port from joining each other.
         start_timeout: Seconds to wait for all processes to start.
         note: Receives a message if processes are still missing after a few seconds.
 
@@ -80,7 +80,7 @@ def join_cluster(
             start_timeout,
         )
         # Our own rendezvous comes first, to give clear errors where JAX would abort.
-        participant = Participant(address, num_processes, rank, run)
+        participant = Participant(address, num_processes, rank, run_id)
         wait_for_processes(participant, start_timeout, note)
         jax.distributed.initialize(
             address,
@@ -125,7 +125,7 @@ def find_peers(heartbeat_timeout: int) -> Peers:
             return ALONE
         program = Path(sys.argv[0]).name
         return join_cluster(
-            cluster, heartbeat_timeout=heartbeat_timeout, interface=None, run=program
+            cluster, heartbeat_timeout=heartbeat_timeout, interface=None, run_id=program
         )
     rank, num_processes = compat.process_index_and_count()
     if num_processes == 1:

@@ -13,7 +13,7 @@ from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.failures import SetupError
 
 
-def devices_per_process(mesh: Sequence[Axis], num_processes: int) -> int:
+def count_local_devices(mesh: Sequence[Axis], num_processes: int) -> int:
     """Returns the number of mesh devices that each process owns.
 
     Args:
@@ -24,17 +24,23 @@ def devices_per_process(mesh: Sequence[Axis], num_processes: int) -> int:
         SetupError: If the mesh cannot be divided. The message lists the valid counts.
 
     Example:
-        >>> devices_per_process((Axis("site", 2), Axis("chip", 4)), 4)
+        >>> count_local_devices((Axis("site", 2), Axis("chip", 4)), 4)
         2
     """
-    num_devices = math.prod(axis.size for axis in mesh)
+    check_process_count(mesh, num_processes)
+    return math.prod(axis.size for axis in mesh) // num_processes
+
+
+def check_process_count(mesh: Sequence[Axis], num_processes: int) -> None:
+    """Raises `SetupError` unless the mesh can be divided among the processes."""
     if _can_divide(mesh, num_processes):
-        return num_devices // num_processes
+        return
     if not mesh:
         raise SetupError(
             f"a scheme without a mesh runs in one process, not {num_processes}"
         )
     axes = "; ".join(f"{axis.name} = {axis.size}" for axis in mesh)
+    num_devices = math.prod(axis.size for axis in mesh)
     valid_counts = [n for n in range(1, num_devices + 1) if _can_divide(mesh, n)]
     raise SetupError(
         f"{num_processes} processes cannot share `mesh {{ {axes} }}`: each takes an "

@@ -51,7 +51,7 @@ class Peers(Protocol):
         keys as strings.
         """
 
-    def stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
+    def open_stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
         """Returns a context for agreeing on a last step, starting after `step`."""
 
 
@@ -74,7 +74,7 @@ class SingleProcess:
         """Calls `function` directly."""
         return function()
 
-    def stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
+    def open_stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
         """Returns a consensus that grants every stop request immediately."""
         return contextlib.nullcontext(LocalStop())
 
@@ -127,7 +127,7 @@ class CoordinatedPeers:
         self.all_gather({"value": value})
         return value
 
-    def stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
+    def open_stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
         """Returns a context that listens for stop requests from any rank."""
         prefix = self._next_prefix()
         consensus = SharedStop(self._store, prefix, self.rank, self.num_processes, step)

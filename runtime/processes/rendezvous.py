@@ -20,8 +20,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from diamond.runtime import files
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
+from diamond.runtime.untrusted_json import check_type, parse_json
 
 # Seconds before a process tells the user, once, that it is still waiting.
 NOTICE_DELAY = 5.0
@@ -157,7 +157,7 @@ def _admit(
         with contextlib.ExitStack() as stack:
             stack.enter_context(peer)
             hello = _receive(peer, HELLO_TIMEOUT)
-            rank = files.check_type(int, hello["rank"])
+            rank = check_type(int, hello["rank"])
             refusal = None
             if hello["run"] != local.run:
                 refusal = (
@@ -239,4 +239,4 @@ def _receive(peer: socket.socket, timeout: float) -> dict[str, Any]:
         if not byte or len(line) == MAX_LINE:
             raise ValueError("no line")
         line += byte
-    return files.check_type(dict, files.parse_json(line))
+    return check_type(dict, parse_json(line))

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from diamond.runtime.failures import STOP_SIGNALS, PeerLostError, SetupError
+from diamond.runtime.failures import PeerLostError, SetupError
+from diamond.runtime.stop_signals import STOP_SIGNALS
 
 # Worker exit codes, as defined in `failures.py`: an invalid configuration or setup.
 REJECTED_CODES = (1, 2)

@@ -17,26 +17,26 @@ from diamond.runtime.failures import format_reason
 from diamond.runtime.supervisor.blame import PAUSED, Cause
 from diamond.runtime.supervisor.hosts import Hosts
 
-CRASH = "crash.json"
-EVENTS = "events.jsonl"
+CRASH_FILE = "crash.json"
+EVENTS_FILE = "events.jsonl"
 MAX_EVENTS_BYTES = 2**26  # Largest event log that is read back.
 
 
-def write_crash(folder: Path, cause: Cause, attempt: int, restarts_left: int) -> None:
+def write_crash(run_dir: Path, cause: Cause, attempt: int, restarts_left: int) -> None:
     """Writes `crash.json`, replacing any earlier report.
 
     Args:
-        folder: The run directory. Created if necessary.
+        run_dir: The run directory. Created if necessary.
         cause: The worker that failed, and how.
         attempt: Zero-based index of the attempt that crashed.
         restarts_left: Number of restarts that the supervisor may still make.
 
     Example:
         >>> import tempfile
-        >>> folder = Path(tempfile.mkdtemp())
+        >>> run_dir = Path(tempfile.mkdtemp())
         >>> cause = Cause(1, 12, "signal", 9, "was killed by SIGKILL")
-        >>> write_crash(folder, cause, 0, 3)
-        >>> json.loads((folder / "crash.json").read_text())["rank"]
+        >>> write_crash(run_dir, cause, 0, 3)
+        >>> json.loads((run_dir / "crash.json").read_text())["rank"]
         1
     """
     record = {
@@ -49,28 +49,28 @@ def write_crash(folder: Path, cause: Cause, attempt: int, restarts_left: int) ->
         "start": attempt,
         "restarts_left": restarts_left,
     }
-    with _best_effort_write(folder, CRASH):
+    with _best_effort_write(run_dir, CRASH_FILE):
         text = json.dumps(record, indent=1) + "\n"
-        files.write_atomic(folder, CRASH, text.encode())
+        files.write_atomic(run_dir, CRASH_FILE, text.encode())
 
 
 def write_host_change(
-    folder: Path, old_hosts: Hosts, new_hosts: Hosts, cause: Cause
+    run_dir: Path, old_hosts: Hosts, new_hosts: Hosts, cause: Cause
 ) -> None:
     """Adds a change of the active hosts to `events.jsonl`.
 
     Args:
-        folder: The run directory. Created if necessary.
+        run_dir: The run directory. Created if necessary.
         old_hosts: Host indices of the attempt that just ended.
         new_hosts: Host indices of the next attempt.
         cause: The event that ended the previous attempt.
 
     Example:
         >>> import tempfile
-        >>> folder = Path(tempfile.mkdtemp())
+        >>> run_dir = Path(tempfile.mkdtemp())
         >>> cause = Cause(1, 12, "signal", 9, "was killed by SIGKILL")
-        >>> write_host_change(folder, (0, 1, 2), (0, 2), cause)
-        >>> json.loads((folder / "events.jsonl").read_text())["hosts"]
+        >>> write_host_change(run_dir, (0, 1, 2), (0, 2), cause)
+        >>> json.loads((run_dir / "events.jsonl").read_text())["hosts"]
         [0, 2]
     """
     text = describe_cause(cause)
@@ -84,24 +84,24 @@ def write_host_change(
         "step": cause.step,
         "cause": text,
     }
-    with _best_effort_write(folder, EVENTS):
+    with _best_effort_write(run_dir, EVENTS_FILE):
         history = b""
         with contextlib.suppress(FileNotFoundError):
-            history = files.read_regular(folder, EVENTS, MAX_EVENTS_BYTES)
+            history = files.read_regular(run_dir, EVENTS_FILE, MAX_EVENTS_BYTES)
         # Rewrite the file, because appending would also modify hard-link backups.
         line = json.dumps(record) + "\n"
-        files.write_atomic(folder, EVENTS, history + line.encode())
+        files.write_atomic(run_dir, EVENTS_FILE, history + line.encode())
 
 
 @contextlib.contextmanager
-def _best_effort_write(folder: Path, name: str) -> Iterator[None]:
-    """Creates `folder` and downgrades I/O errors in the block to a warning."""
+def _best_effort_write(run_dir: Path, name: str) -> Iterator[None]:
+    """Creates `run_dir` and downgrades I/O errors in the block to a warning."""
     try:
         # The workers may have crashed before creating the run directory.
-        folder.mkdir(parents=True, exist_ok=True)
+        run_dir.mkdir(parents=True, exist_ok=True)
         yield
     except OSError as error:
-        print_note(f"{folder / name} could not be written: {format_reason(error)}")
+        print_note(f"{run_dir / name} could not be written: {format_reason(error)}")
 
 
 def _format_timestamp() -> str:

@@ -26,10 +26,11 @@ from diamond.runtime.failures import (
     SetupError,
 )
 from diamond.runtime.lock import RESTART_LOCK, hold_lock
+from diamond.runtime.stop_signals import SignalCounter
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import PAUSED, Cause
 from diamond.runtime.supervisor.hosts import ActiveHosts, ElasticConfig
-from diamond.runtime.supervisor.watch import SignalCounter, watch
+from diamond.runtime.supervisor.watch import watch
 from diamond.runtime.supervisor.workers import Worker, kill_all, start_worker
 
 # Matches complete checkpoints. Asking `CheckpointStore` instead would import JAX.
@@ -45,23 +46,23 @@ class LaunchConfig:
         command: Worker command line. The rank and coordinator options are appended.
         num_hosts: Number of worker processes when none is lost.
         devices_per_host: Number of devices that each worker uses.
-        folder: The run directory.
+        run_dir: The run directory.
         interface: Network interface for CPU collectives.
         heartbeat_timeout: Seconds of silence after which a worker counts as frozen.
         stall_timeout: Seconds without a step before the run counts as stuck, or None
             for no limit.
-        restarts: Maximum number of restarts after failures.
+        max_restarts: Maximum number of restarts after failures.
         elastic: Settings for continuing on fewer hosts, or None to require all.
     """
 
     command: Sequence[str]
     num_hosts: int
     devices_per_host: int
-    folder: Path
+    run_dir: Path
     interface: str
     heartbeat_timeout: int
     stall_timeout: float | None
-    restarts: int
+    max_restarts: int
     elastic: ElasticConfig | None = None
 
 
@@ -83,7 +84,7 @@ def supervise(config: LaunchConfig) -> None:
     with SignalCounter().listen() as signals, contextlib.ExitStack() as stack:
         for attempt in itertools.count():
             # Readmitting a host may fail, so only try while a restart is in reserve.
-            can_grow = num_restarts < config.restarts
+            can_grow = num_restarts < config.max_restarts
             cause = _run_attempt(config, active, signals, can_grow=can_grow)
             if cause is None:
                 return
@@ -94,16 +95,16 @@ def supervise(config: LaunchConfig) -> None:
             if cause.kind == PAUSED:
                 _raise_if_signalled(signals)
                 active.readmit_all()
-                report.write_host_change(config.folder, old_hosts, active.hosts, cause)
+                report.write_host_change(config.run_dir, old_hosts, active.hosts, cause)
                 report.print_note(f"{summary}; continuing with {active}")
                 continue
             # After a stop signal, attribute any exit to that signal, except for a
             # training failure such as a NaN loss, which the user needs to see.
             if not (cause.is_crash and cause.is_final):
                 _raise_if_signalled(signals)
-            restarts_left = 0 if cause.is_final else config.restarts - num_restarts
+            restarts_left = 0 if cause.is_final else config.max_restarts - num_restarts
             if cause.is_crash:
-                report.write_crash(config.folder, cause, attempt, restarts_left)
+                report.write_crash(config.run_dir, cause, attempt, restarts_left)
             if cause.is_final:
                 raise ChildExitError(summary, cause.code or 0)
             if restarts_left == 0:
@@ -111,13 +112,13 @@ def supervise(config: LaunchConfig) -> None:
             if num_restarts == 0:
                 # Optional: this lock only lets `diamondc status` show "restarting".
                 with contextlib.suppress(OSError, SetupError):
-                    stack.enter_context(hold_lock(config.folder, RESTART_LOCK))
+                    stack.enter_context(hold_lock(config.run_dir, RESTART_LOCK))
             active.drop_host_of(cause.rank)
             if active.hosts != old_hosts:
-                report.write_host_change(config.folder, old_hosts, active.hosts, cause)
+                report.write_host_change(config.run_dir, old_hosts, active.hosts, cause)
             delay = backoff.record_failure(cause.step)
             origin = "the beginning, since there is no checkpoint"
-            if any(config.folder.glob(MANIFEST_GLOB)):
+            if any(config.run_dir.glob(MANIFEST_GLOB)):
                 origin = "the last checkpoint"
             report.print_note(
                 f"{summary}; restarting {active} in {delay:.0f} s from {origin} "
@@ -163,7 +164,7 @@ def _run_attempt(
         command += ["--interface", config.interface]
         command += ["--heartbeat", str(config.heartbeat_timeout)]
     workers: list[Worker] = []
-    with tempfile.TemporaryDirectory(prefix="diamondc-") as folder:
+    with tempfile.TemporaryDirectory(prefix="diamondc-") as heartbeat_dir:
         try:
             for rank, host in enumerate(active.hosts):
                 options = ["--process-id", str(rank)] if num_processes > 1 else []
@@ -171,7 +172,7 @@ def _run_attempt(
                 first_id = host * config.devices_per_host
                 ids = range(first_id, first_id + config.devices_per_host)
                 environment = {**os.environ, LOCAL_DEVICES_ENV: ",".join(map(str, ids))}
-                heartbeat_file = Path(folder, f"rank-{rank}.json")
+                heartbeat_file = Path(heartbeat_dir, f"rank-{rank}.json")
                 worker = start_worker(
                     rank, [*command, *options], environment, heartbeat_file
                 )

@@ -8,13 +8,11 @@ A "pause" is a stop that the supervisor requests itself, so that a run which has
 hosts can be restarted on all of them.
 """
 
-import contextlib
 import signal
 import time
-from collections.abc import Iterator, Sequence
-from types import FrameType
+from collections.abc import Sequence
 
-from diamond.runtime.failures import list_stop_signals
+from diamond.runtime.stop_signals import SignalCounter
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import (
     PAUSED,
@@ -27,39 +25,6 @@ from diamond.runtime.supervisor.blame import (
 from diamond.runtime.supervisor.workers import Worker
 
 POLL_SECONDS = 0.2
-
-
-class SignalCounter:
-    """Records SIGINT, SIGTERM and SIGHUP instead of letting them end the process.
-
-    Attributes:
-        signal_number: The first signal received, or None.
-        count: Total number of signals received.
-
-    Example:
-        >>> with SignalCounter().listen() as signals:
-        ...     signal.raise_signal(signal.SIGTERM)
-        ...     signals.signal_number == signal.SIGTERM
-        True
-    """
-
-    def __init__(self) -> None:
-        self.signal_number: int | None = None
-        self.count = 0
-
-    @contextlib.contextmanager
-    def listen(self) -> Iterator["SignalCounter"]:
-        """Replaces the handlers of the stop signals for the duration of the block."""
-        with contextlib.ExitStack() as stack:
-            for number in list_stop_signals():
-                previous_handler = signal.signal(number, self._handle)
-                stack.callback(signal.signal, number, previous_handler)
-            yield self
-
-    def _handle(self, number: int, frame: FrameType | None) -> None:
-        if self.signal_number is None:
-            self.signal_number = number
-        self.count += 1
 
 
 class PauseTimer:

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from diamond.runtime.failures import STOP_SIGNALS
 from diamond.runtime.processes.heartbeat import read_heartbeat
+from diamond.runtime.stop_signals import STOP_SIGNALS
 from diamond.runtime.supervisor.blame import WorkerStatus
 
 

@@ -92,7 +92,7 @@ class Checkpointer:
         self.saved_steps = set(self._peers.run_on_first(self.store.all_steps))
         changes: list[str] = []
         if step is None:
-            with self._progress.busy("initializing"):
+            with self._progress.show_activity("initializing"):
                 state = self._init_state()
         else:
             saved = identity.migrate_digests(
@@ -162,7 +162,7 @@ class Checkpointer:
         identity.note_changes(saved, meta, self._progress.note)
         resized_axis = identity.find_resized_axis(saved, meta)
         self.skipped = SkippedBatches.from_meta(saved)
-        with self._progress.busy("initializing"):
+        with self._progress.show_activity("initializing"):
             # Even a resumed run is initialized, to get the shardings to restore to.
             state = self._init_state()
             abstract = abstract_state(state)

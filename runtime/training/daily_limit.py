@@ -26,6 +26,7 @@ from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime import files
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.training.sent_bytes import make_byte_counter
+from diamond.runtime.untrusted_json import parse_json
 
 DAY = 24 * 60 * 60  # seconds
 MAX_LEDGER_BYTES = 2**20
@@ -147,11 +148,11 @@ class DailyLimit:
         """Yields the unexpired entries under a lock, then writes the list back."""
         directory, name = self._ledger.parent, self._ledger.name
         try:
-            with files.lock_folder(directory):
+            with files.lock_directory(directory):
                 entries = []
                 with contextlib.suppress(FileNotFoundError):
                     data = files.read_regular(directory, name, MAX_LEDGER_BYTES)
-                    entries = [_LedgerEntry(*row) for row in files.parse_json(data)]
+                    entries = [_LedgerEntry(*row) for row in parse_json(data)]
                 cutoff = time.time() - DAY
                 recent = [entry for entry in entries if entry.timestamp > cutoff]
                 yield recent

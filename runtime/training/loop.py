@@ -99,7 +99,7 @@ def train(
             with fail_together(peers):
                 if quota_error := schedule.reserve_bytes(step):
                     raise RunError(quota_error)
-        consensus = stack.enter_context(peers.stop_consensus(step))
+        consensus = stack.enter_context(peers.open_stop_consensus(step))
         log: MetricsLog | NullMetricsLog = NullMetricsLog()
         with fail_together(peers):
             if peers.rank == 0:
@@ -168,7 +168,7 @@ class _Loop:
             state = self._roll_back(failure)
         self.progress.stop()
         step = int(state.step)
-        rate = (step - first_step) / self.loss_tracker.stopwatch.total
+        rate = (step - first_step) / self.loss_tracker.stopwatch.total_seconds
         best = {} if store.best_step is None else self.evaluations[store.best_step]
         return TrainingResult(
             steps=step,
@@ -232,7 +232,7 @@ class _Loop:
         with contextlib.ExitStack() as stack:
             if not self.engine.is_compiled(state):
                 stack.enter_context(self.loss_tracker.stopwatch.paused())
-                stack.enter_context(self.progress.busy("compiling"))
+                stack.enter_context(self.progress.show_activity("compiling"))
                 # Compilation can take minutes. With no unsaved progress, a signal need
                 # not wait for it.
                 if step == (self.checkpointer.latest_step or 0):

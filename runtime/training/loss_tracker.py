@@ -14,7 +14,7 @@ import jax
 import numpy as np
 
 from diamond.runtime.processes import Peers
-from diamond.runtime.processes.arrays import addressable_mean
+from diamond.runtime.processes.arrays import average_local_shards
 from diamond.runtime.progress import Progress, Stopwatch
 from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog
 from diamond.runtime.training.skipped_batches import NonFiniteError
@@ -85,7 +85,7 @@ class LossTracker:
         steps = list(self._pending)
         aux_names = [name for name in self._pending[steps[0]] if name != "loss"]
         local_means = [
-            [addressable_mean(self._pending[step][name]) for step in steps]
+            [average_local_shards(self._pending[step][name]) for step in steps]
             for name in ["loss", *aux_names]
         ]
         # Gather `[ranks, metrics, steps]` on the host: a device collective could
@@ -108,7 +108,7 @@ class LossTracker:
             record[name] = float(np.mean(values))
         self._log.write(record)
         self._progress.advance(step)
-        self._progress.measure(loss, rate)
+        self._progress.report_metrics(loss, rate)
 
     def discard(self) -> None:
         """Drops the buffered steps without logging them, after a rollback."""

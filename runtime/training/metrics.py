@@ -24,6 +24,7 @@ from typing import Any, TypeAlias, TypeGuard
 
 from diamond.runtime import files
 from diamond.runtime.failures import RunError, wrap_os_errors
+from diamond.runtime.untrusted_json import parse_json
 
 MAX_BYTES = 2**30
 Metrics = dict[str, float]
@@ -204,7 +205,7 @@ def _parse_lines(path: Path) -> dict[bytes, Record]:
     records = {}
     for line in data.splitlines():
         try:
-            record = files.parse_json(line)
+            record = parse_json(line)
         except ValueError:
             continue
         if (

@@ -29,7 +29,7 @@ from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime import files, lock
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.processes import ALONE, Peers
-from diamond.runtime.supervisor.report import CRASH, EVENTS
+from diamond.runtime.supervisor.report import CRASH_FILE, EVENTS_FILE
 
 RUN_INFO = "run.json"
 METRICS = "metrics.jsonl"
@@ -38,7 +38,7 @@ INPUTS = "inputs.json"
 # Allow 5 seconds for another host's write to show up on a network file system.
 NUM_TRIES, RETRY_SECONDS = 20, 0.25
 # A supervisor or an interrupted start may create these before `run.json` exists.
-_EARLY_FILES = (lock.RUN_LOCK, lock.RESTART_LOCK, CRASH, EVENTS)
+_EARLY_FILES = (lock.RUN_LOCK, lock.RESTART_LOCK, CRASH_FILE, EVENTS_FILE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +145,9 @@ def _claim_directory(
     """Locks the directory until `stack` closes, and returns the lock file's text."""
     try:
         path.mkdir(parents=True, exist_ok=True)
-        names = {entry.name.removesuffix(files.PARTIAL) for entry in path.iterdir()}
+        names = {
+            entry.name.removesuffix(files.PARTIAL_SUFFIX) for entry in path.iterdir()
+        }
         # Never adopt a directory with the user's own files.
         if RUN_INFO not in names and not names.issubset(_EARLY_FILES):
             raise SetupError(
@@ -154,11 +156,11 @@ def _claim_directory(
             )
         stack.enter_context(lock.hold_lock(path))
         # Reject symlinks and special files now, since a later failure would lose steps.
-        for file_name in (METRICS, CRASH, EVENTS):
+        for file_name in (METRICS, CRASH_FILE, EVENTS_FILE):
             with contextlib.suppress(FileNotFoundError):
                 os.close(files.open_regular(path, file_name))
         for student in path.glob("student-*"):
-            files.check_folder(student)
+            files.check_directory(student)
         files.write_atomic(path, RUN_INFO, (json.dumps(info) + "\n").encode())
         return _read_lock(path)
     except OSError as error:

@@ -48,7 +48,7 @@ from diamond.runtime.failures import (
     UncertifiedError,
 )
 from diamond.runtime.processes import ALONE, Peers
-from diamond.runtime.processes.layout import devices_per_process
+from diamond.runtime.processes.layout import check_process_count
 from diamond.runtime.processes.peers import (
     check_same_settings,
     fail_together,
@@ -342,7 +342,7 @@ def _check_options(
         raise SetupError(
             f"the {engine} engine runs in one process, not in {num_processes}"
         )
-    devices_per_process(scheme.mesh, num_processes)  # Called only for its validation.
+    check_process_count(scheme.mesh, num_processes)
 
 
 def mesh_size(scheme: Scheme) -> int:

@@ -18,8 +18,8 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
-from diamond.runtime.failures import list_stop_signals
 from diamond.runtime.progress import Progress
+from diamond.runtime.stop_signals import list_stop_signals
 
 
 class SignalListener:

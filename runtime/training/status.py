@@ -25,6 +25,7 @@ from diamond.runtime.training.metrics import (
     read_records,
 )
 from diamond.runtime.training.run_directory import RUN_INFO, RunDirectory
+from diamond.runtime.untrusted_json import parse_json
 
 MAX_RUN_INFO_BYTES = 2**16
 NUM_INTERVALS = 10  # Recent logging intervals used to estimate the remaining time.
@@ -136,9 +137,7 @@ def read_run_info(run_dir: Path) -> Record:
         SetupError: If the file is missing or malformed.
     """
     try:
-        info = files.parse_json(
-            files.read_regular(run_dir, RUN_INFO, MAX_RUN_INFO_BYTES)
-        )
+        info = parse_json(files.read_regular(run_dir, RUN_INFO, MAX_RUN_INFO_BYTES))
     except (OSError, ValueError) as error:
         raise SetupError(
             f"{run_dir} is not a run directory: pass an output directory of `diamondc "

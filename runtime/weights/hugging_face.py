@@ -29,8 +29,8 @@ from diamond.dsl.vocabulary.hugging_face import (
 )
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.files import parse_json
 from diamond.runtime.models.adapters import ADAPTER_KEY
+from diamond.runtime.untrusted_json import parse_json
 from diamond.runtime.weights.lazy import LazyStack, LazyTensor
 from diamond.runtime.weights.safetensors import SINGLE_FILE, Tensors, write_tensors
 
@@ -82,13 +82,13 @@ class _ParamMap(NamedTuple):
 
 
 def from_hugging_face(
-    term: Transformer, folder: Path, tensors: Tensors
+    term: Transformer, directory: Path, tensors: Tensors
 ) -> dict[str, LazyTensor]:
     """Converts Hugging Face tensors to Diamond's names and layouts, without copying.
 
     Args:
         term: Architecture of the model to initialize.
-        folder: Checkpoint directory, whose `config.json` must agree with `term`.
+        directory: Checkpoint directory, whose `config.json` must agree with `term`.
         tensors: Tensors of the checkpoint, by Hugging Face name.
 
     Raises:
@@ -96,7 +96,7 @@ def from_hugging_face(
             of the wrong size.
     """
     hint = ": build the model with `diamond.read_transformer`"
-    _check_settings(term, read_settings(folder), "the weights", hint)
+    _check_settings(term, read_settings(directory), "the weights", hint)
     if "wte.weight" in tensors:  # a headless GPT-2 omits the prefix
         tensors = {f"transformer.{name}": array for name, array in tensors.items()}
     params = tuple(_map_params(term))
@@ -122,14 +122,14 @@ def _check_settings(
 
 
 def write_hugging_face(
-    term: Transformer, tensors: Tensors, folder: Path, original: bytes | None = None
+    term: Transformer, tensors: Tensors, directory: Path, original: bytes | None = None
 ) -> None:
     """Writes `model.safetensors` and `config.json` for `transformers` to load.
 
     Args:
         term: Architecture of the model.
         tensors: Parameters by Diamond name.
-        folder: Output directory, created if necessary.
+        directory: Output directory, created if necessary.
         original: For a fine-tuned model, the base model's `config.json`, whose other
             settings are preserved.
 
@@ -150,9 +150,9 @@ def write_hugging_face(
     # Older versions of `transformers` recognize only the key `torch_dtype`.
     name = "torch_dtype" if "torch_dtype" in config else "dtype"
     config[name] = str(tensors["embed"].dtype)
-    folder.mkdir(parents=True, exist_ok=True)
-    write_tensors(folder / SINGLE_FILE, hf_tensors, {"format": "pt"})
-    (folder / CONFIG).write_text(json.dumps(config, indent=2) + "\n")
+    directory.mkdir(parents=True, exist_ok=True)
+    write_tensors(directory / SINGLE_FILE, hf_tensors, {"format": "pt"})
+    (directory / CONFIG).write_text(json.dumps(config, indent=2) + "\n")
 
 
 def parse_without_code(data: bytes) -> dict[str, Any]:
@@ -187,13 +187,13 @@ def _restore_config(
     return config
 
 
-def write_adapter(scheme: Scheme, tensors: Tensors, folder: Path) -> None:
+def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path) -> None:
     """Writes a transformer's LoRA adapters in the format of the `peft` library.
 
     Args:
         scheme: Training configuration, with `train.adapt` set.
         tensors: All parameters by Diamond name, including the adapters.
-        folder: Output directory, created if necessary.
+        directory: Output directory, created if necessary.
     """
     term, adapter = scheme.model, scheme.train.adapt
     assert isinstance(term, Transformer) and adapter is not None
@@ -225,10 +225,10 @@ def write_adapter(scheme: Scheme, tensors: Tensors, folder: Path) -> None:
         "fan_in_fan_out": term.positions == "learned",
         "inference_mode": True,
     }
-    folder.mkdir(parents=True, exist_ok=True)
-    write_tensors(folder / "adapter_model.safetensors", hf_tensors, {"format": "pt"})
+    directory.mkdir(parents=True, exist_ok=True)
+    write_tensors(directory / "adapter_model.safetensors", hf_tensors, {"format": "pt"})
     text = json.dumps(config, indent=2) + "\n"
-    (folder / "adapter_config.json").write_text(text)
+    (directory / "adapter_config.json").write_text(text)
 
 
 def _map_params(term: Transformer) -> Iterator[_ParamMap]:

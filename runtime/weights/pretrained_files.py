@@ -55,11 +55,11 @@ def encode_files(scheme: Scheme, root: Path, tokenizer: str | None) -> dict[str,
     name = scheme.train.pretrained
     if name is None or not isinstance(scheme.model, Transformer):
         return {}
-    folder = root / name
-    if not (folder / CONFIG).is_file():
+    directory = root / name
+    if not (directory / CONFIG).is_file():
         return {}
-    paths = [folder / file_name for file_name in ALLOWED_FILES]
-    with as_data_error(f"{folder} cannot be read"):
+    paths = [directory / file_name for file_name in ALLOWED_FILES]
+    with as_data_error(f"{directory} cannot be read"):
         files = {path.name: path.read_bytes() for path in paths if path.is_file()}
     if tokenizer is not None and TOKENIZER in files:
         # With a different tokenizer, the token IDs in these files would be wrong.

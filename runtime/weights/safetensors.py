@@ -19,7 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.runtime.failures import DataError, as_data_error, format_reason
-from diamond.runtime.files import PARTIAL, check_type, parse_json
+from diamond.runtime.files import PARTIAL_SUFFIX
+from diamond.runtime.untrusted_json import check_type, parse_json
 
 Tensors = dict[str, NDArray[Any]]
 SUFFIX = ".safetensors"
@@ -157,7 +158,7 @@ def write_tensors(
     text = json.dumps(header, separators=(",", ":")).encode()
     # Pad the header so that the data starts on an 8-byte boundary.
     text += b" " * (-len(text) % 8)
-    partial = path.with_name(path.name + PARTIAL)
+    partial = path.with_name(path.name + PARTIAL_SUFFIX)
     with partial.open("wb") as file:
         file.write(len(text).to_bytes(LENGTH_BYTES, "little") + text)
         for name in names:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from diamond.runtime import files
+from diamond.runtime.untrusted_json import parse_json
 
 REFUSED = r"regular file|directory"
 ODD: dict[str, object] = {
@@ -76,7 +77,7 @@ def test_no_more_is_read_than_allowed(folder):
 
 def test_json_that_nests_without_end_is_no_json():
     with pytest.raises(ValueError, match="too deep"):
-        files.parse_json(b"[" * 200_000)
+        parse_json(b"[" * 200_000)
 
 
 def test_a_nested_file_is_written_in_its_directory(tmp_path):

@@ -4,8 +4,8 @@ import time
 import pytest
 
 from diamond.runtime import progress
-from diamond.runtime.bar import ProgressBar, open_progress
-from diamond.runtime.progress import Pace, ProgressLines, format_duration
+from diamond.runtime.progress import ProgressLines, StatusLine, format_duration
+from diamond.runtime.progress_bar import ProgressBar, open_progress
 
 
 class Terminal(io.StringIO):
@@ -37,13 +37,13 @@ def hands(monkeypatch):
 
 def test_lines_come_every_so_often_and_at_the_end(hands):
     stream = io.StringIO()
-    lines = ProgressLines(stream, every=5)
+    lines = ProgressLines(stream, interval_seconds=5)
     lines.start(0, 30)
     for step in range(1, 31):
         hands.now += 0.5
         lines.advance(step)
         if step % 4 == 0 or step == 30:
-            lines.measure(1 / step, 5000.0)
+            lines.report_metrics(1 / step, 5000.0)
     assert stream.getvalue().splitlines() == [
         "step 10/30  loss 0.125  5,000 examples/s  10 s left",
         "step 20/30  loss 0.0625  5,000 examples/s  5 s left",
@@ -57,7 +57,7 @@ def test_a_bar_shows_step_loss_throughput_and_time_left():
     bar.start(0, 1000)
     bar.advance(50)
     bar.advance(100)
-    bar.measure(0.25, 12345.6)
+    bar.report_metrics(0.25, 12345.6)
     bar.stop()
     shown = stream.getvalue()
     assert "step 100/1,000  loss 0.25  12,346 examples/s" in shown
@@ -67,7 +67,7 @@ def test_a_bar_shows_step_loss_throughput_and_time_left():
 def test_compiling_is_told_from_a_hang():
     stream = Terminal()
     bar = ProgressBar(stream)
-    with bar.busy("compiling"):
+    with bar.show_activity("compiling"):
         time.sleep(1.2)
     bar.stop()
     assert "compiling" in stream.getvalue()
@@ -77,24 +77,24 @@ def test_compiling_is_told_from_a_hang():
 def test_lines_say_what_takes_time(hands):
     stream = io.StringIO()
     lines = ProgressLines(stream)
-    with lines.busy("compiling"):
+    with lines.show_activity("compiling"):
         assert stream.getvalue() == "compiling ...\n"
-    with lines.busy("compiling"):
+    with lines.show_activity("compiling"):
         hands.now += 2.5
     assert stream.getvalue() == ("compiling ...\ncompiling ...\ncompiling took 2.5 s\n")
 
 
 def test_time_left_is_extrapolated_without_what_happens_once(hands):
-    pace = Pace(done=10, total=110)
+    status = StatusLine(step=10, num_steps=110)
     # The first step, one after compiling another program, and one after an evaluation.
     once = {11: 30, 15: 10, 20: 40}
     for step in range(11, 31):
         hands.now += 0.5 + once.get(step, 0)
         if step == 15:
-            pace.exclude(10)
-        pace.advance(step)
-        assert ("left" in pace.format_line()) == (step >= 13)
-    assert pace.format_line() == "step 30/110  40 s left"
+            status.exclude_time(10)
+        status.advance(step)
+        assert ("left" in status.render()) == (step >= 13)
+    assert status.render() == "step 30/110  40 s left"
 
 
 def test_clock():

@@ -62,8 +62,8 @@ def open_text_blocks(
     folder = root / CACHE_DIR / make_cache_key(os.fsencode(identity))
     try:
         make_cache_dir(root)
-        files.make_folder(folder)
-        with files.lock_folder(folder):
+        files.make_directory(folder)
+        with files.lock_directory(folder):
             # Delete corrupt cached parts, so that the second pass rewrites them.
             for part in _convert_parts(path, text_format, folder, log):
                 try:

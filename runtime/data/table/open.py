@@ -53,7 +53,8 @@ from diamond.runtime.data.table.stats import (
 )
 from diamond.runtime.data.table.stream import StreamedTable
 from diamond.runtime.failures import DataError
-from diamond.runtime.files import parse_json, read_regular, write_atomic
+from diamond.runtime.files import read_regular, write_atomic
+from diamond.runtime.untrusted_json import parse_json
 
 # Tables above this many bytes are streamed. Streaming shuffles differently, so changing
 # the limit would change the data order of existing runs.

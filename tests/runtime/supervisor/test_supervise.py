@@ -17,9 +17,9 @@ from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import ChildExitError, RunError, RunInterruptedError
 from diamond.runtime.lock import RESTART_LOCK, find_owner
 from diamond.runtime.processes.elastic import ElasticMesh
+from diamond.runtime.stop_signals import SignalCounter
 from diamond.runtime.supervisor import ElasticConfig, LaunchConfig, supervise
 from diamond.runtime.supervisor.supervise import Backoff
-from diamond.runtime.supervisor.watch import SignalCounter
 from tests.helpers.launching import is_there
 
 pytestmark = pytest.mark.skipif(

@@ -4,8 +4,9 @@ import signal
 
 import pytest
 
+from diamond.runtime.stop_signals import SignalCounter
 from diamond.runtime.supervisor.blame import PAUSED, WorkerStatus
-from diamond.runtime.supervisor.watch import SignalCounter, watch
+from diamond.runtime.supervisor.watch import watch
 
 WELL, FROZEN = 0.1, 99.0
 

@@ -17,11 +17,10 @@ from rich.table import Column
 from rich.text import Text
 
 from diamond.runtime.progress import (
-    Pace,
     Progress,
     ProgressLines,
+    StatusLine,
     format_duration,
-    format_measurement,
 )
 
 
@@ -42,34 +41,34 @@ class ProgressBar(Progress):
             console=self._console,
             transient=True,
         )
-        self._pace = Pace()
-        # Hidden until `start`: `busy` may open the display before the number of steps
-        # is known.
+        self._status = StatusLine()
+        # Hidden until `start`: `show_activity` may open the display before the number
+        # of steps is known.
         self._task = self._bars.add_task("", visible=False, status="")
 
-    def start(self, done: int, total: int) -> None:
-        """Shows the bar at `done` of `total` steps and resets the time estimate."""
-        self._pace = Pace(done, total)
-        self._bars.update(self._task, total=total, visible=True)
+    def start(self, step: int, num_steps: int) -> None:
+        """Shows the bar at `step` of `num_steps` and resets the time estimate."""
+        self._status = StatusLine(step, num_steps)
+        self._bars.update(self._task, total=num_steps, visible=True)
         self._refresh()
         self._bars.start()
 
     def advance(self, step: int) -> None:
         """Moves the bar to `step`."""
-        self._pace.advance(step)
+        self._status.advance(step)
         self._refresh()
 
-    def measure(self, loss: float, examples_per_second: float) -> None:
+    def report_metrics(self, loss: float, examples_per_second: float) -> None:
         """Updates the loss and throughput shown next to the bar."""
-        self._pace.measurement = format_measurement(loss, examples_per_second)
+        self._status.set_metrics(loss, examples_per_second)
         self._refresh()
 
     def _refresh(self) -> None:
-        pace = self._pace
-        self._bars.update(self._task, completed=pace.step, status=pace.format_line())
+        status = self._status
+        self._bars.update(self._task, completed=status.step, status=status.render())
 
     @contextlib.contextmanager
-    def busy(self, activity: str) -> Iterator[None]:
+    def show_activity(self, activity: str) -> Iterator[None]:
         """Shows a second row with `activity` and a timer while the block runs."""
         start = time.monotonic()
         # A task without a total is drawn as an indeterminate, pulsing bar.
@@ -79,7 +78,7 @@ class ProgressBar(Progress):
             yield
         finally:
             self._bars.remove_task(row)
-            self._pace.exclude(time.monotonic() - start)
+            self._status.exclude_time(time.monotonic() - start)
 
     def note(self, text: str) -> None:
         """Prints a permanent line above the bar."""
@@ -95,7 +94,7 @@ class _StatusColumn(ProgressColumn):
     """The text column to the right of the bar."""
 
     def render(self, task: Task) -> Text:
-        """Returns the status line, or the elapsed time for a row added by `busy`."""
+        """Returns the status line, or the elapsed time in an activity's row."""
         if task.total is None:
             return Text(format_duration(task.elapsed or 0.0))
         return Text(str(task.fields["status"]))

@@ -1,0 +1,40 @@
+"""Parses and validates JSON from run directories, downloads and sockets.
+
+Malformed input raises only `ValueError` or `TypeError`, which callers turn into a
+message that names its source.
+"""
+
+import json
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def parse_json(data: bytes) -> Any:
+    """Parses untrusted JSON.
+
+    Raises:
+        ValueError: If `data` is malformed or exceeds Python's recursion limit.
+    """
+    try:
+        return json.loads(data)
+    except RecursionError as error:
+        raise ValueError("nested too deeply") from error
+
+
+def check_type(cls: type[T], value: Any) -> T:
+    """Returns `value` after checking that its type is exactly `cls`.
+
+    Raises:
+        TypeError: If it has any other type, including a subclass of `cls`.
+
+    Example:
+        >>> check_type(int, 3)
+        3
+        >>> check_type(int, True)
+        Traceback (most recent call last):
+        TypeError: bool, not int
+    """
+    if type(value) is not cls:
+        raise TypeError(f"{type(value).__name__}, not {cls.__name__}")
+    return value
