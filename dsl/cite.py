@@ -17,7 +17,7 @@ from diamond.dsl.legality.timeline import (
     replicas_outermost_first,
     segments,
 )
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Average, Local, Synchronous
@@ -49,7 +49,7 @@ def read_references() -> dict[str, str]:
     return {re.split("[{,]", entry, maxsplit=2)[1]: entry for entry in entries}
 
 
-def citations(scheme: Scheme) -> dict[str, str]:
+def collect_citations(scheme: Scheme) -> dict[str, str]:
     """Returns the papers behind a scheme's distributed training algorithms.
 
     Papers on the model, the data and the optimizer are not included.
@@ -63,7 +63,7 @@ def citations(scheme: Scheme) -> dict[str, str]:
         >>> from diamond.dsl.vocabulary import Axis
         >>> site = Axis("site", 2)
         >>> scheme = Scheme("a", mesh=(site,), replicas=(preset("easgd", "site"),))
-        >>> list(citations(scheme))
+        >>> list(collect_citations(scheme))
         ['zhang2015deep']
     """
     keys: list[str] = []
@@ -104,7 +104,7 @@ def _cite_term(term: object, family: str) -> Iterator[str]:
     if entry is None:  # E.g. an optional term that is unset.
         return
     yield from entry.cites
-    for field in fields_of(entry.term):
+    for field in list_fields(entry.term):
         value = getattr(term, field.name)
         for cited_value, key in field.spec.cites:
             # `...` matches every non-default value.

@@ -138,7 +138,7 @@ def parse_term(family: str, text: str) -> Any:
     value = None
     if isinstance(item, tree.Let):
         # The checker reads every value against a declared argument, so synthesize one.
-        spec = ArgumentSpec(family=family, schedulable=True)
+        spec = ArgumentSpec(family=family, allows_schedule=True)
         field = Field(family, spec, hint=object, default=MISSING)
         value = read_value(item.value, field, Target("term", family, (family,)), ctx)
     if ctx.diagnostics or value is None:

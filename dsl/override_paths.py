@@ -11,9 +11,9 @@ from typing import TypeAlias
 from diamond.dsl.check.presets import load_preset
 from diamond.dsl.diagnostics.wording import SYNONYMS, join_words
 from diamond.dsl.syntax import tree
-from diamond.dsl.syntax.parser import with_span
+from diamond.dsl.syntax.parser import replace_spans
 from diamond.dsl.syntax.printer import build_node
-from diamond.dsl.vocabulary.arguments import Field, field_of
+from diamond.dsl.vocabulary.arguments import Field, find_field
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
 from diamond.dsl.vocabulary.tables import find_block_form, find_term
 from diamond.dsl.vocabulary.training import Train
@@ -27,7 +27,7 @@ def collect_constants(file: tree.File) -> dict[str, tree.Value]:
     return {let.name.text: let.value for let in file.constants}
 
 
-def statement_key(statement: tree.Statement) -> str | None:
+def get_statement_key(statement: tree.Statement) -> str | None:
     """Returns the path component that selects a statement, or None if it has none."""
     match statement:
         case tree.Setting(name):
@@ -46,7 +46,7 @@ def find_preset_value(block: tree.Block, name: tree.Name) -> tree.Value | None:
     for setting in preset.select(tree.Setting):
         if setting.name.text == name.text:
             # The preset's spans index another file, so point at the override instead.
-            return with_span(setting.value, name.span)
+            return replace_spans(setting.value, name.span)
     return None
 
 
@@ -73,7 +73,7 @@ def resolve_constant(file: tree.File, value: tree.Value | None) -> tree.Value | 
 def find_argument_field(word: str, argument: str, family: str | None) -> Field | None:
     """Returns the declaration of `argument` in the term called `word`, if any."""
     entry = find_term(word, family or "")
-    return field_of(entry.term, argument) if entry else None
+    return find_field(entry.term, argument) if entry else None
 
 
 def find_setting_field(block: tree.Block, name: str) -> Field | None:
@@ -82,7 +82,7 @@ def find_setting_field(block: tree.Block, name: str) -> Field | None:
     if block.label is not None:
         return find_argument_field(block.label.text, name, block.word.text)
     form = find_block_form(block.word.text)
-    return field_of(form.term, name) if form and form.term else None
+    return find_field(form.term, name) if form and form.term else None
 
 
 def takes_string(file: tree.File, path: NamePath) -> bool:
@@ -120,12 +120,12 @@ def _find_paths(file: tree.File, name: str) -> list[str]:
     for block in file.blocks:
         form = find_block_form(block.word.text)
         is_keyed_by_axis = form is not None and form.body != "settings"
-        keys = [statement_key(statement) for statement in block.statements]
+        keys = [get_statement_key(statement) for statement in block.statements]
         if find_setting_field(block, name) or (is_keyed_by_axis and name in keys):
             paths.append(".".join([*block.path, name]))
     # The settings of `train` can be overridden even if the file omits the block.
-    if field_of(Train, name) and file.find_block("train") is None:
+    if find_field(Train, name) and file.find_block("train") is None:
         paths.append(f"train.{name}")
-    if not paths and any(signature.parameter(name) for signature in OPTIMIZERS):
+    if not paths and any(signature.find_parameter(name) for signature in OPTIMIZERS):
         paths.append(f"train.optimizer.{name}")
     return paths

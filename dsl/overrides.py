@@ -28,14 +28,14 @@ from diamond.dsl.override_paths import (
     find_argument_field,
     find_preset_value,
     find_setting_field,
+    get_statement_key,
     resolve_constant,
-    statement_key,
     suggest_path,
     takes_string,
 )
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse_statement
-from diamond.dsl.vocabulary.arguments import field_of
+from diamond.dsl.vocabulary.arguments import find_field
 from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS
@@ -102,7 +102,7 @@ def _parse_values(
     # The grammar only accepts statements, so wrap the value in one. Only a `link`
     # statement takes comma-separated values.
     in_hardware = len(path) == 2 and path[0].text == "hardware"
-    is_link = in_hardware and not field_of(Hardware, path[1].text)
+    is_link = in_hardware and not find_field(Hardware, path[1].text)
     prefix, suffix = ("hardware { link it = ", " }") if is_link else ("let it = ", "")
     item, errors = parse_statement(
         text.rstrip() + suffix, prefix, start, source_kind="override"
@@ -176,7 +176,7 @@ def _set_in_block(
     elif axis is not None:
         axes = [block.over.text for block in blocks.values() if block.over]
         _reject_path(f"the scheme has no `replicas over {axis.text}`", axis, axes)
-    elif form.term and (form.body == "settings" or field_of(form.term, rest[0].text)):
+    elif form.term and (form.body == "settings" or find_field(form.term, rest[0].text)):
         # All settings have defaults, so a missing block can simply be created.
         block = tree.Block(word, label=None, over=None, statements=(), span=word.span)
     else:
@@ -196,7 +196,7 @@ def _set_statement(
 ) -> tree.Block:
     """Edits the statement named by `path[0]`. The rest selects a part of its value."""
     key, *rest = path
-    statements = {statement_key(node): node for node in reversed(block.statements)}
+    statements = {get_statement_key(node): node for node in reversed(block.statements)}
     old = statements.get(key.text)
     field = find_setting_field(block, key.text)
     family = field.spec.family if field else None
@@ -291,7 +291,7 @@ def _set_in_value(
     callee, arguments = tree.split_call(old)
     # An optax argument may be written under its alias, e.g. `lr` for `learning_rate`.
     signature = find_signature(callee.text)
-    parameter = signature.parameter(name.text) if signature else None
+    parameter = signature.find_parameter(name.text) if signature else None
     spellings = {parameter.name, parameter.alias} if parameter else {name.text}
     field = find_argument_field(callee.text, name.text, family)
     argument_family = field.spec.family if field else None

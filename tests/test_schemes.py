@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import Phase, find, given, settings
 
 from diamond.dsl.legality import check_legality
-from diamond.dsl.vocabulary import Local, Nesterov, Scheduled, Synchronous, phases_of
+from diamond.dsl.vocabulary import Local, Nesterov, Scheduled, Synchronous, list_phases
 from tests.helpers.schemes import catalogue, schemes, tiny_batch, tiny_task
 
 
@@ -27,7 +27,7 @@ def test_the_catalogue_is_legal_and_its_names_differ():
 
 
 def rules(scheme):
-    return [[p.value for p in phases_of(r.consistency)] for r in scheme.replicas]
+    return [[p.value for p in list_phases(r.consistency)] for r in scheme.replicas]
 
 
 def test_every_kind_of_scheme_can_be_drawn():

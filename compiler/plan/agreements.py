@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from diamond.compiler.plan import Agreement
 from diamond.dsl import vocabulary
-from diamond.dsl.vocabulary import Phase, Replicas, phases_of
+from diamond.dsl.vocabulary import Phase, Replicas, list_phases
 from diamond.dsl.vocabulary.scheme import Centralization, Compression
 from diamond.dsl.vocabulary.traits import exchanges_gradients
 
@@ -52,8 +52,8 @@ def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
         >>> [(agreement.start, agreement.stop) for agreement in merged]
         [(0, 10), (10, None)]
     """
-    centralizations: tuple[Phase[Any], ...] = phases_of(block.centralization)
-    consistencies: tuple[Phase[Any], ...] = phases_of(block.consistency)
+    centralizations: tuple[Phase[Any], ...] = list_phases(block.centralization)
+    consistencies: tuple[Phase[Any], ...] = list_phases(block.consistency)
     codecs = expand_codec_phases(block.compression)
     boundaries = {phase.start for phase in (*centralizations, *consistencies)}
     boundaries.update(phase.start for phase in codecs)
@@ -109,7 +109,7 @@ def expand_codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
         [0, 100]
     """
     phases: list[CodecPhase] = []
-    for origin, phase in enumerate(phases_of(compression)):
+    for origin, phase in enumerate(list_phases(compression)):
         start = phase.start
         for value, length in _list_stages(phase.value):
             stop = phase.stop if length is None else start + length

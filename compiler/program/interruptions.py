@@ -18,7 +18,7 @@ import math
 from typing import Any, NamedTuple
 
 from diamond.dsl.diagnostics.wording import format_count, format_table
-from diamond.dsl.vocabulary import Coded, Scheme, phases_of
+from diamond.dsl.vocabulary import Coded, Scheme, list_phases
 
 # The step time is unknown before a run, so several are tabulated. A time of 0 gives the
 # upper bound on goodput.
@@ -82,7 +82,7 @@ def estimate_interruptions(scheme: Scheme) -> dict[str, InterruptionCost]:
         return costs
 
     # If the sync period changes over time, use the longest, which favors the mesh.
-    rules = [p.value for p in phases_of(replicas.consistency) if p.start < steps]
+    rules = [p.value for p in list_phases(replicas.consistency) if p.start < steps]
     period = min(max(getattr(rule, "every", 1) for rule in rules), steps)
     # A restarted island waits for the next sync, half a period on average.
     goodput = {

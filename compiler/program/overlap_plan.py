@@ -18,7 +18,7 @@ from diamond.compiler.step.bound_exchanges import (
     bind_exchanges,
     clause_key,
 )
-from diamond.dsl.vocabulary import Local, Pipelined, Scheme, phases_of
+from diamond.dsl.vocabulary import Local, Pipelined, Scheme, list_phases
 
 
 def has_delayed_means(scheme: Scheme) -> bool:
@@ -33,7 +33,7 @@ def has_delayed_means(scheme: Scheme) -> bool:
         True
     """
     for replicas in scheme.replicas:
-        for phase in phases_of(replicas.consistency):
+        for phase in list_phases(replicas.consistency):
             if isinstance(phase.value, Pipelined | Local) and phase.value.delay > 0:
                 return True
     return False

@@ -5,7 +5,7 @@ They are the second half of `docs/language.md`; a test holds the page against th
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from diamond.dsl.check.messages import family_noun
+from diamond.dsl.check.messages import describe_family
 from diamond.dsl.check.presets import PRESETS, load_preset
 from diamond.dsl.syntax.printer import (
     build_node,
@@ -14,7 +14,7 @@ from diamond.dsl.syntax.printer import (
     format_node,
     format_term,
 )
-from diamond.dsl.vocabulary.arguments import Field, fields_of
+from diamond.dsl.vocabulary.arguments import Field, list_fields
 from diamond.dsl.vocabulary.check_value import describe_expected
 from diamond.dsl.vocabulary.optax.signatures import (
     OPTIMIZERS,
@@ -24,7 +24,7 @@ from diamond.dsl.vocabulary.optax.signatures import (
 )
 from diamond.dsl.vocabulary.scheme import Axis, Link
 from diamond.dsl.vocabulary.tables import BLOCKS, FAMILIES, BlockForm, TermEntry
-from diamond.dsl.vocabulary.units import QUANTITIES, format_quantity, list_unit_names
+from diamond.dsl.vocabulary.units import QUANTITIES, format_quantity, format_unit_names
 
 # A family -> its heading, and where its members stand.
 PLACES = {
@@ -110,7 +110,9 @@ def _blocks() -> str:
 def _block(form: BlockForm) -> str:
     doc = f"{form.doc[0].upper()}{form.doc[1:]}: `{form.example}`"
     terms = filter(None, ({"axes": Axis, "links": Link}.get(form.body), form.term))
-    fields = [f for term in terms for f in fields_of(term) if not f.spec.identifier]
+    fields = [
+        f for term in terms for f in list_fields(term) if not f.spec.is_identifier
+    ]
     rows = [(f"`{field.name}`", *_described(field)) for field in fields]
     settings = [table(SETTINGS, rows)] if rows else []
     return "\n\n".join([f"### `{form.word}`", doc, *settings])
@@ -125,11 +127,11 @@ def _takes(field: Field) -> str:
     if family is None:
         return describe_expected(field)
     heading, _ = PLACES[family]
-    link = f"[{family_noun(family)}](#{heading.lower().replace(' ', '-')})"
+    link = f"[{describe_family(family)}](#{heading.lower().replace(' ', '-')})"
     if field.item is not None:
-        article = "an" if family_noun(family)[0] in "aeiou" else "a"
+        article = "an" if describe_family(family)[0] in "aeiou" else "a"
         return f"a list, each {article} {link}"
-    return f"{link}, may be scheduled" if field.spec.schedulable else link
+    return f"{link}, may be scheduled" if field.spec.allows_schedule else link
 
 
 def _default(field: Field) -> str:
@@ -148,7 +150,7 @@ def _units() -> str:
     rows = [
         (
             measure.noun,
-            list_unit_names(unit).replace(" or ", ", "),
+            format_unit_names(unit).replace(" or ", ", "),
             "no" if measure.allows_bare_number else "yes",
         )
         for unit, measure in QUANTITIES.items()
@@ -186,7 +188,7 @@ def arguments_of(term: type) -> Iterator[Cells]:
         >>> next(arguments_of(Elastic))[0]
         '`every`'
     """
-    for field in fields_of(term):
+    for field in list_fields(term):
         yield f"`{field.name}`", *_described(field)
 
 

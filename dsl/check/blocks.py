@@ -11,13 +11,13 @@ recorded in `ctx.invalid_paths`, which suppresses follow-on errors about it.
 from dataclasses import replace
 
 from diamond.dsl.check.context import INVALID, Context, Invalid, Target
-from diamond.dsl.check.include import fields_with_preset
+from diamond.dsl.check.include import apply_preset_defaults
 from diamond.dsl.check.messages import Owner, read_name, report_duplicate, suggest_owner
 from diamond.dsl.check.terms import read_arguments, read_term, read_value
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.arguments import field_of, fields_of
+from diamond.dsl.vocabulary.arguments import find_field, list_fields
 from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.scheme import (
     LINK_FIELDS,
@@ -96,9 +96,9 @@ def _read_settings(
     assert form.term is not None
     if form.body == "links":
         settings = [setting for setting in settings if _is_hardware_setting(setting)]
-    fields = tuple(fields_of(form.term))
+    fields = tuple(list_fields(form.term))
     if block.over is not None:
-        fields = fields_with_preset(block, path, ctx)
+        fields = apply_preset_defaults(block, path, ctx)
     owner = Owner(form.word, path, ctx.spans[path], is_block=True)
     values = read_arguments(settings, fields, owner, ctx)
     assert not isinstance(values, Invalid), "every setting of a block has a default"
@@ -169,7 +169,7 @@ def _is_hardware_setting(statement: tree.Statement) -> bool:
     # A link's value is never a call, so a call indicates a setting even if its name is
     # misspelled.
     return isinstance(statement, tree.Setting) and (
-        field_of(Hardware, statement.name.text) is not None
+        find_field(Hardware, statement.name.text) is not None
         or isinstance(statement.value, tree.CallNode)
     )
 
@@ -198,7 +198,7 @@ def _read_axes(block: tree.Block, ctx: Context) -> tuple[Axis, ...]:
     """Reads the `name = size` statements of `mesh`."""
     axes = []
     seen_names: dict[str, tree.Name] = {}
-    _, size_field = fields_of(Axis)
+    _, size_field = list_fields(Axis)
     for statement in block.select(tree.Setting):
         name = statement.name.text
         path = ("mesh", name)
@@ -279,7 +279,7 @@ def _read_strategies(block: tree.Block, ctx: Context) -> tuple[Parallel, ...]:
 def _read_shard_rules(block: tree.Block, ctx: Context) -> tuple[Shard, ...]:
     """Reads the `shard "pattern" (dims)` statements of `parallelism`."""
     rules: list[Shard] = []
-    pattern_field, _ = fields_of(Shard)
+    pattern_field, _ = list_fields(Shard)
     for index, statement in enumerate(block.select(tree.ShardRule)):
         path = ("shards", str(index))
         ctx.spans[path] = statement.pattern.span

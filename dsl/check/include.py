@@ -57,7 +57,7 @@ def _read_preset(name: str) -> dict[str, Any] | None:
     return values
 
 
-def fields_with_preset(
+def apply_preset_defaults(
     block: tree.Block, path: SchemePath, ctx: Context
 ) -> tuple[Field, ...]:
     """Returns the fields of a `replicas` block, with defaults from its preset, if any.

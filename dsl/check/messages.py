@@ -21,9 +21,9 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_argument, format_node
 from diamond.dsl.vocabulary.arguments import (
     Field,
-    field_of,
-    fields_of,
+    find_field,
     find_name_violation,
+    list_fields,
     to_identifier,
 )
 from diamond.dsl.vocabulary.check_value import describe_expected
@@ -87,7 +87,7 @@ def list_term_names(family: str) -> list[str]:
     return [entry.name for entry in FAMILIES[family] if entry.is_implemented]
 
 
-def family_noun(family: str) -> str:
+def describe_family(family: str) -> str:
     """Returns a family's display name, e.g. "outer optimizer" for `outer`."""
     return FAMILY_NOUNS.get(family, family)
 
@@ -124,7 +124,7 @@ def report_unknown_term(
         or _suggest_other_family(name.text, family)
         or suggest_preset(name.text, family, fuzzy=True)
     )
-    message = f"unknown {family_noun(family)} `{name.text}`"
+    message = f"unknown {describe_family(family)} `{name.text}`"
     expected = join_words(list_term_names(family)) or None
     return ctx.report("D023", message, name.span, expected=expected, help=help_text)
 
@@ -139,7 +139,7 @@ def _suggest_argument(
     if len(FAMILIES[family]) != 1:
         return None
     [entry] = FAMILIES[family]
-    for field in fields_of(entry.term):
+    for field in list_fields(entry.term):
         if word in field.spec.choices:
             others = [f", {format_argument(argument)}" for argument in arguments]
             return f"write `{entry.name}({field.name} = {word}{''.join(others)})`"
@@ -166,9 +166,9 @@ def suggest_owner(word: str) -> str | None:
             # The settings of `model` and `data` depend on the term in the header.
             if form.head == "term":
                 terms = [entry.term for entry in FAMILIES[form.word]]
-            if any(field_of(term, name) for term in terms):
+            if any(find_field(term, name) for term in terms):
                 return f"`{name}` is a setting of `{form.word}`"
-    if any(signature.parameter(word) for signature in OPTIMIZERS):
+    if any(signature.find_parameter(word) for signature in OPTIMIZERS):
         return f"`{word}` is an optimizer argument: `optimizer = adamw(lr = 3e-4)`"
     return None
 
@@ -177,8 +177,8 @@ def _suggest_other_family(word: str, family: str) -> str | None:
     """Names the family that `word` does belong to, or suggests writing a plugin."""
     for other in FAMILIES:
         if other != family and find_term(word, other):
-            article = "an" if family_noun(other)[0] in "aeiou" else "a"
-            return f"`{word}` is {article} {family_noun(other)}"
+            article = "an" if describe_family(other)[0] in "aeiou" else "a"
+            return f"`{word}` is {article} {describe_family(other)}"
     if family in ("model", "data", "loss"):
         return f"to add your own {family}, use `--plugin FILE.py` or the Python API"
     return None
@@ -195,7 +195,7 @@ def report_type_mismatch(
 def report_unimplemented_term(name: tree.Name, family: str, ctx: Context) -> Invalid:
     """Reports a term that is part of the language, but not implemented yet."""
     implemented = list_term_names(family)
-    omit_hint = f"remove it: no {family_noun(family)} is implemented yet"
+    omit_hint = f"remove it: no {describe_family(family)} is implemented yet"
     return ctx.report(
         "D035",
         f"`{name.text}` is part of the language, but this release does not "

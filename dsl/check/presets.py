@@ -18,7 +18,7 @@ from diamond.dsl.records import record
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse, parse_statement
 from diamond.dsl.syntax.printer import format_node
-from diamond.dsl.vocabulary.arguments import field_of
+from diamond.dsl.vocabulary.arguments import find_field
 from diamond.dsl.vocabulary.scheme import Replicas
 from diamond.dsl.vocabulary.tables import find_term
 
@@ -123,7 +123,7 @@ def suggest_preset(word: str, family: str, fuzzy: bool = False) -> str | None:
         >>> suggest_preset("sgp", "consistency")
         '`sgp` is a preset: write `include sgp` first in the block'
     """
-    if field_of(Replicas, family) is None:
+    if find_field(Replicas, family) is None:
         return None
     name = word.lower()
     if name in PRESET_NAMES:
@@ -147,7 +147,7 @@ def _add_arguments(text: str, family: str, arguments: Sequence[tree.Setting]) ->
     name, suggested = tree.split_call(item.value)
     entry = find_term(name.text, family)
     assert entry is not None
-    if not all(field_of(entry.term, argument.name.text) for argument in arguments):
+    if not all(find_field(entry.term, argument.name.text) for argument in arguments):
         return NUMERIC_ARGUMENT.sub("...", text)
     # The user's arguments come last, so they replace suggested ones of the same name.
     merged = {argument.name.text: argument for argument in (*suggested, *arguments)}

@@ -41,8 +41,8 @@ from diamond.dsl.vocabulary import units
 from diamond.dsl.vocabulary.arguments import (
     ArgumentSpec,
     Field,
-    fields_of,
     find_violation,
+    list_fields,
 )
 from diamond.dsl.vocabulary.check_value import describe_expected
 from diamond.dsl.vocabulary.phases import Scheduled
@@ -131,7 +131,7 @@ def _read_schedule(
     node: tree.ScheduleNode, field: Field, target: Target, ctx: Context
 ) -> Scheduled[Any] | Invalid:
     """Evaluates `X for N steps, then Y` to a `Scheduled`."""
-    if not field.spec.schedulable:
+    if not field.spec.allows_schedule:
         return ctx.report(
             "D033",
             f"{target} cannot be scheduled",
@@ -140,7 +140,7 @@ def _read_schedule(
             help="`X for N steps, then Y` only applies to an entire `replicas` clause",
         )
     # A phase could name a constant that is a schedule, and schedules must not nest.
-    spec = dataclasses.replace(field.spec, schedulable=False)
+    spec = dataclasses.replace(field.spec, allows_schedule=False)
     phase_field = dataclasses.replace(field, spec=spec)
     values = [
         read_value(value, phase_field, target.child(str(index)), ctx)
@@ -196,7 +196,7 @@ def read_term(
     if not entry.is_implemented:
         report_unimplemented_term(name, family, ctx)
     owner = Owner(entry.name, target.path, name.span, is_block)
-    values = read_arguments(arguments, tuple(fields_of(entry.term)), owner, ctx)
+    values = read_arguments(arguments, tuple(list_fields(entry.term)), owner, ctx)
     return INVALID if values is INVALID else entry.term(**values)
 
 

@@ -23,7 +23,7 @@ from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
 from diamond.dsl.vocabulary import units
-from diamond.dsl.vocabulary.arguments import Field, field_of
+from diamond.dsl.vocabulary.arguments import Field, find_field
 from diamond.dsl.vocabulary.check_value import check_value, describe_expected
 from diamond.dsl.vocabulary.optax.check_call import (
     EXPECTED_OPTIMIZER,
@@ -106,7 +106,7 @@ def _read_text(
     """Evaluates a bare name or a quoted string to a `str`."""
     needs_quotes = not field.spec.is_unquoted
     has_quotes = isinstance(node, tree.String)
-    if isinstance(node, tree.Name) and field.spec.quotes_optional:
+    if isinstance(node, tree.Name) and field.spec.allows_bare_name:
         return node.text
     if isinstance(node, tree.Name) and needs_quotes:
         return _report_unknown_constant(node, field, target, ctx)
@@ -123,7 +123,7 @@ def _read_text(
 def _suggest_clause(word: str) -> str | None:
     """Returns a help line if `word` is a valid value for a setting of `replicas`."""
     for family in FAMILIES:
-        if field_of(Replicas, family) and find_term(word, family):
+        if find_field(Replicas, family) and find_term(word, family):
             return f"`{word}` belongs to {family}: `{family} = {word}`"
     return None
 
@@ -217,7 +217,7 @@ def _read_call(
     seen_names: dict[str, tree.Name] = {}
     values: dict[str, Any] = {}
     for argument in arguments:
-        parameter = signature.parameter(argument.name.text)
+        parameter = signature.find_parameter(argument.name.text)
         # Unknown names were reported above.
         if parameter is None:
             continue

@@ -13,7 +13,7 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.centralization import Restriction
 from diamond.dsl.legality.finding import Finding, warn_no_effect
 from diamond.dsl.legality.timeline import iter_segments, iter_zero_codecs
-from diamond.dsl.vocabulary.arguments import field_of
+from diamond.dsl.vocabulary.arguments import find_field
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
 from diamond.dsl.vocabulary.compression import (
     Dgc,
@@ -187,7 +187,7 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
     ]
     for codec in codecs:
         # The vocabulary marks a codec as biased by defaulting `feedback` to true.
-        field = field_of(type(codec.term), "feedback")
+        field = find_field(type(codec.term), "feedback")
         is_biased = field is not None and field.default is True
         has_feedback = getattr(codec.term, "feedback", True)
         if has_feedback or not is_biased or isinstance(codec.term, RandomK):

@@ -27,7 +27,7 @@ from diamond.dsl.legality.timeline import (
 from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.traits import exchange_period, is_streaming
+from diamond.dsl.vocabulary.traits import get_exchange_period, is_streaming
 
 
 def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
@@ -37,8 +37,8 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
     from the outer sync.
     """
     for outer, inner in overlapping_segments(scheme, *SYNC_CLAUSES):
-        period = exchange_period(*outer.terms)
-        inner_period = exchange_period(*inner.terms)
+        period = get_exchange_period(*outer.terms)
+        inner_period = get_exchange_period(*inner.terms)
         # An axis that exchanges gradients has no parameter sync period.
         if period is None or inner_period is None:
             continue

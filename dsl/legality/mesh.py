@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.legality.finding import CLAUSES, Finding, SchemePath
 from diamond.dsl.legality.timeline import clause_phases
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.parallelism import Ensemble
-from diamond.dsl.vocabulary.phases import Auto, phases_of
+from diamond.dsl.vocabulary.phases import Auto, list_phases
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import FAMILIES
 
@@ -137,7 +137,7 @@ def check_size_limits(scheme: Scheme) -> Iterator[Finding]:
             )
     for replicas in scheme.replicas:
         for clause in CLAUSES:
-            count = len(phases_of(getattr(replicas, clause)))
+            count = len(list_phases(getattr(replicas, clause)))
             if count > MAX_PHASES:
                 yield Finding(
                     "D037",
@@ -174,7 +174,7 @@ def _find_unimplemented(
     if not row.is_implemented:
         message = f"`{row.name}` {NOT_IMPLEMENTED}"
         yield Finding("D035", message, path, expected=join_words(implemented) or None)
-    for field in fields_of(type(term)):
+    for field in list_fields(type(term)):
         value = getattr(term, field.name)
         # An argument can itself be a term, e.g. the outer optimizer of `local`.
         if field.spec.family and value is not None:

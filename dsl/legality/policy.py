@@ -14,7 +14,7 @@ from diamond.dsl.legality.timeline import Segment, iter_segments
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.traits import exchange_period
+from diamond.dsl.vocabulary.traits import get_exchange_period
 
 
 def find_inter_site_axis(scheme: Scheme) -> Axis | None:
@@ -55,7 +55,7 @@ def _check_segment(
     """Checks one range of steps with a constant topology, sync rule and codec."""
     topology, rule, codec = segment.phases
     # A period of None means that gradients are exchanged, which happens at every step.
-    period = exchange_period(topology.term, rule.term) or 1
+    period = get_exchange_period(topology.term, rule.term) or 1
     path = (*rule.path, "every") if hasattr(rule.term, "every") else rule.path
     if period < policy.every:
         yield _make_violation(

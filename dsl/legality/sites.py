@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import iter_phases, iter_segments
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
 from diamond.dsl.vocabulary.compression import OneBit
 from diamond.dsl.vocabulary.consistency import Proximal, Scaffold
@@ -99,7 +99,9 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
     if data is None:
         return
     # Data sources name their path arguments differently, so search all strings.
-    values = {field.name: getattr(data, field.name) for field in fields_of(type(data))}
+    values = {
+        field.name: getattr(data, field.name) for field in list_fields(type(data))
+    }
     strings = {name: value for name, value in values.items() if isinstance(value, str)}
     per_site_arguments = [name for name, value in strings.items() if SITE in value]
     is_partitioned_by_file = isinstance(getattr(data, "partition", None), Files)

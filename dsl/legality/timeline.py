@@ -22,9 +22,9 @@ from diamond.dsl.records import record
 from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.parallelism import Zero
-from diamond.dsl.vocabulary.phases import Scheduled, phases_of
+from diamond.dsl.vocabulary.phases import Scheduled, list_phases
 from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
-from diamond.dsl.vocabulary.traits import exchange_kind
+from diamond.dsl.vocabulary.traits import get_algorithm_name
 
 TermT = TypeVar("TermT")
 # The two clauses that determine what an axis synchronizes and how often.
@@ -86,7 +86,7 @@ class Segment:
     @property
     def mode(self) -> str:
         """The name of the synchronization mode: `gossip`, or otherwise the rule."""
-        return exchange_kind(*self.terms)
+        return get_algorithm_name(*self.terms)
 
     @property
     def mode_path(self) -> SchemePath:
@@ -121,7 +121,7 @@ def clause_phases(replicas: Replicas, clause: str) -> list[ClausePhase]:
         return [ClausePhase(axis, path, schedule, 0, None)]
     return [
         ClausePhase(axis, (*path, str(index)), phase.value, phase.start, phase.stop)
-        for index, phase in enumerate(phases_of(schedule))
+        for index, phase in enumerate(list_phases(schedule))
     ]
 
 

@@ -258,7 +258,7 @@ def check_doubled_momentum(scheme: Scheme) -> Iterator[Finding]:
     """Warns if both Deep Gradient Compression and the optimizer apply momentum."""
     call = scheme.train.optimizer
     signature = find_signature(call.name, OPTIMIZERS)
-    parameter = signature.parameter("momentum") if signature else None
+    parameter = signature.find_parameter("momentum") if signature else None
     # Optimizers like SGD have an explicit `momentum` argument. Others, like Adam, are
     # assumed to have momentum unless they are listed as exceptions.
     has_momentum = signature is not None and call.name not in WITHOUT_MOMENTUM

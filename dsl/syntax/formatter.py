@@ -24,7 +24,7 @@ from diamond.dsl.syntax.printer import (
     format_key,
     format_node,
 )
-from diamond.dsl.syntax.tree_builder import span_of
+from diamond.dsl.syntax.tree_builder import get_span
 
 LINE_WIDTH = 88
 INDENT = 2
@@ -111,7 +111,7 @@ class _Formatter:
     def __init__(self, source: Source) -> None:
         self.source = source
         comments = [token for token in lex(source) if token.type == "COMMENT"]
-        self.comment_starts = [span_of(token).start for token in comments]
+        self.comment_starts = [get_span(token).start for token in comments]
         self.comments = [token.rstrip() for token in comments]
 
     def format_file(self, file: tree.File) -> list[str]:

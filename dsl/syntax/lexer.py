@@ -21,9 +21,9 @@ from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.records import record
 from diamond.dsl.syntax.grammar import iter_raw_tokens
-from diamond.dsl.syntax.tree_builder import parse_number, span_of
+from diamond.dsl.syntax.tree_builder import get_span, parse_number
 from diamond.dsl.vocabulary.arguments import to_identifier
-from diamond.dsl.vocabulary.units import canonical_unit
+from diamond.dsl.vocabulary.units import respell_unit
 
 # These limits bound the time, memory and recursion depth spent on hostile input.
 MAX_BYTES = 2**20
@@ -87,7 +87,7 @@ def lex(source: Source) -> list[Token]:
     tokens = list(islice(iter_raw_tokens(text), MAX_TOKENS + 1))
     if len(tokens) > MAX_TOKENS:
         message = f"more than {MAX_TOKENS:,} tokens"
-        raise SchemeError((Diagnostic("D015", message, span_of(tokens[-1])),))
+        raise SchemeError((Diagnostic("D015", message, get_span(tokens[-1])),))
     return tokens
 
 
@@ -153,7 +153,7 @@ def prepare_tokens(
         if error:
             errors.append(error)
         if token.type == "BAD_STRING" and not _is_closed(token):
-            unclosed_strings.add(span_of(token).start)
+            unclosed_strings.add(get_span(token).start)
     items = _drop_continuation_newlines(items)
     items.append(Token("$END", "", start_pos=end, end_pos=end))
     brackets = pair_brackets(items)
@@ -171,7 +171,7 @@ def _diagnose_token(token: Token, is_value: bool) -> Diagnostic | None:
                 parse_number(token)
             except ValueError as reason:
                 message = f"number out of range: {reason}"
-                return Diagnostic("D008", message, span_of(token))
+                return Diagnostic("D008", message, get_span(token))
         case "BAD_NUMBER":
             return _explain_bad_number(token)
         case "BAD_STRING":
@@ -188,28 +188,30 @@ def _explain_bad_number(token: Token) -> Diagnostic:
     help_text = "valid numbers look like `20_000`, `0.5` or `3e-4`"
     if match := re.fullmatch(r"(-?[0-9]+(?:\.[0-9]+)?)([A-Za-z]+(?:/s)?)", text):
         number, unit = match.groups()
-        help_text = f"put a space before the unit: `{number} {canonical_unit(unit)}`"
+        help_text = f"put a space before the unit: `{number} {respell_unit(unit)}`"
     elif match := re.fullmatch(r"(-?)([0-9]+)?\.([0-9]+)?", text):
         sign, integer, fraction = match.groups(default="0")
         help_text = f"write `{sign}{integer}.{fraction}`"
-    return Diagnostic("D007", message, span_of(token), help=help_text)
+    return Diagnostic("D007", message, get_span(token), help=help_text)
 
 
 def _explain_bad_string(token: Token) -> Diagnostic:
     if not _is_closed(token):
         help_text = 'close it with `"` on the same line'
-        return Diagnostic("D006", "unterminated string", span_of(token), help=help_text)
+        return Diagnostic(
+            "D006", "unterminated string", get_span(token), help=help_text
+        )
     quote_style = "single" if token[0] == "'" else "typographic"
     help_text = f'write `"{shorten(token[1:-1])}"`'
     message = f"strings cannot use {quote_style} quotes"
-    return Diagnostic("D006", message, span_of(token), '`"`', help_text)
+    return Diagnostic("D006", message, get_span(token), '`"`', help_text)
 
 
 def _explain_bad_name(token: Token, is_value: bool) -> Diagnostic:
     if is_value and PurePath(token).suffix in FILE_EXTENSIONS:
         message = f"unquoted file name `{shorten(token)}`"
         help_text = f'put it in quotes: "{shorten(token)}"'
-        return Diagnostic("D009", message, span_of(token), help=help_text)
+        return Diagnostic("D009", message, get_span(token), help=help_text)
     # Deleting the valid characters leaves the first offending one in front.
     character = re.sub(r"\w", "", token, flags=re.ASCII)[0]
     description = f"`{character}`"
@@ -219,7 +221,7 @@ def _explain_bad_name(token: Token, is_value: bool) -> Diagnostic:
     return Diagnostic(
         "D009",
         f"a name cannot contain {description}",
-        span_of(token),
+        get_span(token),
         expected="letters a-z, digits and `_`",
         help=f"write `{shorten(name)}`" if name.isascii() else None,
     )
@@ -275,7 +277,7 @@ def pair_brackets(tokens: list[Token]) -> dict[int, int]:
             open_brackets.append(index)
             if len(open_brackets) > MAX_DEPTH:
                 message = f"brackets nested more than {MAX_DEPTH} deep"
-                raise SchemeError((Diagnostic("D016", message, span_of(token)),))
+                raise SchemeError((Diagnostic("D016", message, get_span(token)),))
         elif opener := OPENER_OF.get(token.type):
             # Search outwards for the partner. `)` and `]` cannot match across a `{`.
             stop_types = (opener, "LBRACE")

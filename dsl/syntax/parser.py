@@ -26,7 +26,7 @@ from diamond.dsl.syntax.lexer import (
 )
 from diamond.dsl.syntax.recovery import ErrorState, find_token_fix, is_block_unclosed
 from diamond.dsl.syntax.syntax_errors import explain_error
-from diamond.dsl.syntax.tree_builder import span_of
+from diamond.dsl.syntax.tree_builder import get_span
 
 T = TypeVar("T")
 KEYWORDS = {"SCHEME", "LET", "INCLUDE", "LINK", "OVER", "FOR", "THEN", "SHARD"}
@@ -151,7 +151,7 @@ class RecoveringParser:
         if token.type == "SCHEME" and self.has_statement and starts_statement:
             message = "`scheme` is not the first statement"
             fix = "name the scheme once, at the top of the file"
-            self.errors.append(Diagnostic("D014", message, span_of(token), help=fix))
+            self.errors.append(Diagnostic("D014", message, get_span(token), help=fix))
         if token.type == "LBRACE":
             self.open_braces.append(self.index)
         elif token.type == "RBRACE":
@@ -287,7 +287,7 @@ def parse_statement(
     return item, tuple(shift_spans(error, offset) for error in errors)
 
 
-def with_span(node: T, span: Span) -> T:
+def replace_spans(node: T, span: Span) -> T:
     """Returns a copy of `node` with every nested span replaced by `span`."""
     return _map_spans(node, lambda _: span)
 

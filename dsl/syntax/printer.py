@@ -10,7 +10,7 @@ from functools import partial
 
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.arguments import Field, fields_of
+from diamond.dsl.vocabulary.arguments import Field, list_fields
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
 from diamond.dsl.vocabulary.tables import term_name
@@ -56,7 +56,7 @@ def build_node(
 
     Example:
         >>> from diamond.dsl.vocabulary import Cast
-        >>> [format_node(build_node(f.default, f)) for f in fields_of(Cast)]
+        >>> [format_node(build_node(f.default, f)) for f in list_fields(Cast)]
         ['bf16', 'false', '[]']
     """
     build_child = partial(build_node, with_defaults=with_defaults, span=span)
@@ -120,7 +120,7 @@ def build_settings(
             if value is not None:
                 add_setting(short_names.get(name, name), value)
     else:
-        for field in fields_of(type(term)):
+        for field in list_fields(type(term)):
             value = getattr(term, field.name)
             omitted_value = None if with_defaults else field.default
             if value != omitted_value:

@@ -20,8 +20,8 @@ from diamond.dsl.syntax.recovery import (
     lacks_phase_length,
     respell_grouped_number,
 )
-from diamond.dsl.syntax.tree_builder import span_of
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.syntax.tree_builder import get_span
+from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.tables import FAMILIES, find_term
 
@@ -72,7 +72,7 @@ def _explain_unclosed_block(state: ErrorState) -> Diagnostic | None:
     if state.open_brace is None or not is_block_unclosed(state):
         return None
     at_end = state.token.type == "$END"
-    expected_at = span_of(state.token if at_end else state.first_token)
+    expected_at = get_span(state.token if at_end else state.first_token)
     return _unclosed_error(state.tokens.items[state.open_brace], expected_at)
 
 
@@ -87,7 +87,7 @@ def _explain_unclosed_bracket(state: ErrorState) -> Diagnostic | None:
     for index in reversed(range(state.statement_start, state.index)):
         token = state.tokens.items[index]
         if token.type in openers and index not in state.tokens.closing_brackets:
-            return _unclosed_error(token, span_of(state.token))
+            return _unclosed_error(token, get_span(state.token))
     return None
 
 
@@ -98,7 +98,7 @@ def _unclosed_error(bracket: Token, expected_at: Span) -> Diagnostic:
         f"`{bracket}` is never closed",
         Span(expected_at.start, expected_at.start),
         expected=f"`{CLOSING_BRACKET[bracket]}`",
-        labels=(Label(span_of(bracket), "opened here"),),
+        labels=(Label(get_span(bracket), "opened here"),),
     )
 
 
@@ -108,7 +108,7 @@ def _explain_unopened_bracket(state: ErrorState) -> Diagnostic | None:
     if state.token.type not in OPENER_OF or state.index in partners.values():
         return None
     message = f"unmatched `{state.token}`"
-    return Diagnostic("D012", message, span_of(state.token), help="remove it")
+    return Diagnostic("D012", message, get_span(state.token), help="remove it")
 
 
 def _explain_unnamed_argument(state: ErrorState) -> Diagnostic | None:
@@ -131,7 +131,7 @@ def _explain_unnamed_argument(state: ErrorState) -> Diagnostic | None:
         name = _first_argument_name(call[0]) or name
     message = f"argument `{shorten(value)}` must be passed by name"
     help_text = f"write `{name} = {shorten(value)}`"
-    return Diagnostic("D013", message, span_of(value), help=help_text)
+    return Diagnostic("D013", message, get_span(value), help=help_text)
 
 
 def _first_argument_name(word: str) -> str | None:
@@ -141,7 +141,7 @@ def _first_argument_name(word: str) -> str | None:
         return next((parameter.short_name for parameter in signature.parameters), None)
     for family in FAMILIES:
         if entry := find_term(word, family):
-            for field in fields_of(entry.term):
+            for field in list_fields(entry.term):
                 return field.name
     return None
 
@@ -153,7 +153,7 @@ def _explain_missing_length(state: ErrorState) -> Diagnostic | None:
     return Diagnostic(
         "D010",
         "a phase before `then` has no length",
-        span_of(state.token),
+        get_span(state.token),
         expected="`for` and a number of steps",
         help=PHASE_LENGTH_HELP,
     )
@@ -168,7 +168,7 @@ def _explain_missing_link(state: ErrorState) -> Diagnostic | None:
     name = shorten(state.first_token)
     message = f"`link` is missing before `{name}`"
     return Diagnostic(
-        "D010", message, span_of(state.first_token), f"`link {name} = ...`"
+        "D010", message, get_span(state.first_token), f"`link {name} = ...`"
     )
 
 
@@ -180,7 +180,7 @@ def _explain_unexpected_token(state: ErrorState) -> Diagnostic:
     return Diagnostic(
         "D005" if state.token.type == "UNKNOWN" else "D010",
         f"unexpected {_describe_token(state.token, state.source_kind)}",
-        span_of(state.token),
+        get_span(state.token),
         expected=f"`{fix.replacement}`" if fix else next(descriptions, None),
         help=fix.help_text if fix else _suggest_fix(state),
     )

@@ -20,7 +20,7 @@ MAX_DIGITS = 400  # Converting a literal takes time quadratic in its length.
 Child = Any
 
 
-def span_of(child: Child) -> Span:
+def get_span(child: Child) -> Span:
     """Returns the span of a token or a node."""
     if isinstance(child, Token):
         assert child.start_pos is not None and child.end_pos is not None
@@ -32,11 +32,11 @@ def _total_span(children: Sequence[Child]) -> Span:
     """Returns the span from the first child to the last, or an empty span."""
     if not children:
         return Span(0, 0)
-    return span_of(children[0]).to(span_of(children[-1]))
+    return get_span(children[0]).to(get_span(children[-1]))
 
 
 def _to_name(token: Token) -> tree.Name:
-    return tree.Name(str(token), span_of(token))
+    return tree.Name(str(token), get_span(token))
 
 
 def _drop_tokens(children: Sequence[Child]) -> tuple[Child, ...]:

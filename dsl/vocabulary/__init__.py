@@ -16,7 +16,7 @@ from diamond.dsl.vocabulary.phases import AUTO as AUTO
 from diamond.dsl.vocabulary.phases import Epochs as Epochs
 from diamond.dsl.vocabulary.phases import Phase as Phase
 from diamond.dsl.vocabulary.phases import Scheduled as Scheduled
-from diamond.dsl.vocabulary.phases import phases_of as phases_of
+from diamond.dsl.vocabulary.phases import list_phases as list_phases
 from diamond.dsl.vocabulary.policy import Policy as Policy
 from diamond.dsl.vocabulary.scheme import Axis as Axis
 from diamond.dsl.vocabulary.scheme import Link as Link

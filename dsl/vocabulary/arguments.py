@@ -18,8 +18,8 @@ from diamond.dsl.records import record
 from diamond.dsl.vocabulary.phases import Scheduled
 from diamond.dsl.vocabulary.type_hints import (
     SCALAR_TYPES,
-    classes_of,
-    item_type_of,
+    find_item_type,
+    list_classes,
     matches_hint,
 )
 
@@ -48,12 +48,12 @@ class ArgumentSpec:
         choices: The allowed strings. Empty allows any.
         family: If the value is itself a term, the key in `tables.FAMILIES` of the
             allowed terms, or `"optimizer"`.
-        schedulable: Whether `X for N steps, then Y` is allowed.
+        allows_schedule: Whether `X for N steps, then Y` is allowed.
         is_implemented: Whether the compiler supports non-default values.
-        identifier: Whether the value must be a valid name, written without quotes.
+        is_identifier: Whether the value must be a valid name, written without quotes.
         allows_epochs: Whether a number of steps may also be given in epochs.
         length: Required length of a list. None allows any.
-        quotes_optional: Whether quotes are optional for a string that is a valid name.
+        allows_bare_name: Whether quotes are optional for a string that is a valid name.
         cites: `(value, BibTeX key)` pairs, cited if the argument has that value. `...`
             matches every non-default value.
     """
@@ -68,18 +68,18 @@ class ArgumentSpec:
     numbers: tuple[int, ...] = ()
     choices: tuple[str, ...] = ()
     family: str | None = None
-    schedulable: bool = False
+    allows_schedule: bool = False
     is_implemented: bool = True
-    identifier: bool = False
+    is_identifier: bool = False
     allows_epochs: bool = False
     length: int | None = None
-    quotes_optional: bool = False
+    allows_bare_name: bool = False
     cites: tuple[tuple[object, str], ...] = ()
 
     @property
     def is_unquoted(self) -> bool:
         """Whether string values must be written as bare names."""
-        return bool(self.choices) or self.identifier
+        return bool(self.choices) or self.is_identifier
 
 
 def arg(doc: str, *, default: Any = MISSING, **spec: Any) -> Any:
@@ -127,7 +127,7 @@ class Field:
     @property
     def scalar_types(self) -> tuple[type, ...]:
         """The scalar types (int, float, bool, str) that the annotation allows."""
-        return tuple(cls for cls in classes_of(self.hint) if cls in SCALAR_TYPES)
+        return tuple(cls for cls in list_classes(self.hint) if cls in SCALAR_TYPES)
 
     @property
     def is_numeric(self) -> bool:
@@ -137,7 +137,7 @@ class Field:
     @property
     def item(self) -> "Field | None":
         """The declaration of each item, if the argument takes a list."""
-        hint = item_type_of(self.hint)
+        hint = find_item_type(self.hint)
         if hint is None:
             return None
         spec = self.spec
@@ -155,7 +155,7 @@ class Term:
     """
 
     def __post_init__(self) -> None:
-        for field in fields_of(type(self)):
+        for field in list_fields(type(self)):
             if field.item is not None:
                 freeze_list(self, field.name)
             value = getattr(self, field.name)
@@ -179,7 +179,7 @@ def _explain_type(value: object, field: Field) -> str:
     expected = format_type(field.hint)
     if isinstance(value, type):  # `outer=Nesterov` without the parentheses
         name = value.__name__
-        is_allowed = issubclass(value, classes_of(field.hint))
+        is_allowed = issubclass(value, list_classes(field.hint))
         help_text = f": call it, `{name}(...)`" if is_allowed else ""
         return f"{expected}, not the class {name}{help_text}"
     if isinstance(value, tuple) and field.item is not None:
@@ -192,7 +192,7 @@ def _explain_type(value: object, field: Field) -> str:
     return text
 
 
-def fields_of(cls: type) -> tuple[Field, ...]:
+def list_fields(cls: type) -> tuple[Field, ...]:
     """Returns the arguments of a term, in the order of their declaration."""
     # The cache is a separate function because mypy rejects `type[T]` as its argument.
     return _read_fields(cls)
@@ -207,9 +207,9 @@ def _read_fields(cls: type) -> tuple[Field, ...]:
     )
 
 
-def field_of(cls: type, name: str) -> Field | None:
+def find_field(cls: type, name: str) -> Field | None:
     """Returns the declaration of the argument `name`, or None if there is none."""
-    return next((field for field in fields_of(cls) if field.name == name), None)
+    return next((field for field in list_fields(cls) if field.name == name), None)
 
 
 def find_violation(value: object, spec: ArgumentSpec) -> str | None:
@@ -220,7 +220,7 @@ def find_violation(value: object, spec: ArgumentSpec) -> str | None:
         least 1, not 0". None if the value is valid.
     """
     if isinstance(value, Scheduled):
-        if not spec.schedulable:
+        if not spec.allows_schedule:
             return "cannot be scheduled"
         return find_violation(tuple(item for item, _ in value.phases), spec)
     if isinstance(value, tuple):
@@ -238,7 +238,7 @@ def find_violation(value: object, spec: ArgumentSpec) -> str | None:
 def _find_text_violation(value: str, spec: ArgumentSpec) -> str | None:
     if spec.choices and value not in spec.choices:
         return f"must be one of {', '.join(spec.choices)}, not `{value}`"
-    if spec.identifier:
+    if spec.is_identifier:
         return find_name_violation(value)
     # The language has no escape sequences, so such a string could not be written out.
     if '"' in value or not value.isprintable():
@@ -317,8 +317,8 @@ def format_type(hint: object) -> str:
         >>> format_type(tuple[str, ...])
         'a tuple of str'
     """
-    names = [name for cls in classes_of(hint) for name in _class_names(cls)]
-    item = item_type_of(hint)
+    names = [name for cls in list_classes(hint) for name in _class_names(cls)]
+    item = find_item_type(hint)
     if item is not None:
         names.insert(0, f"a tuple of {format_type(item)}")
     return " or ".join(names)

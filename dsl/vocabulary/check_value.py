@@ -40,8 +40,8 @@ def check_value(
 
     Example:
         >>> from diamond.dsl.vocabulary import Local
-        >>> from diamond.dsl.vocabulary.arguments import field_of
-        >>> check_value(0, field_of(Local, "every"), "`every` of `local`").message
+        >>> from diamond.dsl.vocabulary.arguments import find_field
+        >>> check_value(0, find_field(Local, "every"), "`every` of `local`").message
         '`every` of `local` must be at least 1, not 0'
     """
     violation = find_violation(value, field.spec)
@@ -60,9 +60,9 @@ def describe_expected(field: Field) -> str:
     """Describes the valid values of an argument, for the `expected` line.
 
     Example:
-        >>> from diamond.dsl.vocabulary.arguments import field_of
+        >>> from diamond.dsl.vocabulary.arguments import find_field
         >>> from diamond.dsl.vocabulary import Local
-        >>> describe_expected(field_of(Local, "every"))
+        >>> describe_expected(find_field(Local, "every"))
         'a whole number of steps, at least 1'
     """
     spec = field.spec
@@ -81,12 +81,12 @@ def describe_expected(field: Field) -> str:
         return join_words(str(number) for number in spec.numbers)
     if spec.choices:
         return join_words(spec.choices)
-    if spec.identifier:
+    if spec.is_identifier:
         return "a name, without quotes"
     if bool in field.scalar_types:
         return "`true` or `false`"
     string_phrase = "a string in quotes"
-    if spec.quotes_optional:
+    if spec.allows_bare_name:
         string_phrase = f"a name, or {string_phrase}"
     if field.scalar_types == (str,):
         return string_phrase

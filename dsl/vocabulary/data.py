@@ -25,7 +25,7 @@ def _held_out_arg(default: float, alternative: str = "") -> Any:
 
 def _column_arg(contents: str) -> Any:
     """Declares an optional argument that names a table column."""
-    return arg(f"column of {contents}", default=None, quotes_optional=True)
+    return arg(f"column of {contents}", default=None, allows_bare_name=True)
 
 
 def _partition_arg() -> Any:
@@ -96,16 +96,16 @@ class Table(Term):
     """
 
     files: str = arg("file pattern or directory, relative to the scheme")
-    target: str = arg("target column", quotes_optional=True)
+    target: str = arg("target column", allows_bare_name=True)
     batch: int = arg("global batch size", default=256, minimum=1)
     inputs: tuple[str, ...] = arg(
         "input columns, with `*` as a wildcard; defaults to all otherwise unused "
         "columns",
         default=(),
-        quotes_optional=True,
+        allows_bare_name=True,
     )
     categories: tuple[str, ...] = arg(
-        "additional input columns to one-hot encode", default=(), quotes_optional=True
+        "additional input columns to one-hot encode", default=(), allows_bare_name=True
     )
     weight: str | None = _column_arg("per-example loss weights")
     scale: str = arg(

@@ -41,7 +41,7 @@ class CodecEntry(TermEntry):
         is_additive: The sum of the encodings is the encoding of the sum.
         needs_feedback: Training may not converge without error feedback, so the codec
             is rejected if feedback is unavailable, as under gossip.
-        gradients_only: The codec cannot be applied to parameter updates.
+        needs_gradients: The codec cannot be applied to parameter updates.
         defers_gradients: Most of each gradient is held back for later exchanges.
         shares_state: The codec keeps state that must be identical on all replicas, such
             as a learned basis, so no replica may miss an exchange.
@@ -51,7 +51,7 @@ class CodecEntry(TermEntry):
     encodes_vectors: bool = False
     is_additive: bool = False
     needs_feedback: bool = False
-    gradients_only: bool = False
+    needs_gradients: bool = False
     defers_gradients: bool = False
     shares_state: bool = False
 

@@ -22,7 +22,7 @@ _ERROR_ABBREVIATIONS = ("mse", "rmse", "mae", "mape", "nll", "ppl", "wer", "cer"
 
 def _metric_arg() -> Any:
     """Declares the `metric` argument of `Best` and `Patience`."""
-    return arg("name of an evaluation metric", default="loss", identifier=True)
+    return arg("name of an evaluation metric", default="loss", is_identifier=True)
 
 
 def _better_arg() -> Any:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
 
 CONFIG = "config.json"
@@ -214,7 +214,7 @@ def build_config(model: Transformer) -> dict[str, Any]:
     )
     # Read the config back to detect settings that the architecture cannot express.
     reloaded = Transformer(**parse_settings(config))
-    names = [field.name for field in fields_of(Transformer)]
+    names = [field.name for field in list_fields(Transformer)]
     for name, expected, actual in find_differences(model, reloaded, names):
         if name not in TRAINING_SETTINGS:
             raise ValueError(

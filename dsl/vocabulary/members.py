@@ -12,7 +12,7 @@ from typing import Any
 from diamond.dsl.vocabulary.centralization import ParameterServer
 from diamond.dsl.vocabulary.consistency import Asynchronous, Hogwild, StaleSynchronous
 from diamond.dsl.vocabulary.parallelism import Coded, Quorum
-from diamond.dsl.vocabulary.phases import phases_of
+from diamond.dsl.vocabulary.phases import list_phases
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 
 # Rules under which the server applies each gradient on arrival, without averaging.
@@ -42,10 +42,10 @@ def needs_server(replicas: Replicas) -> bool:
     """
     if isinstance(replicas.redundancy, Coded):
         return True
-    rule_phases = phases_of(replicas.consistency)
+    rule_phases = list_phases(replicas.consistency)
     if any(isinstance(phase.value, STALE_RULES) for phase in rule_phases):
         return True
-    topology_phases = phases_of(replicas.centralization)
+    topology_phases = list_phases(replicas.centralization)
     return any(isinstance(phase.value, ParameterServer) for phase in topology_phases)
 
 

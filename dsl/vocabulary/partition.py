@@ -36,7 +36,7 @@ class Files(Partition):
 class ByColumn(Partition):
     """Assigns the rows of a table to sites by the value in one column."""
 
-    name: str = arg("column with one distinct value per site", quotes_optional=True)
+    name: str = arg("column with one distinct value per site", allows_bare_name=True)
 
 
 @record

@@ -4,7 +4,7 @@ A `Scheduled` value switches between algorithms at fixed steps, as in
 
     consistency = synchronous for 500 steps, then local(every = 50)
 
-It is unrelated to optax's learning rate schedules. `phases_of` lets callers treat
+It is unrelated to optax's learning rate schedules. `list_phases` lets callers treat
 scheduled and constant settings alike.
 """
 
@@ -93,11 +93,11 @@ class Phase(Generic[T]):
     stop: int | None
 
 
-def phases_of(value: T | Scheduled[T]) -> tuple[Phase[T], ...]:
+def list_phases(value: T | Scheduled[T]) -> tuple[Phase[T], ...]:
     """Returns a setting's phases in absolute steps. A constant has a single phase.
 
     Example:
-        >>> phases_of(Scheduled((("a", 3), ("b", None))))
+        >>> list_phases(Scheduled((("a", 3), ("b", None))))
         (Phase(value='a', start=0, stop=3), Phase(value='b', start=3, stop=None))
     """
     if not isinstance(value, Scheduled):

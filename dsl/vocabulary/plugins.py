@@ -17,7 +17,7 @@ from inspect import Parameter
 from typing import Any, ClassVar, Literal
 
 from diamond.dsl.vocabulary.arguments import Term, arg
-from diamond.dsl.vocabulary.type_hints import SCALAR_TYPES, classes_of, item_type_of
+from diamond.dsl.vocabulary.type_hints import SCALAR_TYPES, find_item_type, list_classes
 
 _VARIADIC_KINDS = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -133,6 +133,6 @@ def _unwrap_literal(hint: object) -> tuple[object, dict[str, Any]]:
 
 def _is_configurable(hint: object) -> bool:
     """Whether a hint is a scalar type or a tuple of scalars, possibly optional."""
-    element_hint = item_type_of(hint) or hint
-    classes = [cls for cls in classes_of(element_hint) if cls is not type(None)]
+    element_hint = find_item_type(hint) or hint
+    classes = [cls for cls in list_classes(element_hint) if cls is not type(None)]
     return bool(classes) and all(cls in SCALAR_TYPES for cls in classes)

@@ -16,9 +16,9 @@ from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import (
     Term,
     arg,
-    fields_of,
     find_name_violation,
     freeze_list,
+    list_fields,
 )
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.centralization import Centralization as Centralization
@@ -34,7 +34,7 @@ from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
 from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss, PluginModel
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.training import Distill, Train
-from diamond.dsl.vocabulary.type_hints import item_type_of, matches_hint
+from diamond.dsl.vocabulary.type_hints import find_item_type, matches_hint
 
 _Block = TypeVar("_Block", Train, Distill)
 
@@ -43,7 +43,7 @@ _Block = TypeVar("_Block", Train, Distill)
 class Axis(Term):
     """A named axis of the device mesh. Each position along it is called a member."""
 
-    name: str = arg("name of the axis", identifier=True)
+    name: str = arg("name of the axis", is_identifier=True)
     size: int = arg("devices along the axis", minimum=1)
 
 
@@ -57,7 +57,7 @@ class Link(Term):
         >>> wan = Link("site", bandwidth=1e9, latency=0.03)
     """
 
-    axis: str = arg("name of the axis", identifier=True)
+    axis: str = arg("name of the axis", is_identifier=True)
     bandwidth: float = arg(
         "bandwidth available to one member; divide a shared link among its users",
         unit="bits_per_second",
@@ -73,7 +73,7 @@ class Parallel(Term):
     """Assigns a parallelism strategy, such as `Zero()` or `Tensor()`, to an axis."""
 
     strategy: Strategy = arg("parallelism strategy", family="strategy")
-    axis: str = arg("name of the axis", identifier=True)
+    axis: str = arg("name of the axis", is_identifier=True)
 
 
 @record
@@ -105,24 +105,24 @@ class Replicas(Term):
         >>> sites = Replicas("site", consistency=Local(every=50), compression=Int8())
     """
 
-    axis: str = arg("name of the axis", identifier=True)
+    axis: str = arg("name of the axis", is_identifier=True)
     centralization: Centralization | Auto | Scheduled[Centralization] = arg(
         "communication topology",
         default=AllReduce(),
         family="centralization",
-        schedulable=True,
+        allows_schedule=True,
     )
     consistency: Consistency | Auto | Scheduled[Consistency] = arg(
         "synchronization rule",
         default=Synchronous(),
         family="consistency",
-        schedulable=True,
+        allows_schedule=True,
     )
     compression: Compression | Auto | Scheduled[Compression] = arg(
         "encoding of the values that are sent",
         default=NoCompression(),
         family="compression",
-        schedulable=True,
+        allows_schedule=True,
     )
     redundancy: Redundancy | None = arg(
         "straggler mitigation", default=None, family="redundancy"
@@ -131,8 +131,10 @@ class Replicas(Term):
 
 # In a file, the axis is part of the syntax (`link site`, `replicas over site`), so only
 # the remaining fields are read as values.
-LINK_FIELDS = tuple(field for field in fields_of(Link) if field.name != "axis")
-REPLICAS_FIELDS = tuple(field for field in fields_of(Replicas) if field.name != "axis")
+LINK_FIELDS = tuple(field for field in list_fields(Link) if field.name != "axis")
+REPLICAS_FIELDS = tuple(
+    field for field in list_fields(Replicas) if field.name != "axis"
+)
 
 
 @record
@@ -182,7 +184,7 @@ class Scheme:
             raise ValueError(f"`name` of a scheme {violation}")
         # The fields are not declared with `arg`, so check them by their annotations.
         for field in fields(self):
-            if item_cls := item_type_of(field.type):
+            if item_cls := find_item_type(field.type):
                 freeze_list(self, field.name)
                 expected = f"a tuple of {item_cls.__name__}"
             else:
@@ -228,7 +230,7 @@ def replace_epochs(scheme: Scheme, steps_per_epoch: float) -> Scheme:
 
     def convert_durations(block: _Block) -> _Block:
         in_steps: dict[str, Any] = {}
-        for field in fields_of(type(block)):
+        for field in list_fields(type(block)):
             value = getattr(block, field.name)
             if field.spec.allows_epochs and isinstance(value, Epochs):
                 in_steps[field.name] = math.ceil(int(value) * steps_per_epoch)

@@ -160,7 +160,7 @@ COMPRESSION = (
         codecs.OneBit,
         cites=("tang2021bit",),
         shares_state=True,
-        gradients_only=True,
+        needs_gradients=True,
     ),
     CodecEntry(
         "topk",
@@ -180,7 +180,7 @@ COMPRESSION = (
         codecs.Dgc,
         cites=("lin2018deep",),
         shares_state=True,
-        gradients_only=True,
+        needs_gradients=True,
         defers_gradients=True,
     ),
     CodecEntry(

@@ -39,7 +39,7 @@ GOSSIP_CODECS: Terms = (
     *(row.term for row in COMPRESSION if row.is_blockwise and not row.needs_feedback),
 )
 GRADIENT_ONLY_CODECS: Terms = tuple(
-    row.term for row in COMPRESSION if row.gradients_only
+    row.term for row in COMPRESSION if row.needs_gradients
 )
 
 # The rules that each topology or reduction can be combined with.
@@ -74,7 +74,7 @@ def is_streaming(rule: object) -> bool:
     return rule.fragments > 1 or rule.delay > 0 or rule.merge > 0
 
 
-def exchange_period(centralization: object, rule: object) -> int | None:
+def get_exchange_period(centralization: object, rule: object) -> int | None:
     """Returns the steps between parameter exchanges, or None if gradients are sent."""
     if isinstance(rule, Consistency) and type(rule) not in GRADIENT_RULES:
         # A rule without an `every` argument exchanges parameters at each step.
@@ -83,7 +83,7 @@ def exchange_period(centralization: object, rule: object) -> int | None:
     return 1 if isinstance(centralization, Gossip) else None
 
 
-def exchange_kind(centralization: object, rule: object) -> str:
+def get_algorithm_name(centralization: object, rule: object) -> str:
     """Returns an axis's algorithm name for messages: `gossip`, or the rule's name."""
     return term_name(centralization if isinstance(centralization, Gossip) else rule)
 

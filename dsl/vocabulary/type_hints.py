@@ -13,23 +13,23 @@ from diamond.dsl.vocabulary.phases import Scheduled
 SCALAR_TYPES = (int, float, bool, str)
 
 
-def classes_of(hint: object) -> tuple[type, ...]:
+def list_classes(hint: object) -> tuple[type, ...]:
     """Returns the classes that a hint allows, omitting generics like `tuple[T, ...]`.
 
     Example:
-        >>> classes_of(int | None)
+        >>> list_classes(int | None)
         (<class 'int'>, <class 'NoneType'>)
     """
     return tuple(member for member in _split_union(hint) if isinstance(member, type))
 
 
-def item_type_of(hint: object) -> type | None:
+def find_item_type(hint: object) -> type | None:
     """Returns `T` if the hint allows `tuple[T, ...]`, and None otherwise.
 
     Example:
-        >>> item_type_of(tuple[str, ...]), item_type_of(str)
+        >>> find_item_type(tuple[str, ...]), find_item_type(str)
         (<class 'str'>, None)
-        >>> item_type_of(str | tuple[float, ...] | None)
+        >>> find_item_type(str | tuple[float, ...] | None)
         <class 'float'>
     """
     for member in _split_union(hint):
@@ -59,13 +59,13 @@ def matches_hint(value: object, hint: object) -> bool:
         True
     """
     if isinstance(value, tuple):
-        item_type = item_type_of(hint)
+        item_type = find_item_type(hint)
         if item_type is None:
             return False
         return all(matches_hint(item, item_type) for item in value)
     if isinstance(value, Scheduled):
         return all(matches_hint(phase_value, hint) for phase_value, _ in value.phases)
-    classes = classes_of(hint)
+    classes = list_classes(hint)
     # `bool` subclasses `int`, but `steps=True` should be an error.
     if isinstance(value, bool):
         return bool in classes

@@ -156,7 +156,7 @@ def _explain_mismatch(unit: str, quantity: Quantity | None) -> UnitMismatch:
         if unit in names:
             message = f"takes {noun}, not {QUANTITIES[actual].noun}"
             return UnitMismatch(message, expected)
-    suggestion = did_you_mean(canonical_unit(unit), candidates)
+    suggestion = did_you_mean(respell_unit(unit), candidates)
     return UnitMismatch(f"has an unknown unit `{unit}`", expected, suggestion)
 
 
@@ -186,21 +186,21 @@ UNIT_SYNONYMS = {
 }
 
 
-def canonical_unit(unit: str) -> str:
+def respell_unit(unit: str) -> str:
     """Returns Diamond's spelling of a unit, or `unit` itself if it has no synonym.
 
     Example:
-        >>> [canonical_unit(unit) for unit in ("Gbps", "Gb/s", "GB/s", "ms")]
+        >>> [respell_unit(unit) for unit in ("Gbps", "Gb/s", "GB/s", "ms")]
         ['Gbit/s', 'Gbit/s', 'GB/s', 'ms']
     """
     return UNIT_SYNONYMS.get(unit) or UNIT_SYNONYMS.get(unit.lower(), unit)
 
 
-def list_unit_names(quantity: Quantity) -> str:
+def format_unit_names(quantity: Quantity) -> str:
     """Lists the units of a quantity, for the language reference.
 
     Example:
-        >>> list_unit_names("steps")
+        >>> format_unit_names("steps")
         '`steps` or `step`'
     """
     return join_words(UNITS[quantity])

@@ -29,10 +29,10 @@ def cite(file: str, overrides: tuple[str, ...], output_format: str) -> None:
     but not for the model, data or optimizer.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
-    from diamond.dsl.cite import citations
+    from diamond.dsl.cite import collect_citations
 
     scheme, _ = load_scheme(file, overrides)
-    entries = citations(scheme)
+    entries = collect_citations(scheme)
     if output_format == "json":
         print_json([{"key": key, "bibtex": entry} for key, entry in entries.items()])
     elif entries:

@@ -31,7 +31,7 @@ from diamond.dsl.vocabulary import (
     Replicas,
     Scheme,
     Term,
-    phases_of,
+    list_phases,
 )
 from diamond.dsl.vocabulary.traits import exchanges_gradients, is_loose
 from diamond.runtime.reference import warmup
@@ -240,7 +240,7 @@ def make_replica_axes(
             agreement = Agreement(0, 0, AllReduce(), role, NoCompression())
             agreements: tuple[Agreement, ...] = (agreement,)
         else:
-            rules = tuple(phase.value for phase in phases_of(role.consistency))
+            rules = tuple(phase.value for phase in list_phases(role.consistency))
             agreements = _make_agreements(role)
         redundancy = getattr(role, "redundancy", None)
         replica_axis = ReplicaAxis(
@@ -264,9 +264,9 @@ def make_replica_axes(
 
 def _make_agreements(block: Replicas) -> tuple[Agreement, ...]:
     """Merges the three clause schedules of a `replicas` block into agreements."""
-    centralizations = phases_of(block.centralization)
-    rules = phases_of(block.consistency)
-    codecs = phases_of(block.compression)
+    centralizations = list_phases(block.centralization)
+    rules = list_phases(block.consistency)
+    codecs = list_phases(block.compression)
     phases = (*centralizations, *rules, *codecs)
     agreements: list[Agreement] = []
     for index, start in enumerate(sorted({phase.start for phase in phases})):

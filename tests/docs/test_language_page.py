@@ -12,7 +12,7 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import diagnose
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.vocabulary import FAMILIES
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.tables import BLOCKS
 from docs.generate.language import PLACES, reference
 
@@ -67,7 +67,7 @@ def test_every_term_and_argument_is_in_its_section(family: str) -> None:
     section = reference().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     for row in FAMILIES[family]:
         assert f"| `{row.name}` |" in section
-        for field in fields_of(row.term):
+        for field in list_fields(row.term):
             assert f"| | `{field.name}` |" in section
 
 

@@ -26,7 +26,7 @@ from diamond.dsl.vocabulary import (
     Train,
     Transformer,
 )
-from diamond.dsl.vocabulary.arguments import Field, fields_of
+from diamond.dsl.vocabulary.arguments import Field, list_fields
 
 KEYWORDS = ("over", "for", "then", "scheme", "steps", "true", "auto", "mesh")
 NAMES = st.one_of(
@@ -86,7 +86,7 @@ def members(family: str) -> st.SearchStrategy[Any]:
 
 def terms(row: TermEntry) -> st.SearchStrategy[Any]:
     """Draws the term of a row with arguments of its own."""
-    return st.builds(row.term, **{f.name: values(f) for f in fields_of(row.term)})
+    return st.builds(row.term, **{f.name: values(f) for f in list_fields(row.term)})
 
 
 @st.composite
@@ -145,7 +145,7 @@ def trains(*, blocks: bool) -> st.SearchStrategy[Train]:
         RATES,
         st.floats(0.0, 1.0),
     )
-    fields = {f.name: values(f) for f in fields_of(Train) if not f.spec.family}
+    fields = {f.name: values(f) for f in list_fields(Train) if not f.spec.family}
     fields["accumulate"] = st.sampled_from((1, 3))
     fields["pretrained"] = st.none() | st.just("weights.safetensors")
     if not blocks:

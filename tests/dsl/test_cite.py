@@ -6,7 +6,7 @@ import pytest
 
 from diamond.dsl.check.include import preset
 from diamond.dsl.check.presets import PRESETS
-from diamond.dsl.cite import citations, read_references
+from diamond.dsl.cite import collect_citations, read_references
 from diamond.dsl.vocabulary import (
     FAMILIES,
     AllReduce,
@@ -32,14 +32,14 @@ from diamond.dsl.vocabulary import (
     TopK,
     Zero,
 )
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.arguments import list_fields
 
 REFERENCES = read_references()
 
 
 def keys(*replicas: Replicas) -> list[str]:
     axes = tuple(Axis(one.axis, 2) for one in replicas)
-    return list(citations(Scheme("a", mesh=axes, replicas=replicas)))
+    return list(collect_citations(Scheme("a", mesh=axes, replicas=replicas)))
 
 
 def on(center: object = None, rule: object = None, codec: object = None) -> Replicas:
@@ -133,7 +133,7 @@ def test_the_outermost_axis_comes_first_and_nothing_comes_twice() -> None:
     mesh = (Axis("outer", 2), Axis("inner", 2), Axis("chip", 2))
     chips = Replicas("chip", consistency=Local(every=2), compression=TopK())
     scheme = Scheme("a", mesh=mesh, replicas=(inner, chips, outer))
-    assert list(citations(scheme)) == [
+    assert list(collect_citations(scheme)) == [
         "stich2018local",
         "mcmahan2017communication",
         "zhang2015deep",
@@ -155,7 +155,7 @@ def test_every_key_is_a_papers_and_every_paper_is_cited() -> None:
     rows = [row for family in FAMILIES.values() for row in family]
     named = {key for row in rows for key in row.cites}
     for row in rows:
-        for field in fields_of(row.term):
+        for field in list_fields(row.term):
             named |= {key for _, key in field.spec.cites}
     own = {
         "hinton2015distilling",
@@ -188,7 +188,7 @@ def test_what_is_distilled_is_cited_last() -> None:
     scheme = Scheme(
         "a", mesh=(Axis("seat", 2),), parallelism=(seats,), distill=Distill()
     )
-    assert list(citations(scheme)) == [
+    assert list(collect_citations(scheme)) == [
         "lakshminarayanan2017simple",
         "hansen1990neural",
         "hinton2015distilling",
@@ -199,7 +199,7 @@ def test_a_codec_under_zero_is_cited_after_it() -> None:
     def cited(term: Zero) -> list[str]:
         laid = (Parallel(term, "host"),)
         scheme = Scheme("a", mesh=(Axis("host", 2),), parallelism=laid)
-        return list(citations(scheme))
+        return list(collect_citations(scheme))
 
     assert cited(Zero()) == ["rajbhandari2020zero"]
     assert cited(Zero(2, Int8(feedback=False))) == [

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from diamond.dsl.vocabulary.arguments import ArgumentSpec, field_of
+from diamond.dsl.vocabulary.arguments import ArgumentSpec, find_field
 from diamond.dsl.vocabulary.tables import TermEntry, find_term
 
 
@@ -14,7 +14,7 @@ def without(family: str, word: str, argument: str | None = None) -> Iterator[Non
     assert row is not None
     part: TermEntry | ArgumentSpec = row
     if argument is not None:
-        field = field_of(row.term, argument)
+        field = find_field(row.term, argument)
         assert field is not None
         part = field.spec
     built = part.is_implemented

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diamond.dsl.vocabulary import NoCompression, Scheme, phases_of
+from diamond.dsl.vocabulary import NoCompression, Scheme, list_phases
 from tests.helpers.conversion import Pair, converted, converted_params, placed
 
 LEAST_SCALE = 0.02
@@ -92,7 +92,7 @@ def is_unrounded(scheme: Scheme) -> bool:
     codecs = [
         phase.value
         for replicas in scheme.replicas
-        for phase in phases_of(replicas.compression)
+        for phase in list_phases(replicas.compression)
     ]
     return all(isinstance(codec, NoCompression) for codec in codecs)
 

@@ -52,7 +52,7 @@ from diamond.dsl.vocabulary import (
     Ternary,
     TopK,
     Train,
-    phases_of,
+    list_phases,
 )
 
 STEPS = 20
@@ -256,7 +256,7 @@ def chosen_pairs(precision: str = "fp32") -> tuple[Scheme, ...]:
 
 def has_onebit(scheme: Scheme) -> bool:
     """Whether 1-bit Adam is among a scheme's codecs."""
-    phases = [p for block in scheme.replicas for p in phases_of(block.compression)]
+    phases = [p for block in scheme.replicas for p in list_phases(block.compression)]
     return any(isinstance(phase.value, OneBit) for phase in phases)
 
 

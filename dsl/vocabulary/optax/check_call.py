@@ -65,7 +65,7 @@ def check_call(
         if count > 1:
             yield (name,), Diagnostic("D026", f"`{name}` is specified more than once")
     for name, value in call.arguments:
-        parameter = signature.parameter(name)
+        parameter = signature.find_parameter(name)
         if parameter is None:
             continue
         argument_subject = f"`{parameter.short_name}` of `{call.name}`"
@@ -126,10 +126,10 @@ def check_argument_names(
     full_names = [parameter.name for parameter in signature.parameters]
     supplied = set()
     for name in names:
-        parameter = signature.parameter(name)
+        parameter = signature.find_parameter(name)
         if parameter is None:
             nearest = find_nearest(name, [*short_names, *full_names])
-            parameter = signature.parameter(nearest or "")
+            parameter = signature.find_parameter(nearest or "")
             message = f"`{signature.name}` has no argument `{shorten(name)}`"
             help_text = f"did you mean `{parameter.short_name}`?" if parameter else None
             expected = join_words(short_names)

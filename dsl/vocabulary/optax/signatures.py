@@ -73,7 +73,7 @@ class Signature:
     module: str
     doc: str = ""
 
-    def parameter(self, name: str) -> Parameter | None:
+    def find_parameter(self, name: str) -> Parameter | None:
         """Returns the parameter with this name or alias, or None."""
         return next((p for p in self.parameters if name in (p.name, p.alias)), None)
 
@@ -135,7 +135,7 @@ def find_signature(
     """Returns the signature called `name` in `table`, or None.
 
     Example:
-        >>> find_signature("sgd").parameter("lr").name
+        >>> find_signature("sgd").find_parameter("lr").name
         'learning_rate'
     """
     return next((signature for signature in table if signature.name == name), None)

@@ -11,7 +11,7 @@ from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.estimates import add_flops
 from diamond.compiler.program.program import ShardedBatch
-from diamond.dsl.cite import citations
+from diamond.dsl.cite import collect_citations
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.load import load_text
 from diamond.runtime.data.open import open_data
@@ -119,7 +119,7 @@ def test_the_plan_has_the_work_of_a_whole_group() -> None:
     text = program.explain()
     assert "2 times the compute" in text
     assert "over 24 of 48 examples" in text
-    assert "tandon2017gradient" in citations(program.scheme)
+    assert "tandon2017gradient" in collect_citations(program.scheme)
 
 
 @pytest.mark.parametrize(

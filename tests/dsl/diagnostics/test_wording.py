@@ -12,7 +12,7 @@ from diamond.dsl.diagnostics.wording import (
 )
 from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary import FAMILIES
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES
 from diamond.dsl.vocabulary.tables import BLOCKS
 
@@ -47,11 +47,11 @@ def test_every_other_word_leads_to_a_word_of_the_language() -> None:
     words = {form.word for form in BLOCKS}
     for rows in FAMILIES.values():
         words |= {row.name for row in rows}
-        fields = [field for row in rows for field in fields_of(row.term)]
+        fields = [field for row in rows for field in list_fields(row.term)]
         words |= {name for field in fields for name in field.spec.choices}
         words |= {field.name for field in fields}
     for form in BLOCKS:
-        fields = list(fields_of(form.term)) if form.term else []
+        fields = list(list_fields(form.term)) if form.term else []
         words |= {field.name for field in fields}
         words |= {name for field in fields for name in field.spec.choices}
     for signature in (*OPTIMIZERS, *SCHEDULES):

@@ -12,7 +12,7 @@ from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import diagnose
 from diamond.dsl.vocabulary import FAMILIES
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.tables import BLOCKS
 
 BROKEN = Path(__file__).parents[2] / "broken"
@@ -24,9 +24,9 @@ WORDS = sorted(
     | {"3", "0", "-1", "1.5", "1e300", "30 ms", "1 Gbit/s", "5 %", '"text"', "n", "a"}
     | {"{", "}", "(", ")", "=", ",", ";", "\n", "mesh { a = 2; b = 4 }\n", "[", "é"}
     | {form.word for form in BLOCKS}
-    | {f.name for form in BLOCKS if form.term for f in fields_of(form.term)}
+    | {f.name for form in BLOCKS if form.term for f in list_fields(form.term)}
     | {row.name for rows in FAMILIES.values() for row in rows}
-    | {f.name for rows in FAMILIES.values() for r in rows for f in fields_of(r.term)}
+    | {f.name for rows in FAMILIES.values() for r in rows for f in list_fields(r.term)}
 )
 
 

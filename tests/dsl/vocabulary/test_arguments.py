@@ -31,10 +31,10 @@ from diamond.dsl.vocabulary import (
     Synchronous,
     TopK,
     Train,
-    phases_of,
+    list_phases,
     term_name,
 )
-from diamond.dsl.vocabulary.arguments import fields_of
+from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.check_value import describe_expected
 from diamond.dsl.vocabulary.metrics import F1
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
@@ -123,7 +123,7 @@ def test_whole_numbers_pass_for_fractions() -> None:
 def test_clauses_take_auto_and_schedules() -> None:
     rule = Scheduled(((Synchronous(), 5), (Local(every=3), None)))
     assert Replicas("a", consistency=rule, compression=AUTO).consistency == rule
-    assert [(p.start, p.stop) for p in phases_of(rule)] == [(0, 5), (5, None)]
+    assert [(p.start, p.stop) for p in list_phases(rule)] == [(0, 5), (5, None)]
 
 
 def test_short_names_of_arguments_become_full() -> None:
@@ -137,7 +137,7 @@ def test_words_of_a_family_differ_and_are_documented(family: str) -> None:
     assert len({row.name for row in rows}) == len(rows)
     for row in rows:
         assert row.term.__doc__
-        assert all(field.spec.doc for field in fields_of(row.term))
+        assert all(field.spec.doc for field in list_fields(row.term))
 
 
 def test_the_word_of_a_term() -> None:
@@ -165,7 +165,7 @@ def test_a_plugin_may_take_a_literal_of_integers() -> None:
 def test_a_list_of_floats_is_not_described_as_strings() -> None:
     def mixture(weights: tuple[float, ...] = ()) -> None: ...
 
-    [field] = fields_of(make_term(mixture, PluginData))
+    [field] = list_fields(make_term(mixture, PluginData))
     assert describe_expected(field).startswith("a list of numbers")
 
 

@@ -20,7 +20,7 @@ def made(signature: Signature, rate: float = 0.1) -> optax.GradientTransformatio
     given = dict(ARGUMENTS.get(signature.name, {}))
     if signature.parameters[0].is_required:
         given["learning_rate"] = rate
-    if signature.parameter("optimism"):
+    if signature.find_parameter("optimism"):
         given["optimism"] = 0.5
     if signature.name == "noisy_sgd":
         given["key"] = 0
@@ -77,4 +77,4 @@ def test_the_names_are_those_of_optimizers() -> None:
     assert NOT_ELEMENTWISE.keys() <= set(NAMES)
     without = [one for one in OPTIMIZERS if one.name in WITHOUT_MOMENTUM]
     assert len(without) == len(WITHOUT_MOMENTUM)
-    assert not any(signature.parameter("momentum") for signature in without)
+    assert not any(signature.find_parameter("momentum") for signature in without)
