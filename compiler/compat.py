@@ -45,7 +45,7 @@ def make_abstract_mesh(axes: dict[str, int]) -> AbstractMesh:
     )
 
 
-def inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
+def iter_inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
     """Yields an equation's sub-jaxprs, such as a `scan` body or `cond` branches.
 
     Custom differentiation rules are not included.
@@ -84,7 +84,7 @@ def run_jaxpr(jaxpr: core.Jaxpr, arguments: Sequence[Any]) -> Sequence[Any]:
     return [read(atom) for atom in jaxpr.outvars]
 
 
-def scan_counts(params: Mapping[str, Any]) -> tuple[int, int]:
+def count_scan_operands(params: Mapping[str, Any]) -> tuple[int, int]:
     """Returns `(num_consts, num_carry)` from the params of a `scan` equation."""
     if "ft_in" not in params:
         return params["num_consts"], params["num_carry"]
@@ -93,7 +93,7 @@ def scan_counts(params: Mapping[str, Any]) -> tuple[int, int]:
     return constants, carried
 
 
-def compiler_options() -> dict[str, Any]:
+def get_compiler_options() -> dict[str, Any]:
     """Returns the XLA options for compiling a training step on the default backend."""
     if jax.default_backend() == "cpu":
         # In JAX 0.10.2 (not 0.12), the first pass removes the barriers around
@@ -138,7 +138,7 @@ def find_processes(
     return address, num_processes, rank
 
 
-def coordination_client() -> Any:
+def get_coordination_client() -> Any:
     """Returns the client of JAX's coordination service, which has a key-value store.
 
     Raises:
@@ -151,7 +151,7 @@ def coordination_client() -> Any:
     return distributed.global_state.client
 
 
-def process_index_and_count() -> tuple[int, int]:
+def get_process_index_and_count() -> tuple[int, int]:
     """Returns the process index and process count without initializing a backend."""
     from jax._src import distributed
 
@@ -171,7 +171,7 @@ def bind_cpu_collectives(interface: str) -> None:
 
     def make_client() -> Any:
         gloo = _jax.make_gloo_tcp_collectives(
-            distributed_client=coordination_client(), interface=interface
+            distributed_client=get_coordination_client(), interface=interface
         )
         return xla_bridge.make_cpu_client(collectives=gloo)
 
@@ -179,6 +179,6 @@ def bind_cpu_collectives(interface: str) -> None:
     backend.register_backend_factory("cpu", make_client, priority=0, fail_quietly=False)
 
 
-def varying_axes(array: Any) -> frozenset[str]:
+def get_varying_axes(array: Any) -> frozenset[str]:
     """Returns the mesh axes an array varies over in `shard_map(check_vma=True)`."""
     return frozenset(jax.typeof(array).manual_axis_type.varying)

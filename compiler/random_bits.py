@@ -5,7 +5,7 @@ simulated delays and random sparsity. There is no generator state, so a resumed 
 reproduces the samples of an uninterrupted one. Each sample is a cheap hash of a key and
 the sample's position:
 
-    seed = seed_from(stream, ...)          # one per purpose
+    seed = make_seed(stream, ...)          # one per purpose
     key = make_key(seed, count, member)    # one per step and rank along a mesh axis
     noise = uniform(key, shape)
 
@@ -42,13 +42,13 @@ class Stream(IntEnum):
     BASES = 8  # initial GradiVeQ bases
 
 
-def seed_from(*words: int) -> int:
+def make_seed(*words: int) -> int:
     """Hashes a sequence of integers, each taken modulo 2^32, into a seed on the host.
 
     Example:
-        >>> seed_from(Stream.AGES, 5) == seed_from(Stream.AGES, 5 + 2**32)
+        >>> make_seed(Stream.AGES, 5) == make_seed(Stream.AGES, 5 + 2**32)
         True
-        >>> seed_from(Stream.AGES, 5) == seed_from(Stream.DELAYS, 5)
+        >>> make_seed(Stream.AGES, 5) == make_seed(Stream.DELAYS, 5)
         False
     """
     # NumPy arrays wrap around silently, whereas scalars warn about overflow.
@@ -62,7 +62,7 @@ def fold_in(seed: int | jax.Array, word: int | jax.Array) -> jax.Array:
     """Derives a `uint32[]` seed from a seed and an integer; either may be traced.
 
     Example:
-        >>> int(fold_in(seed_from(7), 2)) == seed_from(7, 2)
+        >>> int(fold_in(make_seed(7), 2)) == make_seed(7, 2)
         True
     """
     return _mix(_to_uint32(seed) + _to_uint32(word))

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from diamond.dsl.legality.finding import CLAUSES
 from diamond.dsl.legality.timeline import (
-    clause_phases,
-    replicas_outermost_first,
-    segments,
+    list_clause_phases,
+    list_segments,
+    sort_replicas,
 )
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
@@ -67,7 +67,7 @@ def collect_citations(scheme: Scheme) -> dict[str, str]:
         ['zhang2015deep']
     """
     keys: list[str] = []
-    for replicas in replicas_outermost_first(scheme):
+    for replicas in sort_replicas(scheme):
         keys += _cite_replicas(replicas)
     for parallel in scheme.parallelism:
         keys += _cite_term(parallel.strategy, "strategy")
@@ -80,11 +80,11 @@ def collect_citations(scheme: Scheme) -> dict[str, str]:
 def _cite_replicas(replicas: Replicas) -> Iterator[str]:
     """Yields the citation keys for one `replicas` block, over all scheduled phases."""
     for clause in CLAUSES:
-        for phase in clause_phases(replicas, clause):
+        for phase in list_clause_phases(replicas, clause):
             yield from _cite_term(phase.term, clause)
     yield from _cite_term(replicas.redundancy, "redundancy")
     # Some published algorithms are a combination of terms rather than a single term.
-    for segment in segments(replicas, *CLAUSES):
+    for segment in list_segments(replicas, *CLAUSES):
         centralization, rule, codec = (phase.term for phase in segment.phases)
         if isinstance(centralization, AllReduce) and isinstance(rule, Synchronous):
             yield DATA_PARALLEL_PAPER
@@ -93,7 +93,7 @@ def _cite_replicas(replicas: Replicas) -> Iterator[str]:
             yield FEDAVG_PAPER
         if isinstance(centralization, Gossip) and not isinstance(codec, NoCompression):
             yield COMPRESSED_GOSSIP_PAPER
-    for before, after in pairwise(clause_phases(replicas, "consistency")):
+    for before, after in pairwise(list_clause_phases(replicas, "consistency")):
         if isinstance(before.term, Synchronous) and isinstance(after.term, Local):
             yield POST_LOCAL_SGD_PAPER
 

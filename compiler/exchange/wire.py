@@ -18,7 +18,7 @@ import numpy as np
 from jax.typing import DTypeLike
 
 from diamond.compiler.plan import CollectiveKind, Message, Pairs
-from diamond.compiler.random_bits import Stream, fold_in, seed_from
+from diamond.compiler.random_bits import Stream, fold_in, make_seed
 
 # (name, size) of each mesh axis that encloses a given axis, outermost first.
 OuterAxes = tuple[tuple[str, int], ...]
@@ -106,12 +106,12 @@ class Wire(NamedTuple):
             seed = self.seed
         words = (stream, self._axis_hash, seed)
         if self.outer_rank is None:
-            return seed_from(*words, 0)
-        return fold_in(seed_from(*words), self.outer_rank())
+            return make_seed(*words, 0)
+        return fold_in(make_seed(*words), self.outer_rank())
 
     def shared_seed_for(self, stream: Stream) -> int:
         """Derives a static seed that is the same on every device of the mesh."""
-        return seed_from(stream, self._axis_hash, self.seed, 0)
+        return make_seed(stream, self._axis_hash, self.seed, 0)
 
     @property
     def _axis_hash(self) -> int:

@@ -31,9 +31,9 @@ from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import (
     DueExchanges,
-    distinct_due_exchanges,
-    due_exchanges,
+    find_due_exchanges,
     find_starting_exchanges,
+    list_step_variants,
 )
 from diamond.compiler.program.executables import Executables, add_shardings
 from diamond.compiler.program.program import Program
@@ -143,7 +143,7 @@ class Island:
         """
         step = int(state.step)
         state = self._init_starting_exchanges(state, step)
-        return self._begin(state, batch, rank, due_exchanges(self._plan, step))
+        return self._begin(state, batch, rank, find_due_exchanges(self._plan, step))
 
     def postpone_step(self, pending: PendingStep, step: int) -> PendingStep:
         """Moves a late member's pending step to the `step` its group has reached."""
@@ -181,10 +181,10 @@ class Island:
         """
         state = pending.state
         step = int(pending.state.step)
-        if not needs_sync(self._plan, due_exchanges(self._plan, step)):
+        if not needs_sync(self._plan, find_due_exchanges(self._plan, step)):
             group, communicate = self.full_group, None
         # Use the group's plan, since fewer members have a shorter gossip cycle.
-        due = due_exchanges(self._get_group_step(group).halves.context.plan, step)
+        due = find_due_exchanges(self._get_group_step(group).halves.context.plan, step)
         arrays, metrics = self._finish(pending, due, group, communicate)
         average, averager = state.average, self.program.executables.average
         if averager is not None:
@@ -202,7 +202,7 @@ class Island:
             # unless their cycles of message patterns differ, as they may in gossip.
             cycles = tuple((e.name, e.cycle) for e in plan.exchanges)
             if cycles not in due_sets:
-                due_sets[cycles] = distinct_due_exchanges(plan)
+                due_sets[cycles] = list_step_variants(plan)
             for due in due_sets[cycles]:
                 pending = self._begin(state, batch, group[0], due)
                 if needs_sync(self._plan, due):

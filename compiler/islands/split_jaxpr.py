@@ -25,7 +25,7 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import Mesh, PartitionSpec
 
-from diamond.compiler.compat import compiler_options, inner_jaxprs, run_jaxpr
+from diamond.compiler.compat import get_compiler_options, iter_inner_jaxprs, run_jaxpr
 from diamond.compiler.islands.collectives import Array, Contribution
 from diamond.compiler.plan import CollectiveKind
 from diamond.compiler.step.state import add_dims, drop_dims
@@ -227,7 +227,7 @@ class SplitJaxpr:
             out_specs=tuple(result_specs),
             check_vma=False,
         )
-        options = compiler_options()
+        options = get_compiler_options()
         return jax.jit(mapped, donate_argnums=donated, compiler_options=options)
 
     def _find_varying_axes(self) -> dict[Var, tuple[str, ...]]:
@@ -306,7 +306,7 @@ def _find_axis_names(equation: JaxprEqn) -> set[str]:
     """Returns the mesh axes used by an equation, including its nested jaxprs."""
     params = equation.params
     names = {*_as_names(params.get("axes")), *_as_names(params.get("axis_name"))}
-    for jaxpr in inner_jaxprs(equation):
+    for jaxpr in iter_inner_jaxprs(equation):
         for inner_equation in jaxpr.eqns:
             names |= _find_axis_names(inner_equation)
     return names

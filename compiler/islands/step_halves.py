@@ -19,7 +19,7 @@ from typing import Any
 import jax
 from jax.sharding import Mesh, PartitionSpec
 
-from diamond.compiler.compat import compiler_options, dce_jaxpr
+from diamond.compiler.compat import dce_jaxpr, get_compiler_options
 from diamond.compiler.islands.split_jaxpr import CommunicateFn, SplitJaxpr
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
@@ -82,7 +82,7 @@ class StepHalves:
             # An automatically partitioned loss has no explicit collectives to split at.
             gradient_fn = jax.jit(
                 make_partitioned_gradient(context, context.partition, active),
-                compiler_options=compiler_options(),
+                compiler_options=get_compiler_options(),
             )
             # The trailing None stands for the non-parameter variables.
             return lambda rank, communicate, *args: (*gradient_fn(*args), None)

@@ -15,7 +15,7 @@ from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.compiler.parallelism.tensor import count_shards
 from diamond.compiler.plan import MeshAxis
-from diamond.compiler.plan.scopes import SCOPE, strategy_scope
+from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
 
 
@@ -75,7 +75,7 @@ def find_model_axes(axes: Sequence[MeshAxis]) -> ModelAxes:
         if axis.size == 1 or axis.strategy is None:
             continue
         name, size = axis.name, axis.size
-        scope = SCOPE + strategy_scope(axis)
+        scope = SCOPE + name_strategy_scope(axis)
         # ZeRO and pipelines act outside the layers and need no entry here.
         match axis.strategy:
             case vocabulary.Tensor():

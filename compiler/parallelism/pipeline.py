@@ -67,7 +67,7 @@ from diamond.compiler.parallelism.stages.stage import (
 )
 from diamond.compiler.parallelism.stages.ticks import TickRange, split_ticks
 from diamond.compiler.plan import MeshAxis
-from diamond.compiler.plan.scopes import SCOPE, strategy_scope
+from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
 
 
@@ -87,7 +87,7 @@ def pipeline_value_and_grad(
         `variables` is the replicated non-parameter state of the full model, or None.
     """
     assert isinstance(axis.strategy, vocabulary.Pipeline)
-    group = DeviceGroup(axis.name, axis.size, SCOPE + strategy_scope(axis))
+    group = DeviceGroup(axis.name, axis.size, SCOPE + name_strategy_scope(axis))
     table = make_table(axis.strategy, axis.size)
     slots = assign_slots(table)
 

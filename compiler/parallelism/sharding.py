@@ -21,7 +21,7 @@ import jax.numpy as jnp
 from diamond.compiler.parallelism.expert import EXPERT_DIM
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.tensor import count_shards
-from diamond.compiler.plan import MeshAxis, TensorSpec, local_tensor
+from diamond.compiler.plan import MeshAxis, TensorSpec, to_local_tensor
 from diamond.dsl import vocabulary
 
 
@@ -78,7 +78,7 @@ def _select_dim(
         case vocabulary.Zero(stage=1 | 2) if tensor.is_frozen:
             return None
         case vocabulary.Zero():
-            shape = local_tensor(tensor, axis_sizes).shape
+            shape = to_local_tensor(tensor, axis_sizes).shape
             dims = [dim for dim, n in enumerate(shape) if n > 0 and n % axis.size == 0]
             # `max` breaks ties in favor of the first dim.
             return max(dims, key=lambda dim: shape[dim], default=None)

@@ -63,7 +63,7 @@ from diamond.compiler.parallelism.layers.precision import (
 )
 from diamond.compiler.parallelism.layers.remat import checkpoint_policy
 from diamond.compiler.plan import MeshAxis, TensorSpec
-from diamond.compiler.plan.scopes import SCOPE, strategy_scope
+from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
 from diamond.dsl.legality.models import get_layer_name
 
@@ -242,7 +242,7 @@ def make_zero_group(axis: MeshAxis, tensors: Sequence[TensorSpec]) -> ZeroGroup 
     return ZeroGroup(
         axis=axis.name,
         size=axis.size,
-        scope=SCOPE + strategy_scope(axis),
+        scope=SCOPE + name_strategy_scope(axis),
         stage=axis.strategy.stage,
         dims=tuple(dims),
         buckets=tuple(map(tuple, buckets.values())),

@@ -37,8 +37,8 @@ from diamond.compiler.exchange.payloads.uncompressed import (
 from diamond.compiler.exchange.tables import make_codec
 from diamond.compiler.exchange.wire import Wire, mesh_wire
 from diamond.compiler.parallelism.zero import ZeroGroup, make_zero_group, split_dim
-from diamond.compiler.plan import MeshAxis, TensorSpec, local_tensor
-from diamond.compiler.plan.scopes import strategy_scope
+from diamond.compiler.plan import MeshAxis, TensorSpec, to_local_tensor
+from diamond.compiler.plan.scopes import name_strategy_scope
 from diamond.dsl import vocabulary
 
 _NO_GRADIENT = "not used by the optimizer"
@@ -213,7 +213,7 @@ def make_compressed_reduce_scatter(
     codec = make_codec(axis.strategy.compression)
     excluded = getattr(axis.strategy.compression, "exclude", ())
     axis_sizes = {a.name: a.size for a in axes}
-    shards = [local_tensor(tensor, axis_sizes) for tensor in tensors]
+    shards = [to_local_tensor(tensor, axis_sizes) for tensor in tensors]
 
     def skip_reason(shape: tuple[int, ...]) -> str:
         """Returns the reason not to compress a shard, or "" to compress it."""
@@ -244,7 +244,7 @@ def make_compressed_reduce_scatter(
             buckets.append(TensorBucket(indices, zero.get_dims(indices), layout))
     replica_axes = tuple((a.name, a.size) for a in axes if a.holds_replicas)
     return CompressedReduceScatter(
-        key=strategy_scope(axis),
+        key=name_strategy_scope(axis),
         zero=replace(zero, buckets=tuple(plain_buckets)),
         codec=codec,
         wire=mesh_wire(axis.name, axis.size, replica_axes, seed=seed),

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.extend import core
 
-from diamond.compiler.compat import scan_counts
+from diamond.compiler.compat import count_scan_operands
 
 
 def _split_names(text: str) -> frozenset[str]:
@@ -196,7 +196,7 @@ class ElementwiseAnalyzer:
         if name == "scan":
             num_cond_consts = 0
             body = params["jaxpr"]
-            num_consts, num_carry = scan_counts(params)
+            num_consts, num_carry = count_scan_operands(params)
         else:
             num_cond_consts, body = params["cond_nconsts"], params["body_jaxpr"]
             num_consts = params["body_nconsts"]

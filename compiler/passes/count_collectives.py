@@ -17,7 +17,7 @@ import jax
 from jax.extend import core
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.compat import dce_jaxpr, inner_jaxprs, make_abstract_mesh
+from diamond.compiler.compat import dce_jaxpr, iter_inner_jaxprs, make_abstract_mesh
 from diamond.compiler.exchange.wire import hlo_dtype
 from diamond.compiler.plan import (
     CollectiveKind,
@@ -25,7 +25,7 @@ from diamond.compiler.plan import (
     Message,
     StrategyTraffic,
     TensorSpec,
-    local_tensor,
+    to_local_tensor,
 )
 from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
 from diamond.compiler.step.clip_and_accumulate import (
@@ -103,7 +103,7 @@ def count_collectives(
     if train.clip is not None:
         sizes = {axis.name: axis.size for axis in axes}
         shard_shapes = [
-            jax.ShapeDtypeStruct(local_tensor(tensor, sizes).shape, tensor.dtype)
+            jax.ShapeDtypeStruct(to_local_tensor(tensor, sizes).shape, tensor.dtype)
             for tensor in tensors
         ]
         clip = functools.partial(
@@ -220,7 +220,7 @@ def _find_collectives(
             yield from _read_collective(equation, kind, path, count)
         # `length` is the trip count of a `scan`.
         inner_count = equation.params.get("length", 1) * count
-        for inner in inner_jaxprs(equation):
+        for inner in iter_inner_jaxprs(equation):
             yield from _find_collectives(inner, path, inner_count)
 
 

@@ -23,7 +23,7 @@ from diamond.compiler.parallelism.zero_compressed import (
     is_compressed_zero,
     make_compressed_reduce_scatter,
 )
-from diamond.compiler.plan import MemoryItem, Plan, TensorSpec, local_tensor
+from diamond.compiler.plan import MemoryItem, Plan, TensorSpec, to_local_tensor
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges
 from diamond.dsl import vocabulary
 
@@ -40,14 +40,14 @@ def count_memory(plan: Plan) -> Plan:
     sizes = {axis.name: axis.size for axis in plan.axes}
     # ZeRO stages 1 and 2 update a shard but store the gathered parameters.
     stored_params = [
-        local_tensor(drop_gathered_axes(tensor, plan.axes), sizes)
+        to_local_tensor(drop_gathered_axes(tensor, plan.axes), sizes)
         for tensor in plan.tensors
     ]
     # A compressed reduce-scatter encodes the full local gradient, so that axis does not
     # reduce gradient memory.
     gradient_sizes = {a.name: 1 if is_compressed_zero(a) else a.size for a in plan.axes}
     gradients = [
-        local_tensor(tensor, gradient_sizes)
+        to_local_tensor(tensor, gradient_sizes)
         for tensor in plan.tensors
         if tensor.needs_gradient
     ]

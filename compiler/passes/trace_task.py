@@ -29,7 +29,7 @@ from diamond.compiler.passes.count_collectives import count_collectives
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.find_frozen import mark_frozen
 from diamond.compiler.passes.run_passes import run_passes
-from diamond.compiler.plan import MeshAxis, Plan, TensorSpec, local_tensor
+from diamond.compiler.plan import MeshAxis, Plan, TensorSpec, to_local_tensor
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.compiler.step.clip_and_accumulate import with_clipping
 from diamond.compiler.step.ensembles import check_consolidation
@@ -42,7 +42,7 @@ from diamond.dsl.legality.parallelism.dims import (
     check_parameters,
     resolve_dim_names,
 )
-from diamond.dsl.legality.timeline import active_strategies, iter_phases
+from diamond.dsl.legality.timeline import iter_active_strategies, iter_phases
 from diamond.dsl.vocabulary import AllReduce, ParameterServer, Scheme, Tensor
 from diamond.dsl.vocabulary.tables import term_name
 
@@ -85,7 +85,7 @@ def assign_dim_names(scheme: Scheme, task: Task) -> Task:
         LegalityError: If the names do not match the parameters, or a sharded dim is not
             divisible by the axis size.
     """
-    if not any(active_strategies(scheme, Tensor)):
+    if not any(iter_active_strategies(scheme, Tensor)):
         return task
     params = [
         NamedParameter(tensor.path, tensor.shape, tensor.dims)
@@ -223,9 +223,9 @@ def _trace_shapes(
     # This must follow `mark_frozen`, because frozen parameters may shard differently.
     tensors = shard_tensors(tensors, axes)
     sizes = {axis.name: axis.size for axis in axes}
-    local_tensors = tuple(local_tensor(tensor, sizes) for tensor in tensors)
+    local_tensors = tuple(to_local_tensor(tensor, sizes) for tensor in tensors)
     stored_tensors = [
-        local_tensor(drop_gathered_axes(tensor, axes), sizes) for tensor in tensors
+        to_local_tensor(drop_gathered_axes(tensor, axes), sizes) for tensor in tensors
     ]
     token_shard = _shard_tokens(axes, batch_shard)
     device_batch = shard_columns(axes, token_shard)

@@ -113,7 +113,7 @@ class TensorSpec:
         return math.prod(self.shape)
 
 
-def local_tensor(tensor: TensorSpec, sizes: Mapping[str, int]) -> TensorSpec:
+def to_local_tensor(tensor: TensorSpec, sizes: Mapping[str, int]) -> TensorSpec:
     """Returns the spec of the shard that a single device holds.
 
     Args:
@@ -125,7 +125,7 @@ def local_tensor(tensor: TensorSpec, sizes: Mapping[str, int]) -> TensorSpec:
 
     Example:
         >>> tensor = TensorSpec("w", (8, 6), "float32", cuts=((), ("chip",)))
-        >>> local_tensor(tensor, {"chip": 2}).shape
+        >>> to_local_tensor(tensor, {"chip": 2}).shape
         (8, 3)
     """
     if not tensor.cuts:

@@ -114,7 +114,7 @@ class Exchange:
         return CORRECT_DRIFT if self.corrects_drift else None
 
     @property
-    def first_due(self) -> int | None:
+    def first_due_step(self) -> int | None:
         """The step of the first round, or None if the agreement ends before it."""
         agreement = self.agreement
         first = agreement.rule_start + self.offset
@@ -125,10 +125,10 @@ class Exchange:
 
     def due_steps(self, steps: int) -> range:
         """Returns the steps at which a round is due in a run of length `steps`."""
-        if self.first_due is None:
+        if self.first_due_step is None:
             return range(0)
         stop = steps if self.agreement.stop is None else min(self.agreement.stop, steps)
-        return range(self.first_due, stop, self.every)
+        return range(self.first_due_step, stop, self.every)
 
     def num_due(self, steps: int) -> int:
         """Returns the number of rounds in a run of length `steps`."""

@@ -5,14 +5,14 @@ JAX, and `diamondc explain` derives communication and memory costs from it.
 
 An *exchange* is a periodic synchronization of replicas over one mesh axis, and its
 *pattern* selects the messages of a given round. Not every exchange is due at every
-step, so one plan may compile to several programs (see `distinct_due_exchanges`).
+step, so one plan may compile to several programs (see `list_step_variants`).
 """
 
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from diamond.compiler.plan.axes import MeshAxis, TensorSpec, local_tensor
+from diamond.compiler.plan.axes import MeshAxis, TensorSpec, to_local_tensor
 from diamond.compiler.plan.exchanges import Agreement, Exchange
 from diamond.compiler.plan.messages import (
     Message,
@@ -130,7 +130,7 @@ class Plan:
     def local_tensors(self) -> tuple[TensorSpec, ...]:
         """The shard of each tensor that one device updates and exchanges."""
         sizes = {axis.name: axis.size for axis in self.axes}
-        return tuple(local_tensor(tensor, sizes) for tensor in self.tensors)
+        return tuple(to_local_tensor(tensor, sizes) for tensor in self.tensors)
 
     @property
     def loose_axes(self) -> tuple[str, ...]:
@@ -251,11 +251,11 @@ def _transfer_seconds(axis: MeshAxis, message: Message) -> float:
 DueExchanges = frozenset[tuple[str, int]]
 
 
-def due_exchanges(plan: Plan, step: int) -> DueExchanges:
+def find_due_exchanges(plan: Plan, step: int) -> DueExchanges:
     """Returns the `(name, pattern)` of every exchange that is active at `step`.
 
     Example:
-        >>> due_exchanges(Plan("tiny", 10, 8, "fp32"), 0)
+        >>> find_due_exchanges(Plan("tiny", 10, 8, "fp32"), 0)
         frozenset()
     """
     patterns = (
@@ -266,9 +266,11 @@ def due_exchanges(plan: Plan, step: int) -> DueExchanges:
     )
 
 
-def distinct_due_exchanges(plan: Plan) -> tuple[DueExchanges, ...]:
-    """Returns the distinct `due_exchanges` of a run, one per program to compile."""
-    return tuple(dict.fromkeys(due_exchanges(plan, step) for step in range(plan.steps)))
+def list_step_variants(plan: Plan) -> tuple[DueExchanges, ...]:
+    """Returns the distinct sets of due exchanges in a run, one per compiled step."""
+    return tuple(
+        dict.fromkeys(find_due_exchanges(plan, step) for step in range(plan.steps))
+    )
 
 
 def find_starting_exchanges(plan: Plan, step: int) -> frozenset[str]:

@@ -28,7 +28,7 @@ _SCOPE_PATTERN = re.compile(SCOPE + r"([\w.]+)")
 _BRANCH_PATTERN = re.compile(_BRANCH_PREFIX + r"([0-9,]+)of([0-9]+)")
 
 
-def strategy_scope(axis: MeshAxis) -> str:
+def name_strategy_scope(axis: MeshAxis) -> str:
     """Returns the name that labels a strategy's collectives, e.g. `host.zero`."""
     return f"{axis.name}.{term_name(axis.strategy)}"
 
@@ -46,7 +46,7 @@ def parse_innermost_scope(name_stack: str) -> str | None:
     return names[-1] if names else None
 
 
-def branch_scope(counts: Sequence[int], num_ticks: int) -> str:
+def name_branch_scope(counts: Sequence[int], num_ticks: int) -> str:
     """Returns a scope that records how often each pipeline stage takes a branch.
 
     Args:
@@ -54,7 +54,9 @@ def branch_scope(counts: Sequence[int], num_ticks: int) -> str:
         num_ticks: Total number of iterations of the pipeline loop.
 
     Example:
-        >>> parse_branch_fractions("jit(body)/" + branch_scope([4, 2], 8) + "/psum")
+        >>> parse_branch_fractions(
+        ...     "jit(body)/" + name_branch_scope([4, 2], 8) + "/psum"
+        ... )
         (Fraction(1, 2), Fraction(1, 4))
     """
     return f"{_BRANCH_PREFIX}{','.join(map(str, counts))}of{num_ticks}"
@@ -63,7 +65,7 @@ def branch_scope(counts: Sequence[int], num_ticks: int) -> str:
 def parse_branch_fractions(name_stack: str) -> tuple[Fraction, ...]:
     """Returns, per pipeline stage, the fraction of ticks at which an op runs.
 
-    Decodes the innermost `branch_scope`. The result is empty outside of any branch,
+    Decodes the innermost `name_branch_scope`. The result is empty outside any branch,
     meaning that every device runs the op at every tick.
     """
     branches = _BRANCH_PATTERN.findall(name_stack)

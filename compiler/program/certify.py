@@ -301,11 +301,11 @@ def _describe_unreached(plan: Plan, reached: DueExchanges) -> Iterator[str]:
             for pattern in dict.fromkeys(exchange.cycle):
                 if (name, pattern) not in reached:
                     yield f"{name}, pattern {pattern}, which the run never reaches"
-        elif exchange.first_due is None:
+        elif exchange.first_due_step is None:
             yield f"{name}, which is not due at any step of its phase"
         else:
             note = f"but the run has {plan.steps:,} steps"
-            yield f"{name}, first due at step {exchange.first_due}, {note}"
+            yield f"{name}, first due at step {exchange.first_due_step}, {note}"
 
 
 def _format_row(row: CertificateRow) -> str:

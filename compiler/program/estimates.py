@@ -14,7 +14,7 @@ import jax
 from diamond.compiler.compat import dce_jaxpr, make_abstract_mesh
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.plan import ON_HOST, TEMPORARIES, MemoryItem, Plan
-from diamond.compiler.plan.plan import distinct_due_exchanges
+from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.liveness import (
     device_bytes,
     estimate_peak_bytes,
@@ -66,7 +66,7 @@ def add_activation_memory(plan: Plan, task: Task, batch_shapes: BatchShapes) -> 
     state = lowering.shapes()
     batch = repeat_shapes(plan.axes, batch_shapes)
     # Take the step that synchronizes the most as the worst case.
-    due = max(distinct_due_exchanges(plan), key=len)
+    due = max(list_step_variants(plan), key=len)
     jaxpr = jax.make_jaxpr(lowering.step(due))(state, batch).jaxpr
     jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars), instantiate=True)
     # The state is donated. Its leaves come first in both the inputs and the outputs.

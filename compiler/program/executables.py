@@ -13,7 +13,7 @@ from typing import Any
 import jax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from diamond.compiler.compat import compiler_options
+from diamond.compiler.compat import get_compiler_options
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
@@ -131,7 +131,7 @@ class Executables:
         if due not in self._compiled_steps:
             lowered = self.trace_step(due).lower()
             self._compiled_steps[due] = lowered.compile(
-                compiler_options=compiler_options()
+                compiler_options=get_compiler_options()
             )
         return self._compiled_steps[due]
 

@@ -23,7 +23,7 @@ from typing import Any
 import jax
 from jax.extend import core
 
-from diamond.compiler.compat import scan_counts
+from diamond.compiler.compat import count_scan_operands
 from diamond.compiler.program.dataflow import (
     ArrayNode,
     OpNode,
@@ -127,7 +127,7 @@ def _analyze_body(op: OpNode, size_of: SizeFn) -> tuple[int, list[ArrayNode | No
         return max(estimate_peak_bytes(b, [], size_of) for b in branches), []
     if op.name == "scan":
         body = unwrap_jaxpr(op.params["jaxpr"])
-        num_consts, num_carry = scan_counts(op.params)
+        num_consts, num_carry = count_scan_operands(op.params)
         carry = op.operands[num_consts : num_consts + num_carry]
     elif op.name == "while":
         body = unwrap_jaxpr(op.params["body_jaxpr"])

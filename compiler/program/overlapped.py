@@ -19,7 +19,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.stages import Compiled
 
-from diamond.compiler.compat import compiler_options
+from diamond.compiler.compat import get_compiler_options
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
@@ -235,4 +235,4 @@ class OverlappedExecutables(Executables):
         shardings = make_shardings(mesh, part.out_specs)
         function = name_program(part.run, self._context.plan, due)
         jitted = jax.jit(function, donate_argnums=donate, out_shardings=shardings)
-        return jitted.lower(*args).compile(compiler_options=compiler_options())
+        return jitted.lower(*args).compile(compiler_options=get_compiler_options())

@@ -20,9 +20,9 @@ from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.parallelism.sequence import zigzag_order
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import (
-    distinct_due_exchanges,
-    due_exchanges,
+    find_due_exchanges,
     find_starting_exchanges,
+    list_step_variants,
 )
 from diamond.compiler.program.batches import (
     check_batch,
@@ -118,7 +118,7 @@ class Program:
         arrays = state.arrays
         _check_not_donated(arrays)
         sharded = batch if isinstance(batch, ShardedBatch) else self.shard(batch)
-        due = due_exchanges(self.plan, step)
+        due = find_due_exchanges(self.plan, step)
         while len(self._steps_in_flight) >= MAX_STEPS_IN_FLIGHT:
             jax.block_until_ready(self._steps_in_flight.popleft())
         # A schedule may switch algorithms at this step, which needs fresh state.
@@ -177,7 +177,9 @@ class Program:
 
     def is_compiled(self, state: State) -> bool:
         """Whether the next step runs without compiling first."""
-        return self.executables.is_compiled(due_exchanges(self.plan, int(state.step)))
+        return self.executables.is_compiled(
+            find_due_exchanges(self.plan, int(state.step))
+        )
 
     def params(self, state: State) -> Params:
         """Returns the model's parameters, averaged over the replicas.
@@ -345,7 +347,7 @@ class Program:
         Raises:
             CertificateError: If the compiled and the planned communication differ.
         """
-        steps = distinct_due_exchanges(self.plan)
+        steps = list_step_variants(self.plan)
         compiled = {due: self.executables.compiled_pieces(due) for due in steps}
         return certify(self.plan, compiled)
 

@@ -32,7 +32,7 @@ from diamond.compiler.parallelism.zero_compressed import (
     CompressedReduceScatter,
     make_compressed_reduce_scatter,
 )
-from diamond.compiler.plan import MeshAxis, TensorSpec, local_tensor
+from diamond.compiler.plan import MeshAxis, TensorSpec, to_local_tensor
 from diamond.compiler.step.clip_and_accumulate import (
     GradientResult,
     accumulate_gradients,
@@ -235,7 +235,7 @@ class ShardedModel(NamedTuple):
         # Undo only ZeRO's sharding; the other strategies still split the tensors.
         sizes = {axis.name: axis.size for axis in self.axes} | {zero.axis: 1}
         slots = [
-            jnp.zeros(local_tensor(tensor, sizes).shape, leaf.dtype)
+            jnp.zeros(to_local_tensor(tensor, sizes).shape, leaf.dtype)
             for tensor, leaf in zip(self.tensors, leaves, strict=True)
         ]
         grad_fn = jax.grad(zero.checkpoint(loss_of_slots, self.remat), has_aux=True)

@@ -21,7 +21,7 @@ from diamond.compiler.parallelism.optimizer_state import label_param_arrays
 from diamond.compiler.parallelism.sharding import drop_gathered_axes
 from diamond.compiler.parallelism.zero_compressed import is_compressed_zero
 from diamond.compiler.plan import Plan, TensorSpec
-from diamond.compiler.plan.scopes import strategy_scope
+from diamond.compiler.plan.scopes import name_strategy_scope
 from diamond.compiler.step.bound_exchanges import BoundExchange
 from diamond.compiler.step.task import Params, Task
 
@@ -103,7 +103,7 @@ def find_replica_dims(plan: Plan, exchanges: tuple[BoundExchange, ...]) -> Repli
             # Each member of the server's axis optimizes a different flat shard.
             optimizer = loose_and_current + plan.shard_axes
     for zero_axis in filter(is_compressed_zero, plan.axes):
-        mixers[strategy_scope(zero_axis)] = all_axes
+        mixers[name_strategy_scope(zero_axis)] = all_axes
     return ReplicaDims(plan.loose_axes, optimizer, rules, mixers)
 
 

@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from diamond.compiler.compat import varying_axes
+from diamond.compiler.compat import get_varying_axes
 from diamond.compiler.exchange.contract import (
     ExchangeContext,
     Leaves,
@@ -227,8 +227,8 @@ def _check_params(rule: Rule, params: Tree) -> None:
 def _check_not_summed(gradients: Leaves, axis: str) -> None:
     """Rejects gradients that autodiff has already all-reduced under `check_vma`."""
     # `axis_index` is typed as varying if and only if `check_vma` is enabled.
-    is_tracked = axis in varying_axes(jax.lax.axis_index(axis))
-    if is_tracked and not any(axis in varying_axes(leaf) for leaf in gradients):
+    is_tracked = axis in get_varying_axes(jax.lax.axis_index(axis))
+    if is_tracked and not any(axis in get_varying_axes(leaf) for leaf in gradients):
         raise ValueError(
             f"`jax.grad` has already summed these gradients over `{axis}`, without "
             "compression, because the parameters are replicated: pass "

@@ -15,9 +15,9 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.timeline import (
     SYNC_CLAUSES,
+    iter_nested_segments,
     iter_phases,
     iter_segments,
-    overlapping_segments,
 )
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
 from diamond.dsl.vocabulary.consistency import Average, Local
@@ -188,7 +188,7 @@ def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
     Gradients are reduced from the innermost axis outwards, and the server consumes them
     in its optimizer update before an outer axis could average them.
     """
-    for outer, inner in overlapping_segments(scheme, *SYNC_CLAUSES):
+    for outer, inner in iter_nested_segments(scheme, *SYNC_CLAUSES):
         server, _ = inner.phases
         has_server = isinstance(server.term, ParameterServer)
         if has_server and exchanges_gradients(*outer.terms):

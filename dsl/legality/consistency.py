@@ -20,9 +20,9 @@ from diamond.dsl.legality.finding import (
 from diamond.dsl.legality.timeline import (
     SYNC_CLAUSES,
     Segment,
+    iter_nested_segments,
     iter_phases,
     iter_segments,
-    overlapping_segments,
 )
 from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.consistency import Local
@@ -36,7 +36,7 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
     At any other step the inner replicas differ, and each would get a different result
     from the outer sync.
     """
-    for outer, inner in overlapping_segments(scheme, *SYNC_CLAUSES):
+    for outer, inner in iter_nested_segments(scheme, *SYNC_CLAUSES):
         period = get_exchange_period(*outer.terms)
         inner_period = get_exchange_period(*inner.terms)
         # An axis that exchanges gradients has no parameter sync period.
@@ -92,7 +92,7 @@ def _describe_period(segment: Segment, period: int) -> tuple[str, SchemePath]:
 
 def check_averaged_states(scheme: Scheme) -> Iterator[Finding]:
     """Rejects averaging an optimizer state that an inner axis has just reset."""
-    for outer, inner in overlapping_segments(scheme, *SYNC_CLAUSES):
+    for outer, inner in iter_nested_segments(scheme, *SYNC_CLAUSES):
         outer_state = getattr(outer.rule.term, "state", None)
         inner_state = getattr(inner.rule.term, "state", None)
         if outer_state == "average" and inner_state == "reset":

@@ -98,7 +98,7 @@ def check_data_paths(source: Data | None) -> Iterator[Finding]:
         # Not every source has every argument, and `held_out` may be a fraction.
         name = getattr(source, argument, None)
         if isinstance(name, str) and (reason := find_path_problem(name)):
-            fix = "use files in the scheme's folder"
+            fix = "use files in the scheme's directory"
             yield Finding("D141", f"`{name}` {reason}", ("data", argument), help=fix)
 
 
@@ -129,7 +129,7 @@ def find_path_problem(name: str) -> str | None:
 
     Example:
         >>> find_path_problem("../corpus.txt"), find_path_problem("corpus/*.txt")
-        ("is outside the scheme's folder", None)
+        ("is outside the scheme's directory", None)
     """
     if "://" in name:
         return "is a URL, but only local files are supported"
@@ -137,5 +137,5 @@ def find_path_problem(name: str) -> str | None:
         return "is not a file name"
     path = PurePath(name)
     if path.is_absolute() or ".." in path.parts:
-        return "is outside the scheme's folder"
+        return "is outside the scheme's directory"
     return None

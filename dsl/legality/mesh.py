@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.legality.finding import CLAUSES, Finding, SchemePath
-from diamond.dsl.legality.timeline import clause_phases
+from diamond.dsl.legality.timeline import list_clause_phases
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.parallelism import Ensemble
 from diamond.dsl.vocabulary.phases import Auto, list_phases
@@ -157,7 +157,7 @@ def check_unimplemented_terms(scheme: Scheme) -> Iterator[Finding]:
             path = ("replicas", replicas.axis, "redundancy")
             yield from _find_unimplemented(replicas.redundancy, "redundancy", path)
         for clause in CLAUSES:
-            for phase in clause_phases(replicas, clause):
+            for phase in list_clause_phases(replicas, clause):
                 yield from _find_unimplemented(phase.term, clause, phase.path)
 
 

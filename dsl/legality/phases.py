@@ -12,10 +12,10 @@ from diamond.dsl.legality.finding import CLAUSES, RUN_LENGTH_LABEL, Finding
 from diamond.dsl.legality.timeline import (
     SYNC_CLAUSES,
     ClausePhase,
-    clause_phases,
+    iter_nested_segments,
     iter_phases,
-    overlapping_segments,
-    replicas_outermost_first,
+    list_clause_phases,
+    sort_replicas,
 )
 from diamond.dsl.vocabulary.centralization import Gossip, ParameterServer
 from diamond.dsl.vocabulary.consistency import Local, StaleSynchronous
@@ -39,7 +39,7 @@ def check_axis_nesting(scheme: Scheme) -> Iterator[Finding]:
     The inner replicas hold different parameters, so the mean of their gradients is not
     the gradient at any replica.
     """
-    for outer, inner in overlapping_segments(scheme, *SYNC_CLAUSES):
+    for outer, inner in iter_nested_segments(scheme, *SYNC_CLAUSES):
         if not (exchanges_gradients(*outer.terms) and is_loose(*inner.terms)):
             continue
 
@@ -61,8 +61,8 @@ def check_gradients_after_local(scheme: Scheme) -> Iterator[Finding]:
     The last sync equalizes the parameters but not the optimizer states, so the replicas
     would diverge again even with identical gradients.
     """
-    for replicas in replicas_outermost_first(scheme):
-        for before, after in pairwise(clause_phases(replicas, "consistency")):
+    for replicas in sort_replicas(scheme):
+        for before, after in pairwise(list_clause_phases(replicas, "consistency")):
             keeps_state = isinstance(before.term, Local) and before.term.state == "keep"
             uses_gradients = isinstance(after.term, GRADIENT_RULES)
             # `stale_synchronous` is itself loose and tolerates diverging replicas.
@@ -87,8 +87,8 @@ def check_gradients_after_local(scheme: Scheme) -> Iterator[Finding]:
 def check_single_stale_axis(scheme: Scheme) -> Iterator[Finding]:
     """Allows at most one axis to compute gradients at stale parameter versions."""
     stale_phases: dict[str, ClausePhase] = {}  # The earliest one of each axis.
-    for replicas in replicas_outermost_first(scheme):
-        for phase in clause_phases(replicas, "consistency"):
+    for replicas in sort_replicas(scheme):
+        for phase in list_clause_phases(replicas, "consistency"):
             if isinstance(phase.term, VERSIONED_RULES):
                 stale_phases.setdefault(phase.axis, phase)
     if not stale_phases:
@@ -111,7 +111,7 @@ def check_unreached_phases(scheme: Scheme) -> Iterator[Finding]:
     """Warns about phases that would start after the run has ended."""
     steps = scheme.train.steps
     for replicas, clause in product(scheme.replicas, CLAUSES):
-        for phase in clause_phases(replicas, clause):
+        for phase in list_clause_phases(replicas, clause):
             if phase.start >= steps:
                 yield Finding(
                     "D065",
@@ -153,8 +153,8 @@ def check_changes_after_gossip(scheme: Scheme) -> Iterator[Finding]:
 
 def check_changes_after_divergence(scheme: Scheme) -> Iterator[Finding]:
     """Requires a rule that never equalizes the replicas to be the final phase."""
-    for replicas in replicas_outermost_first(scheme):
-        for rule, next_phase in pairwise(clause_phases(replicas, "consistency")):
+    for replicas in sort_replicas(scheme):
+        for rule, next_phase in pairwise(list_clause_phases(replicas, "consistency")):
             if not (isinstance(rule.term, DIVERGING_RULES) or is_streaming(rule.term)):
                 continue
             reason = NEVER_EQUAL
@@ -177,8 +177,8 @@ def check_server_changes(scheme: Scheme) -> Iterator[Finding]:
 
     The server shards the optimizer state, and the state's layout is fixed for the run.
     """
-    for replicas in replicas_outermost_first(scheme):
-        for before, after in pairwise(clause_phases(replicas, "centralization")):
+    for replicas in sort_replicas(scheme):
+        for before, after in pairwise(list_clause_phases(replicas, "centralization")):
             if ParameterServer in (type(after.term), type(before.term)):
                 yield Finding(
                     "D059",

@@ -24,7 +24,7 @@ def check_pretrained_weights(scheme: Scheme) -> Iterator[Finding]:
         return
     reason = find_path_problem(name)
     if reason:
-        advice = "use weights in the scheme's folder"
+        advice = "use weights in the scheme's directory"
         yield Finding("D150", f"`{name}` {reason}", path, help=advice)
     for parallel in scheme.parallelism:
         # An ensemble relies on different random initializations for its diversity.

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.sites import find_site_axis
-from diamond.dsl.legality.timeline import clause_phases
+from diamond.dsl.legality.timeline import list_clause_phases
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import NoCompression
@@ -80,14 +80,14 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
         if needs_server(block):
             yield Finding(
                 "D170",
-                f"`quorum` only applies to sync rounds, but members of `{axis}` push "
+                f"`quorum` only applies to rounds, but members of `{axis}` push "
                 "to a server",
                 path,
                 help="remove it, and tolerate stragglers with `backup` of "
                 "`parameter_server` or a rule that allows staleness",
             )
         # SCAFFOLD and codecs with shared state assume that no member misses a round.
-        for phase in clause_phases(block, "consistency"):
+        for phase in list_clause_phases(block, "consistency"):
             if isinstance(getattr(phase.term, "correction", None), Scaffold):
                 yield Finding(
                     "D170",
@@ -97,7 +97,7 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
                     expected="`correction = proximal`, or no `quorum`",
                     labels=((path, "the quorum"),),
                 )
-        for phase in clause_phases(block, "compression"):
+        for phase in list_clause_phases(block, "compression"):
             if isinstance(phase.term, SHARED_STATE_CODECS):
                 yield Finding(
                     "D170",
@@ -142,7 +142,7 @@ def check_coded(scheme: Scheme) -> Iterator[Finding]:
                 labels=((("data", "partition"), "the partition"),),
             )
         for clause, requirement in _CODED_REQUIREMENTS.items():
-            for phase in clause_phases(block, clause):
+            for phase in list_clause_phases(block, clause):
                 # Adasum and majority votes are `AllReduce`s too, but are not linear.
                 is_mean = getattr(phase.term, "reduce", "mean") == "mean"
                 if not (isinstance(phase.term, requirement.term_type) and is_mean):

@@ -105,14 +105,14 @@ class Segment:
         return f"from step {self.start} to {self.stop - 1}"
 
 
-def replicas_outermost_first(scheme: Scheme) -> list[Replicas]:
+def sort_replicas(scheme: Scheme) -> list[Replicas]:
     """Returns the scheme's `replicas` blocks in mesh order."""
     order = {axis.name: index for index, axis in enumerate(scheme.mesh)}
     blocks = [replicas for replicas in scheme.replicas if replicas.axis in order]
     return sorted(blocks, key=lambda replicas: order[replicas.axis])
 
 
-def clause_phases(replicas: Replicas, clause: str) -> list[ClausePhase]:
+def list_clause_phases(replicas: Replicas, clause: str) -> list[ClausePhase]:
     """Returns the phases of one clause, such as "consistency", in step order."""
     axis, schedule = replicas.axis, getattr(replicas, clause)
     path = ("replicas", axis, clause)
@@ -139,25 +139,25 @@ def iter_phases(
         >>> [phase.path for phase, _ in iter_phases(scheme, Int8)]
         [('replicas', 'site', 'compression')]
     """
-    for replicas in replicas_outermost_first(scheme):
+    for replicas in sort_replicas(scheme):
         for clause in CLAUSES:
-            for phase in clause_phases(replicas, clause):
+            for phase in list_clause_phases(replicas, clause):
                 if isinstance(phase.term, classes):
                     yield phase, phase.term
 
 
-def segments(replicas: Replicas, *clauses: str) -> list[Segment]:
+def list_segments(replicas: Replicas, *clauses: str) -> list[Segment]:
     """Splits the steps of an axis wherever one of the given clauses changes.
 
     Example:
         >>> from diamond.dsl.vocabulary import Int8, NoCompression, Scheduled
         >>> codec = Scheduled(((NoCompression(), 5), (Int8(), None)))
         >>> site = Replicas("site", compression=codec)
-        >>> parts = segments(site, "consistency", "compression")
+        >>> parts = list_segments(site, "consistency", "compression")
         >>> [segment.format_steps() for segment in parts]
         ['from step 0 to 4', 'from step 5 on']
     """
-    by_clause = [clause_phases(replicas, clause) for clause in clauses]
+    by_clause = [list_clause_phases(replicas, clause) for clause in clauses]
     starts = sorted({phase.start for phases in by_clause for phase in phases})
     result = []
     for start, stop in zip(starts, [*starts[1:], None], strict=True):
@@ -172,15 +172,15 @@ def segments(replicas: Replicas, *clauses: str) -> list[Segment]:
 
 def iter_segments(scheme: Scheme, *clauses: str) -> Iterator[Segment]:
     """Yields the segments of every replica axis of the mesh."""
-    for replicas in replicas_outermost_first(scheme):
-        yield from segments(replicas, *clauses)
+    for replicas in sort_replicas(scheme):
+        yield from list_segments(replicas, *clauses)
 
 
-def overlapping_segments(
+def iter_nested_segments(
     scheme: Scheme, *clauses: str
 ) -> Iterator[tuple[Segment, Segment]]:
     """Yields `(outer, inner)` segments of different axes that share a step."""
-    axes = [segments(r, *clauses) for r in replicas_outermost_first(scheme)]
+    axes = [list_segments(r, *clauses) for r in sort_replicas(scheme)]
     for outer, inner in combinations(axes, 2):
         # Both lists tile the run in step order, so advancing whichever segment ends
         # first visits every overlapping pair in linear time.
@@ -203,7 +203,9 @@ def iter_strategies(scheme: Scheme, cls: type[TermT]) -> Iterator[tuple[Axis, Te
             yield axes[parallel.axis], parallel.strategy
 
 
-def active_strategies(scheme: Scheme, cls: type[TermT]) -> Iterator[tuple[Axis, TermT]]:
+def iter_active_strategies(
+    scheme: Scheme, cls: type[TermT]
+) -> Iterator[tuple[Axis, TermT]]:
     """Like `iter_strategies`, but skips axes of size 1."""
     return (pair for pair in iter_strategies(scheme, cls) if pair[0].size > 1)
 

@@ -21,7 +21,7 @@ import numpy as np
 
 from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
 from diamond.compiler.parallelism.zero_compressed import ZeroCodecState
-from diamond.compiler.plan import Plan, TensorSpec, local_tensor
+from diamond.compiler.plan import Plan, TensorSpec, to_local_tensor
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.step.bound_exchanges import bind_exchanges
 from diamond.compiler.step.state import find_replica_dims
@@ -171,7 +171,7 @@ def _view_shards(
     tensor = TensorSpec(name, (), "")
     if suffix.isdigit() and int(suffix) < len(layout.tensors):
         tensor = layout.tensors[int(suffix)]
-    shape = local_tensor(tensor, layout.axis_sizes).shape
+    shape = to_local_tensor(tensor, layout.axis_sizes).shape
     if array.shape[array.ndim - len(shape) :] != shape:
         raise ReshardError(name)
     dims = range(layout.num_outer, layout.num_outer + num_shard_dims)

@@ -112,7 +112,7 @@ def _format_steps(program: "Program", representation: str) -> str:
     can be due at a step. A header comment names the combination.
     """
     from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT
-    from diamond.compiler.plan.plan import distinct_due_exchanges
+    from diamond.compiler.plan.plan import list_step_variants
 
     # An exchange's pattern is a special action or an index, e.g. of a gossip partner.
     # Most exchanges only have pattern 0, which needs no mention.
@@ -122,7 +122,7 @@ def _format_steps(program: "Program", representation: str) -> str:
         0: "",
     }
     steps = []
-    for due in distinct_due_exchanges(program.plan):
+    for due in list_step_variants(program.plan):
         names = [
             name + suffixes.get(pattern, f", pattern {pattern}")
             for name, pattern in sorted(due)

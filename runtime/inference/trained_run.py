@@ -22,7 +22,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import Params
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.dsl.legality.timeline import active_strategies
+from diamond.dsl.legality.timeline import iter_active_strategies
 from diamond.dsl.load import load_text
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.models import Transformer
@@ -149,7 +149,7 @@ def _average_replicas(scheme: Scheme, array: NDArray[Any]) -> NDArray[Any]:
 
 def _unstack_blocks(scheme: Scheme, path: str, array: NDArray[Any]) -> Tensors:
     """Names an array by its dotted path, splitting stacked pipeline blocks."""
-    pipeline = next(active_strategies(scheme, Pipeline), None)
+    pipeline = next(iter_active_strategies(scheme, Pipeline), None)
     if pipeline is None or not path.startswith(f"{BLOCKS}/"):
         return {path.replace("/", "."): array}
     axis, term = pipeline

@@ -97,7 +97,7 @@ def join_cluster(
         ) from error
     if interface is not None:
         compat.bind_cpu_collectives(interface)
-    return CoordinatedPeers(CoordinatorStore(), *compat.process_index_and_count())
+    return CoordinatedPeers(CoordinatorStore(), *compat.get_process_index_and_count())
 
 
 @functools.cache
@@ -127,7 +127,7 @@ def find_peers(heartbeat_timeout: int) -> Peers:
         return join_cluster(
             cluster, heartbeat_timeout=heartbeat_timeout, interface=None, run_id=program
         )
-    rank, num_processes = compat.process_index_and_count()
+    rank, num_processes = compat.get_process_index_and_count()
     if num_processes == 1:
         return ALONE
     return CoordinatedPeers(CoordinatorStore(), rank, num_processes)
@@ -144,8 +144,8 @@ def leave_cluster(code: int) -> None:
     """
     handle_aborts(lambda _: os._exit(code))
     with contextlib.suppress(RuntimeError):  # The peers are gone or unresponsive.
-        client = compat.coordination_client()
-        rank, num_processes = compat.process_index_and_count()
+        client = compat.get_coordination_client()
+        rank, num_processes = compat.get_process_index_and_count()
         if rank != 0:
             client.key_value_set(f"diamond/left/{rank}", "")
             return
@@ -157,7 +157,7 @@ class CoordinatorStore:
     """A `KeyValueStore` backed by JAX's coordination service."""
 
     def __init__(self) -> None:
-        self._client = compat.coordination_client()
+        self._client = compat.get_coordination_client()
 
     def put(self, key: str, value: str) -> None:
         """Sets `key`, overwriting any existing value."""

@@ -20,7 +20,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     order_stacked_blocks,
 )
 from diamond.compiler.step.task import Batch, Params, Task
-from diamond.dsl.legality.timeline import active_strategies
+from diamond.dsl.legality.timeline import iter_active_strategies
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.models import Lora, Model, Transformer
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline
@@ -116,7 +116,7 @@ def make_built_in_task(
         has_x64=jax.config.read("jax_enable_x64"),
     )
     stages = None
-    if pipeline := next(active_strategies(scheme, Pipeline), None):
+    if pipeline := next(iter_active_strategies(scheme, Pipeline), None):
         axis, strategy = pipeline
         stages = _PipelineShape(axis.size, strategy.chunks)
     # User-defined functions may close over mutable state, so they bypass the cache.

@@ -20,7 +20,7 @@ from diamond.compiler.passes.trace_task import assign_dim_names
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.legality.parallelism.pipeline import check_module_parts
-from diamond.dsl.legality.timeline import active_strategies
+from diamond.dsl.legality.timeline import iter_active_strategies
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.training import Train
@@ -86,7 +86,7 @@ def make_task(
         task = make_built_in_task(scheme, data, loss, optimizer)
     else:
         _reject_built_in_settings(train)
-        if pipeline := next(active_strategies(scheme, Pipeline), None):
+        if pipeline := next(iter_active_strategies(scheme, Pipeline), None):
             if shapes is None and data is not None:
                 shapes = data.example_shapes()
             task = _make_pipeline_task(scheme, pipeline, model, loss, optimizer, shapes)

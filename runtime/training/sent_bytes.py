@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable, Mapping
 
 from diamond.compiler.plan import Plan, select_busiest_traffic
-from diamond.compiler.plan.plan import DueExchanges, due_exchanges
+from diamond.compiler.plan.plan import DueExchanges, find_due_exchanges
 from diamond.compiler.program.explain import format_quantity
 from diamond.dsl.legality.policy import find_inter_site_axis
 from diamond.dsl.vocabulary import Policy, Scheme
@@ -46,7 +46,7 @@ def make_byte_counter(plan: Plan) -> Callable[[int], Mapping[str, int]]:
                 sent[name] += message.wire_bytes(plan.axis(name).size)
         return {axis: round(sent[axis]) for axis in sent if axis not in unknown_axes}
 
-    return lambda step: count_bytes(due_exchanges(plan, step))
+    return lambda step: count_bytes(find_due_exchanges(plan, step))
 
 
 def check_sent_bytes(

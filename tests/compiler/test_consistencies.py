@@ -7,7 +7,7 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.plan.plan import distinct_due_exchanges
+from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.build import build_program
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.vocabulary import (
@@ -112,7 +112,7 @@ def test_a_run_goes_on_bit_for_bit_from_the_host_and_compiles_nothing(name) -> N
 )
 def test_a_rule_needs_few_programs_however_long_the_run(name, programs) -> None:
     plan = replace(_program(name).plan, steps=500)
-    assert len(distinct_due_exchanges(plan)) == programs
+    assert len(list_step_variants(plan)) == programs
 
 
 @pytest.mark.parametrize(

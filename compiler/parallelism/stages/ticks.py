@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.compiler.parallelism.stages.slots import UNUSED, SlottedTable, StageTick
-from diamond.compiler.plan.scopes import branch_scope
+from diamond.compiler.plan.scopes import name_branch_scope
 
 Function = Callable[..., Any]
 
@@ -105,4 +105,4 @@ class BranchScopes(NamedTuple):
         """Labels a function that runs at the `[ticks, stages]` entries in `mask`."""
         is_run = np.equal(self.rows.kind, self.branch_index) & mask
         runs_per_stage = is_run.sum(axis=0).tolist()
-        return jax.named_scope(branch_scope(runs_per_stage, len(is_run)))(fn)
+        return jax.named_scope(name_branch_scope(runs_per_stage, len(is_run)))(fn)

@@ -22,7 +22,7 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
     warn_no_effect,
 )
-from diamond.dsl.legality.timeline import active_strategies, iter_strategies
+from diamond.dsl.legality.timeline import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS, UNSHARDED_DIMS, Tensor
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
@@ -154,7 +154,7 @@ def check_parameters(
     """
     paths = [param.path for param in params]
     used_rules = {find_shard_rule(scheme, path) for path in paths}
-    for axis, _ in active_strategies(scheme, Tensor):
+    for axis, _ in iter_active_strategies(scheme, Tensor):
         findings: list[Finding] = []
         for index, rule in enumerate(scheme.shards):
             if index in used_rules:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.models import DIGITS_SIDE
-from diamond.dsl.legality.timeline import active_strategies
+from diamond.dsl.legality.timeline import iter_active_strategies
 from diamond.dsl.vocabulary.data import Digits, Table
 from diamond.dsl.vocabulary.models import Mlp
 from diamond.dsl.vocabulary.parallelism import Expert, Features, Pipeline, Sequence
@@ -108,7 +108,7 @@ def check_strategy_conflicts(scheme: Scheme) -> Iterator[Finding]:
     # No built-in model supports both, so `check_supported_models` reports that case.
     if scheme.model is not None:
         return
-    for axis, _ in active_strategies(scheme, Features):
+    for axis, _ in iter_active_strategies(scheme, Features):
         for other in scheme.parallelism:
             if not isinstance(other.strategy, TOKEN_STRATEGIES):
                 continue
@@ -132,7 +132,7 @@ def check_column_count(scheme: Scheme) -> Iterator[Finding]:
     """
     if not isinstance(scheme.data, Digits) or not isinstance(scheme.model, Mlp):
         return
-    for axis, _ in active_strategies(scheme, Features):
+    for axis, _ in iter_active_strategies(scheme, Features):
         if DIGITS_SIDE % axis.size:
             yield Finding(
                 "D116",

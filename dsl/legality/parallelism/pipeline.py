@@ -19,7 +19,7 @@ from diamond.dsl.legality.finding import (
     SchemePath,
     suggest_multiple,
 )
-from diamond.dsl.legality.timeline import active_strategies
+from diamond.dsl.legality.timeline import iter_active_strategies
 from diamond.dsl.legality.training import splits_batch
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Features, Pipeline, Sequence, Tensor
@@ -30,7 +30,7 @@ from diamond.dsl.vocabulary.tables import term_name
 def check_block_count(scheme: Scheme) -> Iterator[Finding]:
     """Requires a built-in transformer's depth to be divisible by stages x chunks."""
     model = scheme.model
-    for axis, term in active_strategies(scheme, Pipeline):
+    for axis, term in iter_active_strategies(scheme, Pipeline):
         num_chunks = axis.size * term.chunks
         if isinstance(model, Transformer) and model.layers % num_chunks:
             label: PathLabel = (("model", "layers"), f"{model.layers} blocks")
@@ -56,7 +56,7 @@ def _report_uneven_blocks(
 
 def check_chunks(scheme: Scheme) -> Iterator[Finding]:
     """Requires `chunks > 1` if and only if the schedule is `interleaved`."""
-    for axis, term in active_strategies(scheme, Pipeline):
+    for axis, term in iter_active_strategies(scheme, Pipeline):
         path = ("parallelism", axis.name, "chunks")
         message = (
             f"`chunks = {term.chunks}` cannot be combined with "
@@ -73,7 +73,7 @@ def check_chunks(scheme: Scheme) -> Iterator[Finding]:
 
 def check_microbatch_groups(scheme: Scheme) -> Iterator[Finding]:
     """Requires `microbatches` to be a multiple of the stage count if interleaved."""
-    for axis, term in active_strategies(scheme, Pipeline):
+    for axis, term in iter_active_strategies(scheme, Pipeline):
         if term.schedule == "interleaved" and term.microbatches % axis.size:
             yield Finding(
                 "D103",
@@ -92,7 +92,7 @@ def check_microbatch_size(scheme: Scheme) -> Iterator[Finding]:
     batch = getattr(scheme.data, "batch", 0)
     sizes = [axis.size for axis in scheme.mesh if splits_batch(scheme, axis.name)]
     local_batch, remainder = divmod(batch, math.prod(sizes) * scheme.train.accumulate)
-    for axis, term in active_strategies(scheme, Pipeline):
+    for axis, term in iter_active_strategies(scheme, Pipeline):
         # A nonzero remainder is reported by `check_batch_size`.
         if remainder == 0 and local_batch % term.microbatches:
             yield Finding(
@@ -108,8 +108,8 @@ def check_microbatch_size(scheme: Scheme) -> Iterator[Finding]:
 
 def check_stage_conflicts(scheme: Scheme) -> Iterator[Finding]:
     """Rejects ring attention and `remat` policies that cannot run inside a stage."""
-    for axis, term in active_strategies(scheme, Pipeline):
-        for sequence_axis, sequence in active_strategies(scheme, Sequence):
+    for axis, term in iter_active_strategies(scheme, Pipeline):
+        for sequence_axis, sequence in iter_active_strategies(scheme, Sequence):
             # Stages run different branches at each tick, but XLA's collective-permute
             # waits for the devices of all stages.
             if sequence.method == "ring":
@@ -196,7 +196,7 @@ def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
         >>> finding.code, finding.expected
         ('D101', 'a multiple of 2, such as 2 or 4')
     """
-    for axis, term in active_strategies(scheme, Pipeline):
+    for axis, term in iter_active_strategies(scheme, Pipeline):
         yield from _check_other_strategies(scheme, axis)
         yield from _check_parts(parts, axis)
         yield from _check_equal_blocks(parts, axis)
@@ -208,7 +208,7 @@ def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
 
 def _check_other_strategies(scheme: Scheme, axis: Axis) -> Iterator[Finding]:
     """Rejects strategies that need the sharding-aware layers of built-in models."""
-    for other_axis, term in active_strategies(scheme, object):
+    for other_axis, term in iter_active_strategies(scheme, object):
         if isinstance(term, Tensor | Sequence | Features):
             yield _report_stage_conflict(
                 axis,

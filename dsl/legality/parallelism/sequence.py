@@ -12,7 +12,7 @@ from diamond.dsl.legality.finding import (
     format_near_multiples,
     suggest_multiple,
 )
-from diamond.dsl.legality.timeline import active_strategies, iter_strategies
+from diamond.dsl.legality.timeline import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Sequence, Tensor
@@ -30,7 +30,7 @@ def check_token_data(scheme: Scheme) -> Iterator[Finding]:
         name = term_name(scheme.data)
     else:
         return
-    for axis, _ in active_strategies(scheme, Sequence):
+    for axis, _ in iter_active_strategies(scheme, Sequence):
         yield Finding(
             "D097",
             f"`sequence over {axis.name}` splits token sequences, but {block} `{name}` "
@@ -51,7 +51,7 @@ def check_token_count(scheme: Scheme) -> Iterator[Finding]:
     model = scheme.model
     if not isinstance(model, Transformer) or not isinstance(scheme.data, Text):
         return
-    for axis, term in active_strategies(scheme, Sequence):
+    for axis, term in iter_active_strategies(scheme, Sequence):
         # The ring gives each device an early and a late chunk, which balances the work
         # under a causal mask.
         chunks = 2 * axis.size if term.method == "ring" else axis.size
@@ -85,7 +85,7 @@ def check_head_count(scheme: Scheme) -> Iterator[Finding]:
     head_counts = [("heads", "heads", model.heads)]
     if model.kv_heads is not None and model.kv_heads != model.heads:
         head_counts.append(("kv_heads", "key/value heads", model.kv_heads))
-    for axis, term in active_strategies(scheme, Sequence):
+    for axis, term in iter_active_strategies(scheme, Sequence):
         if term.method != "all_to_all":
             continue
         for argument, noun, num_heads in head_counts:
@@ -115,7 +115,7 @@ def check_window(scheme: Scheme) -> Iterator[Finding]:
     model = scheme.model
     if not isinstance(model, Transformer) or model.window is None:
         return
-    for axis, term in active_strategies(scheme, Sequence):
+    for axis, term in iter_active_strategies(scheme, Sequence):
         if term.method == "ring":
             yield Finding(
                 "D151",

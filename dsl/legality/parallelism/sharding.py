@@ -12,7 +12,7 @@ from diamond.dsl.legality.finding import USE_ZERO_ADVICE, Finding, suggest_multi
 from diamond.dsl.legality.timeline import (
     iter_phases,
     iter_strategies,
-    replicas_outermost_first,
+    sort_replicas,
 )
 from diamond.dsl.vocabulary.models import Mlp, Transformer
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE
@@ -60,7 +60,7 @@ def check_shards_outside_replicas(scheme: Scheme) -> Iterator[Finding]:
     for axis, strategy in _iter_sharding_strategies(scheme):
         inner_axes = [
             replicas.axis
-            for replicas in replicas_outermost_first(scheme)
+            for replicas in sort_replicas(scheme)
             if order.index(replicas.axis) > order.index(axis.name)
         ]
         if inner_axes:

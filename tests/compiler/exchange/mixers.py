@@ -11,7 +11,7 @@ from diamond.compiler.exchange.contract import ExchangeContext, Mixer
 from diamond.compiler.exchange.tables import make_mixer
 from diamond.compiler.exchange.wire import MessageRecorder, Wire, mesh_wire
 from diamond.compiler.plan import TensorSpec
-from diamond.compiler.plan.plan import distinct_due_exchanges
+from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import NoCompression
 from tests.compiler.exchange.members import AXIS, exchange_rounds
@@ -72,7 +72,7 @@ def certified(program: Program) -> list[dict[str, int]]:
     program.certify()
     texts = [
         program.executables.compile_step(due).as_text()
-        for due in distinct_due_exchanges(program.plan)
+        for due in list_step_variants(program.plan)
     ]
     return [_collectives(text) for text in texts]
 

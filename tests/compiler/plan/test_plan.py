@@ -38,7 +38,7 @@ def test_num_due_counts_the_steps_that_are_due(
     for steps in (1, 4, 9, 10, 23, 50):
         due = [step for step in range(steps) if exchange.pattern_at(step) is not None]
         assert exchange.num_due(steps) == len(due)
-    assert exchange.first_due == (due[0] if due else None)
+    assert exchange.first_due_step == (due[0] if due else None)
 
 
 def test_turns_go_on_where_only_the_way_of_the_messages_changes() -> None:

@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import pytest
 
 import diamond
-from diamond.compiler.compat import scan_counts
-from diamond.compiler.plan.plan import distinct_due_exchanges
+from diamond.compiler.compat import count_scan_operands
+from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.estimates import add_activation_memory
 from diamond.compiler.program.liveness import estimate_peak_bytes
 
@@ -24,7 +24,7 @@ def test_the_estimate_is_near_what_xla_reserves(name: str) -> None:
         held.bytes
         for held in add_activation_memory(program.plan, program.task, shapes).memory
     )
-    due = max(distinct_due_exchanges(program.plan), key=len)
+    due = max(list_step_variants(program.plan), key=len)
     sizes = program.executables.compile_step(due).memory_analysis()
     reserved = sizes.argument_size_in_bytes + sizes.temp_size_in_bytes
     assert billed == pytest.approx(reserved, rel=0.2)
@@ -60,7 +60,7 @@ def test_a_loop_carries_in_place() -> None:
     for step in (loop, jax.grad(loop)):
         equations = jax.make_jaxpr(step)(jnp.ones((8, 8))).jaxpr.eqns
         loops = [each for each in equations if each.primitive.name == "scan"]
-        assert {scan_counts(each.params) for each in loops} == {(1, 2)}
+        assert {count_scan_operands(each.params) for each in loops} == {(1, 2)}
     assert _peak(loop) == 2 * 256 + 32
 
 

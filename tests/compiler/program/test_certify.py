@@ -7,7 +7,7 @@ import jax
 import pytest
 
 from diamond.compiler.plan import MeshAxis, Message, Plan
-from diamond.compiler.plan.plan import distinct_due_exchanges
+from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.certify import CertificateError, certify
 from diamond.dsl.vocabulary import (
     Gossip,
@@ -49,7 +49,7 @@ def _with_messages(program, name, messages):
     changed = replace(plan, exchanges=exchanges)
     steps = {
         due: program.executables.compiled_pieces(due)
-        for due in distinct_due_exchanges(plan)
+        for due in list_step_variants(plan)
     }
     return certify(changed, steps)
 
@@ -178,7 +178,7 @@ def test_a_step_that_was_certified_is_read_from_the_disk() -> None:
     scheme = scheme_over((2, Synchronous(), Int8(block=4)))
     program_of(scheme).certify()
     program = program_of(scheme)
-    [due] = distinct_due_exchanges(program.plan)
+    [due] = list_step_variants(program.plan)
     events = []
 
     def note(event: str, **_) -> None:

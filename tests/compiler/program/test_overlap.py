@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from diamond.compiler.compat import LATENCY_HIDING
-from diamond.compiler.plan.plan import distinct_due_exchanges
+from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.hlo import read_collectives
 from diamond.compiler.program.overlapped import OverlappedExecutables
 from diamond.compiler.program.wire_lane import WireLane
@@ -89,7 +89,7 @@ def test_means_are_formed_on_devices_of_their_own() -> None:
     executables = program.executables
     assert isinstance(executables, OverlappedExecutables)
     due = next(
-        d for d in distinct_due_exchanges(program.plan) if ("site.parameters.1", 0) in d
+        d for d in list_step_variants(program.plan) if ("site.parameters.1", 0) in d
     )
     *here, across = executables.compiled_pieces(due)
     assert "site.parameters.1" not in {name for piece in here for name in _sent(piece)}

@@ -16,7 +16,7 @@ from jax.sharding import PartitionSpec
 
 import diamond
 from diamond.compiler.compat import make_mesh
-from diamond.compiler.plan.plan import distinct_due_exchanges
+from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.certify import CertificateError, certify
 from diamond.compiler.program.program import Program
@@ -169,7 +169,7 @@ def test_only_cuts_are_kept_and_only_cuts_cross() -> None:
     cut = (8 * 16 + 16 + 16 * 8) // 4 + 8
     [row] = program.certify().rows
     assert (row.exchange, row.elements) == ("site.gradients", cut)
-    [due] = distinct_due_exchanges(program.plan)
+    [due] = list_step_variants(program.plan)
     memory = program.executables.compile_step(due).memory_analysis()
     share = 2 * 4 * 8  # half of the batch
     assert memory.argument_size_in_bytes == 8 * (2 * cut + share)
@@ -254,7 +254,7 @@ class Altered:
 )
 def test_what_the_partitioner_sends_elsewhere_is_an_error(old: str, new: str) -> None:
     plan_of = compiled(OWN["mlp by rules"], 4, ("site", 2, SYNCHRONOUS))
-    [due] = distinct_due_exchanges(plan_of.plan)
+    [due] = list_step_variants(plan_of.plan)
     altered = Altered(plan_of.executables.compile_step(due), old, new)
     with pytest.raises(CertificateError, match="tensor"):
         certify(plan_of.plan, {due: [altered]})

@@ -15,7 +15,7 @@ from diamond.dsl.legality.parallelism.pipeline import (
     report_unequal_blocks,
     report_unsupported_loss,
 )
-from diamond.dsl.legality.timeline import active_strategies
+from diamond.dsl.legality.timeline import iter_active_strategies
 from diamond.dsl.load import diagnose, load_source
 from diamond.dsl.vocabulary import Pipeline, Scheme
 
@@ -44,7 +44,7 @@ def test_what_is_wrong_with_a_module_is_shown_in_its_place(
 ) -> None:
     source = Source("own.diamond", TEXT)
     scheme, _, places = load_source(source)
-    [(axis, _)] = active_strategies(scheme, Pipeline)
+    [(axis, _)] = iter_active_strategies(scheme, Pipeline)
     missing_parts = ("`blocks` of `Net` is a `Sequential`, expected a list of modules",)
     odd = ModuleParts(
         "Net",

@@ -3,7 +3,7 @@
 import pytest
 
 from diamond.dsl.legality import check_legality
-from diamond.dsl.legality.timeline import overlapping_segments, segments
+from diamond.dsl.legality.timeline import iter_nested_segments, list_segments
 from diamond.dsl.vocabulary import (
     AllReduce,
     Asynchronous,
@@ -169,7 +169,7 @@ def test_segments_share_no_step_and_leave_none_out() -> None:
         consistency=then(SYNC, 5, Local(every=2)),
         compression=then(NoCompression(), 3, Int8(), 4, NoCompression()),
     )
-    laid = segments(site, "consistency", "compression")
+    laid = list_segments(site, "consistency", "compression")
     assert [(one.start, one.stop) for one in laid] == [
         (0, 3),
         (3, 5),
@@ -190,6 +190,6 @@ def test_pairs_of_segments_are_those_that_overlap() -> None:
     )
     pairs = [
         (outer.start, inner.start)
-        for outer, inner in overlapping_segments(scheme, "consistency")
+        for outer, inner in iter_nested_segments(scheme, "consistency")
     ]
     assert pairs == [(0, 0), (5, 0), (5, 7), (10, 10)]

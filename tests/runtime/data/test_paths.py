@@ -1,4 +1,4 @@
-"""Data stay under the scheme's folder, and are regular files."""
+"""Data stay under the scheme's directory, and are regular files."""
 
 import os
 from pathlib import Path

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from diamond.compiler.compat import compiler_options
+from diamond.compiler.compat import get_compiler_options
 from diamond.runtime.models.layers import Dense, LayerNorm, RmsNorm, init_weights
 
 
@@ -52,7 +52,7 @@ def test_the_gradient_by_a_wide_input_is_formed_as_its_transpose() -> None:
         pull = jax.vjp(lambda state: nnx.merge(graph, state)(x), state)[1]
         return jax.tree.leaves(pull(back))[0]
 
-    compiled = jax.jit(gradient).lower(x, back).compile(compiler_options())
+    compiled = jax.jit(gradient).lower(x, back).compile(get_compiler_options())
     np.testing.assert_allclose(compiled(x, back), x.T @ back, atol=1e-4)
     assert re.search(r"f32\[16,64\]\S* dot\(", compiled.as_text())
 
