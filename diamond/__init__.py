@@ -60,7 +60,7 @@ _EXPORTS = {
     "dsl.vocabulary.scheme": ["Scheme", "student_of"],
     "dsl.vocabulary.training": ["Call", "Distill", "Train"],
 }
-_MODULE_OF = {name: module for module, names in _EXPORTS.items() for name in names}
+_MODULE_BY_NAME = {name: module for module, names in _EXPORTS.items() for name in names}
 
 
 def _load_terms() -> "dict[str, type]":
@@ -73,7 +73,7 @@ def _load_terms() -> "dict[str, type]":
 
 def __dir__() -> list[str]:
     """Lists the public names."""
-    return sorted({*_MODULE_OF, *_load_terms(), "exchange"})
+    return sorted({*_MODULE_BY_NAME, *_load_terms(), "exchange"})
 
 
 def __getattr__(name: str) -> "Any":
@@ -82,8 +82,10 @@ def __getattr__(name: str) -> "Any":
 
     if name == "exchange":
         return importlib.import_module("diamond.exchange")
-    if name in _MODULE_OF:
-        return getattr(importlib.import_module(f"diamond.{_MODULE_OF[name]}"), name)
+    if name in _MODULE_BY_NAME:
+        return getattr(
+            importlib.import_module(f"diamond.{_MODULE_BY_NAME[name]}"), name
+        )
     # Terms are classes, so a lowercase name need not trigger the vocabulary's import.
     if name[:1].isupper() and (term := _load_terms().get(name)):
         return term

@@ -7,6 +7,7 @@ with checkpoints and metrics. For a custom loop, `compile` returns a `Program` w
 """
 
 import dataclasses
+import functools
 import signal
 import sys
 import warnings
@@ -30,14 +31,14 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_sites import open_scheme_data
 from diamond.runtime.data.user_data import infer_batch_shapes
-from diamond.runtime.failures import Failure, RunInterruptedError
+from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.join import find_peers
 from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.progress import NoProgress
 from diamond.runtime.progress_bar import open_progress
 from diamond.runtime.tasks.user_parts import UserParts
-from diamond.runtime.training.metrics import Log
+from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.run_directory import RunDirectory
@@ -62,7 +63,7 @@ def load(path: str | Path, overrides: str | Sequence[str] = ()) -> Scheme:
         'digits'
     """
     scheme, diagnostics = load_scheme(path, overrides)
-    _warn(diagnostics)
+    _issue_warnings(diagnostics)
     return scheme
 
 
@@ -130,21 +131,24 @@ def compile(
         >>> int(state.step)
         1
     """
-    _warn(verify_scheme(scheme))
-    if batch is None and scheme.data is None:
+    _issue_warnings(verify_scheme(scheme))
+    read_batch: Callable[[], Mapping[str, Any]] | None
+    if batch is not None:
+        data = None
+        shapes = infer_batch_shapes(batch)
+        read_batch = (lambda: batch) if all(map(_is_readable, batch.values())) else None
+    elif scheme.data is not None:
+        data = open_data(scheme, root)
+        shapes = data.example_shapes()
+        read_batch = functools.partial(data.batch_at, 0)
+    else:
         raise ValueError(
             f"scheme `{scheme.name}` has no `data`: pass an example `batch`"
         )
-    if batch is None:
-        data = open_data(scheme, root)
-        shapes = data.example_shapes()
-    else:
-        data = None
-        shapes = infer_batch_shapes(batch)
     # Lengths in epochs can only be converted to steps once the dataset size is known.
     scheme = convert_epochs(scheme, data)
     user_parts = UserParts(model, loss, optimizer).with_plugins(scheme)
-    task = user_parts.make_task(scheme, data, shapes, _make_batch_reader(batch, data))
+    task = user_parts.make_task(scheme, data, shapes, read_batch)
     task = start_from_weights(task, scheme, Path(root))
     return build_program(scheme, task, shapes, devices, overlap=overlap)
 
@@ -186,7 +190,7 @@ def run(
     data: Dataset | None = None,
     progress: bool = True,
     change: bool = False,
-    log: Log | None = None,
+    log: MetricsCallback | None = None,
 ) -> TrainingResult:
     """Trains a scheme, resuming from the latest checkpoint in `out` if there is one.
 
@@ -201,7 +205,7 @@ def run(
 
     Args:
         scheme: The training configuration.
-        out: Run directory for checkpoints and metrics.
+        out: Run directory for checkpoints and metrics (`--out` in error messages).
         root: Directory that the scheme's file paths are relative to.
         engine: `"mesh"` for the compiled program, or `"reference"` for the slow NumPy
             implementation that the compiler is tested against.
@@ -237,20 +241,19 @@ def run(
         >>> result.steps
         2
     """
-    _warn(verify_scheme(scheme))
+    _issue_warnings(verify_scheme(scheme))
     if data is not None and not hasattr(data, "batch_at"):
         raise TypeError(
             f"`data` must be a dataset, not {type(data).__name__}: write "
             '`data=diamond.dataset({"x": inputs, "y": targets}, batch=64)`'
         )
-    # Under `diamondc launch`, the launcher has already connected the processes.
-    launched = LAUNCHED.get()
-    if launched is not None:
-        peers, reporter = launched
+    peers = _join_peers()
+    if launched := LAUNCHED.get():
+        reporter = launched.progress
+    elif progress and peers.rank == 0:
+        reporter = open_progress(sys.stderr)
     else:
-        peers = find_peers(DEFAULT_HEARTBEAT_SECONDS)
-        show_progress = progress and peers.rank == 0
-        reporter = open_progress(sys.stderr) if show_progress else NoProgress()
+        reporter = NoProgress()
     session = open_session(
         scheme,
         Path(root),
@@ -261,21 +264,14 @@ def run(
         note=reporter.note,
     )
     try:
-        result = run_session(
-            session, Path(out), engine, reporter, may_change=change, log=log
-        )
-        program = session.program if engine == "mesh" else None
-        return dataclasses.replace(result, program=program)
+        result = run_session(session, Path(out), reporter, may_change=change, log=log)
     except RunInterruptedError as interruption:
         # By shell convention, the exit code for a signal is 128 plus its number.
         if interruption.exit_code == 128 + signal.SIGINT:
             raise KeyboardInterrupt(str(interruption)) from None
         raise
-    except Failure as failure:
-        # The runtime's messages mention command-line flags. Name our arguments instead.
-        message = str(failure).replace("--change", "`change=True`")
-        failure.args = (message.replace("--out", "`out`"),)
-        raise
+    program = session.program if engine == "mesh" else None
+    return dataclasses.replace(result, program=program)
 
 
 def restore(program: Program, out: str | Path, step: int | None = None) -> State:
@@ -304,14 +300,8 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
         >>> model(jax.numpy.zeros((1, 8, 8, 1))).shape
         (1, 10)
     """
-    peers: Peers = ALONE
-    if jax.process_count() > 1:  # All processes must choose the same step.
-        launched = LAUNCHED.get()
-        peers = (
-            find_peers(DEFAULT_HEARTBEAT_SECONDS)
-            if launched is None
-            else launched.peers
-        )
+    # All processes must choose the same step.
+    peers = _join_peers() if jax.process_count() > 1 else ALONE
     reader = CheckpointReader(RunDirectory(Path(out)).checkpoints, peers=peers)
     state: State | None
     if step is None:
@@ -325,7 +315,7 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
     return state
 
 
-def _warn(diagnostics: Sequence[Diagnostic]) -> None:
+def _issue_warnings(diagnostics: Sequence[Diagnostic]) -> None:
     """Issues diagnostics as warnings, attributed to the caller of the public API."""
     for diagnostic in diagnostics:
         advice = f": {diagnostic.help}" if diagnostic.help else ""
@@ -333,16 +323,14 @@ def _warn(diagnostics: Sequence[Diagnostic]) -> None:
         warnings.warn(message, stacklevel=3)
 
 
-def _make_batch_reader(
-    batch: Mapping[str, Any] | None, data: Dataset | None
-) -> Callable[[], Mapping[str, Any]] | None:
-    """Returns a getter for a concrete example batch, or None if none is available."""
-    if data is not None:
-        return lambda: data.batch_at(0)
-    assert batch is not None
-    for array in batch.values():
-        # A process cannot read the shards of an array that live on other processes.
-        is_local = getattr(array, "is_fully_addressable", True)
-        if isinstance(array, jax.ShapeDtypeStruct) or not is_local:
-            return None
-    return lambda: batch
+def _join_peers() -> Peers:
+    """Returns the process group, which `diamondc launch` may have connected already."""
+    launched = LAUNCHED.get()
+    return launched.peers if launched else find_peers(DEFAULT_HEARTBEAT_SECONDS)
+
+
+def _is_readable(array: Any) -> bool:
+    """Returns whether an array has values, and all of them are in this process."""
+    if isinstance(array, jax.Array):
+        return array.is_fully_addressable
+    return not isinstance(array, jax.ShapeDtypeStruct)

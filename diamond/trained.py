@@ -127,5 +127,5 @@ def sample(
         >>> diamond.sample(out, "def ", tokens=4)[:4]
         'def '
     """
-    parts = sample_text(Path(out), prompt, tokens, temperature=temperature, seed=seed)
-    return "".join(parts)
+    chunks = sample_text(Path(out), prompt, tokens, temperature=temperature, seed=seed)
+    return "".join(chunks)

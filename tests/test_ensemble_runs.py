@@ -35,7 +35,7 @@ def _scheme(more: str = "") -> Scheme:
 
 def _run(scheme: Scheme, folder: Path, engine: str = "mesh") -> TrainingResult:
     session = open_session(scheme, Path(), engine=engine)
-    return run_session(session, folder, engine, NoProgress())
+    return run_session(session, folder, NoProgress())
 
 
 def _forget_last(folder: Path) -> None:

@@ -72,7 +72,7 @@ def kill_and_stop(folder, size, clauses):
     events = read_events(run)
     kinds = [event["event"] for event in events]
     assert "met" in kinds[kinds.index("lost") : kinds.index("joined")]
-    assert run.saved_steps() == (max(event.get("step", 0) for event in events),)
+    assert run.list_saved_steps() == (max(event.get("step", 0) for event in events),)
     return run
 
 

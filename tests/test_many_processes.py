@@ -133,7 +133,7 @@ def session_of(scheme, engine="mesh", overrides=()):
 
 def trained(scheme, out, engine="mesh"):
     session = session_of(scheme, engine)
-    run_session(session, out, engine, NoProgress())
+    run_session(session, out, NoProgress())
     return session
 
 
@@ -145,7 +145,7 @@ def state_of(session, out, step=STEPS):
 
 def expected_by_the_equations(session):
     """Returns the parameters that the reference engine ends with."""
-    engine = session.engine("reference")
+    engine = session.make_reference_engine()
     state = engine.init(jax.random.key(session.scheme.train.seed))
     for step in range(STEPS):
         state, _ = engine.step(state, session.data.batch_at(step))
@@ -199,7 +199,7 @@ def test_a_run_goes_on_in_another_number_of_processes(tmp_path, name):
     session = trained(scheme, tmp_path / "one")
     launched(scheme, tmp_path / "two", "--set", "train.steps=4")
     half = session_of(scheme, overrides=("train.steps=8",))
-    run_session(half, tmp_path / "two", "mesh", NoProgress())
+    run_session(half, tmp_path / "two", NoProgress())
     launched(scheme, tmp_path / "two")
     one, two = (state_of(session, tmp_path / each) for each in ("one", "two"))
     assert distance(two, one) <= 1e-6

@@ -58,7 +58,7 @@ def started(command, folder):
 def check(scheme, out):
     """Holds a run against that of one process."""
     session = open_session(load_scheme(scheme)[0], scheme.parent)
-    run_session(session, out.parent / "one", "mesh", NoProgress())
+    run_session(session, out.parent / "one", NoProgress())
     one, other = (
         CheckpointStore(each / "checkpoints").restore(
             STEPS, session.program.abstract_state

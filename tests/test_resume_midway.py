@@ -111,7 +111,7 @@ def _session(name):
 
 
 def _run(session, folder):
-    result = run_session(session, folder, "mesh", NoProgress())
+    result = run_session(session, folder, NoProgress())
     return result, arrays({"checkpoint": result.checkpoint})
 
 

@@ -29,12 +29,16 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
 from diamond.dsl.vocabulary.scheme import student_of
-from diamond.runtime.checkpoints.layout import MESH, drop_layout, layouts_differ
+from diamond.runtime.checkpoints.layout import (
+    MESH_FIELD,
+    drop_layout,
+    has_layout_changed,
+)
 from diamond.runtime.data.dataset import CONTENTS, Fingerprint
 from diamond.runtime.failures import SetupError
 
 LIBRARIES = ("diamondc", "jax", "jaxlib", "flax", "optax", "numpy", "orbax-checkpoint")
-OPTIMIZER = "train.optimizer"
+OPTIMIZER_FIELD = "train.optimizer"
 
 # A JSON description of a run. It is stored in checkpoints, so its keys cannot change.
 Meta = dict[str, Any]
@@ -67,7 +71,7 @@ def describe_run(
     user_parts = user_parts or {}
     fields = {**_describe_fields(scheme), "engine": engine, **digests, **user_parts}
     schedules: set[str] = set()
-    optimizer = user_parts.get(OPTIMIZER)
+    optimizer = user_parts.get(OPTIMIZER_FIELD)
     if optimizer is None:
         optimizer = format_term(scheme.train.optimizer, with_defaults=True)
         schedules = _find_run_length_schedules(scheme.train.optimizer)
@@ -161,8 +165,8 @@ def find_resized_axis(saved: Meta, current: Meta) -> str | None:
     before = drop_layout(_read_strings(saved, "fields"))
     after = drop_layout(_read_strings(current, "fields"))
     # A mesh is written `site = 4, chip = 2`, outermost axis first.
-    old_axis, _, old_inner = before.get(MESH, "").partition(", ")
-    new_axis, _, new_inner = after.get(MESH, "").partition(", ")
+    old_axis, _, old_inner = before.get(MESH_FIELD, "").partition(", ")
+    new_axis, _, new_inner = after.get(MESH_FIELD, "").partition(", ")
     name = new_axis.partition(" = ")[0]
     if old_axis.partition(" = ")[0] != name or old_inner != new_inner:
         return None
@@ -173,7 +177,9 @@ def find_resized_axis(saved: Meta, current: Meta) -> str | None:
 def is_resharded(saved: Meta, current: Meta) -> bool:
     """Returns whether the device layout changed, other than by `find_resized_axis`."""
     before, after = _read_strings(saved, "fields"), _read_strings(current, "fields")
-    return layouts_differ(before, after) and find_resized_axis(saved, current) is None
+    return (
+        has_layout_changed(before, after) and find_resized_axis(saved, current) is None
+    )
 
 
 def check_identity(
@@ -195,19 +201,20 @@ def check_identity(
     """
     before = drop_layout(_read_strings(saved, "fields"))
     after = drop_layout(_read_strings(current, "fields"))
-    if may_resize and find_resized_axis(saved, current):
-        before[MESH] = after[MESH]
+    is_resized = find_resized_axis(saved, current) is not None
+    if may_resize and is_resized:
+        before[MESH_FIELD] = after[MESH_FIELD]
     if "optimizer" in current:
         # Compare with defaults filled in: spelling out a default is not a change.
         # Text from another Diamond version may not parse, and is compared verbatim.
         with contextlib.suppress(SchemeError):
-            optimizer = parse_term("optimizer", before.get(OPTIMIZER, ""))
+            optimizer = parse_term("optimizer", before.get(OPTIMIZER_FIELD, ""))
             if format_term(optimizer, with_defaults=True) == current["optimizer"]:
-                before[OPTIMIZER] = after[OPTIMIZER]
-    lines = describe_differences(before, after)
-    if not lines or (may_change and before.get("engine") == after.get("engine")):
-        return [line.strip() for line in lines]
-    can_resize = len(lines) == 1 and find_resized_axis(saved, current) is not None
+                before[OPTIMIZER_FIELD] = after[OPTIMIZER_FIELD]
+    differences = describe_differences(before, after)
+    if not differences or (may_change and before.get("engine") == after.get("engine")):
+        return [line.strip() for line in differences]
+    can_resize = is_resized and len(differences) == 1
     raise _make_resume_error(before, after, current.get("way_out"), can_resize)
 
 
@@ -236,7 +243,7 @@ def _make_resume_error(
         if before.get("engine") == "server":
             remedies[0] += " and `diamondc launch --engine actors`"
     elif custom_remedy is None:
-        remedies.append("accept the change with --change")
+        remedies.append("accept the change with --change (`change=True` in Python)")
     if can_resize:
         remedies.append("accept the new replica count with --resize")
     advice = f"{', '.join(remedies[:-1])}, or {remedies[-1]}"
@@ -245,29 +252,29 @@ def _make_resume_error(
 
 def note_changes(saved: Meta, current: Meta, note: Callable[[str], None]) -> None:
     """Calls `note` for each permitted change that may still affect the numerics."""
-    before, after = saved.get("steps"), current.get("steps")
+    old_steps, new_steps = saved.get("steps"), current.get("steps")
     schedules = current.get("spanning")
-    if schedules and before != after:
+    if schedules and old_steps != new_steps:
         names = ", ".join(f"`{name}`" for name in schedules)
         note(
-            f"train.steps changed from {before} to {after}: {names} will be rescaled "
-            "to the new length"
+            f"train.steps changed from {old_steps} to {new_steps}: {names} will be "
+            "rescaled to the new length"
         )
     if is_resharded(saved, current):
-        old = _read_strings(saved, "fields").get(MESH) or "one device"
-        new = _read_strings(current, "fields").get(MESH) or "one device"
+        old = _read_strings(saved, "fields").get(MESH_FIELD) or "one device"
+        new = _read_strings(current, "fields").get(MESH_FIELD) or "one device"
         note(
             f"resharding the state from {old} to {new}: the summation order changes, "
             "so rounding may differ"
         )
-    versions = describe_differences(
+    version_changes = describe_differences(
         _read_strings(saved, "versions"), _read_strings(current, "versions")
     )
-    if versions:
+    if version_changes:
         note(
             "the checkpoint was saved with different versions, so rounding may differ:"
         )
-        for line in versions:
+        for line in version_changes:
             note(line)
 
 
@@ -289,7 +296,7 @@ def describe_differences(
     return [
         f"  {name}: saved {saved.get(name, 'nothing')}, "
         f"now {current.get(name, 'nothing')}"
-        for name in dict.fromkeys([*saved, *current])
+        for name in {**saved, **current}
         if saved.get(name) != current.get(name)
     ]
 
@@ -304,11 +311,11 @@ def _describe_fields(scheme: Scheme) -> dict[str, str]:
     fields = {
         "model": to_text(scheme.model),
         "data": to_text(scheme.data),
-        OPTIMIZER: to_text(train.optimizer),
+        OPTIMIZER_FIELD: to_text(train.optimizer),
         "train.loss": to_text(train.loss),
         "train.seed": str(train.seed),
         "train.precision": train.precision,
-        MESH: ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh),
+        MESH_FIELD: ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh),
     }
     # Unset options are omitted, so that checkpoints which predate them still match.
     if train.clip is not None:

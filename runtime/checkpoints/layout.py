@@ -11,7 +11,7 @@ names to source text.
 
 from collections.abc import Mapping
 
-MESH = "mesh"
+MESH_FIELD = "mesh"
 STRATEGY_PREFIX = "parallelism over "
 RESHARDABLE_STRATEGIES = ("zero", "tensor", "sequence", "features")
 # Settings of a replica axis that averages uncompressed gradients on every step.
@@ -23,12 +23,12 @@ PLAIN_DATA_PARALLEL = {
 }
 
 
-def layouts_differ(before: Mapping[str, str], after: Mapping[str, str]) -> bool:
+def has_layout_changed(before: Mapping[str, str], after: Mapping[str, str]) -> bool:
     """Returns whether the mesh or any per-axis setting differs between two runs."""
     return any(
         before.get(name) != after.get(name)
         for name in [*before, *after]
-        if name == MESH or " over " in name
+        if name == MESH_FIELD or " over " in name
     )
 
 
@@ -59,7 +59,10 @@ def drop_layout(fields: Mapping[str, str]) -> dict[str, str]:
         return dict(fields)
     remaining = dict(fields)
     # Maps each axis name to its declaration, e.g. `"site"` to `"site = 2"`.
-    axes = {text.partition(" = ")[0]: text for text in fields.get(MESH, "").split(", ")}
+    axes = {
+        text.partition(" = ")[0]: text
+        for text in fields.get(MESH_FIELD, "").split(", ")
+    }
     for axis in reversed(list(axes)):  # Innermost first.
         strategy = fields.get(STRATEGY_PREFIX + axis)
         if strategy is None:  # The axis holds replicas.
@@ -76,7 +79,7 @@ def drop_layout(fields: Mapping[str, str]) -> dict[str, str]:
         remaining.pop(STRATEGY_PREFIX + axis, None)
         for name in PLAIN_DATA_PARALLEL:
             remaining.pop(f"replicas over {axis}: {name}", None)
-    return {**remaining, MESH: ", ".join(axes.values())}
+    return {**remaining, MESH_FIELD: ", ".join(axes.values())}
 
 
 def _is_plain_data_parallel(axis: str, fields: Mapping[str, str]) -> bool:

@@ -111,7 +111,7 @@ def to_targets(abstract: Any) -> Arrays:
             # sharding once the data is wrapped again.
             data = jax.eval_shape(jax.random.key_data, leaf)
             target = jax.ShapeDtypeStruct(data.shape, data.dtype, sharding=first_device)
-        elif isinstance(leaf, (jax.Array, jax.ShapeDtypeStruct)):
+        elif _is_jax_array(leaf):
             sharding = leaf.sharding or first_device
             target = jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding)
         else:
@@ -133,15 +133,13 @@ def from_arrays(abstract: Any, arrays: Arrays) -> Any:
         array = arrays.get(name)
         if array is None:  # Empty arrays are not saved.
             empty = np.zeros(leaf.shape, leaf.dtype)
-            is_on_device = isinstance(leaf, (jax.Array, jax.ShapeDtypeStruct))
-            return jax.device_put(empty, leaf.sharding) if is_on_device else empty
-        if _is_key(leaf):
-            implementations: list[Any] = []
-            # `key_impl` needs an array or a tracer, but `leaf` may be abstract.
-            jax.eval_shape(
-                lambda key: implementations.append(jax.random.key_impl(key)), leaf
+            return (
+                jax.device_put(empty, leaf.sharding) if _is_jax_array(leaf) else empty
             )
-            key = jax.random.wrap_key_data(array, impl=implementations[0])
+        if _is_key(leaf):
+            # `key_impl` needs an array, but `leaf` may be abstract.
+            impl = jax.random.key_impl(jnp.zeros((), leaf.dtype))
+            key = jax.random.wrap_key_data(array, impl=impl)
             return key if leaf.sharding is None else jax.device_put(key, leaf.sharding)
         return type(leaf)(array) if isinstance(leaf, (bool, int, float)) else array
 
@@ -153,11 +151,14 @@ def record_leaves(state: Any) -> tuple[LeafRecord, ...]:
     """Returns the path, dtype and shape of every leaf, for a checkpoint's manifest."""
     records = []
     for name, leaf in name_leaves(state).items():
-        array = leaf if hasattr(leaf, "dtype") else np.asarray(leaf)
+        array = leaf if _is_jax_array(leaf) else np.asarray(leaf)
         records.append(LeafRecord(name, str(array.dtype), tuple(array.shape)))
     return tuple(records)
 
 
+def _is_jax_array(leaf: Any) -> bool:
+    return isinstance(leaf, (jax.Array, jax.ShapeDtypeStruct))
+
+
 def _is_key(leaf: Any) -> bool:
-    dtype = getattr(leaf, "dtype", None)
-    return dtype is not None and jnp.issubdtype(dtype, jax.dtypes.prng_key)
+    return _is_jax_array(leaf) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)

@@ -24,6 +24,7 @@ from diamond.runtime.untrusted_json import check_type, parse_json
 
 NAME = "MANIFEST.json"
 PARTIAL = f"{NAME}{files.PARTIAL_SUFFIX}"
+STATE_DIR = "state"  # The subdirectory of a step that Orbax writes.
 FORMAT_VERSION = 1
 MAX_BYTES = 64 * 2**20
 _ESCAPE_WARNING = ", and may lead outside the checkpoint"
@@ -87,14 +88,14 @@ class Manifest:
     files: tuple[FileRecord, ...]
 
 
-def record_files(directory: Path, subdirectory: str) -> tuple[FileRecord, ...]:
-    """Fsyncs and hashes every file below `directory / subdirectory`.
+def record_files(directory: Path) -> tuple[FileRecord, ...]:
+    """Fsyncs and hashes every file below `directory / STATE_DIR`.
 
     Returns:
         One record per file, sorted by path relative to `directory`.
     """
 
-    def record(path: Path) -> FileRecord:
+    def record_file(path: Path) -> FileRecord:
         with path.open("rb") as file:
             os.fsync(file.fileno())
             digest = hashlib.file_digest(file, "sha256").hexdigest()
@@ -102,12 +103,12 @@ def record_files(directory: Path, subdirectory: str) -> tuple[FileRecord, ...]:
                 path.relative_to(directory).as_posix(), file.tell(), digest
             )
 
-    entries = sorted((directory / subdirectory).rglob("*"))
+    entries = sorted((directory / STATE_DIR).rglob("*"))
     with ThreadPoolExecutor() as pool:  # hashlib releases the GIL.
         paths = [path for path in entries if path.is_file()]
-        records = tuple(pool.map(record, paths))
+        records = tuple(pool.map(record_file, paths))
     # A new file is only durable once its directory entry has been synced too.
-    for path in (*entries, directory / subdirectory):
+    for path in (*entries, directory / STATE_DIR):
         if path.is_dir():
             fsync_directory(path)
     return records
@@ -141,8 +142,8 @@ def read_manifest(directory: Path) -> Manifest:
     return manifest
 
 
-def check_files(manifest: Manifest, directory: Path, subdirectory: str) -> None:
-    """Verifies that `directory / subdirectory` holds exactly the files in `manifest`.
+def check_files(manifest: Manifest, directory: Path) -> None:
+    """Verifies that `directory / STATE_DIR` holds exactly the files in `manifest`.
 
     Raises:
         CorruptCheckpointError: For the first file that is missing, modified, not a
@@ -152,12 +153,12 @@ def check_files(manifest: Manifest, directory: Path, subdirectory: str) -> None:
     with ThreadPoolExecutor() as pool:
         # Consuming the results re-raises exceptions from the worker threads.
         list(pool.map(lambda record: _check_file(directory, record), manifest.files))
-    recorded = {directory / record.path for record in manifest.files}
-    with _classify_read_errors(directory / subdirectory):
+    listed_paths = {directory / record.path for record in manifest.files}
+    with _classify_read_errors(directory / STATE_DIR):
         files.check_directory(directory)
-        files.check_directory(directory / subdirectory)
-        for path in _list_files(directory / subdirectory):
-            if path not in recorded:  # Orbax might read an unverified file.
+        files.check_directory(directory / STATE_DIR)
+        for path in _list_files(directory / STATE_DIR):
+            if path not in listed_paths:  # Orbax might read an unverified file.
                 raise CorruptCheckpointError(f"{path}: not listed in the manifest")
 
 

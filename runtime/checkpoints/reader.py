@@ -10,7 +10,6 @@ with a different mesh or configuration.
 """
 
 import contextlib
-import functools
 import logging
 import re
 import warnings
@@ -42,7 +41,6 @@ from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.peer_failure import as_peer_failure
 from diamond.runtime.processes.peers import fail_together
 
-STATE_DIR = "state"  # The subdirectory of a step that Orbax writes.
 # JAX silently narrows these dtypes unless `jax_enable_x64` is set.
 _X64_DTYPES = ("float64", "int64", "uint64", "complex128")
 # Subtrees of the state that may be reinitialized when the configuration changes.
@@ -145,11 +143,13 @@ class CheckpointReader:
         # A saved server residual is needed even if the new state has none, because it
         # is folded into the worker residual.
         names = {*resize.find_per_replica_names(abstract, axis), *residuals.values()}
-        convert = functools.partial(resize.resize_arrays, residuals=residuals)
+        arrays, host_arrays = self._load_for_conversion(step, saved, abstract, names)
+        targets = _select_targets(abstract, names)
         try:
-            return self._load_converted(step, saved, abstract, names, convert)
+            arrays |= resize.resize_arrays(host_arrays, targets, residuals)
         except resize.ResizeError as error:
             raise _make_mismatch_error(saved, abstract) from error
+        return leaves.from_arrays(abstract, arrays)
 
     def restore_resharded(
         self, step: int, abstract: Any, old_plan: Plan, new_plan: Plan
@@ -163,25 +163,22 @@ class CheckpointReader:
         saved = self._verify_collectively(step)
         resharding = reshard.Resharding(old_plan, new_plan)
         names = set(filter(resharding.is_per_shard, _collect_names(saved, abstract)))
+        arrays, host_arrays = self._load_for_conversion(step, saved, abstract, names)
         residual_prefixes = reshard.find_residual_prefixes(abstract)
-
-        def convert(host_arrays: Arrays, targets: Arrays) -> Arrays:
-            if any(name.startswith(residual_prefixes) for name in names):
-                self._warn(
-                    "resetting the codec's residuals to zero, since they depend on the "
-                    "old sharding"
-                )
-            arrays = {}
-            for name, target in targets.items():
-                if name.startswith(residual_prefixes):
-                    arrays[name] = resharding.convert(name, None, target)
-                elif name in host_arrays:
-                    arrays[name] = resharding.convert(name, host_arrays[name], target)
-                else:
-                    raise reshard.ReshardError(name)
-            return arrays
-
-        return self._load_converted(step, saved, abstract, names, convert)
+        if any(name.startswith(residual_prefixes) for name in names):
+            self._warn(
+                "resetting the codec's residuals to zero, since they depend on the old "
+                "sharding"
+            )
+        for name, target in _select_targets(abstract, names).items():
+            if name.startswith(residual_prefixes):
+                array = np.zeros(target.shape, target.dtype)
+            elif name in host_arrays:
+                array = resharding.convert(name, host_arrays[name], target)
+            else:
+                raise reshard.ReshardError(name)
+            arrays[name] = put_global_array(array, target.shape, target.sharding)
+        return leaves.from_arrays(abstract, arrays)
 
     def restore_changed(
         self, step: int, abstract: Any, initial: Mapping[str, Any]
@@ -196,39 +193,34 @@ class CheckpointReader:
             The state, and the prefixes of the reset subtrees, e.g. `rules/site.0`.
         """
         saved = self._verify_collectively(step)
-        reset, counters = set(), set()
+        reset_prefixes, counters = set(), set()
         for name in _find_mismatches(saved, abstract):
             if name.startswith(RESETTABLE_PREFIXES):
-                reset.add(get_state_prefix(name))
+                reset_prefixes.add(get_state_prefix(name))
             elif name.endswith("/count"):  # An optax schedule was added or removed.
                 counters.add(name)
         names = counters.union(
             name
             for name in _collect_names(saved, abstract)
-            if get_state_prefix(name) in reset
+            if get_state_prefix(name) in reset_prefixes
         )
-
-        def initialize(_: Arrays, targets: Arrays) -> Arrays:
-            arrays = {}
-            for name, target in targets.items():
-                if name in counters:  # A new schedule starts at the current step.
-                    count = np.full(target.shape, step, target.dtype)
-                    arrays[name] = put_global_array(count, count.shape, target.sharding)
-                else:
-                    arrays[name] = initial[name]
-            return arrays
-
-        return self._load_converted(step, saved, abstract, names, initialize), reset
+        arrays, _ = self._load_for_conversion(step, saved, abstract, names)
+        for name, target in _select_targets(abstract, names).items():
+            if name in counters:  # A new schedule starts at the current step.
+                count = np.full(target.shape, step, target.dtype)
+                arrays[name] = put_global_array(count, count.shape, target.sharding)
+            else:
+                arrays[name] = initial[name]
+        return leaves.from_arrays(abstract, arrays), reset_prefixes
 
     def load_arrays(self, step: int, prefixes: tuple[str, ...]) -> Arrays:
         """Loads the arrays under path `prefixes`, e.g. `("params/",)`, to the host."""
-        targets = {
-            leaf.name: np.empty(leaf.shape, jax.numpy.dtype(leaf.dtype))
-            if leaf.name.startswith(prefixes)
-            else ocp.PLACEHOLDER  # Tells Orbax to skip the array.
-            for leaf in self._verify_collectively(step)
-            if 0 not in leaf.shape
-        }
+        saved = [x for x in self._verify_collectively(step) if 0 not in x.shape]
+        # A placeholder tells Orbax to skip the array.
+        targets: Arrays = {leaf.name: ocp.PLACEHOLDER for leaf in saved}
+        for leaf in saved:
+            if leaf.name.startswith(prefixes):
+                targets[leaf.name] = np.empty(leaf.shape, jax.numpy.dtype(leaf.dtype))
         arrays = self._load(step, targets)
         return {name: x for name, x in arrays.items() if name.startswith(prefixes)}
 
@@ -237,43 +229,36 @@ class CheckpointReader:
         self._peers.run_on_first(lambda: self._verify(step))
         return manifest.read_manifest(self.path(step)).leaves
 
-    def _load_converted(
-        self,
-        step: int,
-        saved: _Records,
-        abstract: Any,
-        names: set[str],
-        convert: Callable[[Arrays, Arrays], Arrays],
-    ) -> Any:
+    def _load_for_conversion(
+        self, step: int, saved: _Records, abstract: Any, names: set[str]
+    ) -> tuple[Arrays, Arrays]:
         """Loads a state in which only the arrays in `names` may differ from `abstract`.
 
-        `convert(host_arrays, targets)` receives the saved NumPy values of these arrays
-        and their new `ShapeDtypeStruct`s, and returns a device array for each target.
+        Returns:
+            The arrays outside `names`, ready for use, and the saved NumPy values of
+            those in `names`.
         """
         if not _find_mismatches(saved, abstract).issubset(names):
             raise _make_mismatch_error(saved, abstract)
         targets = leaves.to_targets(abstract)
         host_targets = {}
         for leaf in saved:
-            if leaf.name in names and 0 not in leaf.shape:
-                shape, dtype = leaf.shape, leaf.dtype
-                if (target := targets.get(leaf.name)) is not None:
-                    # A PRNG key is saved as integers with an extra trailing dim.
-                    shape += target.shape[len(shape) :]
-                    dtype = target.dtype
-                host_targets[leaf.name] = np.empty(shape, jax.numpy.dtype(dtype))
+            if leaf.name not in names or 0 in leaf.shape:
+                continue
+            target = targets.get(leaf.name, leaf)
+            # A PRNG key is saved as integers with an extra trailing dim.
+            shape = leaf.shape + target.shape[len(leaf.shape) :]
+            host_targets[leaf.name] = np.empty(shape, jax.numpy.dtype(target.dtype))
         unchanged = {name: targets[name] for name in targets if name not in names}
         arrays = self._load(step, unchanged | host_targets)
         host_arrays = {name: arrays.pop(name) for name in host_targets}
-        # In pytree order, so that all ranks create their global arrays in one order.
-        changed = {name: targets[name] for name in targets if name in names}
-        return leaves.from_arrays(abstract, arrays | convert(host_arrays, changed))
+        return arrays, host_arrays
 
     def _load(self, step: int, targets: Arrays) -> Arrays:
         message = f"the checkpoint of step {step} could not be read"
         # Orbax does not document which exceptions an unreadable file raises.
         with wrap_io_errors(message, catching=Exception):
-            arrays: Arrays = ocp.load(self.path(step) / STATE_DIR, targets)
+            arrays: Arrays = ocp.load(self.path(step) / manifest.STATE_DIR, targets)
         for saved in manifest.read_manifest(self.path(step)).leaves:
             array = arrays.get(saved.name)
             if array is None or array is ocp.PLACEHOLDER or array.dtype == saved.dtype:
@@ -308,11 +293,11 @@ class CheckpointReader:
         self, on_corrupt: Callable[[int, CorruptCheckpointError], None]
     ) -> int | None:
         """Verifies steps from newest to oldest, and returns the first that passes."""
-        corrupt: set[int] = set()
+        corrupt_steps: set[int] = set()
         while True:
             # List again on each attempt, since a live run may have saved newer steps.
             with wrap_io_errors(f"{self.directory} cannot be used"):
-                steps = set(self.all_steps()) - corrupt
+                steps = set(self.all_steps()) - corrupt_steps
             if not steps:
                 break
             newest = max(steps)
@@ -320,21 +305,25 @@ class CheckpointReader:
                 self._verify(newest)
             except CorruptCheckpointError as error:
                 if self._is_complete(newest):  # Otherwise a live run just deleted it.
-                    corrupt.add(newest)
+                    corrupt_steps.add(newest)
                     on_corrupt(newest, error)
             else:
                 return newest
-        if corrupt:
+        if corrupt_steps:
             raise RunError(f"every checkpoint in {self.directory} is corrupt")
         return None
 
     def _verify(self, step: int) -> None:
-        content = manifest.read_manifest(self.path(step))
-        if content.step != step:
-            raise CorruptCheckpointError(
-                f"{self.path(step)}: holds step {content.step}"
-            )
-        manifest.check_files(content, self.path(step), STATE_DIR)
+        saved = manifest.read_manifest(self.path(step))
+        if saved.step != step:
+            raise CorruptCheckpointError(f"{self.path(step)}: holds step {saved.step}")
+        manifest.check_files(saved, self.path(step))
+
+
+def _select_targets(abstract: Any, names: set[str]) -> Arrays:
+    """Returns the restore targets of the paths in `names`."""
+    # In pytree order, so that all ranks create their global arrays in one order.
+    return {name: x for name, x in leaves.to_targets(abstract).items() if name in names}
 
 
 def _collect_names(saved: _Records, abstract: Any) -> set[str]:

@@ -1,8 +1,8 @@
 """Converts per-shard checkpoint arrays when a run resumes with different sharding.
 
 Parameters and optimizer state are global arrays, which Orbax reshards by itself. The
-state of synchronization rules (`rules/`) and compression codecs (`mixers/`) is instead
-stored per device, as `[*outer_axes, *shard_axes, ...]`. For such arrays:
+state of consistency rules (`rules/`) and compression codecs (`mixers/`) is instead
+stored per device, as `[*replica_axes, *shard_axes, ...]`. For such arrays:
 
 - Values shaped like a parameter shard are reassembled and split again.
 - Values that are equal on all shards, such as counters, are copied.
@@ -22,7 +22,6 @@ import numpy as np
 from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
 from diamond.compiler.parallelism.zero_compressed import ZeroCodecState
 from diamond.compiler.plan import Plan, TensorSpec, to_local_tensor
-from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.step.bound_exchanges import bind_exchanges
 from diamond.compiler.step.state import find_replica_dims
 from diamond.runtime.checkpoints.leaves import name_leaves
@@ -48,13 +47,13 @@ class _ShardLayout(NamedTuple):
 
     Attributes:
         axis_sizes: Size of every mesh axis.
-        num_outer: Number of leading dims that index replicas.
+        num_replica_dims: Number of leading dims that index replicas.
         shard_axes: Mesh axes of the following dims, which index a replica's shards.
         tensors: Parameters that the rule or codec operates on, in order.
     """
 
     axis_sizes: Mapping[str, int]
-    num_outer: int
+    num_replica_dims: int
     shard_axes: tuple[str, ...]
     tensors: tuple[TensorSpec, ...]
 
@@ -77,22 +76,17 @@ class Resharding:
         layouts = (self._old_layouts.get(prefix), self._new_layouts.get(prefix))
         return any(layout is not None and layout.shard_axes for layout in layouts)
 
-    def convert(
-        self, name: str, saved: Array | None, target: jax.ShapeDtypeStruct
-    ) -> jax.Array:
-        """Converts a saved array and places it on the new mesh.
+    def convert(self, name: str, saved: Array, target: jax.ShapeDtypeStruct) -> Array:
+        """Rearranges a saved array for the new mesh, on the host.
 
         Args:
             name: Path of the array in the state.
-            saved: The full saved array on the host, or None to return zeros.
-            target: `ShapeDtypeStruct` with the result's shape, dtype and sharding.
+            saved: The full saved array on the host.
+            target: `ShapeDtypeStruct` with the result's shape and dtype.
 
         Raises:
             ReshardError: If the array's shape does not fit the old or new sharding.
         """
-        array = np.zeros(target.shape, target.dtype)
-        if saved is None:
-            return put_global_array(array, target.shape, target.sharding)
         prefix = get_state_prefix(name)
         if prefix not in self._old_layouts:
             raise ReshardError(name)
@@ -101,18 +95,19 @@ class Resharding:
         # Reassemble the full tensor of every replica.
         old_shards, tensor = _view_shards(name, saved, old)
         first_tensor_dim = old_shards.ndim - len(tensor.shape)
-        outer_shape = old_shards.shape[len(old.shard_axes) : first_tensor_dim]
-        unsharded = np.empty((*outer_shape, *tensor.shape), saved.dtype)
+        replica_shape = old_shards.shape[len(old.shard_axes) : first_tensor_dim]
+        unsharded = np.empty((*replica_shape, *tensor.shape), saved.dtype)
         for position, index in _iter_shard_slices(tensor, old):
             unsharded[index] = old_shards[position]
 
         # Split it again. `new_shards` is a view, so the assignments fill `array`.
+        array = np.zeros(target.shape, target.dtype)
         new_shards, tensor = _view_shards(name, array, new)
         for position, index in _iter_shard_slices(tensor, new):
             if new_shards[position].shape != unsharded[index].shape:
                 raise ReshardError(name)
             new_shards[position] = unsharded[index]
-        return put_global_array(array, target.shape, target.sharding)
+        return array
 
 
 def find_residual_prefixes(state: Any) -> tuple[str, ...]:
@@ -155,15 +150,19 @@ def _find_layouts(plan: Plan) -> dict[str, _ShardLayout]:
         for key, axes in axes_by_key.items():
             prefix = f"{field}/{key}"
             tensors = tuple(plan.tensors[i] for i in tensor_indices.get(prefix, ()))
-            num_outer = len([axis for axis in axes if axis not in plan.shard_axes])
-            layouts[prefix] = _ShardLayout(sizes, num_outer, axes[num_outer:], tensors)
+            num_replica_dims = len(
+                [axis for axis in axes if axis not in plan.shard_axes]
+            )
+            layouts[prefix] = _ShardLayout(
+                sizes, num_replica_dims, axes[num_replica_dims:], tensors
+            )
     return layouts
 
 
 def _view_shards(
     name: str, array: Array, layout: _ShardLayout
 ) -> tuple[Array, TensorSpec]:
-    """Returns a `[*shard_axes, *outer, *shard_shape]` view and its parameter's spec."""
+    """Returns a `[*shard_axes, *replicas, *shard_shape]` view and its tensor's spec."""
     suffix = name.rpartition("/")[2]
     num_shard_dims = len(layout.shard_axes)
     # Per-parameter arrays have paths that end in the parameter's index. Any other array
@@ -174,7 +173,7 @@ def _view_shards(
     shape = to_local_tensor(tensor, layout.axis_sizes).shape
     if array.shape[array.ndim - len(shape) :] != shape:
         raise ReshardError(name)
-    dims = range(layout.num_outer, layout.num_outer + num_shard_dims)
+    dims = range(layout.num_replica_dims, layout.num_replica_dims + num_shard_dims)
     return np.moveaxis(array, dims, range(num_shard_dims)), tensor
 
 

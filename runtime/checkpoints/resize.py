@@ -20,6 +20,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.sharding import NamedSharding
 
 from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
 from diamond.compiler.program.batches import put_global_array
@@ -41,9 +42,8 @@ def find_per_replica_names(state: Any, axis: str) -> set[str]:
     """
     names = set()
     for name, leaf in name_leaves(state).items():
-        # Host values have no sharding, and single-device shardings have no spec.
-        spec = getattr(getattr(leaf, "sharding", None), "spec", ())
-        if tuple(spec[:1]) == (axis,):
+        sharding = getattr(leaf, "sharding", None)  # Host values have none.
+        if isinstance(sharding, NamedSharding) and tuple(sharding.spec[:1]) == (axis,):
             names.add(name)
     return names
 
@@ -97,15 +97,8 @@ def resize_arrays(
         else:
             merged = merge_replicas(saved[name])
         if name in residuals:
-            # n is zero-padded to a multiple of the replica count, so it may change.
-            size = target.shape[-1]
-            merged = _pad_or_truncate(merged, size)
             server = saved.get(residuals[name])
-            if server is not None:
-                # `[replicas, ..., n / replicas]` -> `[..., n]`
-                chunks = np.moveaxis(server, 0, -2)
-                joined = chunks.reshape(*chunks.shape[:-2], -1)
-                merged = merged + _pad_or_truncate(joined, size)
+            merged = _fold_residuals(merged, server, target.shape[-1])
         elif merged.shape != target.shape[1:]:
             raise ResizeError(name)
         replicas = np.ascontiguousarray(np.broadcast_to(merged, target.shape))
@@ -134,6 +127,17 @@ def merge_replicas(replicas: Array) -> Array:
     # Rounding can make the mean of equal floats differ from them in the last bit.
     exact: Array = np.where((replicas == first).all(axis=0), first, merged)
     return exact
+
+
+def _fold_residuals(worker: Array, server: Array | None, size: int) -> Array:
+    """Adds the `server` chunks to a merged `worker` residual, as `[..., size]`."""
+    # n is zero-padded to a multiple of the replica count, so it may change.
+    worker = _pad_or_truncate(worker, size)
+    if server is None:
+        return worker
+    # `[replicas, ..., n / replicas]` -> `[..., n]`
+    folded: Array = worker + _pad_or_truncate(np.concatenate(server, axis=-1), size)
+    return folded
 
 
 def _pad_or_truncate(vector: Array, size: int) -> Array:

@@ -15,8 +15,6 @@ import math
 import os
 import shutil
 import tempfile
-import warnings
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -26,14 +24,16 @@ from orbax.checkpoint.experimental import v1 as ocp
 from diamond.compiler.program.explain import format_quantity
 from diamond.runtime import files
 from diamond.runtime.checkpoints import leaves, manifest
-from diamond.runtime.checkpoints.manifest import CorruptCheckpointError, Manifest
-from diamond.runtime.checkpoints.reader import (
+from diamond.runtime.checkpoints.manifest import (
     STATE_DIR,
-    CheckpointReader,
-    wrap_io_errors,
+    CorruptCheckpointError,
+    Manifest,
 )
+from diamond.runtime.checkpoints.reader import CheckpointReader, wrap_io_errors
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.processes import ALONE, Peers
+
+# Recent steps to retain. The older one is a fallback if the newest is corrupt.
+MAX_TO_KEEP = 2
 
 
 class CheckpointStore(CheckpointReader):
@@ -41,8 +41,6 @@ class CheckpointStore(CheckpointReader):
 
     Args:
         directory: Checkpoint directory. Created on demand.
-        max_to_keep: Number of recent steps to retain. At least 2, so that there is a
-            fallback if the newest one is corrupt.
         warn: Receives warnings, e.g. when a corrupt step is renamed.
         peers: The process group. All of its processes must save and restore together.
 
@@ -58,19 +56,7 @@ class CheckpointStore(CheckpointReader):
         (3, [0.0, 1.0, 2.0, 3.0])
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        *,
-        max_to_keep: int = 2,
-        warn: Callable[[str], None] = warnings.warn,
-        peers: Peers = ALONE,
-    ) -> None:
-        if max_to_keep < 2:
-            raise ValueError(f"at least 2 checkpoints must be kept, not {max_to_keep}")
-        super().__init__(directory, warn=warn, peers=peers)
-        self.max_to_keep = max_to_keep
-        self.best_step: int | None = None
+    best_step: int | None = None
 
     def recover(self) -> int | None:
         """Cleans up after a crash and finds the step to resume from.
@@ -115,25 +101,27 @@ class CheckpointStore(CheckpointReader):
             SetupError: If the directory is read-only or has too little free space.
         """
         arrays = leaves.to_targets(state).values()
-        needed = sum(math.prod(array.shape) * array.dtype.itemsize for array in arrays)
+        needed_bytes = sum(
+            math.prod(array.shape) * array.dtype.itemsize for array in arrays
+        )
 
-        def check() -> None:
+        def check_disk() -> None:
             with (
                 wrap_io_errors(f"{self.directory} cannot be used", SetupError),
                 tempfile.TemporaryFile(dir=self.directory),  # Probes write permission.
             ):
                 disk = os.statvfs(self.directory)
-            free = disk.f_bavail * disk.f_frsize
+            free_bytes = disk.f_bavail * disk.f_frsize
             # File systems that do not track their capacity report zero blocks.
-            if disk.f_blocks and free < needed:
+            if disk.f_blocks and free_bytes < needed_bytes:
                 raise SetupError(
                     f"{self.directory} has too little space for a checkpoint "
-                    f"({format_quantity(needed, 'B')} needed, "
-                    f"{format_quantity(free, 'B')} free); choose a directory on "
+                    f"({format_quantity(needed_bytes, 'B')} needed, "
+                    f"{format_quantity(free_bytes, 'B')} free); choose a directory on "
                     "another disk with --out"
                 )
 
-        self._peers.run_on_first(check)
+        self._peers.run_on_first(check_disk)
 
     def save(self, step: int, state: Any, meta: dict[str, Any]) -> Path:
         """Saves a state, blocking until it is durable, and deletes old steps.
@@ -156,11 +144,11 @@ class CheckpointStore(CheckpointReader):
             files.make_directory(path)
 
         def commit() -> None:
-            records = manifest.record_files(path, STATE_DIR)
+            records = manifest.record_files(path)
             content = Manifest(step, meta, leaves.record_leaves(state), records)
             manifest.write_manifest(content, path)
             # Rotate after committing, so that a crash never leaves too few steps.
-            for old_step in self.all_steps()[: -self.max_to_keep]:
+            for old_step in self.all_steps()[:-MAX_TO_KEEP]:
                 if old_step != self.best_step:
                     _delete_step(self.path(old_step))
 

@@ -31,7 +31,7 @@ from diamond.runtime.cli.scheme import find_policy_violations, load_policy
 def check(
     files: tuple[str, ...],
     overrides: tuple[str, ...],
-    policy: str | None,
+    policy_file: str | None,
     output_format: str,
 ) -> int:
     """Check schemes without running anything.
@@ -44,7 +44,7 @@ def check(
         from diamond.dsl.load import load_source
         from diamond.dsl.syntax.source_file import read_source
 
-    site_policy = load_policy(policy)
+    policy = load_policy(policy_file)
     # Collect `(diagnostics, source)` per file. One bad file must not hide the others.
     results = []
     for file in files:
@@ -54,7 +54,7 @@ def check(
         except SchemeError as error:
             results.append((error.diagnostics, error.source))
         else:
-            violations = find_policy_violations(scheme, source_map, site_policy)
+            violations = find_policy_violations(scheme, source_map, policy)
             results.append((warnings + violations, file_source))
     exit_code = max(get_exit_code(diagnostics) for diagnostics, _ in results)
     # JSON is the command's result and goes to stdout. Text diagnostics go to stderr.

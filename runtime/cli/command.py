@@ -50,7 +50,7 @@ Completion in the shell, for bash, zsh or fish:
 class LazyGroup(click.Group):
     """A click group that loads subcommand `x` from function `x` in `cli/x.py`."""
 
-    NAMES = (
+    PUBLIC_COMMANDS = (
         "check",
         "cite",
         "compare",
@@ -67,15 +67,15 @@ class LazyGroup(click.Group):
         "status",
     )
     # Worker commands that `launch` starts. They are hidden from the help.
-    INTERNAL = ("member", "script")
+    INTERNAL_COMMANDS = ("member", "script")
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Returns the subcommands shown in the help and in shell completion."""
-        return list(self.NAMES)
+        return list(self.PUBLIC_COMMANDS)
 
     def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
         """Imports and returns a subcommand, or returns None for an unknown name."""
-        if name not in self.NAMES + self.INTERNAL:
+        if name not in self.PUBLIC_COMMANDS + self.INTERNAL_COMMANDS:
             return None
         with freeze_imports():
             module = import_module(f"diamond.runtime.cli.{name}")
@@ -99,19 +99,19 @@ def main() -> None:
     if sys.stderr:  # None if the process was started with stderr closed.
         sys.stderr = ignore_write_errors(sys.stderr)
     tracebacks = capture_tracebacks()
-    code = run_guarded(diamondc, sys.argv[1:], tracebacks)
-    if tracebacks and not code:  # A failure has already been reported.
+    exit_code = run_guarded(diamondc, sys.argv[1:], tracebacks)
+    if tracebacks and not exit_code:  # A failure has already been reported.
         print_note("".join(tracebacks))
     # Only multi-process runs import `join`. If such a run fails, a normal exit would
     # block in JAX's shutdown, waiting for the other processes.
-    if code and "diamond.runtime.processes.join" in sys.modules:
+    if exit_code and "diamond.runtime.processes.join" in sys.modules:
         from diamond.runtime.processes.join import leave_cluster
         from diamond.runtime.processes.peer_failure import report_native_log
 
-        report_native_log(code, print_note)
+        report_native_log(exit_code, print_note)
         # Let the peers print their errors before the coordinator exits, unless one of
         # them is already known to be dead.
-        if code != PeerLostError.exit_code:
-            leave_cluster(code)
-        exit_now(code)
-    sys.exit(code)
+        if exit_code != PeerLostError.exit_code:
+            leave_cluster(exit_code)
+        exit_now(exit_code)
+    sys.exit(exit_code)

@@ -39,7 +39,7 @@ class CostRow(NamedTuple):
     Attributes:
         file: Path of the scheme.
         tried: Overrides from `--try`, e.g. `train.remat=block`.
-        axis: Mesh axis being compared (see `_find_axis`), or None without a mesh.
+        axis: Mesh axis being compared (`_find_compared_axis`), or None without a mesh.
         sent_bytes: Bytes sent over `axis`, or None if XLA's partitioner decides.
         dense_bytes: Baseline: bytes of an uncompressed all-reduce at every step.
         wire_seconds: Communication time summed over all axes with a declared link, or
@@ -70,8 +70,8 @@ def _parse_sweeps(
     """Click callback that expands each `--try a=1,2` to `["a=1", "a=2"]`."""
     sweeps = []
     for text in texts:
-        path, has_values, values = text.partition("=")
-        if not has_values:
+        path, equals_sign, values = text.partition("=")
+        if not equals_sign:
             raise click.BadParameter(f"`{text}` is not of the form PATH=VALUE,VALUE")
         sweeps.append([f"{path}={value}" for value in split_values(values)])
     return sweeps
@@ -99,11 +99,13 @@ def _parse_sweeps(
 )
 @click.option(
     "--link",
+    "link_text",
     metavar="LINK",
     help='The network between the outermost replicas, such as "50 Mbit/s, 20 ms".',
 )
 @click.option(
     "--plot",
+    "plot_path",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
     help="Also plot the costs as a bar chart: .png, .pdf or .svg.",
@@ -114,8 +116,8 @@ def _parse_sweeps(
 def compare(
     files: tuple[str, ...],
     sweeps: list[list[str]],
-    link: str | None,
-    plot: Path | None,
+    link_text: str | None,
+    plot_path: Path | None,
     overrides: tuple[str, ...],
     output_format: str,
 ) -> int:
@@ -128,20 +130,22 @@ def compare(
 
     Invalid schemes are skipped. Their errors go to stderr, and the exit code is 1.
     """
-    network = None if link is None else _parse_link(link)
+    link = None if link_text is None else _parse_link(link_text)
     # The empty combination is the scheme as written, which serves as the baseline.
     combinations = [(), *itertools.product(*sweeps)] if sweeps else [()]
     rows = []
     exit_code = 0
     for file, tried in itertools.product(files, combinations):
         try:
-            rows.append(_estimate_costs(file, tried, overrides, network))
+            rows.append(_estimate_costs(file, tried, overrides, link))
         except SchemeError as error:
             print_diagnostics(error.diagnostics, error.source)
             exit_code = 1
         except InvalidSchemeError as error:
             print_error(f"{' '.join((file, *tried))}: {error}")
             exit_code = 1
+    if not rows:
+        return exit_code
     # Times are only comparable if every row has one. Unknown costs sort last.
     unit: CostUnit = "B" if any(row.wire_seconds is None for row in rows) else "s"
     rows.sort(key=lambda row: (row.get_cost(unit) is None, row.get_cost(unit) or 0))
@@ -150,12 +154,12 @@ def compare(
             f"the link of {_label_axis(rows)} is assumed to have a latency of 0, which "
             'favours many small messages: specify one, as in --link "50 Mbit/s, 20 ms"'
         )
-    if rows and output_format == "json":
+    if output_format == "json":
         print_json([row._asdict() for row in rows])
-    elif rows:
+    else:
         click.echo("\n".join(_format_rows(rows)))
-    if rows and plot:
-        _plot_costs(rows, unit, plot, link)
+    if plot_path:
+        _plot_costs(rows, unit, plot_path, link_text)
     return exit_code
 
 
@@ -205,27 +209,29 @@ def _estimate_costs(
     from diamond.compiler.program.explain import count_dense_bytes
     from diamond.runtime.training.session import open_session
 
-    axis = _find_axis(scheme)
+    axis = _find_compared_axis(scheme)
     if link is not None and axis is not None:
-        others = tuple(other for other in scheme.hardware if other.axis != axis)
-        scheme = replace(scheme, hardware=(replace(link, axis=axis), *others))
+        other_links = [x for x in scheme.hardware if x.axis != axis]
+        scheme = replace(scheme, hardware=(replace(link, axis=axis), *other_links))
     # The flag is global, and a previously planned scheme may have enabled it.
     jax.config.update("jax_enable_x64", scheme.train.precision == "fp64")
     session = open_session(scheme, Path(file).parent, engine=None)
     with source_map.locate_errors():
         plan = session.estimate_activations()
     bytes_by_axis, seconds_by_axis = plan.wire_bytes(), plan.wire_seconds()
-    xla_axes = {name for t in plan.traffic if t.by_partitioner for name in t.axes}
+    partitioned_axes = {
+        name for t in plan.traffic if t.by_partitioner for name in t.axes
+    }
     seconds = sum(seconds_by_axis.values()) if axis in seconds_by_axis else None
     # A scheme that sends nothing takes no time, even without a declared link.
-    if not xla_axes and not any(bytes_by_axis.values()):
+    if not partitioned_axes and not any(bytes_by_axis.values()):
         seconds = 0.0
     sent_bytes = bytes_by_axis[axis] if axis else 0.0
     return CostRow(
         file,
         tried,
         axis,
-        sent_bytes=None if axis in xla_axes else sent_bytes,
+        sent_bytes=None if axis in partitioned_axes else sent_bytes,
         dense_bytes=count_dense_bytes(plan, plan.axis(axis)) if axis else 0.0,
         wire_seconds=seconds,
         latency=plan.axis(axis).latency if axis else None,
@@ -234,11 +240,11 @@ def _estimate_costs(
     )
 
 
-def _find_axis(scheme: Scheme) -> str | None:
+def _find_compared_axis(scheme: Scheme) -> str | None:
     """Returns the outermost replica axis, falling back to the outermost axis."""
-    replicated = {block.axis for block in scheme.replicas}
+    replica_axes = {block.axis for block in scheme.replicas}
     for axis in scheme.mesh:
-        if axis.name in replicated:
+        if axis.name in replica_axes:
             return axis.name
     return scheme.mesh[0].name if scheme.mesh else None
 

@@ -33,6 +33,7 @@ REPRESENTATIONS = ("ast", "scheme", "plan", "jaxpr", "stablehlo", "hlo")
 @options.scheme_file
 @click.option(
     "--emit",
+    "representation",
     type=click.Choice(REPRESENTATIONS),
     default="plan",
     show_default=True,
@@ -42,7 +43,7 @@ REPRESENTATIONS = ("ast", "scheme", "plan", "jaxpr", "stablehlo", "hlo")
 @options.overrides
 @plugins
 def compile(
-    file: str, emit: str, devices: int | None, overrides: tuple[str, ...]
+    file: str, representation: str, num_devices: int | None, overrides: tuple[str, ...]
 ) -> None:
     """Print one of the compiler's representations of a scheme.
 
@@ -50,14 +51,14 @@ def compile(
     printed below the names of its exchanges. `scheme` prints the scheme with presets,
     constants, overrides and all defaults filled in.
     """
-    if emit == "ast":
+    if representation == "ast":
         click.echo(_format_syntax_tree(file))
         return
     scheme, source_map = load_scheme(file, overrides)
-    if emit == "scheme":
-        from diamond.dsl.emit import emit as emit_scheme
+    if representation == "scheme":
+        from diamond.dsl.emit import emit
 
-        click.echo(emit_scheme(scheme, with_defaults=True), nl=False)
+        click.echo(emit(scheme, with_defaults=True), nl=False)
         return
 
     with freeze_imports():
@@ -67,16 +68,16 @@ def compile(
         scheme,
         Path(file).parent,
         # Planning uses only shapes. The later stages need a device mesh.
-        engine=None if emit == "plan" else "mesh",
-        num_devices=devices,
+        engine=None if representation == "plan" else "mesh",
+        num_devices=num_devices,
     )
     with source_map.locate_errors():
-        if emit == "plan":
+        if representation == "plan":
             from diamond.compiler.plan.text import format_plan
 
             text = format_plan(session.plan)
         else:
-            text = _format_steps(session.program, emit)
+            text = _format_steps(session.program, representation)
     click.echo(text, nl=False)
 
 
@@ -87,9 +88,9 @@ def _format_syntax_tree(file: str) -> str:
     from diamond.dsl.syntax.source_file import read_source
 
     source = read_source(file)
-    tree, problems = parse(source)
-    if problems:
-        raise SchemeError(problems, source)
+    tree, diagnostics = parse(source)
+    if diagnostics:
+        raise SchemeError(diagnostics, source)
     return json.dumps(_node_to_data(tree), indent=2)
 
 
@@ -121,7 +122,7 @@ def _format_steps(program: "Program", representation: str) -> str:
         CORRECT_DRIFT: ", correcting drift",
         0: "",
     }
-    steps = []
+    sections = []
     for due in list_step_variants(program.plan):
         names = [
             name + suffixes.get(pattern, f", pattern {pattern}")
@@ -134,5 +135,5 @@ def _format_steps(program: "Program", representation: str) -> str:
         else:
             text = str(program.executables.trace_step(due).jaxpr)
         header = f"// a step with {', '.join(names) or 'no exchange'}"
-        steps.append(f"{header}\n{str(text).strip()}\n")
-    return "\n".join(steps)
+        sections.append(f"{header}\n{str(text).strip()}\n")
+    return "\n".join(sections)

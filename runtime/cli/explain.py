@@ -7,7 +7,7 @@ and prints a *certificate*, which compares the collectives in the HLO with the p
 
 import re
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -16,6 +16,10 @@ from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_json
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme
+
+if TYPE_CHECKING:
+    from diamond.compiler.program.certify import Certificate
+    from diamond.runtime.training.session import Session
 
 
 @click.command(
@@ -35,6 +39,7 @@ from diamond.runtime.cli.scheme import load_scheme
 )
 @click.option(
     "--devices",
+    "num_devices",
     type=click.IntRange(min=1),
     metavar="N",
     help="Compile and certify on N virtual devices, without running anything.",
@@ -45,7 +50,7 @@ from diamond.runtime.cli.scheme import load_scheme
 def explain(
     file: str,
     certify: bool,
-    devices: int | None,
+    num_devices: int | None,
     overrides: tuple[str, ...],
     output_format: str,
 ) -> None:
@@ -58,7 +63,7 @@ def explain(
     Given a diagnostic code such as D021, shows its meaning and how to fix it.
     """
     if re.fullmatch(r"D\d{3}", file):
-        if certify or devices or overrides:
+        if certify or num_devices or overrides:
             raise click.UsageError(f"`explain {file}` takes no option except --format")
         _explain_code(file, output_format)
         return
@@ -66,13 +71,10 @@ def explain(
 
     # Import JAX only after the scheme has loaded, so that errors appear immediately.
     with freeze_imports():
-        from diamond.compiler.plan.text import plan_to_data
-        from diamond.compiler.program.interruptions import interruptions_to_data
         from diamond.runtime.data.open_sites import open_present_sites
-        from diamond.runtime.data.sites import SiteDataset
         from diamond.runtime.training.session import open_session, wrap_value_errors
 
-    certify = certify or devices is not None
+    certify = certify or num_devices is not None
     with wrap_value_errors():
         # In federated training, this machine may have the files of only some sites.
         local_data = open_present_sites(scheme, Path(file).parent)
@@ -80,25 +82,36 @@ def explain(
         scheme,
         Path(file).parent,
         engine="mesh" if certify else None,
-        num_devices=devices,
-        force_virtual=devices is not None,
+        num_devices=num_devices,
+        force_virtual=num_devices is not None,
         user_data=local_data,
     )
+    # The plan is built on first access and can still reject the scheme, so its errors
+    # need source locations too.
     with source_map.locate_errors():
-        # The plan is built on first access and can still reject the scheme. Force it
-        # here, where errors get source locations.
         certificate = session.certify() if certify else None
-        plan = session.plan
-    if output_format == "text":
+        if output_format == "json":
+            print_json(_build_json_report(session, certificate))
+            return
         click.echo(session.explain())
-        if certificate:
-            click.echo(f"\n{certificate}")
-        if session.student:
-            click.echo(f"\n{session.student.explain()}")
-        return
-    report: dict[str, Any] = {"plan": plan_to_data(plan)}
-    report["wire_bytes_per_step"] = plan.wire_bytes()
-    if scheme.interruptions is not None:
+    if certificate:
+        click.echo(f"\n{certificate}")
+    if session.student:
+        click.echo(f"\n{session.student.explain()}")
+
+
+def _build_json_report(
+    session: "Session", certificate: "Certificate | None"
+) -> dict[str, Any]:
+    from diamond.compiler.plan.text import plan_to_data
+    from diamond.compiler.program.interruptions import interruptions_to_data
+    from diamond.runtime.data.sites import SiteDataset
+
+    report: dict[str, Any] = {
+        "plan": plan_to_data(session.plan),
+        "wire_bytes_per_step": session.plan.wire_bytes(),
+    }
+    if session.scheme.interruptions is not None:
         report["interruptions"] = interruptions_to_data(session.scheme)
     if isinstance(session.data, SiteDataset):
         report["sites"] = [
@@ -108,7 +121,7 @@ def explain(
     if certificate:
         report["certificate"] = [row._asdict() for row in certificate.rows]
         report["certificate_left_out"] = list(certificate.left_out)
-    print_json(report)
+    return report
 
 
 def _explain_code(code: str, output_format: str) -> None:

@@ -42,41 +42,44 @@ def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
     from stdin and writes it to stdout.
     """
     from diamond.dsl.syntax.formatter import format_text
-    from diamond.dsl.syntax.source_file import read_source
 
     is_dry_run = check or diff
     exit_code = 0
-    formatted = []
+    num_changed = num_unchanged = 0
     for file in files:
         try:
-            is_stdin = file == STDIN
-            source = (
-                Source("<stdin>", sys.stdin.read()) if is_stdin else read_source(file)
-            )
-            formatted.append((source, format_text(source), is_stdin))
+            source = _read_input(file)
+            text = format_text(source)
         except SchemeError as error:
             print_diagnostics(error.diagnostics, error.source)
             exit_code = max(exit_code, get_exit_code(error.diagnostics))
-
-    # Files are only written after all have been read.
-    num_changed = num_unchanged = 0
-    for source, text, is_stdin in formatted:
-        is_changed = text != source.text
-        if diff and is_changed:
-            click.echo(_format_diff(source, text), nl=False)
-        elif check and is_changed:
-            click.echo(f"would reformat {source.name}")
-        elif is_stdin and not is_dry_run:
+            continue
+        if file == STDIN and not is_dry_run:
             # As a filter, print the text even if unchanged, and omit the summary.
             click.echo(text, nl=False)
             continue
-        elif is_changed:
+        if text == source.text:
+            num_unchanged += 1
+            continue
+        num_changed += 1
+        if diff:
+            click.echo(_format_diff(source, text), nl=False)
+        elif check:
+            click.echo(f"would reformat {source.name}")
+        else:
             # Resolve symlinks so that the rename replaces the target, not the link.
             _write_atomically(Path(source.name).resolve(), text)
-        if is_changed:
-            num_changed += 1
-        else:
-            num_unchanged += 1
+    _print_counts(num_changed, num_unchanged, is_dry_run)
+    return max(exit_code, 1) if is_dry_run and num_changed else exit_code
+
+
+def _read_input(file: str) -> Source:
+    from diamond.dsl.syntax.source_file import read_source
+
+    return Source("<stdin>", sys.stdin.read()) if file == STDIN else read_source(file)
+
+
+def _print_counts(num_changed: int, num_unchanged: int, is_dry_run: bool) -> None:
     summary = []
     if num_changed:
         verb = "would be reformatted" if is_dry_run else "reformatted"
@@ -85,9 +88,6 @@ def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
         summary.append(f"{format_count(num_unchanged, 'file')} unchanged")
     if summary or is_dry_run:
         print_note(", ".join(summary) or "no files")
-    if is_dry_run and num_changed:
-        return max(exit_code, 1)
-    return exit_code
 
 
 def _format_diff(source: Source, text: str) -> str:

@@ -56,12 +56,12 @@ def run_guarded(
     """
     try:
         # In standalone mode, click would handle exceptions and exit by itself.
-        code = command.main(
+        exit_code = command.main(
             list(arguments), prog_name="diamondc", standalone_mode=False
         )
         # Surface write errors now, while they can still be handled.
         sys.stdout.flush()
-        return code if isinstance(code, int) else 0
+        return exit_code if isinstance(exit_code, int) else 0
     except click.ClickException as error:
         error.show()
         return 2
@@ -97,7 +97,7 @@ def report_reason(report: Callable[[str], None]) -> Iterator[None]:
         raise
 
 
-def exit_now(code: int) -> NoReturn:
+def exit_now(exit_code: int) -> NoReturn:
     """Flushes the standard streams and exits without running `atexit` handlers.
 
     In a multi-process run, `sys.exit` would deadlock: JAX's shutdown waits for the
@@ -106,7 +106,7 @@ def exit_now(code: int) -> NoReturn:
     with contextlib.suppress(OSError):
         sys.stdout.flush()
         sys.stderr.flush()
-    os._exit(code)
+    os._exit(exit_code)
 
 
 def exit_with_failure(failure: Failure) -> NoReturn:

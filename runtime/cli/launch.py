@@ -26,7 +26,7 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.elastic import ElasticMesh, find_elastic_mesh
 from diamond.runtime.processes.layout import count_local_devices
 
-TRAINING_FLAGS = "--overlap --resize --change --tensorboard"
+TRAINING_FLAGS = ("--overlap", "--resize", "--change", "--tensorboard")
 SCHEDULERS = ("slurm", "mpi", "k8s")
 DEFAULT_REJOIN_SECONDS = 300.0
 
@@ -55,19 +55,19 @@ def _parse_resources(
     if not value:
         return None
     resources = {}
-    for part in value.split(","):
-        name, _, text = part.strip().partition("=")
+    for assignment in value.split(","):
+        name, _, text = assignment.strip().partition("=")
         try:
             amount = float(text)
         except ValueError:
             amount = math.nan
         # NaN fails the comparison, which also rejects unparsable amounts.
         if not name or not 0 <= amount < math.inf:
-            raise click.BadParameter(f"{part!r} is not of the form NAME=AMOUNT")
+            raise click.BadParameter(f"{assignment!r} is not of the form NAME=AMOUNT")
         # Ray only supports fractional amounts below 1.
         if amount > 1 and not amount.is_integer():
             raise click.BadParameter(
-                f"in {part!r}, an amount above 1 must be an integer"
+                f"in {assignment!r}, an amount above 1 must be an integer"
             )
         resources[name.upper() if name in ("cpu", "gpu") else name] = amount
     return resources
@@ -111,6 +111,7 @@ def _parse_resources(
 @options.tensorboard
 @click.option(
     "--patience",
+    "patience_seconds",
     type=click.FloatRange(min=1),
     metavar="SECONDS",
     help="Restart if no process finishes a step for this long, including compilation. "
@@ -119,6 +120,7 @@ def _parse_resources(
 )
 @click.option(
     "--restarts",
+    "max_restarts",
     type=click.IntRange(min=0),
     default=3,
     show_default=True,
@@ -129,6 +131,7 @@ def _parse_resources(
 )
 @click.option(
     "--rejoin",
+    "rejoin_seconds",
     type=click.FloatRange(min=1),
     metavar="SECONDS",
     help="With --hosts MIN:MAX, how long to run with fewer hosts before trying all "
@@ -145,6 +148,7 @@ def _parse_resources(
 )
 @click.option(
     "--spares",
+    "num_spares",
     type=click.IntRange(min=0),
     metavar="N",
     help="With --engine actors, the number of precompiled standby processes that "
@@ -152,6 +156,7 @@ def _parse_resources(
 )
 @click.option(
     "--ray",
+    "ray_address",
     metavar="ADDRESS",
     help="With --engine actors, run on the Ray cluster that this machine belongs to: "
     "auto, or HOST:PORT of its head. It needs Ray's token, and the scheme, the data "
@@ -185,14 +190,14 @@ def launch(**values: Any) -> None:
     follow after --. With a script, --out is the directory of crash.json.
     """
     plugin_files = click.get_current_context().meta[PLUGIN_FILES_KEY]
-    args = LaunchOptions(plugin=plugin_files, **values)
+    args = LaunchOptions(plugin_files=plugin_files, **values)
     if not args.is_elastic:
         advice = "add --hosts MIN:MAX, or remove it"
-        args.reject("--rejoin", f"needs a variable number of hosts: {advice}")
+        args.reject("--rejoin", reason=f"needs a variable number of hosts: {advice}")
     if args.engine == "mesh":
-        args.reject("--spares --ray", "needs --engine actors")
-    if args.ray is None:
-        args.reject("--resources", "needs --ray")
+        args.reject("--spares", "--ray", reason="needs --engine actors")
+    if args.ray_address is None:
+        args.reject("--resources", reason="needs --ray")
     if Path(args.file).suffix == ".py":
         _launch_script(args)
         return
@@ -200,7 +205,9 @@ def launch(**values: Any) -> None:
         raise SetupError(f"{args.file} is a scheme, which takes no arguments")
 
     # Load the scheme here so that its errors appear once, before any worker starts.
-    scheme, _ = load_scheme(args.file, args.overrides, policy=load_policy(args.policy))
+    scheme, _ = load_scheme(
+        args.file, args.overrides, policy=load_policy(args.policy_file)
+    )
     run_dir = args.out or Path("runs") / scheme.name
     if args.engine == "actors":
         from diamond.runtime.cli.launch_actors import launch_actors
@@ -220,12 +227,17 @@ def _launch_script(args: LaunchOptions) -> None:
     reason = "is only for schemes: pass it to diamond.run in the script"
     if args.is_elastic:
         raise SetupError(f"--hosts MIN:MAX {reason}")
-    args.reject(f"--set --policy --format {TRAINING_FLAGS} --print", reason)
+    args.reject(
+        "--set", "--policy", "--format", *TRAINING_FLAGS, "--print", reason=reason
+    )
+    args.reject("--plugin", reason="is only for schemes: import the file in the script")
     num_hosts = args.hosts.maximum
     run_dir = args.out or Path("runs") / Path(args.file).stem
     # JSON keeps the script's arguments apart from the worker's options.
     command = ["script", args.file, "--arguments", json.dumps(args.script_arguments)]
-    _supervise(command, run_dir, (args.devices or num_hosts) // num_hosts, args)
+    _supervise_workers(
+        command, run_dir, (args.num_devices or num_hosts) // num_hosts, args
+    )
 
 
 def _launch_mesh(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
@@ -235,34 +247,53 @@ def _launch_mesh(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
     elastic_mesh = None
     if min_hosts and args.is_elastic:
         reason = f"needs a fixed number of --hosts, not {min_hosts}:{max_hosts}"
-        args.reject("--print --devices", reason)
+        args.reject("--print", "--devices", reason=reason)
         if args.overlap:  # `--no-overlap` works with any number of hosts.
-            args.reject("--overlap", reason)
+            args.reject("--overlap", reason=reason)
         elastic_mesh = find_elastic_mesh(scheme, min_hosts, max_hosts)
 
-    forwarded = f"--devices --set --policy --plugin --format {TRAINING_FLAGS}"
-    arguments = [args.file, "--out", str(run_dir), *args.to_arguments(forwarded)]
+    forwarded = args.to_arguments(
+        "--devices", "--set", "--policy", "--plugin", "--format", *TRAINING_FLAGS
+    )
+    arguments = [args.file, "--out", str(run_dir), *forwarded]
     if args.scheduler is None:
-        _supervise(["run", *arguments], run_dir, devices_per_host, args, elastic_mesh)
-        return
+        _supervise_workers(
+            ["run", *arguments], run_dir, devices_per_host, args, elastic_mesh
+        )
+    else:
+        _print_job_file(args.scheduler, scheme.name, arguments, devices_per_host, args)
 
+
+def _print_job_file(
+    scheduler: str,
+    job_name: str,
+    arguments: list[str],
+    devices_per_host: int,
+    args: LaunchOptions,
+) -> None:
+    """Prints a job that runs `diamondc run *arguments` on each host."""
     from diamond.runtime.supervisor.templates import SchedulerJob, render_job_file
 
     # Test the source rather than the value, to catch an explicit `--restarts 3` too.
     context = click.get_current_context()
-    for name in ("patience", "restarts"):
+    for flag, name in (
+        ("--patience", "patience_seconds"),
+        ("--restarts", "max_restarts"),
+    ):
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise SetupError(
-                f"--{name} is only for processes that launch supervises: omit it with "
+                f"{flag} is only for processes that launch supervises: omit it with "
                 "--print, and use the scheduler's options for restarts"
             )
     # The supervisor normally adds these two, but a scheduled job runs without it.
-    arguments += args.to_arguments("--interface --heartbeat")
-    job = SchedulerJob(scheme.name, tuple(arguments), max_hosts, devices_per_host)
-    click.echo(render_job_file(args.scheduler, job), nl=False)
+    network_arguments = args.to_arguments("--interface", "--heartbeat")
+    job = SchedulerJob(
+        job_name, (*arguments, *network_arguments), args.hosts.maximum, devices_per_host
+    )
+    click.echo(render_job_file(scheduler, job), nl=False)
 
 
-def _supervise(
+def _supervise_workers(
     command: list[str],
     run_dir: Path,
     devices_per_host: int,
@@ -277,7 +308,7 @@ def _supervise(
         # The loopback interface is `lo` on Linux and `lo0` on macOS.
         names = [name for _, name in socket.if_nameindex()]
         interface = next((name for name in names if name.startswith("lo")), names[0])
-    rejoin = args.rejoin or DEFAULT_REJOIN_SECONDS
+    rejoin_seconds = args.rejoin_seconds or DEFAULT_REJOIN_SECONDS
     config = LaunchConfig(
         command=[sys.executable, *DIAMONDC_ARGS, *command],
         num_hosts=args.hosts.maximum,
@@ -285,8 +316,8 @@ def _supervise(
         run_dir=run_dir,
         interface=interface,
         heartbeat_timeout=args.heartbeat_timeout,
-        stall_timeout=args.patience,
-        max_restarts=args.restarts,
-        elastic=ElasticConfig(elastic_mesh, rejoin) if elastic_mesh else None,
+        stall_timeout=args.patience_seconds,
+        max_restarts=args.max_restarts,
+        elastic=ElasticConfig(elastic_mesh, rejoin_seconds) if elastic_mesh else None,
     )
     supervise(config)

@@ -1,7 +1,7 @@
 """Implements `diamondc launch --engine actors`.
 
 Each replica along the outermost mesh axis, a *member*, trains in a separate process
-with a separate JAX program (an *island*). This process coordinates their sync rounds,
+with a separate JAX program (an *island*). This process coordinates their exchanges,
 so training continues if a member is lost. A *transport* starts the members and carries
 their messages, using either local subprocesses or a Ray cluster.
 """
@@ -22,6 +22,7 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.launch import launch_islands
 from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.islands.transports.processes import ProcessTransport
+from diamond.runtime.progress import Progress
 from diamond.runtime.progress_bar import open_progress
 from diamond.runtime.training.metrics import format_metrics
 
@@ -39,9 +40,16 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
             outermost axis, or `--ray` is given but Ray is not installed.
     """
     args.reject(
-        "--devices --interface --overlap --policy --resize --change --tensorboard "
-        "--rejoin --print",
-        "needs the mesh engine",
+        "--devices",
+        "--interface",
+        "--overlap",
+        "--policy",
+        "--resize",
+        "--change",
+        "--tensorboard",
+        "--rejoin",
+        "--print",
+        reason="needs the mesh engine",
     )
     min_hosts, max_hosts = args.hosts
     axis = scheme.mesh[0] if scheme.mesh else None
@@ -51,43 +59,16 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
             f"--hosts {max_hosts}, but the mesh has {size}: with --engine actors each "
             "replica of the outermost axis needs one host"
         )
-    # All inner mesh axes are local to a member.
-    num_devices = math.prod(inner.size for inner in scheme.mesh[1:])
-    arguments = [*DIAMONDC_ARGS, "member", args.file, "--out", str(run_dir)]
-    # Pass the scheme as text, with overrides applied. The file might be edited before a
-    # replacement member starts.
-    arguments += [*args.to_arguments("--plugin --patience"), "--scheme", emit(scheme)]
     progress = open_progress(sys.stderr)
-    transport: AbstractContextManager[Transport]
-    if args.ray is None:
-        transport = ProcessTransport(arguments, num_devices, args.heartbeat_timeout)
-    elif importlib.util.find_spec("ray") is None:
-        raise SetupError(
-            "--ray needs Ray: install it with `pip install 'diamondc[ray]'`"
-        )
-    else:
-        from diamond.runtime.islands.transports.ray_actors import RayTransport
-
-        transport = RayTransport(
-            arguments,
-            num_devices,
-            args.heartbeat_timeout,
-            address=args.ray,
-            resources=args.resources or {},
-            # Every node must see these files. The lock file identifies this process,
-            # which distinguishes a shared directory from a mere copy.
-            shared=[*map(Path, (args.file, *args.plugin)), run_dir / lock.RUN_LOCK],
-            note=progress.note,
-        )
     result = launch_islands(
         scheme,
-        transport,
+        _make_transport(scheme, run_dir, args, progress),
         progress,
         root=Path(args.file).parent,
         run_dir=run_dir,
         min_members=min_hosts or 1,
-        num_spares=args.spares or 0,
-        max_restarts=args.restarts,
+        num_spares=args.num_spares or 0,
+        max_restarts=args.max_restarts,
     )
     if args.output_format == "json":
         print_json(result)
@@ -101,3 +82,38 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
     if num_dropped := result["dropped_gradients"]:
         rows["dropped"] = f"{num_dropped:,} gradients, late or redundant"
     print_summary(scheme.name, rows)
+
+
+def _make_transport(
+    scheme: Scheme, run_dir: Path, args: LaunchOptions, progress: Progress
+) -> AbstractContextManager[Transport]:
+    """Returns a transport that starts `diamondc member`, locally or on Ray."""
+    # All inner mesh axes are local to a member.
+    num_devices = math.prod(inner.size for inner in scheme.mesh[1:])
+    arguments = [*DIAMONDC_ARGS, "member", args.file, "--out", str(run_dir)]
+    # Pass the scheme as text, with overrides applied. The file might be edited before a
+    # replacement member starts.
+    arguments += [
+        *args.to_arguments("--plugin", "--patience"),
+        "--scheme",
+        emit(scheme),
+    ]
+    if args.ray_address is None:
+        return ProcessTransport(arguments, num_devices, args.heartbeat_timeout)
+    if importlib.util.find_spec("ray") is None:
+        raise SetupError(
+            "--ray needs Ray: install it with `pip install 'diamondc[ray]'`"
+        )
+    from diamond.runtime.islands.transports.ray_actors import RayTransport
+
+    return RayTransport(
+        arguments,
+        num_devices,
+        args.heartbeat_timeout,
+        address=args.ray_address,
+        resources=args.resources or {},
+        # Every node must see these files. The lock file identifies this process,
+        # which distinguishes a shared directory from a mere copy.
+        shared=[*map(Path, (args.file, *args.plugin_files)), run_dir / lock.RUN_LOCK],
+        note=progress.note,
+    )

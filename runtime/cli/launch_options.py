@@ -19,6 +19,13 @@ _FIELD_BY_FLAG = {
     "--format": "output_format",
     "--heartbeat": "heartbeat_timeout",
     "--print": "scheduler",
+    "--spares": "num_spares",
+    "--patience": "patience_seconds",
+    "--rejoin": "rejoin_seconds",
+    "--ray": "ray_address",
+    "--plugin": "plugin_files",
+    "--policy": "policy_file",
+    "--devices": "num_devices",
 }
 
 
@@ -37,14 +44,14 @@ class LaunchOptions(NamedTuple):
 
     file: str
     hosts: HostRange
-    restarts: int
+    max_restarts: int
     engine: str = "mesh"
     script_arguments: tuple[str, ...] = ()
     out: Path | None = None
-    devices: int | None = None
+    num_devices: int | None = None
     overrides: tuple[str, ...] = ()
-    policy: str | None = None
-    plugin: tuple[str, ...] = ()
+    policy_file: str | None = None
+    plugin_files: tuple[str, ...] = ()
     output_format: str = "text"
     interface: str | None = None
     heartbeat_timeout: int = DEFAULT_HEARTBEAT_SECONDS
@@ -52,10 +59,10 @@ class LaunchOptions(NamedTuple):
     resize: bool = False
     change: bool = False
     tensorboard: bool = False
-    patience: float | None = None
-    rejoin: float | None = None
-    spares: int | None = None
-    ray: str | None = None
+    patience_seconds: float | None = None
+    rejoin_seconds: float | None = None
+    num_spares: int | None = None
+    ray_address: str | None = None
     resources: dict[str, float] | None = None
     scheduler: str | None = None
 
@@ -65,39 +72,39 @@ class LaunchOptions(NamedTuple):
         min_hosts, max_hosts = self.hosts
         return min_hosts is not None and min_hosts < max_hosts
 
-    def to_arguments(self, flags: str) -> list[str]:
+    def to_arguments(self, *flags: str) -> list[str]:
         """Converts options back to command-line arguments, omitting defaults.
 
         Args:
-            flags: Space-separated flags to convert, in output order.
+            *flags: Flags to convert, in output order.
 
         Example:
             >>> args = LaunchOptions(
-            ...     "a.diamond", HostRange(None, 2), 3, devices=4, overlap=False
+            ...     "a.diamond", HostRange(None, 2), 3, num_devices=4, overlap=False
             ... )
-            >>> args.to_arguments("--devices --resize --overlap")
+            >>> args.to_arguments("--devices", "--resize", "--overlap")
             ['--devices', '4', '--no-overlap']
         """
         arguments = []
-        for flag in flags.split():
+        for flag in flags:
             name = _FIELD_BY_FLAG.get(flag, flag.removeprefix("--"))
             value = getattr(self, name)
             if value == self._field_defaults[name]:
                 continue
             if isinstance(value, bool):
                 arguments.append(flag if value else f"--no-{name}")
-                continue
-            # Repeatable options such as `--set` arrive as tuples.
-            items = value if isinstance(value, tuple) else (value,)
-            for item in items:
-                arguments += [flag, str(item)]
+            elif isinstance(value, tuple):  # A repeatable option such as `--set`.
+                for text in value:
+                    arguments += [flag, text]
+            else:
+                arguments += [flag, str(value)]
         return arguments
 
-    def reject(self, flags: str, reason: str) -> None:
-        """Fails if any of the space-separated `flags` has a non-default value.
+    def reject(self, *flags: str, reason: str) -> None:
+        """Fails if any of `flags` has a non-default value.
 
         Raises:
             SetupError: With the first such flag, followed by `reason`.
         """
-        if arguments := self.to_arguments(flags):
+        if arguments := self.to_arguments(*flags):
             raise SetupError(f"{arguments[0]} {reason}")

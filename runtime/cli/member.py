@@ -22,13 +22,19 @@ from diamond.runtime.processes.peer_failure import die_with_parent
 @click.command(hidden=True)
 @options.scheme_file
 @options.out
-@click.option("--scheme", "text", required=True, help="Source text of the scheme.")
+@click.option(
+    "--scheme", "scheme_text", required=True, help="Source text of the scheme."
+)
 @plugins
-@click.option("--parent", type=int, required=True, help="Exit when this PID dies.")
+@click.option(
+    "--parent", "parent_pid", type=int, required=True, help="Exit when this PID dies."
+)
 @click.option("--patience", type=float, help="Time limit per round, in seconds.")
-def member(file: str, out: Path, text: str, parent: int, patience: float | None) -> int:
+def member(
+    file: str, out: Path, scheme_text: str, parent_pid: int, patience: float | None
+) -> int:
     """Train one replica, synchronizing through the coordinator."""
-    die_with_parent(parent)
+    die_with_parent(parent_pid)
     from diamond.runtime.islands.messages import Message
     from diamond.runtime.islands.transports.interface import WatchdogLink
     from diamond.runtime.islands.transports.processes import connect_to_coordinator
@@ -47,7 +53,7 @@ def member(file: str, out: Path, text: str, parent: int, patience: float | None)
             from diamond.runtime.training.run_directory import RunDirectory
             from diamond.runtime.training.session import open_session
 
-            scheme, _ = load_text(text, f"{out}/scheme")
+            scheme, _ = load_text(scheme_text, f"{out}/scheme")
             # The outermost axis spans the members. Only the inner axes are local.
             num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
             devices = prepare_devices(num_devices, precision=scheme.train.precision)

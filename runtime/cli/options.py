@@ -29,6 +29,7 @@ output_format = click.option(
 
 devices = click.option(
     "--devices",
+    "num_devices",
     type=click.IntRange(min=1),
     metavar="N",
     help="Number of devices; by default, as many as the mesh needs. On a CPU they are "
@@ -86,6 +87,7 @@ tensorboard = click.option(
 
 policy = click.option(
     "--policy",
+    "policy_file",
     type=click.Path(),
     metavar="FILE",
     help="A policy file that limits what this site may send to others. A scheme that "

@@ -42,17 +42,19 @@ def _import_plugins(
         try:
             spec.loader.exec_module(module)
         except Exception as error:
-            # Point at the innermost line in the plugin rather than into a library.
-            frames = traceback.extract_tb(error.__traceback__)
-            line_numbers = [
-                frame.lineno for frame in frames if frame.filename == spec.origin
-            ]
-            # If the plugin itself does not parse, it never ran and has no frame.
-            if isinstance(error, SyntaxError) and not line_numbers:
-                line_numbers = [error.lineno]
-            location = f"{file}:{line_numbers[-1]}" if line_numbers else file
+            location = _locate_error(error, file, spec.origin)
             reason = traceback.format_exception_only(error)[-1].strip()
             raise SetupError(f"--plugin {location}: {reason}") from error
+
+
+def _locate_error(error: Exception, file: str, origin: str | None) -> str:
+    """Returns `file:line` for an error from the plugin that was loaded at `origin`."""
+    # Point at the innermost line in the plugin rather than into a library.
+    for frame in reversed(traceback.extract_tb(error.__traceback__)):
+        if frame.filename == origin:
+            return f"{file}:{frame.lineno}"
+    # If the plugin itself does not parse, it never ran and has no frame.
+    return f"{file}:{error.lineno}" if isinstance(error, SyntaxError) else file
 
 
 plugins = click.option(

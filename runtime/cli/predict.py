@@ -56,19 +56,16 @@ def predict(run: Path, inputs: Path, to: Path) -> None:
     # Deferred so that `diamondc --help` does not import NumPy or JAX.
     import numpy as np
 
-    from diamond.runtime.failures import SetupError, format_reason
+    from diamond.runtime.failures import wrap_os_errors
     from diamond.runtime.inference.predict import predict_examples
 
     arrays = predict_examples(run, inputs)
-    try:
+    with wrap_os_errors(f"{to} cannot be written"):
         if to.suffix == ".csv":
             _write_csv(to, arrays)
         else:
             with to.open("wb") as file:  # Given a path, `savez` would append ".npz".
                 np.savez(file, allow_pickle=False, **arrays)
-    except OSError as error:
-        reason = format_reason(error)
-        raise SetupError(f"{to} cannot be written: {reason}") from error
     num_examples = len(next(iter(arrays.values())))
     names = [name for name in arrays if name not in ("files", "names")]
     click.echo(f"wrote {' and '.join(names)} of {num_examples:,} examples to {to}")

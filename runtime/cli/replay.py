@@ -9,6 +9,7 @@ and with the *reference engine*, an independent NumPy implementation.
 import math
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -49,15 +50,19 @@ def replay(run: Path, engine: str) -> None:
     """
     from diamond.dsl.load import load_text
     from diamond.runtime.devices import prepare_devices
-    from diamond.runtime.islands import replay as replays
     from diamond.runtime.islands.job import Job
     from diamond.runtime.islands.journal import read_events
+    from diamond.runtime.islands.replay import (
+        replay_compiled,
+        replay_reference,
+        select_last_launch,
+    )
     from diamond.runtime.islands.roles import compile_member
     from diamond.runtime.progress_bar import open_progress
     from diamond.runtime.training.run_directory import RunDirectory
     from diamond.runtime.training.session import open_session
 
-    events = replays.select_last_launch(read_events(RunDirectory(run)))
+    events = select_last_launch(read_events(RunDirectory(run)))
     # The first event records the scheme's text and the directory of its data.
     scheme, _ = load_text(events[0]["scheme"], f"{run}/scheme")
     precision = scheme.train.precision
@@ -69,18 +74,16 @@ def replay(run: Path, engine: str) -> None:
     session = open_session(scheme, Path(events[0]["root"]), engine=None)
     job = Job(session, RunDirectory(run))
     job.find_start()  # Raises if the data has changed since the run.
-    counts = Counter(e["event"] for e in events)
+    event_counts = Counter(e["event"] for e in events)
     progress = open_progress(sys.stderr)
     unit = "updates" if job.has_server else "sync rounds"
     click.echo(
-        f"{scheme.name}: {counts['met']:,} {unit}, "
-        f"{counts['lost']} lost, {counts['joined']} joined"
+        f"{scheme.name}: {event_counts['met']:,} {unit}, "
+        f"{event_counts['lost']} lost, {event_counts['joined']} joined"
     )
     if engine != "reference":
         with progress.show_activity("replaying the compiled steps"):
-            mismatches = replays.replay_compiled(
-                job, events, compile_member(job, devices)
-            )
+            mismatches = replay_compiled(job, events, compile_member(job, devices))
         if mismatches:
             raise RunError(
                 f"{len(mismatches)} arrays of the last checkpoint differ, such as "
@@ -90,15 +93,22 @@ def replay(run: Path, engine: str) -> None:
         click.echo("  actors     the last checkpoint is equal bit for bit")
     if engine != "actors":
         with progress.show_activity("replaying with the reference engine"):
-            loss_errors, param_error = replays.replay_reference(job, events)
-        tolerance = TOLERANCES[precision]
-        # Unlike `error > tolerance`, this comparison also catches NaN.
-        bad_steps = [step for step, error in loss_errors if not error <= tolerance]
-        extent = f"before step {bad_steps[0]:,}" if bad_steps else "at every step"
-        click.echo(
-            f"  reference  losses agree within {tolerance:g} {extent}; the last "
-            f"parameters differ by {param_error:.1e}"
-        )
-        has_drifted = precision == "fp64" and (bad_steps or param_error > tolerance)
-        if has_drifted or math.isnan(param_error):
-            raise RunError("the run does not match the reference engine")
+            loss_errors, param_error = replay_reference(job, events)
+        _report_drift(loss_errors, param_error, precision)
+
+
+def _report_drift(
+    loss_errors: Sequence[tuple[int, float]], param_error: float, precision: str
+) -> None:
+    """Prints how far the reference engine deviates, and raises if that is too far."""
+    tolerance = TOLERANCES[precision]
+    # Unlike `error > tolerance`, this comparison also catches NaN.
+    bad_steps = [step for step, error in loss_errors if not error <= tolerance]
+    extent = f"before step {bad_steps[0]:,}" if bad_steps else "at every step"
+    click.echo(
+        f"  reference  losses agree within {tolerance:g} {extent}; the last "
+        f"parameters differ by {param_error:.1e}"
+    )
+    has_drifted = precision == "fp64" and (bad_steps or param_error > tolerance)
+    if has_drifted or math.isnan(param_error):
+        raise RunError("the run does not match the reference engine")

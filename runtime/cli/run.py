@@ -64,9 +64,9 @@ def run(
     file: str,
     out: Path | None,
     engine: str,
-    devices: int | None,
+    num_devices: int | None,
     overrides: tuple[str, ...],
-    policy: str | None,
+    policy_file: str | None,
     output_format: str,
     process: ProcessOptions,
     overlap: bool | None,
@@ -91,10 +91,8 @@ def run(
             raise SetupError(RESIZE_NEEDS_MESH)
         # The first process prints the warnings for all, unless `launch` already has.
         is_quiet = bool(process.process_id) or process.supervisor_pid is not None
-        site_policy = load_policy(policy)
-        scheme, source_map = load_scheme(
-            file, overrides, quiet=is_quiet, policy=site_policy
-        )
+        policy = load_policy(policy_file)
+        scheme, source_map = load_scheme(file, overrides, quiet=is_quiet, policy=policy)
         run_dir = out or Path("runs") / scheme.name
         peers = process.join(f"{scheme.name} in {run_dir.resolve().name}", heartbeat)
 
@@ -113,44 +111,46 @@ def run(
             scheme,
             Path(file).parent,
             engine=engine,
-            num_devices=devices,
+            num_devices=num_devices,
             peers=peers,
             overlap=overlap,
             note=heartbeat.note,
         )
         log = open_tensorboard(run_dir / "tensorboard") if tensorboard else None
+        # Byte budgets can span runs, so usage is logged beside the policy file.
+        policies = {Path(f"{policy_file}.sent"): policy} if policy else {}
         with source_map.locate_errors():
-            limits = []
-            if policy is not None and site_policy is not None and engine == "mesh":
-                # Byte budgets can span runs, so usage is logged beside the policy file.
-                limits = session.enforce_policy(site_policy, Path(f"{policy}.sent"))
             result = run_session(
-                session, run_dir, engine, heartbeat, resize, change, log, limits
+                session,
+                run_dir,
+                heartbeat,
+                may_resize=resize,
+                may_change=change,
+                log=log,
+                policies=policies,
             )
-        if peers.rank == 0:
-            wire_bytes = session.plan.wire_bytes()
-            if output_format == "json":
-                data = _result_to_data(result)
-                data["wire_bytes_per_step"] = dict(wire_bytes)
-                if result.student is not None:
-                    data["student"] = _result_to_data(result.student)
-                print_json(data)
-            else:
-                print_summary(scheme.name, _summarize(result, wire_bytes))
+        if peers.rank != 0:
+            return
+        wire_bytes = session.plan.wire_bytes()
+        if output_format == "json":
+            print_json({**_result_to_data(result), "wire_bytes_per_step": wire_bytes})
+        else:
+            print_summary(scheme.name, _summarize_result(result, wire_bytes))
 
 
 def _result_to_data(result: "TrainingResult") -> dict[str, object]:
-    """Converts a result to JSON data, omitting the program and distilled student."""
-    # `asdict` deep-copies every field, so detach the compiled program first.
-    summary = dataclasses.replace(result, program=None)
-    data = {**dataclasses.asdict(summary), "checkpoint": str(result.checkpoint)}
+    """Converts a result to JSON data, omitting the program."""
+    data = {f.name: getattr(result, f.name) for f in dataclasses.fields(result)}
+    data["checkpoint"] = str(result.checkpoint)
     del data["program"], data["student"]
     if not result.sites:
         del data["sites"]
+    if result.student is not None:
+        data["student"] = _result_to_data(result.student)
     return data
 
 
-def _summarize(
+def _summarize_result(
     result: "TrainingResult", wire_bytes: Mapping[str, float]
 ) -> dict[str, str]:
     """Returns the final summary by label. `wire_bytes` is per step, device and axis."""

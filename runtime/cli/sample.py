@@ -21,6 +21,7 @@ from diamond.runtime.cli import options
 @click.option("--prompt", default="\n", help="Text to continue; by default, a newline.")
 @click.option(
     "--tokens",
+    "num_tokens",
     type=click.IntRange(min=1),
     default=200,
     show_default=True,
@@ -35,7 +36,9 @@ from diamond.runtime.cli import options
     help="Softmax temperature; 0 selects greedy decoding.",
 )
 @click.option("--seed", type=int, default=0, show_default=True)
-def sample(run: Path, prompt: str, tokens: int, temperature: float, seed: int) -> None:
+def sample(
+    run: Path, prompt: str, num_tokens: int, temperature: float, seed: int
+) -> None:
     """Generate text with a trained transformer.
 
     The run must have been trained on `data text`. The prompt and its continuation are
@@ -45,7 +48,7 @@ def sample(run: Path, prompt: str, tokens: int, temperature: float, seed: int) -
     # Deferred so that `diamondc --help` does not import JAX.
     from diamond.runtime.inference.sample import sample_text
 
-    chunks = sample_text(run, prompt, tokens, temperature=temperature, seed=seed)
+    chunks = sample_text(run, prompt, num_tokens, temperature=temperature, seed=seed)
     for chunk in chunks:
         click.echo(chunk, nl=False)
     click.echo()

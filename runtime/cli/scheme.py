@@ -61,12 +61,12 @@ def load_policy(file: str | None) -> Policy | None:
     """
     if file is None:
         return None
-    policy = load_scheme(file, ())[0].policy
-    if policy is None:
+    scheme, _ = load_scheme(file, ())
+    if scheme.policy is None:
         raise SetupError(
             f"{file} has no `policy` block: write `policy {{ every = 50 }}`"
         )
-    return policy
+    return scheme.policy
 
 
 def find_policy_violations(

@@ -44,29 +44,30 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
 
     statuses = [read_status(run_dir) for run_dir in runs or list_runs(Path("runs"))]
     if output_format == "json":
-        print_json([asdict(run) for run in statuses])
+        print_json([asdict(run_status) for run_status in statuses])
     else:
         click.echo("\n".join(format_table([COLUMNS, *map(_format_row, statuses)])))
 
 
-def _format_row(run: "RunStatus") -> list[str]:
+def _format_row(run_status: "RunStatus") -> list[str]:
     """Returns one cell per entry of `COLUMNS`, with "-" for unknown values."""
     from diamond.runtime.progress import format_duration
 
-    total = "" if run.steps is None else f"/{run.steps:,}"
+    total = "" if run_status.steps is None else f"/{run_status.steps:,}"
     metrics = (
-        f"{name} {_format_number(value)}" for name, value in run.evaluation.items()
+        f"{name} {_format_number(value)}"
+        for name, value in run_status.evaluation.items()
     )
-    seconds_left = run.seconds_left
+    seconds_left = run_status.seconds_left
     return [
-        run.run,
-        run.state,
-        f"{run.step:,}{total}",
-        _format_number(run.loss),
+        run_status.run,
+        run_status.state,
+        f"{run_status.step:,}{total}",
+        _format_number(run_status.loss),
         "  ".join(metrics) or "-",
-        _format_number(run.examples_per_second, ",.0f"),
+        _format_number(run_status.examples_per_second, ",.0f"),
         "-" if seconds_left is None else format_duration(seconds_left),
-        _format_number(run.checkpoint, ","),
+        _format_number(run_status.checkpoint, ","),
     ]
 
 

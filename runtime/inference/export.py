@@ -63,6 +63,9 @@ def export_weights(
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
     run = read_run(run_dir)
     scheme, tensors = run.scheme, run.tensors
+    is_file = to.suffix == SUFFIX
+    if to.suffix and not is_file:
+        raise SetupError(f"{to} is neither a {SUFFIX} file nor a directory")
     lora = scheme.train.adapt
     if lora is None and adapter:
         raise SetupError(
@@ -72,30 +75,34 @@ def export_weights(
         tensors = merge_adapters(tensors, lora)
     if dtype is not None:  # cast after merging, so that values are rounded only once
         tensors = _cast_tensors(tensors, dtype)
+    if adapter and is_file:
+        tensors = {name: x for name, x in tensors.items() if is_adapter_param(name)}
     try:
-        if adapter and isinstance(scheme.model, Transformer) and not to.suffix:
-            write_adapter(scheme, tensors, to)
-        elif to.suffix == SUFFIX:
-            if adapter:
-                tensors = {k: v for k, v in tensors.items() if is_adapter_param(k)}
+        if is_file:
             write_tensors(to, tensors, {"scheme": scheme.name, "step": str(run.step)})
-        elif to.suffix:
-            raise SetupError(f"{to} is neither a {SUFFIX} file nor a directory")
-        elif isinstance(scheme.model, Transformer) and find_experts(scheme) is None:
-            files = _collect_config_files(run)
-            write_hugging_face(scheme.model, tensors, to, files.pop(CONFIG, None))
-            for name, data in files.items():
-                (to / name).write_bytes(data)
+        elif adapter and isinstance(scheme.model, Transformer):
+            write_adapter(scheme, tensors, to)
         else:
-            raise InvalidSchemeError(
-                "only a `transformer` without experts can be exported as a Hugging "
-                f"Face directory: write a {SUFFIX} file"
-            )
+            _write_model_directory(run, tensors, to)
     except ValueError as error:
         raise InvalidSchemeError(f"cannot export `{scheme.name}`: {error}") from error
     except OSError as error:
         raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
     return run.step
+
+
+def _write_model_directory(run: TrainedRun, tensors: Tensors, directory: Path) -> None:
+    """Writes the weights, config and tokenizer in the `transformers` format."""
+    model = run.scheme.model
+    if not isinstance(model, Transformer) or find_experts(run.scheme) is not None:
+        raise InvalidSchemeError(
+            "only a `transformer` without experts can be exported as a Hugging Face "
+            f"directory: write a {SUFFIX} file"
+        )
+    files = _collect_config_files(run)
+    write_hugging_face(model, tensors, directory, files.pop(CONFIG, None))
+    for name, contents in files.items():
+        (directory / name).write_bytes(contents)
 
 
 def _cast_tensors(tensors: Tensors, dtype: str) -> Tensors:
@@ -117,18 +124,18 @@ def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:
         return {}
     preprocessing = run.read_preprocessing()
     files = {}
-    originals = decode_files(preprocessing.get("pretrained", {}))
+    pretrained_files = decode_files(preprocessing.get("pretrained", {}))
     if isinstance(data, Text) and tokenizer is not None:
         settings = {"tokenizer_class": "PreTrainedTokenizerFast"}
         if data.separator is not None:
             settings["eos_token"] = data.separator
         files[TOKENIZER] = preprocessing["tokenizer"].encode()
         files[TOKENIZER_CONFIG] = json.dumps(settings).encode()
-        if not originals and preprocessing.get("separator") is not None:
+        if not pretrained_files and preprocessing.get("separator") is not None:
             text = json.dumps({"eos_token_id": preprocessing["separator"]}) + "\n"
             files[GENERATION_CONFIG] = text.encode()
     # The files of a pretrained base model take precedence over the generated ones.
-    files |= originals
+    files |= pretrained_files
     if TOKENIZER_CONFIG in files:
         # Do not pass on settings that would make `transformers` load remote code.
         settings = parse_without_code(files[TOKENIZER_CONFIG])

@@ -61,10 +61,10 @@ def read_new_examples(run: TrainedRun, source: Source) -> NewExamples:
         DataError: If the examples are unreadable or do not match the training data.
     """
     data = run.scheme.data
-    items = source if isinstance(source, list | tuple) else [source]
-    paths = [Path(item) for item in items if isinstance(item, str | Path)]
+    elements = source if isinstance(source, list | tuple) else [source]
+    paths = [Path(x) for x in elements if isinstance(x, str | Path)]
     # Anything other than paths, e.g. a nested list of numbers, is treated as an array.
-    if not paths or len(paths) < len(items):
+    if not paths or len(paths) < len(elements):
         return _wrap_array(run, np.asarray(source), "`inputs`")
     if len(paths) > 1 and not isinstance(data, Images):
         raise DataError(
@@ -123,14 +123,14 @@ def _check_pixels(array: Array, data: Images, name: str) -> None:
         )
 
 
-def _read_array(file: Path, name: str) -> Array:
+def _read_array(file: Path, key: str) -> Array:
     try:
         array = np.load(file, allow_pickle=False)
         if isinstance(array, np.lib.npyio.NpzFile):
-            array = array[name]
+            array = array[key]
         return np.asarray(array)
     except KeyError:
-        raise DataError(f"{file} has no array `{name}`") from None
+        raise DataError(f"{file} has no array `{key}`") from None
     except READ_ERRORS as error:
         raise DataError(f"{file} cannot be read: {format_reason(error)}") from error
 
@@ -141,10 +141,12 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
     paths = []
     for source in sources:
         files = sorted(path for path in source.rglob("*") if path.is_file())
-        selected = images.select_images(files, source) if source.is_dir() else [source]
-        if not selected:
+        image_paths = (
+            images.select_images(files, source) if source.is_dir() else [source]
+        )
+        if not image_paths:
             raise DataError(f"{source} has no images")
-        paths += selected
+        paths += image_paths
     height, width = data.size
 
     def read(rows: slice) -> Array:
@@ -188,22 +190,22 @@ def _read_table(run: TrainedRun, data: Table, source: Path) -> NewExamples:
     columns = [read_new_rows(encoder, blocks) for encoder in encoders]
     # As in training, every party's features are zero-padded to a common width.
     width = max(encoder.width for encoder in encoders)
-    rows = np.hstack([np.pad(x, ((0, 0), (0, width - x.shape[1]))) for x in columns])
-    return NewExamples(len(rows), lambda part: rows[part], preprocessing["classes"])
+    inputs = np.hstack([np.pad(x, ((0, 0), (0, width - x.shape[1]))) for x in columns])
+    return NewExamples(len(inputs), lambda rows: inputs[rows], preprocessing["classes"])
 
 
 def _read_parties(run: TrainedRun, parties: Sequence[Any]) -> list[Any]:
     """Returns each party's preprocessing, which is inline or in a private file."""
     # Only the base name is used, so that a tampered run cannot point at other files.
-    files = {i: Path(x).name for i, x in enumerate(parties) if isinstance(x, str)}
-    missing = [name for name in files.values() if not (run.run_dir / name).exists()]
+    file_names = [Path(party).name for party in parties if isinstance(party, str)]
+    missing = [name for name in file_names if not (run.directory / name).exists()]
     if missing:
         raise DataError(
             "predictions need each party's private means and categories, stored in "
             f"`{CACHE_DIR}` next to its scheme: with the parties' consent, copy "
-            f"{' and '.join(missing)} from there to {run.run_dir}"
+            f"{' and '.join(missing)} from there to {run.directory}"
         )
     return [
-        run.read_preprocessing(files[i]) if i in files else preprocessing
-        for i, preprocessing in enumerate(parties)
+        run.read_preprocessing(Path(party).name) if isinstance(party, str) else party
+        for party in parties
     ]

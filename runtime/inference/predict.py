@@ -6,15 +6,13 @@ and probabilities, or unchanged.
 """
 
 from pathlib import Path
-from typing import Any
 
 import jax
 import numpy as np
-from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.runtime.failures import InvalidSchemeError, format_reason
-from diamond.runtime.inference.new_examples import Source, read_new_examples
+from diamond.runtime.inference.new_examples import Array, Source, read_new_examples
 from diamond.runtime.inference.trained_run import UserModel, build_model, read_run
 
 BATCH_SIZE = 1024
@@ -22,7 +20,7 @@ BATCH_SIZE = 1024
 
 def predict_examples(
     run_dir: Path, inputs: Source, model: UserModel | None = None
-) -> dict[str, NDArray[Any]]:
+) -> dict[str, Array]:
     """Applies the model of a run to new examples.
 
     Args:
@@ -69,22 +67,27 @@ def predict_examples(
 
     columns = {"files": np.array(examples.files)} if examples.files else {}
     loss = run.scheme.train.loss
+    class_names = np.array(examples.classes)
     if run.has_user_loss or not isinstance(loss, CrossEntropy | BinaryCrossEntropy):
         return columns | {"predictions": outputs}
-    is_binary = isinstance(loss, BinaryCrossEntropy)
-    return columns | _decode_logits(outputs, np.array(examples.classes), is_binary)
+    if isinstance(loss, BinaryCrossEntropy):
+        return columns | _decode_binary_logits(outputs, class_names)
+    return columns | _decode_logits(outputs, class_names)
 
 
-def _decode_logits(
-    logits: NDArray[Any], names: NDArray[Any], is_binary: bool
-) -> dict[str, NDArray[Any]]:
+def _decode_logits(logits: Array, names: Array) -> dict[str, Array]:
     """Converts logits to classes and probabilities. The class `names` may be empty."""
-    activation = jax.nn.sigmoid if is_binary else jax.nn.softmax
-    columns = {"probabilities": np.asarray(activation(logits))}
+    indices = logits.argmax(-1)
+    probabilities = np.asarray(jax.nn.softmax(logits))
     if not len(names):
-        return columns if is_binary else {"classes": logits.argmax(-1), **columns}
-    if is_binary:
-        # The sigmoid is the probability of the second class.
-        classes = np.where(logits[:, 0] > 0, 1, 0)
-        return {"classes": names[classes], **columns, "names": names[1:]}
-    return {"classes": names[logits.argmax(-1)], **columns, "names": names}
+        return {"classes": indices, "probabilities": probabilities}
+    return {"classes": names[indices], "probabilities": probabilities, "names": names}
+
+
+def _decode_binary_logits(logits: Array, names: Array) -> dict[str, Array]:
+    """Like `_decode_logits`. The sigmoid is the probability of the second class."""
+    probabilities = np.asarray(jax.nn.sigmoid(logits))
+    if not len(names):
+        return {"probabilities": probabilities}
+    classes = names[np.where(logits[:, 0] > 0, 1, 0)]
+    return {"classes": classes, "probabilities": probabilities, "names": names[1:]}

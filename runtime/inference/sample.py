@@ -27,7 +27,7 @@ from diamond.runtime.inference.trained_run import build_model, read_run
 from diamond.runtime.models.functional import FunctionalModule
 
 # A tokenizer decodes a partial UTF-8 sequence to this character.
-INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
+INCOMPLETE_CHAR = "\N{REPLACEMENT CHARACTER}"
 
 
 class KVCache(NamedTuple):
@@ -52,7 +52,7 @@ class CachedAttention:
         self.position = position
         self.cache = cache
         self.window = window
-        self._layer = 0
+        self._layer_index = 0
 
     def select_local(self, rows: Any) -> jax.Array:
         """Selects the current token's row from a table such as position embeddings."""
@@ -64,14 +64,14 @@ class CachedAttention:
         Layers must call this once each, in order. `q` and the result have shape
         `[1, 1, heads, head_dim]`, while `k` and `v` have `kv_heads` heads.
         """
-        start = (self._layer, 0, self.position, 0, 0)
+        start = (self._layer_index, 0, self.position, 0, 0)
         self.cache = KVCache(
             jax.lax.dynamic_update_slice(self.cache.keys, k[None], start),
             jax.lax.dynamic_update_slice(self.cache.values, v[None], start),
         )
-        keys, values = (jnp.swapaxes(x[self._layer], 1, 2) for x in self.cache)
-        self._layer += 1
-        _, _, heads, head_dim = q.shape
+        keys, values = (jnp.swapaxes(x[self._layer_index], 1, 2) for x in self.cache)
+        self._layer_index += 1
+        _, _, num_heads, head_dim = q.shape
         q = jnp.swapaxes(q, 1, 2) / head_dim**0.5
         q = split_heads(q, keys.shape[1], 1)
         # b: batch, h: KV head, g: query head in its group, q/k: token, d: head_dim.
@@ -83,11 +83,18 @@ class CachedAttention:
             is_visible &= distance < self.window
         weights = jax.nn.softmax(jnp.where(is_visible, scores, -jnp.inf), axis=-1)
         output = fp32_einsum("bhgqk,bhkd->bhgqd", weights.astype(values.dtype), values)
-        return jnp.swapaxes(output.reshape(1, heads, 1, -1), 1, 2).astype(values.dtype)
+        return jnp.swapaxes(output.reshape(1, num_heads, 1, -1), 1, 2).astype(
+            values.dtype
+        )
 
 
 def sample_text(
-    run_dir: Path, prompt: str, count: int, *, temperature: float = 1.0, seed: int = 0
+    run_dir: Path,
+    prompt: str,
+    num_tokens: int,
+    *,
+    temperature: float = 1.0,
+    seed: int = 0,
 ) -> Iterator[str]:
     """Yields the prompt, followed by pieces of generated text as they are sampled.
 
@@ -96,7 +103,7 @@ def sample_text(
     Args:
         run_dir: Run directory.
         prompt: Text to continue.
-        count: Maximum number of new tokens, which are bytes without a tokenizer.
+        num_tokens: Maximum number of new tokens, which are bytes without a tokenizer.
         temperature: Divisor of the logits. 0 selects greedy decoding.
         seed: Random seed for sampling.
 
@@ -105,8 +112,8 @@ def sample_text(
             sequence exceeds its learned position embeddings.
     """
     run = read_run(run_dir)
-    term, data = run.scheme.model, run.scheme.data
-    if not isinstance(term, Transformer) or not isinstance(data, Text):
+    config, data = run.scheme.model, run.scheme.data
+    if not isinstance(config, Transformer) or not isinstance(data, Text):
         raise InvalidSchemeError(
             f"`{run.scheme.name}` is not a `transformer` trained on `text`"
         )
@@ -118,22 +125,22 @@ def sample_text(
     model, params = build_model(run)
     prompt_ids = tokenizer.encode(prompt)
     tokens = sample_tokens(
-        term,
+        config,
         model,
         params,
         prompt_ids,
-        count,
+        num_tokens,
         temperature=temperature,
         seed=seed,
         vocab_size=tokenizer.vocab_size,
     )
     try:
         # Start the generator, so that invalid arguments fail before any text is output.
-        first = list(itertools.islice(tokens, 1))
+        first_tokens = list(itertools.islice(tokens, 1))
     except ValueError as error:
         raise InvalidSchemeError(str(error)) from error
     yield prompt
-    yield from tokenizer.decode(prompt_ids, itertools.chain(first, tokens))
+    yield from tokenizer.decode(prompt_ids, itertools.chain(first_tokens, tokens))
 
 
 class _ByteTokenizer:
@@ -184,7 +191,7 @@ class _SubwordTokenizer:
             # A token's text depends on its context, so decode the full sequence again.
             ids.append(token)
             text = self._decode(ids)
-            if not text.endswith(INCOMPLETE):
+            if not text.endswith(INCOMPLETE_CHAR):
                 yield text[len(emitted) :]
                 emitted = text
         yield text[len(emitted) :]
@@ -194,11 +201,11 @@ class _SubwordTokenizer:
 
 
 def sample_tokens(
-    term: Transformer,
+    config: Transformer,
     model: FunctionalModule,
     params: Params,
     prompt: Sequence[int],
-    count: int,
+    num_tokens: int,
     *,
     temperature: float = 1.0,
     seed: int = 0,
@@ -207,11 +214,11 @@ def sample_tokens(
     """Yields sampled token IDs that continue a prompt.
 
     Args:
-        term: Architecture of the transformer.
+        config: Architecture of the transformer.
         model: The transformer as pure functions.
         params: Unsharded model parameters.
         prompt: Token IDs to continue, at least one.
-        count: Number of tokens to sample.
+        num_tokens: Number of tokens to sample.
         temperature: Divisor of the logits. 0 selects greedy decoding.
         seed: Random seed for sampling.
         vocab_size: If given, only IDs below this value are sampled. Use it if the
@@ -221,12 +228,12 @@ def sample_tokens(
         ValueError: If the prompt is empty, or the sequence exceeds the learned position
             embeddings.
     """
-    length = len(prompt) + count
+    length = len(prompt) + num_tokens
     if not prompt:
         raise ValueError("a prompt needs at least one token")
-    if term.positions == "learned" and length > term.context:
+    if config.positions == "learned" and length > config.context:
         raise ValueError(
-            f"the model supports {term.context} positions, but the prompt and "
+            f"the model supports {config.context} positions, but the prompt and "
             f"generated text have {length} tokens"
         )
 
@@ -236,7 +243,7 @@ def sample_tokens(
     ) -> tuple[jax.Array, KVCache]:
         """Feeds one token, and returns the sampled next token and the new cache."""
         module = model.merge(params)
-        attention = CachedAttention(position, cache, term.window)
+        attention = CachedAttention(position, cache, config.window)
         module.sequence = attention
         for block in module.blocks:
             block.attention.sequence = attention
@@ -246,9 +253,9 @@ def sample_tokens(
             return jnp.argmax(logits), attention.cache
         return jax.random.categorical(key, logits / temperature), attention.cache
 
-    kv_heads = term.kv_heads or term.heads
-    head_dim = term.head_dim or term.width // term.heads
-    shape = (term.layers, 1, length, kv_heads, head_dim)
+    num_kv_heads = config.kv_heads or config.heads
+    head_dim = config.head_dim or config.width // config.heads
+    shape = (config.layers, 1, length, num_kv_heads, head_dim)
     empty = jnp.zeros(shape, params["embed"].dtype)
     cache = KVCache(empty, empty)
     params = jax.device_put(params)

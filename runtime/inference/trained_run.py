@@ -36,9 +36,9 @@ from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.adapters import merge_adapters
 from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
 from diamond.runtime.tasks.built_in import find_experts
-from diamond.runtime.training.evaluations import find_best
+from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.metrics import extract_evaluations, read_records
-from diamond.runtime.training.run_directory import INPUTS, RunDirectory
+from diamond.runtime.training.run_directory import INPUTS_FILE, RunDirectory
 from diamond.runtime.untrusted_json import check_type, parse_json
 from diamond.runtime.weights.safetensors import Tensors
 
@@ -50,14 +50,14 @@ class TrainedRun(NamedTuple):
     """The weights and configuration of a run.
 
     Attributes:
-        run_dir: Run directory.
+        directory: Run directory.
         scheme: Configuration that the run was trained with.
         step: Training step of the weights.
         tensors: Parameters and batch statistics by dotted path, e.g. `layers.0.kernel`.
         has_user_loss: Whether a Python function overrode the scheme's loss.
     """
 
-    run_dir: Path
+    directory: Path
     scheme: Scheme
     step: int
     tensors: Tensors
@@ -66,9 +66,9 @@ class TrainedRun(NamedTuple):
     @property
     def has_preprocessing(self) -> bool:
         """Whether the run saved preprocessing state."""
-        return (self.run_dir / INPUTS).exists()
+        return (self.directory / INPUTS_FILE).exists()
 
-    def read_preprocessing(self, name: str = INPUTS) -> dict[str, Any]:
+    def read_preprocessing(self, name: str = INPUTS_FILE) -> dict[str, Any]:
         """Reads saved preprocessing state, such as the tokenizer or column means.
 
         Args:
@@ -78,11 +78,11 @@ class TrainedRun(NamedTuple):
             SetupError: If the file is missing or corrupt.
         """
         try:
-            data = files.read_regular(self.run_dir, name, MAX_PREPROCESSING_BYTES)
+            data = files.read_regular(self.directory, name, MAX_PREPROCESSING_BYTES)
             return check_type(dict, parse_json(data))
         except (OSError, ValueError, TypeError) as error:
             raise SetupError(
-                f"{self.run_dir / name} cannot be read: {format_reason(error)}; "
+                f"{self.directory / name} cannot be read: {format_reason(error)}; "
                 "restart the run to regenerate it"
             ) from error
 
@@ -119,18 +119,28 @@ def read_run(run_dir: Path) -> TrainedRun:
         ) from error
     if scheme.train.keep is not None:
         evaluations = extract_evaluations(read_records(run.metrics))
-        step = find_best(evaluations, scheme.train.keep, reader.all_steps()) or step
+        step = (
+            find_best_step(evaluations, scheme.train.keep, reader.all_steps()) or step
+        )
+    tensors = _read_tensors(reader, step, scheme, engine)
+    has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
+    return TrainedRun(run_dir, scheme, step, tensors, has_user_loss)
+
+
+def _read_tensors(
+    reader: CheckpointReader, step: int, scheme: Scheme, engine: str
+) -> Tensors:
+    """Reads the weights and batch statistics of one model, keyed by dotted path."""
     prefix = "params/" if scheme.train.average is None else "average/"
     tensors: Tensors = {}
     for name, array in reader.load_arrays(step, (prefix, "variables/")).items():
         if not jax.numpy.issubdtype(array.dtype, np.floating):
             continue  # RNG keys and counters
-        path = name.partition("/")[2]
+        _, _, path = name.partition("/")
         if engine == "mesh":  # only this engine stores a dim per replica axis
             array = _average_replicas(scheme, array)
         tensors |= _unstack_blocks(scheme, path, array)
-    has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
-    return TrainedRun(run_dir, scheme, step, tensors, has_user_loss)
+    return tensors
 
 
 def _average_replicas(scheme: Scheme, array: NDArray[Any]) -> NDArray[Any]:
@@ -152,8 +162,8 @@ def _unstack_blocks(scheme: Scheme, path: str, array: NDArray[Any]) -> Tensors:
     pipeline = next(iter_active_strategies(scheme, Pipeline), None)
     if pipeline is None or not path.startswith(f"{BLOCKS}/"):
         return {path.replace("/", "."): array}
-    axis, term = pipeline
-    order = order_stacked_blocks(len(array), axis.size, term.chunks)
+    axis, strategy = pipeline
+    order = order_stacked_blocks(len(array), axis.size, strategy.chunks)
     suffix = path.removeprefix(f"{BLOCKS}/").replace("/", ".")
     return {f"{BLOCKS}.{block}.{suffix}": array[i] for i, block in enumerate(order)}
 
@@ -178,25 +188,24 @@ def build_model(
             mixture of experts, whose routing depends on the full batch.
     """
     scheme, tensors = run.scheme, run.tensors
-    term, adapt = scheme.model, scheme.train.adapt
-    if term is None and user_model is None:
+    config, lora = scheme.model, scheme.train.adapt
+    if find_experts(scheme) is not None:
+        raise InvalidSchemeError("inference with mixtures of experts is not supported")
+    if lora is not None:
+        tensors = merge_adapters(tensors, lora)
+    # The output width was inferred from the data, so recover it from the weights.
+    if user_model is not None:
+        model = user_model
+    elif config is None:
         raise InvalidSchemeError(
             f"`{scheme.name}` was trained with a user-defined model: pass it to "
             "`diamond.predict` in Python"
         )
-    if find_experts(scheme) is not None:
-        raise InvalidSchemeError("inference with mixtures of experts is not supported")
-    if adapt is not None:
-        tensors = merge_adapters(tensors, adapt)
-    # The output width was inferred from the data, so recover it from the weights.
-    if user_model is not None:
-        model = user_model
-    elif isinstance(term, PluginModel):
-        model = term.make_module
-    elif isinstance(term, Transformer):
+    elif isinstance(config, PluginModel):
+        model = config.make_module
+    elif isinstance(config, Transformer):
         vocab_size = len(tensors["embed"])
-        model = make_module_factory(term, (term.context,), vocab_size, tokens=True)
+        model = make_module_factory(config, (config.context,), vocab_size, tokens=True)
     else:
-        assert term is not None
-        model = make_module_factory(term, input_shape, len(tensors["head.bias"]))
+        model = make_module_factory(config, input_shape, len(tensors["head.bias"]))
     return functionalize(model), unflatten_mapping(tensors, sep=".")

@@ -145,7 +145,7 @@ def open_journal(
     Raises:
         SetupError: If a log file cannot be opened.
     """
-    start = max(run.saved_steps(), default=0)
+    start = max(run.list_saved_steps(), default=0)
     with MetricsLog(run.metrics, start) as log:
         events = _open_events(run, os.O_WRONLY | os.O_APPEND | os.O_CREAT, "a")
         try:

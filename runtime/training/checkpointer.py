@@ -35,6 +35,7 @@ class Checkpointer:
 
     Args:
         engine: Creates the initial state.
+        seed: Seed for the initial state.
         run: The locked run directory.
         fingerprint: Digests and block checksums that identify the dataset.
         meta: Result of `describe_run`, stored in checkpoints and checked on resume.
@@ -51,6 +52,7 @@ class Checkpointer:
     def __init__(
         self,
         engine: Engine,
+        seed: int,
         run: RunDirectory,
         fingerprint: Fingerprint,
         meta: identity.Meta,
@@ -58,6 +60,7 @@ class Checkpointer:
         peers: Peers,
     ) -> None:
         self._engine = engine
+        self._seed = seed
         self._fingerprint = fingerprint
         self._meta = meta
         self._progress = progress
@@ -69,12 +72,11 @@ class Checkpointer:
         self.skipped = SkippedBatches()
 
     def restore_or_init(
-        self, seed: int, total_steps: int, *, may_resize: bool, may_change: bool
+        self, total_steps: int, *, may_resize: bool, may_change: bool
     ) -> tuple[Any, list[str]]:
         """Restores the newest intact checkpoint, or initializes a new state.
 
         Args:
-            seed: Seed for the initial state.
             total_steps: Length of the run.
             may_resize: Whether to accept a checkpoint with a different replica count.
             may_change: Whether to accept a checkpoint with different settings.
@@ -87,7 +89,6 @@ class Checkpointer:
                 the disk has no room for another one.
             RunError: If the checkpoint is not finite, or all checkpoints are corrupt.
         """
-        self._seed = seed
         self.latest_step = step = self.store.recover()
         self.saved_steps = set(self._peers.run_on_first(self.store.all_steps))
         changes: list[str] = []
@@ -153,37 +154,20 @@ class Checkpointer:
         self, step: int, total_steps: int, saved: identity.Meta, *, has_changes: bool
     ) -> Any:
         """Restores `step`, converting it if its metadata `saved` differs from ours."""
-        engine, store, meta = self._engine, self.store, self._meta
         if step > total_steps:
             raise SetupError(
-                f"{store.directory.parent} is at step {step},"
+                f"{self.store.directory.parent} is at step {step},"
                 f" beyond the {total_steps} steps of the scheme"
             )
-        identity.note_changes(saved, meta, self._progress.note)
-        resized_axis = identity.find_resized_axis(saved, meta)
+        identity.note_changes(saved, self._meta, self._progress.note)
         self.skipped = SkippedBatches.from_meta(saved)
         with self._progress.show_activity("initializing"):
-            # Even a resumed run is initialized, to get the shardings to restore to.
-            state = self._init_state()
-            abstract = abstract_state(state)
-            initial = {
-                name: leaf
-                for name, leaf in name_leaves(state).items()
-                if has_changes and name.startswith(RESETTABLE_PREFIXES)
-            }
-            del state  # Two full states may not fit in device memory.
             if has_changes:
-                state, reset = store.restore_changed(step, abstract, initial)
-                state = _restart_exchanges(engine, state, reset)
-            elif resized_axis is not None:
-                state = store.restore_resized(step, abstract, resized_axis)
-            elif isinstance(engine, Program) and identity.is_resharded(saved, meta):
-                old_plan = _rebuild_saved_plan(engine, saved)
-                state = store.restore_resharded(step, abstract, old_plan, engine.plan)
+                state = self._restore_changed(step)
             else:
-                state = store.restore(step, abstract)
+                state = self._restore_onto_mesh(step, saved)
         note = f"resuming from the checkpoint of step {step}"
-        if resized_axis is not None:
+        if resized_axis := identity.find_resized_axis(saved, self._meta):
             note += f", with a different number of replicas over {resized_axis}"
         if step == total_steps:
             note += "; nothing is left to train"
@@ -191,9 +175,35 @@ class Checkpointer:
         if name := self._find_non_finite(state):
             raise RunError(
                 f"`{name}` in the checkpoint of step {step} is not finite: move "
-                f"{store.path(step)} elsewhere, or choose another directory with --out"
+                f"{self.store.path(step)} elsewhere, or choose another directory with "
+                "--out"
             )
         return state
+
+    def _restore_onto_mesh(self, step: int, saved: identity.Meta) -> Any:
+        """Restores a state whose replica count or sharding may differ from ours."""
+        engine, store = self._engine, self.store
+        # Even a resumed run is initialized, to get the shardings to restore to.
+        abstract = abstract_state(self._init_state())
+        if resized_axis := identity.find_resized_axis(saved, self._meta):
+            return store.restore_resized(step, abstract, resized_axis)
+        if isinstance(engine, Program) and identity.is_resharded(saved, self._meta):
+            old_plan = _rebuild_saved_plan(engine, saved)
+            return store.restore_resharded(step, abstract, old_plan, engine.plan)
+        return store.restore(step, abstract)
+
+    def _restore_changed(self, step: int) -> Any:
+        """Restores a state saved with other settings, resetting what no longer fits."""
+        state = self._init_state()
+        abstract = abstract_state(state)
+        initial = {
+            name: leaf
+            for name, leaf in name_leaves(state).items()
+            if name.startswith(RESETTABLE_PREFIXES)
+        }
+        del state  # Two full states may not fit in device memory.
+        state, reset_prefixes = self.store.restore_changed(step, abstract, initial)
+        return _restart_exchanges(self._engine, state, reset_prefixes)
 
     def _find_non_finite(self, state: Any) -> str | None:
         """Returns the name of an array that is non-finite on any rank, or None."""
@@ -201,18 +211,18 @@ class Checkpointer:
         return next((name.removeprefix("params/") for name in names if name), None)
 
 
-def _restart_exchanges(engine: Engine, state: Any, reset: set[str]) -> Any:
+def _restart_exchanges(engine: Engine, state: Any, prefixes: set[str]) -> Any:
     """Reinitializes reset exchanges and the parameter average from restored params.
 
     An exchange synchronizes the replicas along one mesh axis, and may be stateful.
-    `restore_changed` fills the subtrees in `reset` with values derived from the initial
-    parameters, which would pull the model back towards its initialization.
+    `restore_changed` fills the subtrees in `prefixes` with values derived from the
+    initial parameters, which would pull the model back towards its initialization.
 
     Raises:
         SetupError: If the engine is not compiled, or an affected axis lets its replicas
             diverge, so that there are no common parameters to start from.
     """
-    if not reset:
+    if not prefixes:
         return state
     if not isinstance(engine, Program):
         raise SetupError(
@@ -222,7 +232,7 @@ def _restart_exchanges(engine: Engine, state: Any, reset: set[str]) -> Any:
     exchanges = [
         bound
         for bound in bind_exchanges(engine.plan)
-        if f"rules/{bound.rule_key}" in reset
+        if f"rules/{bound.rule_key}" in prefixes
     ]
     for bound in exchanges:
         if engine.plan.axis(bound.wire.axis).is_loose:
@@ -232,23 +242,22 @@ def _restart_exchanges(engine: Engine, state: Any, reset: set[str]) -> Any:
                 "original setting, or choose another directory with --out"
             )
     names = frozenset(bound.exchange.name for bound in exchanges)
-    # The slice omits the state's first and last fields, `step` and `average`.
     arrays = engine.executables.start_agreements(state.arrays, names)
     average = state.average
     averager = engine.executables.average
-    if averager is not None and any(prefix.startswith("average/") for prefix in reset):
+    if averager is not None and any(p.startswith("average/") for p in prefixes):
         average = averager.start(arrays.params)
     return State(state.step, *arrays, average)
 
 
 def _rebuild_saved_plan(program: Program, saved: identity.Meta) -> Plan:
     """Plans the current model on the checkpoint's mesh, to recover its sharding."""
-    old, _ = load_text(str(saved.get("scheme")))
+    saved_scheme, _ = load_text(str(saved.get("scheme")))
     scheme = replace(
         program.scheme,
-        mesh=old.mesh,
-        parallelism=old.parallelism,
-        replicas=old.replicas,
+        mesh=saved_scheme.mesh,
+        parallelism=saved_scheme.parallelism,
+        replicas=saved_scheme.replicas,
         hardware=(),
     )
     shapes = program.executables.batch_shapes

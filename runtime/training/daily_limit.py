@@ -28,7 +28,7 @@ from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.training.sent_bytes import make_byte_counter
 from diamond.runtime.untrusted_json import parse_json
 
-DAY = 24 * 60 * 60  # seconds
+DAY_SECONDS = 24 * 60 * 60
 MAX_LEDGER_BYTES = 2**20
 
 
@@ -44,12 +44,12 @@ class DailyLimit:
         ledger: Path of the ledger. Created on first use.
         max_bytes: Bytes that may leave the site within any 24 hours.
         bytes_at: Maps a zero-based step to the bytes that the site sends in it.
-        steps: Length of the run.
+        total_steps: Length of the run.
 
     Example:
         >>> import tempfile
         >>> ledger = Path(tempfile.mkdtemp()) / "site.diamond.sent"
-        >>> limit = DailyLimit(ledger, max_bytes=100, bytes_at=lambda _: 30, steps=9)
+        >>> limit = DailyLimit(ledger, 100, bytes_at=lambda _: 30, total_steps=9)
         >>> limit.reserve_bytes(0) is None, limit.reserve_bytes(2)
         (True, "this site's policy allows 100 B a day, and 90 B ... resume after ...")
     """
@@ -59,15 +59,15 @@ class DailyLimit:
         ledger: Path,
         max_bytes: float,
         bytes_at: Callable[[int], float],
-        steps: int,
+        total_steps: int,
     ) -> None:
         self._ledger = ledger
         self._max_bytes = max_bytes
         self._bytes_at = bytes_at
-        self._total_steps = steps
+        self._total_steps = total_steps
         self._last_step: int | None = None
         self._reserved_until = 0  # All earlier steps are recorded in the ledger.
-        self._next_exchange = -1  # No new reservation is needed until after this step.
+        self._next_check_step = 0  # No new reservation is needed before this step.
 
     def reserve_bytes(self, step: int) -> str | None:
         """Reserves quota for continuing. Call at startup and after every step.
@@ -87,29 +87,35 @@ class DailyLimit:
             # The run rolled back and has since repeated one step. Repeated steps send
             # their bytes again, so they are charged again.
             self._reserved_until = step - 1
-            self._next_exchange = -1
+            self._next_check_step = 0
         self._last_step = step
-        if step <= self._next_exchange:
+        if step < self._next_check_step:
             return None
         # Reserve two exchanges ahead. Processes can only stop together, and by the time
         # this one asks to stop, its peers may be in the next exchange with another step
         # in flight. It has to follow them, so that exchange must already be covered.
-        exchange = self._find_exchange(step)
-        end = self._find_exchange(exchange + 1) + MAX_STEPS_IN_FLIGHT
-        end = min(end, self._total_steps)
-        if end > self._reserved_until:
-            needed = sum(map(self._bytes_at, range(self._reserved_until, end)))
-            # Reserve up to 1% of the quota at once to avoid a file write per step.
-            max_prepaid = self._max_bytes / 100
-            while (
-                end < self._total_steps and needed + self._bytes_at(end) <= max_prepaid
-            ):
-                needed += self._bytes_at(end)
-                end += 1
-            if error := self._charge_ledger(needed):
-                return error
-            self._reserved_until = end
-        self._next_exchange = exchange
+        exchange_step = self._find_exchange(step)
+        end = self._find_exchange(exchange_step + 1) + MAX_STEPS_IN_FLIGHT
+        if refusal := self._reserve_until(min(end, self._total_steps)):
+            return refusal
+        self._next_check_step = exchange_step + 1
+        return None
+
+    def _reserve_until(self, end: int) -> str | None:
+        """Charges the steps before `end`, or returns why they do not fit."""
+        if end <= self._reserved_until:
+            return None
+        num_bytes = sum(map(self._bytes_at, range(self._reserved_until, end)))
+        # Reserve up to 1% of the quota at once to avoid a file write per step.
+        while (
+            end < self._total_steps
+            and num_bytes + self._bytes_at(end) <= self._max_bytes / 100
+        ):
+            num_bytes += self._bytes_at(end)
+            end += 1
+        if refusal := self._charge_ledger(num_bytes):
+            return refusal
+        self._reserved_until = end
         return None
 
     def _find_exchange(self, step: int) -> int:
@@ -118,26 +124,26 @@ class DailyLimit:
             step += 1
         return step
 
-    def _charge_ledger(self, needed: float) -> str | None:
-        """Adds `needed` bytes to the ledger, or returns why they do not fit."""
+    def _charge_ledger(self, num_bytes: float) -> str | None:
+        """Adds `num_bytes` to the ledger, or returns why they do not fit."""
         limit = format_quantity(self._max_bytes, "B")
-        if needed > self._max_bytes:
+        if num_bytes > self._max_bytes:
             return (
                 f"this site's policy allows {limit} a day, and the next two exchanges "
-                f"send {format_quantity(needed, 'B')}: choose a smaller codec"
+                f"send {format_quantity(num_bytes, 'B')}: choose a smaller codec"
             )
         with self._edit_ledger() as entries:
-            used = sum(entry.num_bytes for entry in entries)
-            if used + needed <= self._max_bytes:
-                entries.append(_LedgerEntry(int(time.time()), needed))
+            used_bytes = sum(entry.num_bytes for entry in entries)
+            if used_bytes + num_bytes <= self._max_bytes:
+                entries.append(_LedgerEntry(int(time.time()), num_bytes))
                 return None
-        sent = format_quantity(used, "B")
+        sent = format_quantity(used_bytes, "B")
         # Expire entries, oldest first, to find out when the request will fit.
         for entry in entries:
-            used -= entry.num_bytes
-            if used + needed <= self._max_bytes:
+            used_bytes -= entry.num_bytes
+            if used_bytes + num_bytes <= self._max_bytes:
                 break
-        expiry = datetime.fromtimestamp(entry.timestamp + DAY)
+        expiry = datetime.fromtimestamp(entry.timestamp + DAY_SECONDS)
         return (
             f"this site's policy allows {limit} a day, and {sent} were sent in the "
             f"last 24 hours: rerun the command to resume after {expiry:%Y-%m-%d %H:%M}"
@@ -153,7 +159,7 @@ class DailyLimit:
                 with contextlib.suppress(FileNotFoundError):
                     data = files.read_regular(directory, name, MAX_LEDGER_BYTES)
                     entries = [_LedgerEntry(*row) for row in parse_json(data)]
-                cutoff = time.time() - DAY
+                cutoff = time.time() - DAY_SECONDS
                 recent = [entry for entry in entries if entry.timestamp > cutoff]
                 yield recent
                 files.write_atomic(directory, name, json.dumps(recent).encode())

@@ -27,6 +27,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.build import build_program
+from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Batch, Params, Task
 from diamond.dsl.vocabulary import Distill, Scheme
 from diamond.dsl.vocabulary.scheme import student_of
@@ -37,7 +38,7 @@ from diamond.runtime.reference.ensemble import predict_ensemble
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.training.engine import Engine
 
-TEACHER_LOGITS = "members"  # Batch key under which the loss receives z.
+TEACHER_KEY = "members"  # Batch key under which the loss receives z.
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +64,7 @@ class Student:
     ) -> tuple[Any, Mapping[str, Any]]:
         """Labels `batch` with the ensemble, then takes one training step."""
         return self.engine.step(
-            state, {**batch, TEACHER_LOGITS: self.teacher_logits(batch)}
+            state, {**batch, TEACHER_KEY: self.teacher_logits(batch)}
         )
 
     def evaluate(self, state: Any, data: Mapping[str, Any]) -> dict[str, float]:
@@ -103,11 +104,11 @@ def compile_student(
     predictions = teacher_task.predictions
     assert predictions is not None and scheme.distill is not None
 
-    def teacher(member_params: Params, batch: Batch) -> jax.Array:
+    def predict_teacher(member_params: Params, batch: Batch) -> jax.Array:
         outputs = jax.vmap(predictions.predict, (0, None))(member_params, batch)
         return average_predictions(outputs, are_logits=True)
 
-    logit_shapes = {TEACHER_LOGITS: jax.eval_shape(teacher, member_params, shapes)}
+    logit_shapes = {TEACHER_KEY: jax.eval_shape(predict_teacher, member_params, shapes)}
     distillation = make_distillation_task(task, scheme.distill)
     trainer = build_program(
         student_scheme, distillation, shapes | logit_shapes, devices
@@ -120,8 +121,8 @@ def compile_student(
     )
     # Produce z in the sharding that the step expects, so that it never leaves its
     # device.
-    sharding = trainer.executables.batch_shardings[TEACHER_LOGITS]
-    compiled_teacher = jax.jit(teacher, out_shardings=sharding)
+    sharding = trainer.executables.batch_shardings[TEACHER_KEY]
+    compiled_teacher = jax.jit(predict_teacher, out_shardings=sharding)
     return Student(
         trainer,
         evaluator,
@@ -133,23 +134,23 @@ def make_reference_student(
     scheme: Scheme, teacher_task: Task, member_params: Params, data: Dataset
 ) -> Student:
     """Like `compile_student`, on the NumPy reference engine used for verification."""
-    student = student_of(scheme)
+    student_scheme = student_of(scheme)
     num_members = len(jax.tree.leaves(member_params)[0])
     assert scheme.distill is not None
-    task = make_distillation_task(make_task(student, data), scheme.distill)
+    task = make_distillation_task(make_task(student_scheme, data), scheme.distill)
     models = [jax.tree.map(itemgetter(k), member_params) for k in range(num_members)]
-    engine = ReferenceEngine(student, task)
+    engine = ReferenceEngine(student_scheme, task)
     return Student(
         engine, engine, lambda batch: predict_ensemble(teacher_task, models, batch)
     )
 
 
-def make_distillation_task(task: Task, term: Distill) -> Task:
-    """Replaces a task's loss with L, which reads z from `batch[TEACHER_LOGITS]`.
+def make_distillation_task(task: Task, options: Distill) -> Task:
+    """Replaces a task's loss with L, which reads z from `batch[TEACHER_KEY]`.
 
     Args:
         task: The student's ordinary task.
-        term: The `distill` settings, which provide w and T.
+        options: The `distill` settings, which provide w and T.
 
     Raises:
         ValueError: If the model has state besides parameters, e.g. batch statistics.
@@ -160,20 +161,22 @@ def make_distillation_task(task: Task, term: Distill) -> Task:
             "other non-parameter variables: choose a different `model` in `distill`"
         )
     predictions = task.predictions
-    weight = term.weight
+    weight = options.weight
     assert predictions is not None
 
     def loss(params: Params, batch: Batch) -> jax.Array:
         logits = predictions.predict(params, batch)
-        target_loss = jnp.mean(predictions.output_metrics(logits, batch)["loss"])
-        divergences = divergence(batch[TEACHER_LOGITS], logits, term.temperature)
-        return (1 - weight) * target_loss + weight * jnp.mean(divergences)
+        label_loss = jnp.mean(predictions.output_metrics(logits, batch)["loss"])
+        divergences = compute_soft_kl(batch[TEACHER_KEY], logits, options.temperature)
+        return (1 - weight) * label_loss + weight * jnp.mean(divergences)
 
     # The model-parallel variants would still compute the original loss, so drop them.
     return task._replace(loss=loss, sharded_loss=None, pipeline_parts=None)
 
 
-def divergence(teacher: jax.Array, student: jax.Array, temperature: float) -> jax.Array:
+def compute_soft_kl(
+    teacher: jax.Array, student: jax.Array, temperature: float
+) -> jax.Array:
     """Returns T^2 KL(softmax(z / T) || softmax(s / T)), of shape `[examples, ...]`.
 
     Args:
@@ -183,7 +186,7 @@ def divergence(teacher: jax.Array, student: jax.Array, temperature: float) -> ja
 
     Example:
         >>> logits = jnp.log(jnp.array([[0.25, 0.75]]))
-        >>> divergence(logits, logits, 2.0).tolist()
+        >>> compute_soft_kl(logits, logits, 2.0).tolist()
         [0.0]
     """
     log_p = jax.nn.log_softmax(teacher / temperature, axis=-1)
@@ -191,10 +194,9 @@ def divergence(teacher: jax.Array, student: jax.Array, temperature: float) -> ja
     return temperature**2 * jnp.sum(jnp.exp(log_p) * (log_p - log_q), axis=-1)
 
 
-def gather_members(engine: Engine, state: Any) -> Params:
+def gather_member_params(engine: Program | ReferenceEngine, state: Any) -> Params:
     """Returns an ensemble's parameters on the host, with leaves `[members, ...]`."""
     if isinstance(engine, ReferenceEngine):
         return jax.tree.map(lambda *leaves: np.stack(leaves), *engine.models(state))
-    consolidate = engine.executables.consolidate  # type: ignore[attr-defined]
-    params: Params = gather_to_host(consolidate(state))
+    params: Params = gather_to_host(engine.executables.consolidate(state))
     return params

@@ -35,7 +35,7 @@ def check_metrics(criteria: Iterable[Best | Patience], names: Sequence[str]) -> 
             )
 
 
-def find_best(
+def find_best_step(
     evaluations: Mapping[int, LoggedMetrics],
     criterion: Best | Patience,
     among: Container[int] | None = None,
@@ -50,7 +50,8 @@ def find_best(
         among: Candidate steps, e.g. the steps with a checkpoint. None allows all.
 
     Example:
-        >>> find_best({5: {"loss": 0.3}, 10: {"loss": 0.2}, 15: {"loss": 0.4}}, Best())
+        >>> losses = {5: {"loss": 0.3}, 10: {"loss": 0.2}, 15: {"loss": 0.4}}
+        >>> find_best_step(losses, Best())
         10
     """
     scores = _compute_scores(evaluations, criterion)

@@ -25,17 +25,21 @@ from diamond.runtime.processes.stop_consensus import StopConsensus
 from diamond.runtime.progress import NoProgress, Progress
 from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.engine import Engine
-from diamond.runtime.training.evaluations import find_best, should_stop_early
+from diamond.runtime.training.evaluations import find_best_step, should_stop_early
 from diamond.runtime.training.loss_tracker import LossTracker
 from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import RunDirectory
-from diamond.runtime.training.schedule import TrainingSchedule, is_due
+from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.signals import SignalListener
-from diamond.runtime.training.site_metrics import EvaluateFn, describe_metrics
+from diamond.runtime.training.site_metrics import (
+    EvaluateFn,
+    Evaluation,
+    describe_metrics,
+)
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
-# Stop reasons that processes exchange. Any positive reason is a signal number.
+# Stop reasons that processes share. Any positive reason is a signal number.
 _DATA_FAILED, _QUOTA_EXCEEDED = 0, -1
 _PEER_STOP_MESSAGES = {
     _DATA_FAILED: "another process can no longer read its data",
@@ -71,8 +75,8 @@ def train(
         peers: The process group. Only rank 0 writes the metrics log.
         may_resize: Whether to accept a checkpoint with a different replica count.
         may_change: Whether to accept a checkpoint with different settings.
-        evaluate: Maps `(state, held_out)` to `[overall_metrics, *per_site_metrics]`. By
-            default, `engine.evaluate` provides the overall metrics only.
+        evaluate: Maps `(state, held_out)` to overall and per-site metrics. By default,
+            `engine.evaluate` provides the overall metrics only.
         open_log: Opens the metrics log, given its path and the step to resume from.
 
     Returns:
@@ -84,16 +88,20 @@ def train(
         RunInterruptedError: After saving a checkpoint on SIGINT, SIGTERM or SIGHUP.
         SetupError: If the checkpoint is incompatible, or a new one would not fit.
     """
+
+    def evaluate_overall(state: Any, held_out: Batch) -> Evaluation:
+        return Evaluation(engine.evaluate(state, held_out))
+
     progress = progress or NoProgress()
     checkpointer = Checkpointer(
-        engine, run, dataset.fingerprint, dict(meta or {}), progress, peers
+        engine, seed, run, dataset.fingerprint, dict(meta or {}), progress, peers
     )
     with contextlib.ExitStack() as stack:
         stack.callback(progress.stop)
-        listener = stack.enter_context(SignalListener(progress).listen())
-        with listener.exit_immediately():
+        signals = stack.enter_context(SignalListener(progress).listen())
+        with signals.exit_immediately():
             state, changes = checkpointer.restore_or_init(
-                seed, schedule.steps, may_resize=may_resize, may_change=may_change
+                schedule.total_steps, may_resize=may_resize, may_change=may_change
             )
             step = int(state.step)
             with fail_together(peers):
@@ -121,9 +129,9 @@ def train(
             log=log,
             progress=progress,
             peers=peers,
-            listener=listener,
+            signals=signals,
             consensus=consensus,
-            evaluate=evaluate or (lambda state, data: [engine.evaluate(state, data)]),
+            evaluate=evaluate or evaluate_overall,
             evaluations=dict(evaluations),
         ).run(state)
 
@@ -140,7 +148,7 @@ class _Loop:
     log: MetricsLog | NullMetricsLog
     progress: Progress
     peers: Peers
-    listener: SignalListener
+    signals: SignalListener
     consensus: StopConsensus
     evaluate: EvaluateFn
     evaluations: dict[int, Mapping[str, float | None]]  # Held-out metrics by step.
@@ -151,11 +159,13 @@ class _Loop:
         store = self.checkpointer.store
         while True:
             # Recompute after a rollback, since the best step may have failed to save.
-            if keep := self.schedule.keep:
+            if criterion := self.schedule.keep:
                 saved_steps = self.checkpointer.saved_steps
-                store.best_step = find_best(self.evaluations, keep, saved_steps)
+                store.best_step = find_best_step(
+                    self.evaluations, criterion, saved_steps
+                )
             try:
-                state, (metrics, *site_metrics) = self._run_steps(state)
+                state, evaluation = self._run_steps(state)
                 break
             except NonFiniteError as error:
                 if self.schedule.non_finite == "stop":
@@ -167,55 +177,54 @@ class _Loop:
             del state
             state = self._roll_back(failure)
         self.progress.stop()
-        step = int(state.step)
+        return self._make_result(first_step, int(state.step), evaluation)
+
+    def _make_result(
+        self, first_step: int, step: int, evaluation: Evaluation
+    ) -> TrainingResult:
+        store = self.checkpointer.store
         rate = (step - first_step) / self.loss_tracker.stopwatch.total_seconds
         best = {} if store.best_step is None else self.evaluations[store.best_step]
         return TrainingResult(
             steps=step,
             loss=self.log.last_loss,
-            metrics=metrics,
+            metrics=evaluation.overall,
             steps_per_second=rate if step > first_step else None,
             checkpoint=store.path(step),
             best_step=store.best_step,
             # Metrics read back from the JSON log have None for non-finite values.
             best_metrics={k: math.nan if v is None else v for k, v in best.items()},
-            sites=tuple(site_metrics),
+            sites=tuple(evaluation.per_site),
         )
 
-    def _run_steps(self, state: Any) -> tuple[Any, list[dict[str, float]]]:
+    def _run_steps(self, state: Any) -> tuple[Any, Evaluation]:
         """Runs the remaining steps, then saves and evaluates the final state.
-
-        Returns:
-            The final state and its `[overall, *per_site]` metrics.
 
         Raises:
             NonFiniteError: If a loss, or a state about to be saved, is not finite.
         """
-        step, total = int(state.step), self.schedule.steps
-        self.progress.start(step, total)
+        step = int(state.step)
+        self.progress.start(step, self.schedule.total_steps)
         # A run that has already stopped early must not continue when it is resumed.
-        end = step if self._should_stop_early() else total
+        end = step if self._should_stop_early() else self.schedule.total_steps
         prefetcher = Prefetcher(self._read_batch, step, end)
-        final_metrics = None
+        final_evaluation = None
         try:
             with prefetcher as batches:
                 for batch in batches:
                     state = self._dispatch_step(state, batch)
                     step = int(state.step)
-                    # The final step is always saved and evaluated, after the loop.
-                    if step < total and is_due(step, self.schedule.evaluate_every):
-                        metrics = self._evaluate(state)
+                    if self.schedule.is_evaluation_due(step):
+                        evaluation = self._evaluate(state)
                         if self._should_stop_early():
-                            final_metrics = metrics
+                            final_evaluation = evaluation
                             break
-                    if step < total and is_due(step, self.schedule.checkpoint_every):
+                    if self.schedule.is_checkpoint_due(step):
                         self._save(state)
                     self._stop_if_requested(state, prefetcher.error)
             self._save(state)
-            with self.listener.exit_immediately():
-                if final_metrics is None:
-                    final_metrics = self._evaluate(state)
-            return state, final_metrics
+            with self.signals.exit_immediately():
+                return state, final_evaluation or self._evaluate(state)
         except DataError as error:
             # Saving needs all ranks at the same step. That is impossible if a peer has
             # already started a step for which this rank has no batch.
@@ -236,40 +245,44 @@ class _Loop:
                 # Compilation can take minutes. With no unsaved progress, a signal need
                 # not wait for it.
                 if step == (self.checkpointer.latest_step or 0):
-                    stack.enter_context(self.listener.exit_immediately())
+                    stack.enter_context(self.signals.exit_immediately())
             state, outputs = self.engine.step(state, batch)
         self.loss_tracker.add(step + 1, outputs)
         return state
 
-    def _evaluate(self, state: Any) -> list[dict[str, float]]:
-        """Returns `[overall, *per_site]` metrics, and saves a new best state."""
+    def _evaluate(self, state: Any) -> Evaluation:
+        """Returns and logs the held-out metrics, and saves a new best state."""
         self.loss_tracker.flush()
         with fail_together(self.peers):
             held_out = self.dataset.held_out()
         num_examples = len(next(iter(held_out.values())))
         if num_examples == 0:
-            return [{}]
+            return Evaluation({})
         step = int(state.step)
         with self.loss_tracker.stopwatch.paused():
-            metrics, *site_metrics = self.evaluate(state, held_out)
+            metrics, site_metrics = self.evaluate(state, held_out)
         self.log.write_evaluation(step, metrics, site_metrics)
         self.evaluations[step] = metrics
         for line in describe_metrics(metrics, site_metrics):
             self.progress.note(f"step {step:,}: {line}")
-        keep = self.schedule.keep
+        criterion = self.schedule.keep
         candidates = {*self.checkpointer.saved_steps, step}
-        if keep and find_best(self.evaluations, keep, candidates) == step:
+        if (
+            criterion
+            and find_best_step(self.evaluations, criterion, candidates) == step
+        ):
             self.checkpointer.store.best_step = step
             self._save(state)
-        return [metrics, *site_metrics]
+        return Evaluation(metrics, site_metrics)
 
     def _should_stop_early(self) -> bool:
         """Returns whether the patience is exhausted, and tells the user if so."""
-        stop = self.schedule.stop
-        if stop is None or not should_stop_early(self.evaluations, stop):
+        patience = self.schedule.stop
+        if patience is None or not should_stop_early(self.evaluations, patience):
             return False
         self.progress.note(
-            f"stopping early: no better {stop.metric} in {stop.evaluations} evaluations"
+            f"stopping early: no better {patience.metric} in {patience.evaluations} "
+            "evaluations"
         )
         return True
 
@@ -283,7 +296,7 @@ class _Loop:
         """Saves and raises if all processes have agreed to stop after this step."""
         step = int(state.step)
         quota_error = self.schedule.reserve_bytes(step)
-        reason = self.listener.signal_number
+        reason = self.signals.signal_number
         # Request the stop while prefetched batches remain. Peers may be ahead, and this
         # rank has to catch up with them.
         if reason is None and data_error and self.peers.num_processes > 1:

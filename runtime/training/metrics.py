@@ -26,10 +26,10 @@ from diamond.runtime import files
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.untrusted_json import parse_json
 
-MAX_BYTES = 2**30
+MAX_FILE_BYTES = 2**30
 Metrics = dict[str, float]
 Record = dict[str, Any]
-Log: TypeAlias = Callable[[dict[str, float], int], object]
+MetricsCallback: TypeAlias = Callable[[dict[str, float], int], object]
 """A callback `(metrics, step)`, such as `wandb.log` or `mlflow.log_metrics`."""
 
 
@@ -66,22 +66,24 @@ class MetricsLog:
         path: Path,
         resume_step: int,
         count_bytes: Callable[[int], Mapping[str, int]] | None = None,
-        callback: Log | None = None,
+        callback: MetricsCallback | None = None,
     ) -> None:
         self._path = path
-        self._count_sent = count_bytes
+        self._count_bytes = count_bytes
         self._callback = callback
-        elapsed = self._truncate_and_open(resume_step)
+        records = self._truncate_and_open(resume_step)
+        self._restore_totals(records)
         # Backdate the clock, so that `seconds` continues from the previous start.
-        self._start = time.monotonic() - elapsed
+        seconds = filter(is_number, (record.get("seconds") for record in records))
+        self._start_time = time.monotonic() - max(seconds, default=0.0)
 
     def rewind(self, resume_step: int) -> None:
         """Drops the records beyond `resume_step`, following a rollback."""
         self._file.close()
-        self._truncate_and_open(resume_step)
+        self._restore_totals(self._truncate_and_open(resume_step))
 
-    def _truncate_and_open(self, resume_step: int) -> float:
-        """Truncates the log at a step, reloads the totals and returns `seconds`."""
+    def _truncate_and_open(self, resume_step: int) -> list[Record]:
+        """Truncates the log at a step, and returns the records that remain."""
         path = self._path
         with wrap_os_errors(f"{path} cannot be written"):
             lines = {
@@ -96,19 +98,19 @@ class MetricsLog:
             flags = os.O_WRONLY | os.O_APPEND
             descriptor = files.open_regular(path.parent, path.name, flags)
             self._file = os.fdopen(descriptor, "a", encoding="utf-8")
-        self._counted_steps = 0
+        return list(lines.values())
+
+    def _restore_totals(self, records: Sequence[Record]) -> None:
+        self._num_counted_steps = 0
         self.sent_bytes = Counter[str]()
-        records = lines.values()
         for record in records:
             sent = record.get("sent_bytes")
             if isinstance(sent, dict) and all(map(is_number, sent.values())):
-                self._counted_steps = record["step"]
+                self._num_counted_steps = record["step"]
                 self.sent_bytes = Counter(sent)
         losses = [record["loss"] for record in records if "loss" in record]
         self.last_loss: float | None = losses[-1] if losses else None
         self.evaluations = extract_evaluations(records)
-        seconds = (record.get("seconds") for record in records)
-        return max(filter(is_number, seconds), default=0.0)
 
     def __enter__(self) -> "MetricsLog":
         return self
@@ -118,18 +120,18 @@ class MetricsLog:
         with contextlib.suppress(OSError):
             self._file.close()
 
-    def write(self, record: dict[str, Any]) -> None:
+    def write(self, record: Record) -> None:
         """Appends a record, which must have a `step`, adding the cumulative fields.
 
         Raises:
             RunError: If writing fails.
         """
-        if "loss" in record and self._count_sent:
-            for step in range(self._counted_steps, record["step"]):
-                self.sent_bytes.update(self._count_sent(step))
-            self._counted_steps = record["step"]
+        if "loss" in record and self._count_bytes:
+            for step in range(self._num_counted_steps, record["step"]):
+                self.sent_bytes.update(self._count_bytes(step))
+            self._num_counted_steps = record["step"]
             record = {**record, "sent_bytes": dict(self.sent_bytes)}
-        seconds = round(time.monotonic() - self._start, 3)
+        seconds = round(time.monotonic() - self._start_time, 3)
         with wrap_os_errors(f"{self._path} cannot be written", RunError):
             self._file.write(to_json_line({**record, "seconds": seconds}) + "\n")
             self._file.flush()
@@ -146,20 +148,10 @@ class MetricsLog:
         # Rerunning a finished run evaluates its last step again. Log it only once.
         if step not in self.evaluations:
             self.evaluations[step] = dict(metrics)
-            record: dict[str, Any] = {"step": step, "evaluation": metrics}
+            record: Record = {"step": step, "evaluation": metrics}
             if sites:
                 record["sites"] = sites
             self.write(record)
-
-
-def format_metrics(metrics: Metrics) -> str:
-    """Formats metrics on one line, with four significant digits.
-
-    Example:
-        >>> format_metrics({"loss": 0.5, "accuracy": 0.9})
-        'loss 0.5  accuracy 0.9'
-    """
-    return "  ".join(f"{name} {value:.4g}" for name, value in metrics.items())
 
 
 class NullMetricsLog:
@@ -174,7 +166,7 @@ class NullMetricsLog:
         self.last_loss: float | None = None
         self.evaluations: dict[int, dict[str, float | None]] = {}
 
-    def write(self, record: dict[str, Any]) -> None:
+    def write(self, record: Record) -> None:
         """Remembers the loss."""
         self.last_loss = record.get("loss", self.last_loss)
 
@@ -199,7 +191,7 @@ def read_records(path: Path) -> list[Record]:
 def _parse_lines(path: Path) -> dict[bytes, Record]:
     """Maps each valid line of a metrics file to its parsed record."""
     try:
-        data = files.read_regular(path.parent, path.name, MAX_BYTES)
+        data = files.read_regular(path.parent, path.name, MAX_FILE_BYTES)
     except FileNotFoundError:
         return {}
     records = {}
@@ -252,6 +244,16 @@ def flatten_numbers(record: Mapping[str, Any]) -> dict[str, float]:
         elif is_number(value):
             numbers[name] = value
     return numbers
+
+
+def format_metrics(metrics: Metrics) -> str:
+    """Formats metrics on one line, with four significant digits.
+
+    Example:
+        >>> format_metrics({"loss": 0.5, "accuracy": 0.9})
+        'loss 0.5  accuracy 0.9'
+    """
+    return "  ".join(f"{name} {value:.4g}" for name, value in metrics.items())
 
 
 def is_number(value: object) -> TypeGuard[float]:

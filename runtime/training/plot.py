@@ -50,13 +50,13 @@ class Point:
         loss: Training or held-out loss.
         step: Steps taken.
         seconds: Wall-clock time, summed over restarts.
-        sent: Bytes sent per device, keyed by mesh axis, outermost first.
+        sent_bytes: Bytes sent per device, keyed by mesh axis, outermost first.
     """
 
     loss: float
     step: int
     seconds: float
-    sent: dict[str, float]
+    sent_bytes: dict[str, float]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,15 +69,15 @@ class Curve:
 
     def find_sending_axis(self) -> str | None:
         """Returns the outermost mesh axis with any traffic, or None."""
-        sent = self.training[-1].sent
-        return next((axis for axis, num_bytes in sent.items() if num_bytes), None)
+        sent_bytes = self.training[-1].sent_bytes
+        return next((axis for axis, num_bytes in sent_bytes.items() if num_bytes), None)
 
 
 class _Panel(NamedTuple):
     """One subplot of the loss against a measure of cost."""
 
     label: str
-    get_x: Callable[[Curve, Point], float]
+    get_cost: Callable[[Curve, Point], float]
     formatter: Formatter
     curves: list[Curve]
 
@@ -99,14 +99,16 @@ def plot_runs(run_dirs: Sequence[Path], path: Path, axis: str | None = None) -> 
 
     def get_bytes(curve: Curve, point: Point) -> float:
         mesh_axis = mesh_axes[curve.name]
-        return 0.0 if mesh_axis is None else point.sent.get(mesh_axis, 0.0)
+        return 0.0 if mesh_axis is None else point.sent_bytes.get(mesh_axis, 0.0)
 
     senders = [curve for curve in curves if get_bytes(curve, curve.training[-1])]
     if axis and not senders:
-        known = dict.fromkeys(name for c in curves for name in c.training[-1].sent)
+        known_axes = dict.fromkeys(
+            name for c in curves for name in c.training[-1].sent_bytes
+        )
         raise SetupError(
             f"no run has sent anything over `{axis}`: their axes are "
-            f"{join_words(known, 'and') or 'none'}"
+            f"{join_words(known_axes, 'and') or 'none'}"
         )
     format_time = FuncFormatter(lambda seconds, _: format_duration(seconds))
     panels = [
@@ -127,17 +129,7 @@ def _plot_panels(panels: Sequence[_Panel], curves: Sequence[Curve], path: Path) 
         figure = Figure(figsize=(4.2 * len(panels), 4), dpi=200, layout="constrained")
         subplots = figure.subplots(1, len(panels), sharey=True)
         for ax, panel in zip(subplots, panels, strict=True):
-            for curve in panel.curves:
-                # Index into all curves, so that a run has one colour in every panel.
-                _draw_curve(ax, curve, curves.index(curve), panel.get_x)
-            totals = [panel.get_x(curve, curve.training[-1]) for curve in panel.curves]
-            if max(totals) >= LOG_SCALE_RATIO * min(totals):
-                ax.set_xscale("log")
-            else:
-                ax.set_xlim(left=0)
-                ax.locator_params(axis="x", nbins=5)  # Labels with units are wide.
-            ax.xaxis.set_major_formatter(panel.formatter)
-            ax.set_xlabel(panel.label)
+            _draw_panel(ax, panel, curves)
         losses = [p.loss for curve in curves for p in curve.training + curve.held_out]
         if min(losses) > 0 and max(losses) >= LOG_SCALE_RATIO * min(losses):
             subplots[0].set_yscale("log")
@@ -149,7 +141,22 @@ def _plot_panels(panels: Sequence[_Panel], curves: Sequence[Curve], path: Path) 
             ncols=4,
             frameon=False,
         )
-        _save(figure, path)
+        _save_figure(figure, path)
+
+
+def _draw_panel(ax: Axes, panel: _Panel, all_curves: Sequence[Curve]) -> None:
+    """Draws a panel's curves, and scales and labels its cost axis."""
+    for curve in panel.curves:
+        # Index into all curves, so that a run has one colour in every panel.
+        _draw_curve(ax, curve, all_curves.index(curve), panel.get_cost)
+    totals = [panel.get_cost(curve, curve.training[-1]) for curve in panel.curves]
+    if max(totals) >= LOG_SCALE_RATIO * min(totals):
+        ax.set_xscale("log")
+    else:
+        ax.set_xlim(left=0)
+        ax.locator_params(axis="x", nbins=5)  # Labels with units are wide.
+    ax.xaxis.set_major_formatter(panel.formatter)
+    ax.set_xlabel(panel.label)
 
 
 def plot_bars(bars: Mapping[str, float], label: str, unit: str, path: Path) -> None:
@@ -175,10 +182,10 @@ def plot_bars(bars: Mapping[str, float], label: str, unit: str, path: Path) -> N
         ax.margins(x=0.12)  # for the numbers beside the bars
         ax.xaxis.set_major_formatter(EngFormatter(unit))
         ax.set_xlabel(label)
-        _save(figure, path)
+        _save_figure(figure, path)
 
 
-def _save(figure: Figure, path: Path) -> None:
+def _save_figure(figure: Figure, path: Path) -> None:
     try:
         figure.savefig(path)
     except (OSError, ValueError) as error:  # ValueError: an unknown suffix
@@ -195,30 +202,30 @@ def read_curve(run_dir: Path) -> Curve:
     training: list[Point] = []
     held_out: list[Point] = []
     # Evaluation records have no byte counts, and inherit the latest training record's.
-    sent: dict[str, float] = {}
+    sent_bytes: dict[str, float] = {}
     for record in read_records(RunDirectory(run_dir).metrics):
         evaluation = record.get("evaluation")
         if isinstance(evaluation, dict):
             points, loss = held_out, evaluation.get("loss")
         else:
             points, loss = training, record.get("loss")
-            sent = record.get("sent_bytes", sent)
+            sent_bytes = record.get("sent_bytes", sent_bytes)
         if is_number(loss) and is_number(record.get("seconds")):
-            points.append(Point(loss, record["step"], record["seconds"], sent))
+            points.append(Point(loss, record["step"], record["seconds"], sent_bytes))
     if not training:
         raise SetupError(f"{run_dir} has no loss yet: wait for its first steps")
     return Curve(str(run_dir), training, held_out)
 
 
 def _draw_curve(
-    ax: Axes, curve: Curve, index: int, get_x: Callable[[Curve, Point], float]
+    ax: Axes, curve: Curve, index: int, get_cost: Callable[[Curve, Point], float]
 ) -> None:
     """Draws the training loss as a line and the held-out loss as dots."""
     colour = COLOURS[index % len(COLOURS)]
     line_style = LINE_STYLES[index // len(COLOURS) % len(LINE_STYLES)]
-    xs = [get_x(curve, point) for point in curve.training]
+    xs = [get_cost(curve, point) for point in curve.training]
     losses = [point.loss for point in curve.training]
     ax.plot(xs, losses, lw=1.6, label=curve.name, color=colour, linestyle=line_style)
-    xs = [get_x(curve, point) for point in curve.held_out]
+    xs = [get_cost(curve, point) for point in curve.held_out]
     losses = [point.loss for point in curve.held_out]
     ax.plot(xs, losses, "o", color=colour, markeredgecolor="white", markersize=7)

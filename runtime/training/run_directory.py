@@ -31,10 +31,10 @@ from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.supervisor.report import CRASH_FILE, EVENTS_FILE
 
-RUN_INFO = "run.json"
-METRICS = "metrics.jsonl"
-SENT = "sent.json"
-INPUTS = "inputs.json"
+RUN_INFO_FILE = "run.json"
+METRICS_FILE = "metrics.jsonl"
+LEDGER_FILE = "sent.json"
+INPUTS_FILE = "inputs.json"
 # Allow 5 seconds for another host's write to show up on a network file system.
 NUM_TRIES, RETRY_SECONDS = 20, 0.25
 # A supervisor or an interrupted start may create these before `run.json` exists.
@@ -50,7 +50,7 @@ class RunDirectory:
     @property
     def metrics(self) -> Path:
         """Path of the metrics log."""
-        return self.path / METRICS
+        return self.path / METRICS_FILE
 
     @property
     def checkpoints(self) -> Path:
@@ -62,7 +62,7 @@ class RunDirectory:
         """Directory with the checksums of streamed data files."""
         return self.path / "blocks"
 
-    def saved_steps(self) -> tuple[int, ...]:
+    def list_saved_steps(self) -> tuple[int, ...]:
         """Returns the complete checkpoint steps, oldest first, unverified."""
         # `CheckpointReader` would import JAX, which `diamondc status` avoids.
         manifests = self.checkpoints.glob("step-*/MANIFEST.json")
@@ -77,10 +77,10 @@ class RunDirectory:
         """
         if inputs:
             text = json.dumps(inputs) + "\n"
-            with wrap_os_errors(f"{self.path / INPUTS} cannot be written"):
-                files.write_atomic(self.path, INPUTS, text.encode())
+            with wrap_os_errors(f"{self.path / INPUTS_FILE} cannot be written"):
+                files.write_atomic(self.path, INPUTS_FILE, text.encode())
 
-    def student(self, step: int) -> Path:
+    def student_dir(self, step: int) -> Path:
         """Returns the run directory for distilling the ensemble saved at `step`."""
         return self.path / f"student-{step:08}"
 
@@ -131,7 +131,7 @@ def list_runs(parent: Path) -> list[Path]:
     Raises:
         SetupError: If there are none.
     """
-    run_dirs = sorted(info.parent for info in parent.glob(f"*/{RUN_INFO}"))
+    run_dirs = sorted(info.parent for info in parent.glob(f"*/{RUN_INFO_FILE}"))
     if not run_dirs:
         raise SetupError(
             f"there are no runs in {parent}/: pass the run directories as arguments"
@@ -149,19 +149,19 @@ def _claim_directory(
             entry.name.removesuffix(files.PARTIAL_SUFFIX) for entry in path.iterdir()
         }
         # Never adopt a directory with the user's own files.
-        if RUN_INFO not in names and not names.issubset(_EARLY_FILES):
+        if RUN_INFO_FILE not in names and not names.issubset(_EARLY_FILES):
             raise SetupError(
                 f"{path} is neither empty nor a run directory; choose another "
                 "directory with --out"
             )
         stack.enter_context(lock.hold_lock(path))
         # Reject symlinks and special files now, since a later failure would lose steps.
-        for file_name in (METRICS, CRASH_FILE, EVENTS_FILE):
+        for file_name in (METRICS_FILE, CRASH_FILE, EVENTS_FILE):
             with contextlib.suppress(FileNotFoundError):
                 os.close(files.open_regular(path, file_name))
         for student in path.glob("student-*"):
             files.check_directory(student)
-        files.write_atomic(path, RUN_INFO, (json.dumps(info) + "\n").encode())
+        files.write_atomic(path, RUN_INFO_FILE, (json.dumps(info) + "\n").encode())
         return _read_lock(path)
     except OSError as error:
         file = f"`{Path(error.filename).name}`: " if error.filename else ""
@@ -175,19 +175,22 @@ def _read_lock(path: Path) -> str:
     return data.decode(errors="replace")
 
 
+def _wait_for_lock_text(path: Path, lock_text: str) -> bool:
+    """Returns whether `lock_text` shows up in the directory's lock file in time."""
+    for _ in range(NUM_TRIES):
+        with contextlib.suppress(OSError):
+            if _read_lock(path) == lock_text:
+                return True
+        time.sleep(RETRY_SECONDS)
+    return False
+
+
 def _check_shared(path: Path, lock_text: str, peers: Peers) -> None:
     """Checks that all ranks see the same directory, at the same path.
 
     The lock file names rank 0's host, PID and start time, which makes it unique.
     """
-    is_shared = False
-    for _ in range(NUM_TRIES):
-        with contextlib.suppress(OSError):
-            is_shared = _read_lock(path) == lock_text
-        if is_shared:
-            break
-        time.sleep(RETRY_SECONDS)
-    shared_by_rank = peers.all_gather(is_shared)
+    shared_by_rank = peers.all_gather(_wait_for_lock_text(path, lock_text))
     if not all(shared_by_rank):
         ranks = ", ".join(str(rank) for rank, ok in enumerate(shared_by_rank) if not ok)
         raise SetupError(

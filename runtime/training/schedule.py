@@ -20,7 +20,7 @@ class TrainingSchedule:
     The final step is always evaluated and saved, regardless of the intervals.
 
     Attributes:
-        steps: Total number of steps, including any taken before resuming.
+        total_steps: Number of steps, including any taken before resuming.
         evaluate_every: Steps between evaluations, or None for only the final one.
         checkpoint_every: Steps between checkpoints, or None for only the final one.
         log_every: Steps between fetching and logging the training loss.
@@ -33,7 +33,7 @@ class TrainingSchedule:
             Returns None to continue, or a message that stops the run.
     """
 
-    steps: int
+    total_steps: int
     evaluate_every: int | None = None
     checkpoint_every: int | None = None
     log_every: int = 10
@@ -41,6 +41,18 @@ class TrainingSchedule:
     keep: Best | None = None
     stop: Patience | None = None
     reserve_bytes: Callable[[int], str | None] = lambda step: None
+
+    def is_evaluation_due(self, step: int) -> bool:
+        """Returns whether a periodic evaluation follows `step`."""
+        return self._is_due(step, self.evaluate_every)
+
+    def is_checkpoint_due(self, step: int) -> bool:
+        """Returns whether a periodic checkpoint follows `step`."""
+        return self._is_due(step, self.checkpoint_every)
+
+    def _is_due(self, step: int, every: int | None) -> bool:
+        # The final step is always saved and evaluated, after the loop.
+        return every is not None and step % every == 0 and step < self.total_steps
 
 
 def make_schedule(
@@ -59,7 +71,7 @@ def make_schedule(
         return next(filter(None, errors), None)
 
     return TrainingSchedule(
-        steps=options.steps,
+        total_steps=options.steps,
         evaluate_every=options.evaluate,
         checkpoint_every=options.checkpoint,
         non_finite=options.non_finite,
@@ -67,8 +79,3 @@ def make_schedule(
         stop=options.stop,
         reserve_bytes=reserve_bytes,
     )
-
-
-def is_due(step: int, every: int | None) -> bool:
-    """Returns whether `step` is a multiple of `every`. None means never."""
-    return every is not None and step % every == 0

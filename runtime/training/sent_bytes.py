@@ -7,6 +7,7 @@ federated run, limits its outgoing bytes.
 """
 
 import functools
+import itertools
 from collections.abc import Callable, Mapping
 
 from diamond.compiler.plan import Plan, select_busiest_traffic
@@ -27,24 +28,27 @@ def make_byte_counter(plan: Plan) -> Callable[[int], Mapping[str, int]]:
         >>> make_byte_counter(Plan("tiny", 10, 8, "fp32"))(0)
         {}
     """
-    unknown_axes = {
-        axis for item in plan.traffic if item.by_partitioner for axis in item.axes
-    }
+    unknown_axes = {axis for t in plan.traffic if t.by_partitioner for axis in t.axes}
+
+    every_step_bytes = {axis.name: 0.0 for axis in plan.axes}
+    # If devices send different amounts, as pipeline stages do, count the busiest.
+    for traffic in select_busiest_traffic(plan.traffic):
+        for name, message in itertools.product(traffic.axes, traffic.messages):
+            every_step_bytes[name] += message.wire_bytes(plan.axis(name).size)
 
     # Many steps share the same set of due exchanges, so cache by that set.
     @functools.cache
     def count_bytes(due: DueExchanges) -> dict[str, int]:
-        sent = {axis.name: 0.0 for axis in plan.axes}
-        # If devices send different amounts, as pipeline stages do, count the busiest.
-        for traffic in select_busiest_traffic(plan.traffic):
-            for name in traffic.axes:
-                for message in traffic.messages:
-                    sent[name] += message.wire_bytes(plan.axis(name).size)
+        sent_bytes = dict(every_step_bytes)
         for exchange, messages in plan.messages_at(dict(due)):
             for message in messages:
                 name = message.axis or exchange.agreement.axis
-                sent[name] += message.wire_bytes(plan.axis(name).size)
-        return {axis: round(sent[axis]) for axis in sent if axis not in unknown_axes}
+                sent_bytes[name] += message.wire_bytes(plan.axis(name).size)
+        return {
+            axis: round(sent_bytes[axis])
+            for axis in sent_bytes
+            if axis not in unknown_axes
+        }
 
     return lambda step: count_bytes(find_due_exchanges(plan, step))
 
@@ -75,10 +79,11 @@ def check_sent_bytes(
         )
     # `wire_bytes` is per device and per average step, and every device of a site sends.
     devices_per_site = plan.num_devices // axis.size
-    sent = plan.wire_bytes()[axis.name] * devices_per_site * plan.steps
-    if policy.bytes is not None and sent > policy.bytes:
+    sent_bytes = plan.wire_bytes()[axis.name] * devices_per_site * plan.steps
+    if policy.bytes is not None and sent_bytes > policy.bytes:
         raise InvalidSchemeError(
-            f"{format_quantity(sent, 'B')} would leave this site in {plan.steps:,} "
-            f"steps, and its policy allows {format_quantity(policy.bytes, 'B')}: "
-            "exchange less often, use a smaller codec, or train for fewer steps"
+            f"{format_quantity(sent_bytes, 'B')} would leave this site in "
+            f"{plan.steps:,} steps, and its policy allows "
+            f"{format_quantity(policy.bytes, 'B')}: exchange less often, use a smaller "
+            "codec, or train for fewer steps"
         )

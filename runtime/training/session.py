@@ -32,7 +32,7 @@ from diamond.compiler.program.overlap_plan import (
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.sites import find_site_axis
-from diamond.dsl.vocabulary import Policy, Quorum, Scheme, Table
+from diamond.dsl.vocabulary import Quorum, Scheme, Table
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import devices
 from diamond.runtime.checkpoints.identity import describe_settings
@@ -57,9 +57,6 @@ from diamond.runtime.processes.peers import (
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
-from diamond.runtime.training.daily_limit import DailyLimit, make_daily_limit
-from diamond.runtime.training.engine import Engine
-from diamond.runtime.training.sent_bytes import check_sent_bytes
 from diamond.runtime.weights.pretrained_files import encode_files
 from diamond.runtime.weights.start import start_from_weights
 
@@ -78,6 +75,7 @@ class Session:
         data: The training and held-out examples.
         task: The model, loss and optimizer.
         peers: The process group.
+        engine: `"mesh"` or `"reference"`, or None if the session is only planned.
         has_twins: Whether each CPU device has a second, "twin" device that runs
             collectives concurrently with later steps.
         student: Session of the student model if an ensemble is distilled, or None.
@@ -90,6 +88,7 @@ class Session:
     data: Dataset
     task: Task
     peers: Peers = ALONE
+    engine: str | None = None
     has_twins: bool = False
     student: "Session | None" = None
     user_parts: Mapping[str, str] = field(default_factory=dict)
@@ -133,7 +132,7 @@ class Session:
     @cached_property
     def program(self) -> Program:
         """The compiled program, on the devices of all processes."""
-        num_devices = mesh_size(self.scheme)
+        num_devices = count_mesh_devices(self.scheme)
         mesh_devices = devices.prepare_devices(
             num_devices,
             num_processes=self.peers.num_processes,
@@ -166,30 +165,8 @@ class Session:
         except CertificateError as error:
             raise UncertifiedError(str(error)) from error
 
-    def enforce_policy(self, policy: Policy, ledger: Path) -> list[DailyLimit]:
-        """Checks the traffic limits of a site (a federated participant) up front.
-
-        Args:
-            policy: The site's restrictions.
-            ledger: File that records the site's recent traffic. See `DailyLimit`.
-
-        Returns:
-            The daily limit for the training loop to enforce, as a list of zero or one.
-
-        Raises:
-            InvalidSchemeError: If the run would exceed the policy's total quota.
-            UncertifiedError: If the compiled program does not match the plan.
-        """
-        check_sent_bytes(self.scheme, self.plan, policy, self.peers.num_processes)
-        # The bytes are counted from the plan, so the program has to match it.
-        self.certify()
-        limit = make_daily_limit(self.scheme, self.plan, policy, ledger)
-        return [] if limit is None else [limit]
-
-    def engine(self, name: str) -> Engine:
-        """Returns the program for `"mesh"`, or the NumPy engine for `"reference"`."""
-        if name == "mesh":
-            return self.program
+    def make_reference_engine(self) -> ReferenceEngine:
+        """Builds the NumPy implementation of the scheme."""
         verify_tensors(self.scheme, list_tensors(self.task))
         with wrap_value_errors():
             return ReferenceEngine(self.scheme, self.task)
@@ -249,17 +226,7 @@ def open_session(
             "`quorum` has no effect in a single program, where no replica can be late: "
             "it applies under `diamondc launch --engine actors`"
         )
-    if scheme.data is None and user_data is None:
-        raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
-    # Load the data. This may fail on a single host, e.g. on a missing file.
-    with fail_together(peers), wrap_value_errors():
-        data = user_data
-        if data is None:
-            gather = functools.partial(gather_results, peers)
-            data = open_scheme_data(
-                scheme, root, peers.rank, num_processes, note, gather
-            )
-    data = sync_site_metadata(data, peers.all_gather)
+    data = _load_data(scheme, root, user_data, peers, note)
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)
     if num_processes > 1:
@@ -270,7 +237,7 @@ def open_session(
     # Initialize the backend before building the model creates any array.
     prepare_devices = functools.partial(
         devices.prepare_devices,
-        mesh_size(scheme) if engine == "mesh" else 1,
+        count_mesh_devices(scheme) if engine == "mesh" else 1,
         precision=scheme.train.precision,
         force_virtual=force_virtual,
         num_processes=num_processes,
@@ -285,19 +252,9 @@ def open_session(
         has_twins = False
         prepare_devices()
 
-    # Build the task.
     with wrap_value_errors():
-        shapes = data.example_shapes()
         user_parts = user_parts.with_plugins(scheme)
-        if scheme.distill is not None and user_parts.model is not None:
-            raise InvalidSchemeError(
-                "`distill` supports only built-in models: remove it, or use one of them"
-            )
-        # A process that holds only its own site's data cannot read a full sample batch.
-        has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites
-        read_batch = (lambda: data.batch_at(0)) if has_all_data else None
-        task = user_parts.make_task(scheme, data, shapes, read_batch)
-        task = start_from_weights(task, scheme, root)
+        task = _build_task(scheme, root, data, user_parts)
         tokenizer = data.fingerprint.preprocessing.get("tokenizer")
         pretrained = encode_files(scheme, root, tokenizer)
         description = user_parts.describe(task)
@@ -309,11 +266,50 @@ def open_session(
             student_task = make_task(student_scheme, data)
             student = Session(student_scheme, data, student_task, peers)
         session = Session(
-            scheme, data, task, peers, has_twins, student, description, pretrained
+            scheme,
+            data,
+            task,
+            peers,
+            engine=engine,
+            has_twins=has_twins,
+            student=student,
+            user_parts=description,
+            pretrained=pretrained,
         )
         if overlap and not (has_twins and can_overlap(session.plan)):
             raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)
         return session
+
+
+def _load_data(
+    scheme: Scheme, root: Path, data: Dataset | None, peers: Peers, note: LogFn
+) -> Dataset:
+    """Opens the scheme's data unless `data` overrides it, on all processes together."""
+    if scheme.data is None and data is None:
+        raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
+    # This may fail on a single host, e.g. on a missing file.
+    with fail_together(peers), wrap_value_errors():
+        if data is None:
+            gather = functools.partial(gather_results, peers)
+            data = open_scheme_data(
+                scheme, root, peers.rank, peers.num_processes, note, gather
+            )
+    return sync_site_metadata(data, peers.all_gather)
+
+
+def _build_task(
+    scheme: Scheme, root: Path, data: Dataset, user_parts: UserParts
+) -> Task:
+    """Builds the model, loss and optimizer, starting from any pretrained weights."""
+    if scheme.distill is not None and user_parts.model is not None:
+        raise InvalidSchemeError(
+            "`distill` supports only built-in models: remove it, or use one of them"
+        )
+    # A process that holds only its own site's data cannot read a full sample batch.
+    has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites
+    read_batch = (lambda: data.batch_at(0)) if has_all_data else None
+    task = user_parts.make_task(scheme, data, data.example_shapes(), read_batch)
+    return start_from_weights(task, scheme, root)
 
 
 def _check_options(
@@ -325,7 +321,7 @@ def _check_options(
             f"`engine` must be `mesh` or `reference`, not `{engine}`; actors are "
             "started by `diamondc launch FILE.diamond --engine actors`"
         )
-    size = mesh_size(scheme)
+    size = count_mesh_devices(scheme)
     if num_devices is not None and num_devices != size:
         axes = ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh)
         # Suggest the outermost axis that can be rescaled to give `num_devices`.
@@ -345,7 +341,7 @@ def _check_options(
     check_process_count(scheme.mesh, num_processes)
 
 
-def mesh_size(scheme: Scheme) -> int:
+def count_mesh_devices(scheme: Scheme) -> int:
     """Returns the number of devices of a scheme's mesh."""
     return math.prod(axis.size for axis in scheme.mesh)
 

@@ -56,10 +56,10 @@ class SignalListener:
         with writer, contextlib.ExitStack() as stack:  # Closing ends the thread.
             old_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
             stack.callback(signal.set_wakeup_fd, old_fd)
-            for number in list_stop_signals():
-                handler = self._previous_handlers[number] = signal.getsignal(number)
-                signal.signal(number, self._handle)
-                stack.callback(signal.signal, number, handler)
+            for signum in list_stop_signals():
+                handler = self._previous_handlers[signum] = signal.getsignal(signum)
+                signal.signal(signum, self._handle_on_main_thread)
+                stack.callback(signal.signal, signum, handler)
             yield self
 
     @contextlib.contextmanager
@@ -79,33 +79,33 @@ class SignalListener:
     def _read_wakeups(self, reader: socket.socket) -> None:
         """Handles, on a background thread, the signals that had the default action."""
         with reader:
-            while numbers := reader.recv(16):  # Each byte is one signal number.
-                for number in numbers:
-                    if self._previous_handlers.get(number) == signal.SIG_DFL:
-                        self._on_signal(number)
+            while signums := reader.recv(16):  # Each byte is one signal number.
+                for signum in signums:
+                    if self._previous_handlers.get(signum) == signal.SIG_DFL:
+                        self._on_signal(signum)
 
-    def _handle(self, number: int, frame: FrameType | None) -> None:
+    def _handle_on_main_thread(self, signum: int, frame: FrameType | None) -> None:
         """Handles, on the main thread, the signals that had a Python handler."""
-        if callable(self._previous_handlers[number]):
-            self._on_signal(number)
+        if callable(self._previous_handlers[signum]):
+            self._on_signal(signum)
 
-    def _on_signal(self, number: int) -> None:
+    def _on_signal(self, signum: int) -> None:
         # No lock is needed. We write `signal_number` and then read the flag, while
         # `exit_immediately` does the reverse, so at least one side sees both writes.
-        previous_signal, self.signal_number = self.signal_number, number
+        previous_signal, self.signal_number = self.signal_number, signum
         if previous_signal is not None or self._exits_on_first_signal:
-            self._exit_now(number)
-        name = signal.Signals(number).name
+            self._exit_now(signum)
+        name = signal.Signals(signum).name
         self._progress.note(
             f"{name}: stopping after this step; repeat the signal to exit immediately"
         )
 
-    def _exit_now(self, number: int) -> None:
-        handler = self._previous_handlers[number]
+    def _exit_now(self, signum: int) -> None:
+        handler = self._previous_handlers[signum]
         if callable(handler):
-            handler(number, None)
+            handler(signum, None)
             return  # The handler did not raise, so stop gracefully after this step.
-        self._progress.note(f"{signal.Signals(number).name}: exiting")
+        self._progress.note(f"{signal.Signals(signum).name}: exiting")
         self._progress.stop()
         # `sys.exit` cannot interrupt a main thread that is busy inside XLA.
-        os._exit(128 + number)
+        os._exit(128 + signum)

@@ -9,7 +9,7 @@ each process evaluates its own sites, and only sums of metrics leave the process
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -24,9 +24,15 @@ from diamond.runtime.processes import Peers
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.metrics import Metrics, format_metrics
 
-# Maps `(state, held_out)` to `[overall, *per_site]`. A site without held-out examples
-# gets an empty dict.
-EvaluateFn = Callable[[Any, Batch], list[Metrics]]
+
+class Evaluation(NamedTuple):
+    """Held-out metrics. A site without held-out examples has an empty dict."""
+
+    overall: Metrics
+    per_site: Sequence[Metrics] = ()
+
+
+EvaluateFn = Callable[[Any, Batch], Evaluation]  # Receives `(state, held_out)`.
 
 
 def make_evaluate_fn(
@@ -54,13 +60,13 @@ def make_evaluate_fn(
     if data.has_all_sites:
         return partial(_evaluate_centrally, engine, data.held_out_by_site())
     # Joint losses and dataset-level scores such as AUC are not sums over sites.
-    is_evaluated = any(site.held_out for site in data.counts)
-    if is_evaluated and task.is_joint:
+    has_held_out = any(site.held_out for site in data.counts)
+    if has_held_out and task.is_joint:
         raise InvalidSchemeError(
             "the loss compares examples across sites, but each site's data is private: "
             "set `held_out = 0`"
         )
-    if is_evaluated and task.score is not None:
+    if has_held_out and task.score is not None:
         raise InvalidSchemeError(
             "`metrics` needs the examples of all sites, but each site's data is "
             "private: set `held_out = 0`, or remove `metrics`"
@@ -70,39 +76,40 @@ def make_evaluate_fn(
 
 
 def _evaluate_centrally(
-    engine: Engine, sites: Sequence[Integers], state: Any, examples: Batch
-) -> list[Metrics]:
+    engine: Engine, rows_by_site: Sequence[Integers], state: Any, examples: Batch
+) -> Evaluation:
     """Evaluates all sites, given each site's row indices into `examples`."""
-    non_empty = [indices for indices in sites if len(indices)]
-    overall, *results = engine.evaluate_parts(state, examples, non_empty)
-    per_site = iter(results)
-    return [overall, *(next(per_site) if len(indices) else {} for indices in sites)]
+    non_empty = {site: rows for site, rows in enumerate(rows_by_site) if len(rows)}
+    overall, *results = engine.evaluate_parts(state, examples, list(non_empty.values()))
+    by_site = dict(zip(non_empty, results, strict=True))
+    return Evaluation(overall, [by_site.get(i, {}) for i in range(len(rows_by_site))])
 
 
 def _evaluate_federated(
     program: Program,
     data: SiteDataset,
-    measure: Callable[[Any, Batch], dict[str, Any]],
+    metrics_fn: Callable[[Any, Batch], dict[str, Any]],
     peers: Peers,
     state: Any,
     examples: Batch,
-) -> list[Metrics]:
+) -> Evaluation:
     """Evaluates the local sites, then combines the metric sums of all processes."""
     params = program.local_params(state)
-    sums: list[Metrics] = []  # Per site. Empty if another process owns the site.
-    for rows in data.held_out_by_site():
-        site_sums: dict[str, float] = defaultdict(float)
+
+    def sum_metrics(rows: Integers) -> Metrics:
+        totals: Metrics = defaultdict(float)
         for start in range(0, len(rows), program.plan.batch):
             chunk = rows[start : start + program.plan.batch]
             batch = {name: array[chunk] for name, array in examples.items()}
-            for name, values in measure(params, batch).items():
-                site_sums[name] += float(np.asarray(values).sum(dtype=np.float64))
-        sums.append(site_sums)
+            for name, values in metrics_fn(params, batch).items():
+                totals[name] += float(np.asarray(values).sum(dtype=np.float64))
+        return totals
+
+    # A site's sums are empty if another process owns it.
+    sums = [sum_metrics(rows) for rows in data.held_out_by_site()]
     # Take each site from a single process, so that none is counted twice.
     for peer_sums in peers.all_gather(sums):
-        for site, site_sums in enumerate(peer_sums):
-            if not sums[site]:
-                sums[site] = site_sums
+        sums = [local or remote for local, remote in zip(sums, peer_sums, strict=True)]
     overall = Counter[str]()
     for site_sums in sums:
         overall.update(site_sums)
@@ -114,7 +121,7 @@ def _evaluate_federated(
 
     counts = [site.held_out for site in data.counts]
     per_site = [average(sums[site], count) for site, count in enumerate(counts)]
-    return [average(overall, sum(counts)), *per_site]
+    return Evaluation(average(overall, sum(counts)), per_site)
 
 
 def find_worst_site(sites: Sequence[Metrics]) -> int | None:

@@ -92,8 +92,10 @@ class SkippedBatches:
                 f"{checkpoint_step}: lower the learning rate, or clip gradients"
             )
         # Two batches, because a bad update only shows in the next step's loss.
-        first = checkpoint_step if skip_all else max(checkpoint_step, failure.step - 2)
-        added = [self.batch_index(step) for step in range(first, failure.step)]
+        first_step = (
+            checkpoint_step if skip_all else max(checkpoint_step, failure.step - 2)
+        )
+        added = [self.batch_index(step) for step in range(first_step, failure.step)]
         self.batches = tuple(sorted({*self.batches, *added}))
         self.num_discarded_steps += failure.step - checkpoint_step
         return added

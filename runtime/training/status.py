@@ -24,7 +24,7 @@ from diamond.runtime.training.metrics import (
     is_number,
     read_records,
 )
-from diamond.runtime.training.run_directory import RUN_INFO, RunDirectory
+from diamond.runtime.training.run_directory import RUN_INFO_FILE, RunDirectory
 from diamond.runtime.untrusted_json import parse_json
 
 MAX_RUN_INFO_BYTES = 2**16
@@ -88,13 +88,13 @@ def read_status(run_dir: Path) -> RunStatus:
     last_record = loss_records[-1] if loss_records else {}
     evaluations = extract_evaluations(records)
     evaluated_step = max(evaluations, default=None)
-    saved_steps = run.saved_steps()
-    steps = info.get("steps")
+    saved_steps = run.list_saved_steps()
+    total_steps = info.get("steps")
     step = max([0, *saved_steps, *(record["step"] for record in records)])
     stop_rule = _read_stop_rule(info)
     if owner:
         state = "training"
-    elif steps is not None and step >= steps:
+    elif total_steps is not None and step >= total_steps:
         state = "finished"
     elif stop_rule and should_stop_early(evaluations, stop_rule):
         state = "finished early"
@@ -103,14 +103,14 @@ def read_status(run_dir: Path) -> RunStatus:
         state = "restarting" if supervisor else "stopped"
     step_seconds = _estimate_step_seconds(loss_records)
     seconds_left = None
-    if owner and steps and step_seconds:
-        seconds_left = step_seconds * (steps - step)
+    if owner and total_steps and step_seconds:
+        seconds_left = step_seconds * (total_steps - step)
     return RunStatus(
         run=str(run_dir),
         scheme=str(info.get("scheme")),
         state=state,
         step=step,
-        steps=steps,
+        steps=total_steps,
         loss=last_record.get("loss"),
         evaluation={} if evaluated_step is None else evaluations[evaluated_step],
         evaluated_step=evaluated_step,
@@ -137,14 +137,16 @@ def read_run_info(run_dir: Path) -> Record:
         SetupError: If the file is missing or malformed.
     """
     try:
-        info = parse_json(files.read_regular(run_dir, RUN_INFO, MAX_RUN_INFO_BYTES))
+        info = parse_json(
+            files.read_regular(run_dir, RUN_INFO_FILE, MAX_RUN_INFO_BYTES)
+        )
     except (OSError, ValueError) as error:
         raise SetupError(
             f"{run_dir} is not a run directory: pass an output directory of `diamondc "
             "run`, such as runs/NAME"
         ) from error
     if not isinstance(info, dict) or not isinstance(info.get("steps"), int | None):
-        raise SetupError(f"{run_dir / RUN_INFO} is malformed")
+        raise SetupError(f"{run_dir / RUN_INFO_FILE} is malformed")
     return info
 
 

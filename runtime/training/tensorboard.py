@@ -7,13 +7,12 @@ the optional `tensorboard` package is required, not TensorFlow.
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from diamond.runtime.failures import SetupError
-from diamond.runtime.training.metrics import Log
+from diamond.runtime.training.metrics import MetricsCallback
 
 
-def tensorboard(folder: str | Path) -> Log:
+def tensorboard(folder: str | Path) -> MetricsCallback:
     """Creates a callback for the `log` argument of `diamond.run`.
 
     If the run resumes or rolls back, TensorBoard hides the earlier values of the steps
@@ -40,7 +39,7 @@ def tensorboard(folder: str | Path) -> Log:
         2
     """
     try:
-        from tensorboard.compat.proto import event_pb2
+        from tensorboard.compat.proto.event_pb2 import Event, SessionLog
         from tensorboard.compat.proto.summary_pb2 import Summary
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
     except ImportError as error:
@@ -48,27 +47,24 @@ def tensorboard(folder: str | Path) -> Log:
             "TensorBoard is missing: install it with "
             "`pip install 'diamondc[tensorboard]'`"
         ) from error
-    writer: Any = None
+    writer: EventFileWriter | None = None
     last_step = 0
 
     def log(metrics: Mapping[str, float], step: int) -> None:
         nonlocal writer, last_step
+        # The first call may belong to a resumed run.
+        may_repeat_steps = writer is None or step < last_step
         if writer is None:
             # Open lazily: only rank 0 logs, and a new run directory must stay empty
             # until the run has claimed it.
             writer = EventFileWriter(str(folder))
-            last_step = step + 1  # Force a purge in case this run is being resumed.
-        events = []
-        if step < last_step:
+        now = time.time()
+        if may_repeat_steps:
             # A START event makes TensorBoard purge older events from this step onwards.
-            start = event_pb2.SessionLog(status=event_pb2.SessionLog.START)
-            events.append(event_pb2.Event(session_log=start))
+            start = SessionLog(status=SessionLog.START)
+            writer.add_event(Event(step=step, wall_time=now, session_log=start))
         values = [Summary.Value(tag=n, simple_value=v) for n, v in metrics.items()]
-        events.append(event_pb2.Event(summary=Summary(value=values)))
-        for event in events:
-            event.step = step
-            event.wall_time = time.time()
-            writer.add_event(event)
+        writer.add_event(Event(step=step, wall_time=now, summary=Summary(value=values)))
         writer.flush()
         last_step = step
 

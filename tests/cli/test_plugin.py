@@ -152,3 +152,9 @@ def test_the_module_of_an_example_trains_from_a_file_as_from_python(
         ).metrics
     assert sorted(metrics) == ["accuracy", "f1", "loss"]
     assert json.loads(out)["metrics"] == metrics
+
+
+def test_a_launched_script_takes_no_plugin(call, monkeypatch):
+    monkeypatch.setattr("diamond.runtime.supervisor.supervise", lambda *_: None)
+    code, _, err = call("launch", "train.py", "--hosts", "2", "--plugin", "words.py")
+    assert code == 2 and "--plugin is only for schemes: import" in err

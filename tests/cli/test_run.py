@@ -80,7 +80,7 @@ def test_a_loss_that_is_not_finite_ends_with_3(call, scheme, tmp_path):
 
 @pytest.mark.parametrize(("number", "code"), [(2, 130), (15, 143)])
 def test_a_run_that_was_stopped_is_no_error(call, scheme, monkeypatch, number, code):
-    def stop(*arguments):
+    def stop(*arguments, **options):
         raise RunInterruptedError("stopped after step 3", number)
 
     monkeypatch.setattr("diamond.runtime.training.run.run_session", stop)

@@ -26,7 +26,7 @@ SCHEMES = {
 @pytest.mark.parametrize("name", SCHEMES)
 def test_evaluations_use_the_average_of_the_reference(name) -> None:
     session = open_session(load_text(HEAD + SCHEMES[name])[0], Path())
-    program, judge = session.program, session.engine("reference")
+    program, judge = session.program, session.make_reference_engine()
     state, truth = (each.init(jax.random.key(0)) for each in (program, judge))
     for step in range(3):
         batch = session.data.batch_at(step)

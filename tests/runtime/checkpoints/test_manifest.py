@@ -53,9 +53,9 @@ def test_a_manifest_that_was_written_anew_by_hand_is_refused(folder):
 def test_a_manifest_that_names_a_file_elsewhere_is_refused(folder, name):
     strange = dataclasses.replace(CONTENT, files=(FileRecord(name, 1, "00" * 32),))
     with pytest.raises(CorruptCheckpointError, match="outside the checkpoint"):
-        manifest.check_files(strange, folder, "state")
+        manifest.check_files(strange, folder)
 
 
 def test_a_file_that_is_missing_is_named(folder):
     with pytest.raises(CorruptCheckpointError, match="state/d/0: no such file"):
-        manifest.check_files(CONTENT, folder, "state")
+        manifest.check_files(CONTENT, folder)

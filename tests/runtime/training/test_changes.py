@@ -41,7 +41,7 @@ def test_it_goes_on_from_the_same_parameters(tmp_path, name) -> None:
     program = diamond.compile(scheme(5))
     before = program.params(diamond.restore(program, tmp_path))
     changed = scheme(6, **CHANGED[name])
-    with pytest.raises(SetupError, match="accept the change with `change=True`"):
+    with pytest.raises(SetupError, match=r"the change with --change \(`change=True`"):
         diamond.run(changed, tmp_path)
     assert diamond.run(changed, tmp_path, change=True).steps == 6
     program = diamond.compile(changed)
@@ -87,3 +87,9 @@ def test_another_optimizer_is_refused(tmp_path) -> None:
     other = dataclasses.replace(scheme(6), train=train)
     with pytest.raises(SetupError, match="arrays do not match"):
         diamond.run(other, tmp_path, change=True)
+
+
+def test_an_error_keeps_a_path_that_looks_like_a_flag(tmp_path) -> None:
+    (tmp_path / "held--out" / "notes").mkdir(parents=True)
+    with pytest.raises(SetupError, match="held--out is neither empty"):
+        diamond.run(scheme(1), tmp_path / "held--out")

@@ -6,7 +6,7 @@ import pytest
 
 from diamond.runtime.failures import SetupError
 from diamond.runtime.training import daily_limit
-from diamond.runtime.training.daily_limit import DAY, DailyLimit
+from diamond.runtime.training.daily_limit import DAY_SECONDS, DailyLimit
 
 EVERY, SIZE = 5, 100
 
@@ -31,15 +31,15 @@ def follow(limit, first, last):
 def test_a_run_stops_before_it_sends_more(file, monkeypatch):
     now = 1e9
     monkeypatch.setattr(daily_limit.time, "time", lambda: now)
-    limit = DailyLimit(file, 3 * SIZE, send_every, steps=100)
+    limit = DailyLimit(file, 3 * SIZE, send_every, total_steps=100)
     # The third is kept for others that are in it when this process has to stop.
     assert follow(limit, 0, 100) == 2 * EVERY
     assert "300 B a day, and 300 B were sent" in limit.reserve_bytes(2 * EVERY)
     # Another start knows of it, and the next day is another day.
-    limit = DailyLimit(file, 3 * SIZE, send_every, steps=100)
+    limit = DailyLimit(file, 3 * SIZE, send_every, total_steps=100)
     assert follow(limit, 2 * EVERY, 100) == 2 * EVERY
-    now += DAY + 1
-    limit = DailyLimit(file, 3 * SIZE, send_every, steps=100)
+    now += DAY_SECONDS + 1
+    limit = DailyLimit(file, 3 * SIZE, send_every, total_steps=100)
     assert follow(limit, 2 * EVERY, 100) == 4 * EVERY
 
 
@@ -48,7 +48,7 @@ def test_what_others_may_have_begun_is_reserved(file, every):
     def count(step):
         return 0 if (step + 1) % every else 1
 
-    limit = DailyLimit(file, 20, count, steps=1000)
+    limit = DailyLimit(file, 20, count, total_steps=1000)
     stopped = follow(limit, 0, 1000)
     exchange = next(step for step in range(stopped, 1000) if count(step))
     # Others wait in that exchange, with one more step in flight.
@@ -58,7 +58,7 @@ def test_what_others_may_have_begun_is_reserved(file, every):
 
 
 def test_a_run_that_goes_back_sends_again(file):
-    limit = DailyLimit(file, 1000 * SIZE, send_every, steps=100)
+    limit = DailyLimit(file, 1000 * SIZE, send_every, total_steps=100)
     for _ in range(3):
         assert follow(limit, 1, 2 * EVERY - 1) == 2 * EVERY - 1
     assert sum(size for _, size in json.loads(file.read_bytes())) >= 3 * 2 * SIZE
@@ -70,7 +70,7 @@ def test_steps_that_all_send_are_reserved_together(file, monkeypatch):
     monkeypatch.setattr(
         daily_limit.files, "write_atomic", lambda *a: (writes.append(a), replace(*a))
     )
-    limit = DailyLimit(file, 1000, lambda step: 1, steps=2000)
+    limit = DailyLimit(file, 1000, lambda step: 1, total_steps=2000)
     taken = follow(limit, 0, 2000)
     assert 980 < taken <= 1000
     assert len(writes) < 150
@@ -83,16 +83,16 @@ def test_a_long_period_is_searched_once(file):
         steps.append(step)
         return 0 if (step + 1) % 200 else 1
 
-    follow(DailyLimit(file, 20, count, steps=1000), 0, 1000)
+    follow(DailyLimit(file, 20, count, total_steps=1000), 0, 1000)
     assert len(steps) < 5 * 1000
 
 
 def test_an_exchange_that_no_day_allows(file):
-    limit = DailyLimit(file, SIZE - 1, send_every, steps=100)
+    limit = DailyLimit(file, SIZE - 1, send_every, total_steps=100)
     assert "the next two exchanges send 200 B" in limit.reserve_bytes(0)
 
 
 def test_a_damaged_count_is_not_ignored(file):
     file.write_text("[[1")
     with pytest.raises(SetupError, match=r"site.diamond.sent cannot be used"):
-        DailyLimit(file, 3 * SIZE, send_every, steps=100).reserve_bytes(0)
+        DailyLimit(file, 3 * SIZE, send_every, total_steps=100).reserve_bytes(0)

@@ -12,10 +12,10 @@ from diamond.dsl.vocabulary import Distill, Ensemble, Mlp, Scheme, Zero
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.training.distillation import (
-    TEACHER_LOGITS,
+    TEACHER_KEY,
     Student,
     compile_student,
-    divergence,
+    compute_soft_kl,
     make_distillation_task,
     make_reference_student,
 )
@@ -70,7 +70,7 @@ def test_ten_steps_are_those_of_the_equations() -> None:
         labels = [reference.teacher_logits(batch) for batch in batches]
         for batch, label in zip(batches, labels, strict=True):
             np.testing.assert_allclose(mesh.teacher_logits(batch), label, rtol=1e-12)
-        steps = [{**b, TEACHER_LOGITS: z} for b, z in zip(batches, labels, strict=True)]
+        steps = [{**b, TEACHER_KEY: z} for b, z in zip(batches, labels, strict=True)]
         follow_copies(pair, steps.__getitem__, steps=10, tolerance=1e-10)
 
 
@@ -109,7 +109,7 @@ def test_the_loss_is_that_of_the_paper(weight: float) -> None:
     z = np.asarray(jax.random.normal(jax.random.key(8), (len(batch["y"]), 4)))
     term = dataclasses.replace(TERM, weight=weight)
     found = make_distillation_task(task, term).loss(
-        params, {**batch, TEACHER_LOGITS: jnp.asarray(z)}
+        params, {**batch, TEACHER_KEY: jnp.asarray(z)}
     )
 
     s = np.asarray(task.predictions.predict(params, batch), np.float64)
@@ -130,7 +130,7 @@ def test_the_temperature_keeps_the_size_of_gradients() -> None:
     z, s = 1e-3 * draw.normal(size=(2, 8, 10))
 
     def gradient(temperature: float) -> jax.Array:
-        return jax.grad(lambda x: jnp.sum(divergence(z, x, temperature)))(s)
+        return jax.grad(lambda x: jnp.sum(compute_soft_kl(z, x, temperature)))(s)
 
     with jax.enable_x64(True):
         np.testing.assert_allclose(gradient(10.0), gradient(1.0), atol=2e-6)

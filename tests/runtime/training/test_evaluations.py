@@ -9,7 +9,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Best, Epochs, Patience
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.training.evaluations import find_best, should_stop_early
+from diamond.runtime.training.evaluations import find_best_step, should_stop_early
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -77,16 +77,16 @@ def test_early_stopping_evaluates_the_last_step_once(tmp_path) -> None:
 
 def test_higher_values_are_better_unless_they_are_losses() -> None:
     metrics = {1: {"accuracy": 0.5, "loss": 1.0}, 2: {"accuracy": 0.9, "loss": 2.0}}
-    assert find_best(metrics, Best(metric="accuracy")) == 2
-    assert find_best(metrics, Best()) == 1
-    assert find_best(metrics, Best(better="higher")) == 2
+    assert find_best_step(metrics, Best(metric="accuracy")) == 2
+    assert find_best_step(metrics, Best()) == 1
+    assert find_best_step(metrics, Best(better="higher")) == 2
 
 
 def test_equal_values_are_told_apart_by_the_loss_and_then_the_step() -> None:
     losses = {1: 0.9, 2: 0.4, 3: 0.4, 4: 0.6, 5: None}
     metrics = {step: {"f1": 0.8, "loss": loss} for step, loss in losses.items()}
-    assert find_best(metrics, Best(metric="f1")) == 3
-    assert find_best(metrics, Best(metric="f1"), among=(1, 4, 5)) == 4
+    assert find_best_step(metrics, Best(metric="f1")) == 3
+    assert find_best_step(metrics, Best(metric="f1"), among=(1, 4, 5)) == 4
     # Though a run that waits for a better value has seen none since the first.
     assert should_stop_early(metrics, Patience(evaluations=4, metric="f1"))
 
@@ -132,10 +132,10 @@ def test_data_without_an_end_has_no_epochs(tmp_path) -> None:
 )
 def test_common_names_of_errors_are_minimized(name: str) -> None:
     metrics = {1: {name: 0.1, "loss": 1.0}, 2: {name: 0.9, "loss": 1.0}}
-    assert find_best(metrics, Best(metric=name)) == 1
+    assert find_best_step(metrics, Best(metric=name)) == 1
 
 
 @pytest.mark.parametrize("name", ["power", "neg_mse", "error_detection_f1"])
 def test_names_that_only_resemble_errors_are_maximized(name: str) -> None:
     metrics = {1: {name: 0.9, "loss": 1.0}, 2: {name: 0.1, "loss": 1.0}}
-    assert find_best(metrics, Best(metric=name)) == 1
+    assert find_best_step(metrics, Best(metric=name)) == 1

@@ -12,6 +12,7 @@ from diamond.runtime.failures import RunError
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
+from diamond.runtime.training.site_metrics import Evaluation
 from tests.runtime.fakes import Drift, Numbers
 
 BAD = 13
@@ -71,14 +72,14 @@ def test_a_step_that_could_not_be_saved_is_not_the_best(tmp_path) -> None:
     def evaluate(state, data):
         if losses[0] == 1.0:
             state.params["x"] = state.params["x"] * np.inf
-        return [{"loss": losses.pop(0)}]
+        return Evaluation({"loss": losses.pop(0)})
 
     schedule = TrainingSchedule(
         20, evaluate_every=5, checkpoint_every=5, non_finite="skip", keep=Best()
     )
     with open_run(tmp_path, "drift") as opened:
         train(Drift(), Numbers(), schedule, opened, evaluate=evaluate)
-    assert opened.saved_steps() == (5, 15, 20)
+    assert opened.list_saved_steps() == (5, 15, 20)
 
 
 def test_it_stops_by_default_and_where_no_batch_helps(tmp_path) -> None:

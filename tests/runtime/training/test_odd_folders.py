@@ -204,7 +204,7 @@ def sign_anew(folder, name):
     path, step = folder / MANIFEST, folder / STEP
     content = json.loads(path.read_text())
     records = {each["path"]: each for each in content["files"]}
-    files = manifest.record_files(step, "state")
+    files = manifest.record_files(step)
     record = next(file for file in files if file.path == name)
     records[name] |= {"bytes": record.bytes, "sha256": record.sha256}
     path.write_text(signed(json.dumps(content)))

@@ -47,14 +47,15 @@ def test_sites_evaluated_apart():
     state, peers = program.init(jax.random.key(0)), Peers()
     whole = make_evaluate_fn(program, data, program.task, ALONE)
     expected = whole(state, data.held_out())
-    assert len(expected) == 5
+    assert len(expected.per_site) == 4
     first, second = of_process(data, (0, 1)), of_process(data, (2, 3))
     with pytest.raises(Captured):
         evaluate = make_evaluate_fn(program, second, program.task, peers)
         evaluate(state, second.held_out())
     evaluate = make_evaluate_fn(program, first, program.task, peers)
     found = evaluate(state, first.held_out())
-    for one, other in zip(found, expected, strict=True):
+    assert found.overall == pytest.approx(expected.overall, rel=1e-5)
+    for one, other in zip(found.per_site, expected.per_site, strict=True):
         assert one == pytest.approx(other, rel=1e-5)
 
 
