@@ -45,7 +45,7 @@ def init_versions(params: Leaves, depth: int) -> Versions:
     return Versions(jnp.int32(0), past)
 
 
-def leaf_at_age(
+def read_version(
     leaf: jax.Array, past: jax.Array, clock: jax.Array, age: jax.Array
 ) -> jax.Array:
     """Returns the value that a parameter had `age` steps ago.
@@ -116,13 +116,13 @@ class DelayDistribution(NamedTuple):
 
     def sample(self, clock: jax.Array, wire: Wire) -> jax.Array:
         """Samples this replica's `int32[]` delay at `clock`, inside `shard_map`."""
-        seed = wire.seed_for(Stream.DELAYS, seed=self.seed)
+        seed = wire.derive_seed(Stream.DELAYS, seed=self.seed)
         quantile = uniform(make_key(seed, clock, wire.rank()), 1)
         reached = jnp.asarray(self.thresholds, jnp.float32) <= quantile
         return reached.sum(dtype=jnp.int32)
 
 
-def make_distribution(
+def make_delay_distribution(
     *, distribution: str, mean: float, seed: int, bound: int
 ) -> DelayDistribution:
     """Builds a distribution over delays of at most `bound` steps.
@@ -135,15 +135,15 @@ def make_distribution(
         bound: Maximum delay in steps.
 
     Example:
-        >>> make_distribution(
+        >>> make_delay_distribution(
         ...     distribution="uniform", mean=1.0, seed=0, bound=4
         ... ).thresholds
         (0.3333333333333333, 0.6666666666666666)
-        >>> make_distribution(
+        >>> make_delay_distribution(
         ...     distribution="geometric", mean=1.0, seed=0, bound=3
         ... ).thresholds
         (0.5, 0.75, 0.875)
-        >>> make_distribution(
+        >>> make_delay_distribution(
         ...     distribution="constant", mean=3.0, seed=0, bound=2
         ... ).thresholds
         (0.0, 0.0)

@@ -63,10 +63,13 @@ from diamond.compiler.exchange.outer.nesterov import nesterov
 from diamond.compiler.exchange.outer.slowmo import slowmo
 from diamond.compiler.exchange.payloads.compressed_mean import compressed_mean
 from diamond.compiler.exchange.payloads.uncompressed import (
+    exempt_leaves,
     find_uncompressed,
-    leave_uncompressed,
 )
-from diamond.compiler.exchange.staleness import DelayDistribution, make_distribution
+from diamond.compiler.exchange.staleness import (
+    DelayDistribution,
+    make_delay_distribution,
+)
 from diamond.compiler.random_bits import Stream
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.scheme import Centralization, Compression, Consistency
@@ -162,7 +165,7 @@ COMPRESSORS: dict[type, Callable[[Any, ExchangeContext], Compressor]] = {
     vocabulary.PowerSgd: lambda term, context: powersgd(
         rank=term.rank,
         feedback=term.feedback,
-        seed=context.wire.shared_seed_for(Stream.FACTORS),
+        seed=context.wire.derive_shared_seed(Stream.FACTORS),
     ),
     vocabulary.Ternary: lambda term, context: ternary(
         clip=term.clip, num_members=context.wire.size
@@ -176,7 +179,7 @@ COMPRESSORS: dict[type, Callable[[Any, ExchangeContext], Compressor]] = {
         keep=term.keep,
         every=term.every,
         feedback=term.feedback,
-        seed=context.wire.shared_seed_for(Stream.BASES),
+        seed=context.wire.derive_shared_seed(Stream.BASES),
     ),
 }
 MIXERS: dict[type, Callable[[Any, Any, ExchangeContext], Mixer]] = {
@@ -270,7 +273,7 @@ def make_compressor(term: Compression, context: ExchangeContext) -> Compressor:
     reasons = find_uncompressed(
         context.tensors, compressor, getattr(term, "exclude", ())
     )
-    return leave_uncompressed(compressor, reasons, len(context.tensors))
+    return exempt_leaves(compressor, reasons, len(context.tensors))
 
 
 def _exempt_vectors(codec: Encoder, term: object) -> Encoder:
@@ -304,7 +307,8 @@ def make_rule(
         centralization: The centralization term of the same axis. Gossip always averages
             parameters and takes only the period from `consistency`.
         context: Axis and tensors of the exchange.
-        is_exact: Whether parameters can be averaged directly; see `is_exact`.
+        is_exact: Whether parameters can be averaged directly; see
+            `can_average_directly`.
         has_anchor: Whether `local` must store the parameters of the last exchange even
             if it averages directly, because another phase of the run needs them.
     """
@@ -315,7 +319,9 @@ def make_rule(
     )
 
 
-def is_exact(compression: Compression, centralization: Centralization) -> bool:
+def can_average_directly(
+    compression: Compression, centralization: Centralization
+) -> bool:
     """Returns whether parameters can be averaged directly.
 
     Gossip always mixes parameters. Otherwise lossy codecs, majority votes and Adasum
@@ -340,7 +346,7 @@ def _find_exempt_leaves(
 
 
 def _make_delays(term: vocabulary.Delays, bound: int) -> DelayDistribution:
-    return make_distribution(
+    return make_delay_distribution(
         distribution=term.distribution, mean=term.mean, seed=term.seed, bound=bound
     )
 

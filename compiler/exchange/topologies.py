@@ -29,7 +29,7 @@ import numpy as np
 
 from diamond.compiler.exchange.contract import Codec
 from diamond.compiler.exchange.payloads.compressed_mean import average_payloads
-from diamond.compiler.exchange.payloads.uncompressed import uncompressed_mean
+from diamond.compiler.exchange.payloads.uncompressed import average_uncompressed
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Pairs
 
@@ -82,11 +82,11 @@ def make_mixings(topology: str, num_members: int) -> tuple[Mixing, ...]:
     return _TOPOLOGIES[topology](num_members)
 
 
-def mixing_matrix(mixing: Mixing) -> np.ndarray:
+def build_mixing_matrix(mixing: Mixing) -> np.ndarray:
     """Returns the mixing matrix W of a round, `f64[N, N]`.
 
     Example:
-        >>> mixing_matrix(make_mixings("ring", 2)[0]).tolist()
+        >>> build_mixing_matrix(make_mixings("ring", 2)[0]).tolist()
         [[0.5, 0.5], [0.5, 0.5]]
     """
     matrix = np.diag(mixing.self_weights)
@@ -97,7 +97,7 @@ def mixing_matrix(mixing: Mixing) -> np.ndarray:
 
 
 @functools.cache
-def spectral_gap(topology: str, num_members: int) -> float:
+def compute_spectral_gap(topology: str, num_members: int) -> float:
     """Returns the consensus rate per round, 1 - |lambda_2| of the mixing matrix.
 
     A gap of 1 means that one cycle reaches the exact mean, and 0 that the members
@@ -105,13 +105,16 @@ def spectral_gap(topology: str, num_members: int) -> float:
     largest eigenvalue modulus of the matrix product.
 
     Example:
-        >>> spectral_gap("complete", 4), round(spectral_gap("ring", 4), 3)
+        >>> (
+        ...     compute_spectral_gap("complete", 4),
+        ...     round(compute_spectral_gap("ring", 4), 3),
+        ... )
         (1.0, 0.667)
     """
     rounds = make_mixings(topology, num_members)
     product = np.eye(num_members)
     for mixing in rounds:
-        product = mixing_matrix(mixing) @ product
+        product = build_mixing_matrix(mixing) @ product
     moduli = np.sort(np.abs(np.linalg.eigvals(product)))
     second = float(moduli[-2]) if num_members > 1 else 0.0
     if second <= _EIGENVALUE_TOLERANCE:
@@ -207,12 +210,12 @@ def apply_mixing(value: jax.Array, mixing: Mixing, wire: Wire) -> jax.Array:
         [3, 3]
     """
     if mixing.is_mean:
-        mean: jax.Array = uncompressed_mean([value], wire)[0]
+        mean: jax.Array = average_uncompressed([value], wire)[0]
         return mean
-    total = value * _local_weight(mixing.self_weights, value.dtype, wire)
+    total = value * _get_local_weight(mixing.self_weights, value.dtype, wire)
     for hop in mixing.hops:
         received = wire.permute(value, hop.pairs)
-        total = total + received * _local_weight(hop.weights, value.dtype, wire)
+        total = total + received * _get_local_weight(hop.weights, value.dtype, wire)
     return total
 
 
@@ -240,14 +243,14 @@ def mix_compressed(
     total = vector
     for hop in mixing.hops:
         received = jax.tree.map(lambda x, hop=hop: wire.permute(x, hop.pairs), payload)
-        weight = _local_weight(hop.weights, vector.dtype, wire)
+        weight = _get_local_weight(hop.weights, vector.dtype, wire)
         total = total + codec.decode(received, vector.dtype) * weight
     # Subtract exactly what the neighbours added, which preserves the global mean.
     outgoing_weights = tuple(1 - weight for weight in mixing.self_weights)
-    return total - decoded * _local_weight(outgoing_weights, vector.dtype, wire)
+    return total - decoded * _get_local_weight(outgoing_weights, vector.dtype, wire)
 
 
-def _local_weight(
+def _get_local_weight(
     weights: tuple[float, ...], dtype: jnp.dtype, wire: Wire
 ) -> jax.Array | float:
     """Returns this member's weight, as a constant if all members have the same one."""

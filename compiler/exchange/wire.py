@@ -35,11 +35,11 @@ _HLO_DTYPES = {
 }
 
 
-def hlo_dtype(dtype: DTypeLike) -> str:
+def to_hlo_dtype(dtype: DTypeLike) -> str:
     """Returns the HLO name of an element type.
 
     Example:
-        >>> hlo_dtype(jnp.dtype("float32"))
+        >>> to_hlo_dtype(jnp.dtype("float32"))
         'f32'
     """
     return _HLO_DTYPES[str(dtype)]
@@ -86,7 +86,9 @@ class Wire(NamedTuple):
             lambda leaf: leaf * jnp.asarray(factors, leaf.dtype)[self.rank()], values
         )
 
-    def seed_for(self, stream: Stream, *, seed: int | None = None) -> int | jax.Array:
+    def derive_seed(
+        self, stream: Stream, *, seed: int | None = None
+    ) -> int | jax.Array:
         """Derives the seed of a random stream, shared by the members of this axis.
 
         The seed differs along outer axes, so rounding errors there are independent and
@@ -99,7 +101,7 @@ class Wire(NamedTuple):
 
         Example:
             >>> wire = mesh_wire("host", 2, seed=3)
-            >>> wire.seed_for(Stream.AGES) == wire.seed_for(Stream.AGES, seed=4)
+            >>> wire.derive_seed(Stream.AGES) == wire.derive_seed(Stream.AGES, seed=4)
             False
         """
         if seed is None:
@@ -109,7 +111,7 @@ class Wire(NamedTuple):
             return make_seed(*words, 0)
         return fold_in(make_seed(*words), self.outer_rank())
 
-    def shared_seed_for(self, stream: Stream) -> int:
+    def derive_shared_seed(self, stream: Stream) -> int:
         """Derives a static seed that is the same on every device of the mesh."""
         return make_seed(stream, self._axis_hash, self.seed, 0)
 
@@ -180,7 +182,7 @@ class MessageRecorder:
             kind: CollectiveKind, array: jax.Array, pairs: Pairs = ()
         ) -> jax.Array:
             if size > 1:
-                dtype = hlo_dtype(array.dtype)
+                dtype = to_hlo_dtype(array.dtype)
                 message = Message(kind, dtype, int(array.size), pairs=pairs, axis=axis)
                 self.messages.append(message)
             return array
@@ -189,7 +191,7 @@ class MessageRecorder:
             """Records one message per dtype, because XLA fuses such all-reduces."""
             elements_by_dtype: Counter[str] = Counter()
             for leaf in jax.tree.leaves(tree):
-                elements_by_dtype[hlo_dtype(leaf.dtype)] += int(leaf.size)
+                elements_by_dtype[to_hlo_dtype(leaf.dtype)] += int(leaf.size)
             if size > 1:
                 self.messages += [
                     Message("all-reduce", dtype, elements, axis=axis)

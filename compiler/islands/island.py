@@ -48,7 +48,7 @@ Batch = Mapping[str, Any]
 Group = tuple[int, ...]  # ranks that synchronize with each other, ascending
 
 
-def needs_sync(plan: Plan, due: DueExchanges) -> bool:
+def uses_outermost_axis(plan: Plan, due: DueExchanges) -> bool:
     """Returns whether a step with `due` exchanges uses the outermost axis."""
     axis = plan.axes[0].name
     # Batch statistics and loss weights are reduced inside the gradient computation. If
@@ -125,7 +125,7 @@ class Island:
         self._halves = StepHalves(plan, task, mesh)
         self._group_steps: dict[Group | int, _GroupStep] = {}
         # A step that syncs although no exchange is due does so in its gradient half.
-        self._gradient_syncs = needs_sync(plan, due=frozenset())
+        self._gradient_syncs = uses_outermost_axis(plan, due=frozenset())
         # If replicas are kept identical, dropout is keyed by the rank within the group.
         # So are the simulated delays of inner axes.
         uses_rank = task.variables is not None and not self._axis.is_loose
@@ -181,7 +181,7 @@ class Island:
         """
         state = pending.state
         step = int(pending.state.step)
-        if not needs_sync(self._plan, find_due_exchanges(self._plan, step)):
+        if not uses_outermost_axis(self._plan, find_due_exchanges(self._plan, step)):
             group, communicate = self.full_group, None
         # Use the group's plan, since fewer members have a shorter gossip cycle.
         due = find_due_exchanges(self._get_group_step(group).halves.context.plan, step)
@@ -205,7 +205,7 @@ class Island:
                 due_sets[cycles] = list_step_variants(plan)
             for due in due_sets[cycles]:
                 pending = self._begin(state, batch, group[0], due)
-                if needs_sync(self._plan, due):
+                if uses_outermost_axis(self._plan, due):
                     arrays, _ = self._finish(pending, due, group, loopback)
                 else:
                     arrays, _ = self._finish(pending, due, self.full_group, None)

@@ -19,8 +19,8 @@ import optax
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.exchange.payloads.bucket import make_bucket, pack, unpack
 from diamond.compiler.exchange.payloads.compressed_mean import (
-    block_counts,
     encode_with_residual,
+    find_block_counts,
     with_block_counts,
 )
 from diamond.compiler.exchange.payloads.uncompressed import (
@@ -94,7 +94,7 @@ class WireFormat:
         shapes = tuple(tensors[index].shape for index in sorted(self._compressed))
         self._bucket = make_bucket(shapes, block=codec.block)
         wire = mesh_wire(replicas.axis, 1, seed=plan.seed)
-        self._seed = wire.seed_for(Stream.ROUNDING)
+        self._seed = wire.derive_seed(Stream.ROUNDING)
         encoded, _ = jax.eval_shape(self._encode, self._shapes, None, 0)
         self._treedef: Any = jax.tree.structure(encoded)
 
@@ -114,7 +114,7 @@ class WireFormat:
         """Returns the zero error feedback residual, or None if the codec uses none."""
         if not (self._codec.feedback and self._compressed):
             return None
-        return np.zeros(self._bucket.elements, self._shapes[0].dtype)
+        return np.zeros(self._bucket.size, self._shapes[0].dtype)
 
     def encode(
         self, gradients: Tree, variables: Tree, residual: Any, shard_id: int
@@ -156,7 +156,9 @@ class WireFormat:
             payload, residual = encode_with_residual(
                 pack(select_leaves(gradients, self._compressed), self._bucket),
                 residual,
-                with_block_counts(self._codec, block_counts(self._codec, self._bucket)),
+                with_block_counts(
+                    self._codec, find_block_counts(self._codec, self._bucket)
+                ),
                 make_key(self._seed, shard_id, 0),
             )
         return (payload, select_leaves(gradients, self._raw)), residual

@@ -149,7 +149,9 @@ class SplitJaxpr:
             transfers = [
                 (eqn, invar, outvar)
                 for eqn in segment.collectives
-                for invar, outvar in zip(_vars_in(eqn.invars), eqn.outvars, strict=True)
+                for invar, outvar in zip(
+                    _filter_vars(eqn.invars), eqn.outvars, strict=True
+                )
             ]
             contributions = [
                 _to_contribution(eqn, np.asarray(operands[v]), self._num_device_dims(v))
@@ -171,7 +173,7 @@ class SplitJaxpr:
         depths: dict[Any, int] = defaultdict(int)
         for equation in self._body.eqns:
             name = equation.primitive.name
-            depth = max((depths[v] for v in _vars_in(equation.invars)), default=0)
+            depth = max((depths[v] for v in _filter_vars(equation.invars)), default=0)
             if self._axis not in _find_axis_names(equation):
                 local[depth].append(equation)
             elif name == "axis_index":
@@ -238,7 +240,9 @@ class SplitJaxpr:
             varying[var] = {name for entry in spec for name in _as_names(entry)}
         for equation in self._body.eqns:
             used_axes = _find_axis_names(equation)
-            axes = {name for var in _vars_in(equation.invars) for name in varying[var]}
+            axes = {
+                name for var in _filter_vars(equation.invars) for name in varying[var]
+            }
             if equation.primitive.name in _REPLICATING_PRIMITIVES:
                 axes -= used_axes
             else:
@@ -294,10 +298,10 @@ def _find_free_vars(equations: Sequence[JaxprEqn], results: Sequence[Any]) -> li
     """Returns the variables read by `equations` or `results` but defined elsewhere."""
     defined = {var for equation in equations for var in equation.outvars}
     atoms = [v for equation in equations for v in equation.invars] + list(results)
-    return [v for v in dict.fromkeys(_vars_in(atoms)) if v not in defined]
+    return [v for v in dict.fromkeys(_filter_vars(atoms)) if v not in defined]
 
 
-def _vars_in(atoms: Sequence[Any]) -> Iterator[Var]:
+def _filter_vars(atoms: Sequence[Any]) -> Iterator[Var]:
     """Yields the variables among `atoms`, skipping literals."""
     return (atom for atom in atoms if isinstance(atom, Var))
 

@@ -24,10 +24,10 @@ from diamond.compiler.exchange.contract import Codec, Leaves
 from diamond.compiler.exchange.payloads.bucket import Bucket, make_bucket, pack, unpack
 from diamond.compiler.exchange.payloads.compressed_mean import (
     average_local_chunk,
-    block_counts,
     encode_with_residual,
+    find_block_counts,
     increment_count,
-    rounding_key,
+    make_rounding_key,
     with_block_counts,
 )
 from diamond.compiler.exchange.payloads.uncompressed import (
@@ -94,7 +94,7 @@ class CompressedReduceScatter(NamedTuple):
 
     def init(self, dtype: jax.typing.DTypeLike) -> ZeroCodecState:
         """Returns the initial state, with zero residuals of the given dtype."""
-        sizes = [bucket.layout.elements * self.wire.size for bucket in self.buckets]
+        sizes = [bucket.layout.size * self.wire.size for bucket in self.buckets]
         has_feedback = self.codec.feedback
         residuals = [jnp.zeros(size, dtype) if has_feedback else None for size in sizes]
         return ZeroCodecState(
@@ -124,7 +124,7 @@ class CompressedReduceScatter(NamedTuple):
             zip(self.buckets, state.worker, strict=True)
         ):
             # Offset by N per bucket, so that each (bucket, rank) gets different noise.
-            rng = rounding_key(
+            rng = make_rounding_key(
                 state.num_rounds, self.wire, bucket_index * self.wire.size
             )
             with jax.named_scope(self.zero.scope):
@@ -152,7 +152,7 @@ class CompressedReduceScatter(NamedTuple):
         ]
         # One row per owner, padded to a block boundary so no block spans two owners.
         rows = jax.vmap(lambda piece: pack(piece, bucket.layout))(pieces)
-        counts = block_counts(self.codec, bucket.layout)
+        counts = find_block_counts(self.codec, bucket.layout)
         if counts is not None:
             counts = jnp.tile(counts, self.wire.size)
         codec = with_block_counts(self.codec, counts)

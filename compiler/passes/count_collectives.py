@@ -18,7 +18,7 @@ from jax.extend import core
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.compat import dce_jaxpr, iter_inner_jaxprs, make_abstract_mesh
-from diamond.compiler.exchange.wire import hlo_dtype
+from diamond.compiler.exchange.wire import to_hlo_dtype
 from diamond.compiler.plan import (
     CollectiveKind,
     MeshAxis,
@@ -242,5 +242,5 @@ def _read_collective(
     counts = [int(count * fraction) for fraction in fractions] if fractions else [count]
     for operand in equation.invars:
         aval = operand.aval
-        message = Message(kind, hlo_dtype(aval.dtype), int(aval.size), pairs=pairs)
+        message = Message(kind, to_hlo_dtype(aval.dtype), int(aval.size), pairs=pairs)
         yield _Collective(name, " x ".join(axes), message, tuple(counts))

@@ -15,7 +15,7 @@ import jax
 from diamond.compiler.exchange.contract import AdamBetas, ExchangeContext, Mixer, Rule
 from diamond.compiler.exchange.payloads.sharded_sums import find_sharding_axes
 from diamond.compiler.exchange.redundancy.coded import coded
-from diamond.compiler.exchange.tables import is_exact, make_mixer, make_rule
+from diamond.compiler.exchange.tables import can_average_directly, make_mixer, make_rule
 from diamond.compiler.exchange.wire import Wire, WireFactory, mesh_wire
 from diamond.compiler.parallelism.sharding import axes_within_layers, global_indices
 from diamond.compiler.plan import Agreement, Exchange, Plan
@@ -130,8 +130,8 @@ def bind_rule(plan: Plan, agreement: Agreement, context: ExchangeContext) -> Rul
     axis = plan.axis(agreement.axis)
     if axis.repeats > 1:
         # Gradient coding replaces `synchronous`, the only rule it is legal with.
-        return coded(stragglers=axis.repeats - 1, wire=context.wire)
-    is_lossless = is_exact(agreement.compression, agreement.centralization)
+        return coded(num_stragglers=axis.repeats - 1, wire=context.wire)
+    is_lossless = can_average_directly(agreement.compression, agreement.centralization)
     return make_rule(
         agreement.consistency,
         agreement.centralization,
@@ -169,7 +169,7 @@ def _needs_anchor(plan: Plan, agreement: Agreement) -> bool:
     last exchange. The shared state has a fixed structure, so all must then store one.
     """
     return any(
-        not is_exact(other.compression, other.centralization)
+        not can_average_directly(other.compression, other.centralization)
         for other in plan.agreements
         if clause_key(other) == clause_key(agreement)
     )

@@ -29,8 +29,8 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.payloads.uncompressed import (
+    average_uncompressed,
     merge_leaves,
-    uncompressed_mean,
 )
 from diamond.compiler.exchange.wire import Wire, mesh_wire
 from diamond.compiler.plan import MeshAxis
@@ -155,7 +155,7 @@ def join_trees(params: Params, variables: Variables) -> Params:
 def _average_leaves(leaves: list[Any], mask: Sequence[bool], wire: Wire) -> list[Any]:
     """Averages the leaves whose `mask` entry is True, passing the others through."""
     selected = [x if flag else None for x, flag in zip(leaves, mask, strict=True)]
-    return merge_leaves(uncompressed_mean(wire.weigh(selected), wire), leaves)
+    return merge_leaves(average_uncompressed(wire.weigh(selected), wire), leaves)
 
 
 def is_float(array: Any) -> bool:

@@ -28,7 +28,7 @@ from diamond.compiler.exchange.contract import (
     State,
     Tree,
 )
-from diamond.compiler.exchange.tables import is_exact, make_mixer, make_rule
+from diamond.compiler.exchange.tables import can_average_directly, make_mixer, make_rule
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.plan import TensorSpec
 from diamond.compiler.transformation.legal import check_unscheduled, get_axis_size
@@ -180,7 +180,7 @@ class StandaloneExchange:
         raise_errors(check_tensors(scheme, [tensor.path for tensor in tensors]))
 
         context = ExchangeContext(mesh_wire(self.axis, size), tensors)
-        exact = is_exact(self.compression, self.centralization)
+        exact = can_average_directly(self.compression, self.centralization)
         mixer = make_mixer(self.centralization, self.compression, context)
         if not isinstance(self.compression, vocabulary.NoCompression):
             # A codec's scales and residuals may underflow in a 16-bit dtype.

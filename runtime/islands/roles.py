@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 import jax
 
-from diamond.compiler.islands.island import Island, needs_sync
+from diamond.compiler.islands.island import Island, uses_outermost_axis
 from diamond.compiler.islands.server import build_worker
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.runtime.islands.check import find_group_problem
@@ -50,7 +50,9 @@ def make_coordinator(
     return RoundCoordinator(
         make_round_config(scheme, min_members),
         scheme.train,
-        syncs_at=lambda clock: needs_sync(plan, find_due_exchanges(plan, clock)),
+        syncs_at=lambda clock: uses_outermost_axis(
+            plan, find_due_exchanges(plan, clock)
+        ),
         find_start=find_start,
         log_event=log_event,
     )

@@ -28,16 +28,16 @@ def test_seeds_are_the_equations_in_whole_numbers() -> None:
     wire = mesh_wire("host", 4, seed=2**32 + 5)
     for use in Stream:
         seed = seed_of(use, seed=5)
-        assert int(wire.seed_for(use)) == wire.shared_seed_for(use) == seed
-        assert int(fold_in(wire.seed_for(use), 3)) == seed_of(use, 3, seed=5)
-        assert int(wire.seed_for(use, seed=7)) == seed_of(use, seed=7)
+        assert int(wire.derive_seed(use)) == wire.derive_shared_seed(use) == seed
+        assert int(fold_in(wire.derive_seed(use), 3)) == seed_of(use, 3, seed=5)
+        assert int(wire.derive_seed(use, seed=7)) == seed_of(use, seed=7)
 
 
 def test_the_draws_of_different_uses_do_not_depend_on_each_other() -> None:
     wire = mesh_wire("host", 4)
-    streams = [_first(wire.seed_for(use)) for use in Stream]
-    streams += [_first(fold_in(wire.seed_for(use), 0)) for use in Stream]
-    streams.append(_first(mesh_wire("host", 4, seed=1).seed_for(Stream.ROUNDING)))
+    streams = [_first(wire.derive_seed(use)) for use in Stream]
+    streams += [_first(fold_in(wire.derive_seed(use), 0)) for use in Stream]
+    streams.append(_first(mesh_wire("host", 4, seed=1).derive_seed(Stream.ROUNDING)))
     for one, other in itertools.combinations(streams, 2):
         assert abs(np.corrcoef(one, other)[0, 1]) < 5 / np.sqrt(DRAWN)
 

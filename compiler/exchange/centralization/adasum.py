@@ -83,7 +83,7 @@ def adasum(
                 for local, remote in zip(values, received, strict=True)
             ]
             products = [
-                inner_products(a, b, is_stacked=index in stacked)
+                compute_inner_products(a, b, is_stacked=index in stacked)
                 for index, (a, b) in enumerate(pairs)
             ]
             totals = sum_over_shards(products, sharding_axes)
@@ -107,7 +107,7 @@ def adasum(
     )
 
 
-def inner_products(
+def compute_inner_products(
     a: jax.Array, b: jax.Array, is_stacked: bool = False
 ) -> InnerProducts:
     """Reduces over all dims, except the leading one if it stacks layers."""
@@ -123,7 +123,7 @@ def adaptive_sum(a: jax.Array, b: jax.Array, products: InnerProducts) -> jax.Arr
 
     Example:
         >>> a, b = jnp.array([1.0, 0.0]), jnp.array([0.0, 2.0])
-        >>> adaptive_sum(a, b, inner_products(a, b))
+        >>> adaptive_sum(a, b, compute_inner_products(a, b))
         Array([1., 2.], dtype=float32)
     """
 

@@ -94,11 +94,11 @@ def _sum_pytree(tree: Tree, algorithm: Algorithm, wire: Wire) -> Tree:
     """Sums a pytree over the members, sending one vector per dtype."""
     leaves, treedef = jax.tree.flatten(tree)
     # Ring and two-phase sums split the vector into one chunk per member.
-    chunks = 1 if algorithm == "tree" else wire.size
+    num_chunks = 1 if algorithm == "tree" else wire.size
     # A dict has a deterministic order, so all processes trace the same collectives.
     for dtype in dict.fromkeys(leaf.dtype for leaf in leaves):
         group = {i: leaf for i, leaf in enumerate(leaves) if leaf.dtype == dtype}
-        vector, unravel = ravel(group, chunks=chunks)
+        vector, unravel = ravel(group, num_chunks=num_chunks)
         if vector.size:
             totals = unravel(_VECTOR_SUMS[algorithm](vector, wire))
             for i, total in totals.items():

@@ -56,7 +56,7 @@ from diamond.compiler.exchange.contract import (
 from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.compressed_mean import (
     increment_count,
-    rounding_key,
+    make_rounding_key,
 )
 from diamond.compiler.exchange.payloads.uncompressed import (
     merge_leaves,
@@ -66,9 +66,9 @@ from diamond.compiler.exchange.payloads.uncompressed import (
 from diamond.compiler.exchange.topologies import (
     Mixing,
     apply_mixing,
+    compute_spectral_gap,
     make_mixings,
     mix_compressed,
-    spectral_gap,
 )
 from diamond.compiler.exchange.wire import Wire
 from diamond.dsl.diagnostics.wording import format_count
@@ -155,7 +155,7 @@ def gossip(
         mix_exact = partial(apply_mixing, mixing=mixing, wire=wire)
         if codec.is_exact:
             return _map_as_vector(mix_exact, values)
-        key = rounding_key(num_rounds, wire)
+        key = make_rounding_key(num_rounds, wire)
         mix_lossy = partial(
             mix_compressed, codec=codec, key=key, mixing=mixing, wire=wire
         )
@@ -211,7 +211,7 @@ def _map_as_vector(
 def _describe_convergence(topology: str, num_members: int) -> str:
     if num_members == 1:
         return SINGLE_MEMBER_REASON
-    gap = spectral_gap(topology, num_members)
+    gap = compute_spectral_gap(topology, num_members)
     if gap == 1:
         cycle = format_count(len(make_mixings(topology, num_members)), "mixing")
         return f"spectral gap 1: the exact mean after {cycle}"

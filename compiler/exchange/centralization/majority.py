@@ -28,10 +28,10 @@ from diamond.compiler.exchange.contract import Leaves, Mixer
 from diamond.compiler.exchange.payloads import integers
 from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.uncompressed import (
+    average_uncompressed,
     merge_leaves,
     omit_leaves,
     select_leaves,
-    uncompressed_mean,
 )
 from diamond.compiler.exchange.wire import Wire
 
@@ -54,8 +54,8 @@ def majority(*, wire: Wire, uncompressed: frozenset[int] = frozenset()) -> Mixer
     ) -> tuple[Leaves, tuple[()]]:
         """Votes on the compressed leaves and averages the others."""
         del pattern
-        means = uncompressed_mean(select_leaves(values, uncompressed), wire)
-        signs = _majority_signs(omit_leaves(values, uncompressed), wire)
+        means = average_uncompressed(select_leaves(values, uncompressed), wire)
+        signs = _vote_on_signs(omit_leaves(values, uncompressed), wire)
         return merge_leaves(signs, means), state
 
     equations = [f"{{y}} = sgn(sum of sgn({{x}}) over {wire.axis})"]
@@ -70,12 +70,12 @@ def majority(*, wire: Wire, uncompressed: frozenset[int] = frozenset()) -> Mixer
     )
 
 
-def _majority_signs(values: Leaves, wire: Wire) -> Leaves:
+def _vote_on_signs(values: Leaves, wire: Wire) -> Leaves:
     """Runs the vote on all leaves at once, with one all-to-all and one all-gather."""
     if not jax.tree.leaves(values):
         return values
     # Pad so that each member's chunk fills a whole number of bytes.
-    vector, unravel = ravel(values, chunks=8 * wire.size)
+    vector, unravel = ravel(values, num_chunks=8 * wire.size)
     votes = (vector >= 0).astype(jnp.uint8).reshape(wire.size, -1)
     chunk_size = votes.shape[1]
     # Row i of `received` holds member i's votes on the local chunk.

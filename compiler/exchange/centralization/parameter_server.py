@@ -50,7 +50,7 @@ from diamond.compiler.exchange.contract import (
 )
 from diamond.compiler.exchange.payloads.bucket import (
     Bucket,
-    leaf_shapes,
+    get_leaf_shapes,
     make_bucket,
     pack,
     round_up,
@@ -58,10 +58,10 @@ from diamond.compiler.exchange.payloads.bucket import (
 )
 from diamond.compiler.exchange.payloads.compressed_mean import (
     average_payloads,
-    block_counts,
     encode_with_residual,
+    find_block_counts,
     increment_count,
-    rounding_key,
+    make_rounding_key,
     with_block_counts,
 )
 from diamond.compiler.exchange.payloads.owners import (
@@ -169,7 +169,7 @@ def parameter_server(
     ) -> tuple[Leaves, ServerState]:
         """Pushes the gradients and returns this member's shard of their mean."""
         del pattern
-        key = rounding_key(state.num_rounds, wire)
+        key = make_rounding_key(state.num_rounds, wire)
         if backup:
             assert state.num_rounds is not None
             values = _drop_if_late(values, state.num_rounds, backup, wire)
@@ -179,7 +179,9 @@ def parameter_server(
         ):
             if group_codec.is_random:
                 group_codec = _encode_by_leaf(group_codec, values, group, state, wire)
-            counts = block_counts(group_codec, _make_layout(values, group, num_owners))
+            counts = find_block_counts(
+                group_codec, _make_layout(values, group, num_owners)
+            )
             vector = _pack_rows(values, group, num_owners).reshape(-1)
             payload, residual = encode_with_residual(
                 vector, residual, with_block_counts(group_codec, counts), key
@@ -217,8 +219,8 @@ def parameter_server(
 
 
 def _make_layout(values: Leaves, group: LeafGroup, num_owners: int) -> Bucket:
-    shapes = leaf_shapes([values[leaf] for leaf in group.leaves])
-    return make_bucket(shapes, block=group.block, chunks=num_owners)
+    shapes = get_leaf_shapes([values[leaf] for leaf in group.leaves])
+    return make_bucket(shapes, block=group.block, num_chunks=num_owners)
 
 
 def _pack_rows(values: Leaves, group: LeafGroup, num_owners: int) -> jax.Array:
@@ -235,7 +237,7 @@ def _unpack_rows(
     start = 0
     for group in groups:
         bucket = _make_layout(template, group, len(rows))
-        stop = start + bucket.elements // len(rows)
+        stop = start + bucket.size // len(rows)
         vector = rows[:, start:stop].reshape(-1)
         unpacked = unpack(vector, bucket, [template[i] for i in group.leaves])
         for index, leaf in zip(group.leaves, unpacked, strict=True):
@@ -253,7 +255,7 @@ def _encode_by_leaf(
     offset varies with the other codecs scheduled in the run.
     """
     assert state.num_rounds is not None
-    seed = wire.seed_for(Stream.ROUNDING)
+    seed = wire.derive_seed(Stream.ROUNDING)
     leaf_seeds = [fold_in(seed, leaf) for leaf in group.leaves]
     keys = [make_key(s, state.num_rounds, wire.rank()) for s in leaf_seeds]
     sizes = [round_up(values[leaf].size, group.block) for leaf in group.leaves]
@@ -269,7 +271,7 @@ def _encode_by_leaf(
 
 def _drop_if_late(values: Leaves, step: jax.Array, num_late: int, wire: Wire) -> Leaves:
     """Zeroes a straggler's values and scales the others, so the mean skips it."""
-    seed = wire.seed_for(Stream.LATENESS)
+    seed = wire.derive_seed(Stream.LATENESS)
     is_late = sample_late_members(step, num_late, seed, wire.size)[wire.rank()]
     scale = wire.size * (1 / (wire.size - num_late))
     return map_leaves(lambda v: jnp.where(is_late, 0, v * scale), values)

@@ -41,8 +41,8 @@ from diamond.compiler.exchange.contract import Compressor, Leaves
 from diamond.compiler.exchange.equations import format_sum
 from diamond.compiler.exchange.payloads.per_tensor import add_residual, zeros_like
 from diamond.compiler.exchange.payloads.sparse import (
-    largest_indices,
-    sparse_mean,
+    average_sparse,
+    find_largest_indices,
     zero_at,
 )
 from diamond.compiler.exchange.wire import Wire
@@ -77,9 +77,9 @@ def dgc(*, density: float = 0.001, momentum: float = 0.9) -> Compressor:
         del pattern
         momenta = jax.tree.map(lambda u, v: momentum * u + v, state.momentum, values)
         accumulated = add_residual(momenta, state.residual)
-        indices = largest_indices(accumulated, density)
+        indices = find_largest_indices(accumulated, density)
         residual = zero_at(accumulated, indices)
-        means = sparse_mean(accumulated, indices, wire)
+        means = average_sparse(accumulated, indices, wire)
         # Momentum factor masking: once a value is sent, its stale momentum must not
         # keep pushing in the same direction.
         return means, DgcState(zero_at(momenta, indices), residual)

@@ -44,10 +44,10 @@ from diamond.compiler.exchange.contract import Compressor, Leaves, map_with_inde
 from diamond.compiler.exchange.payloads.bucket import round_up
 from diamond.compiler.exchange.payloads.per_tensor import (
     add_residual,
+    average_in_one_message,
     gram_schmidt,
     matmul,
-    mean_in_one_message,
-    noise_matrix,
+    sample_matrix,
     zeros_like,
 )
 from diamond.compiler.exchange.wire import Wire
@@ -109,7 +109,7 @@ def gradiveq(
 
     def sample_columns(index: int, leaf: jax.Array) -> jax.Array:
         """Returns a leaf's initial basis: orthonormal noise, `[slice, keep]`."""
-        return gram_schmidt(noise_matrix(seed, index, (slice, keep), leaf.dtype))
+        return gram_schmidt(sample_matrix(seed, index, (slice, keep), leaf.dtype))
 
     def init(values: Leaves) -> GradiveqState:
         bases = jax.tree.map(
@@ -124,13 +124,13 @@ def gradiveq(
         """Refits the bases or sends coefficients, depending on `pattern`."""
         compensated = add_residual(values, state.residual)
         if pattern == FIT_BASIS:
-            means = mean_in_one_message(compensated, wire)
+            means = average_in_one_message(compensated, wire)
             initial = map_with_index(sample_columns, values)
             bases = jax.tree.map(_update_basis, means, state.bases, initial)
             # All values were sent uncompressed, so the residual is zero.
             return means, GradiveqState(bases, zeros_like(values) if feedback else None)
         coefficients = jax.tree.map(_encode, compensated, state.bases)
-        mean_coefficients = mean_in_one_message(coefficients, wire)
+        mean_coefficients = average_in_one_message(coefficients, wire)
         means = jax.tree.map(_decode, compensated, mean_coefficients, state.bases)
         if not feedback:
             return means, state

@@ -60,7 +60,7 @@ from diamond.compiler.exchange.payloads.compressed_mean import (
     compressed_mean,
 )
 from diamond.compiler.exchange.payloads.per_tensor import (
-    mean_in_one_message,
+    average_in_one_message,
     zeros_like,
 )
 from diamond.compiler.exchange.wire import Wire
@@ -120,7 +120,7 @@ def _make_warmup_stage(init: Callable[[Leaves], OneBitState], b1: float) -> Comp
         values: Leaves, state: OneBitState, wire: Wire, pattern: int
     ) -> tuple[Leaves, OneBitState]:
         del pattern
-        means = mean_in_one_message(values, wire)
+        means = average_in_one_message(values, wire)
         momentum = _update_momentum(state.momentum, means, b1)
         return means, OneBitState(momentum, state.residual)
 

@@ -40,10 +40,10 @@ from diamond.compiler.exchange.contract import (
 )
 from diamond.compiler.exchange.payloads.per_tensor import (
     add_residual,
+    average_in_one_message,
     gram_schmidt,
     matmul,
-    mean_in_one_message,
-    noise_matrix,
+    sample_matrix,
     zeros_like,
 )
 from diamond.compiler.exchange.wire import Wire
@@ -79,15 +79,15 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
         """Skips tensors for which the factors would not halve the traffic."""
         if len(shape) < 2:
             return skip_vectors(shape)
-        n, m = _matrix_shape(shape)
+        n, m = _choose_matrix_shape(shape)
         if 2 * min(rank, n, m) * (n + m) < n * m:
             return ""
         return f"less than twice as large as factors of rank {rank}"
 
     def init(values: Leaves) -> PowerSgdState:
         def init_factor(index: int, leaf: jax.Array) -> jax.Array:
-            n, m = _matrix_shape(leaf.shape)
-            return noise_matrix(seed, index, (m, min(rank, n, m)), leaf.dtype)
+            n, m = _choose_matrix_shape(leaf.shape)
+            return sample_matrix(seed, index, (m, min(rank, n, m)), leaf.dtype)
 
         right = map_with_index(init_factor, values)
         return PowerSgdState(right, zeros_like(values) if feedback else None)
@@ -98,19 +98,19 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
         """Runs one power iteration and returns the low-rank mean P Q^T."""
         del pattern
         matrices = jax.tree.map(
-            lambda v: v.reshape(_matrix_shape(v.shape)),
+            lambda v: v.reshape(_choose_matrix_shape(v.shape)),
             add_residual(values, state.residual),
         )
         # The first all-reduce yields P, `[n, r]`, and the second Q, `[m, r]`.
         products = jax.tree.map(matmul, matrices, state.right_factors)
-        left = jax.tree.map(gram_schmidt, mean_in_one_message(products, wire))
+        left = jax.tree.map(gram_schmidt, average_in_one_message(products, wire))
         local_right = jax.tree.map(lambda v, p: matmul(v.T, p), matrices, left)
         # A zero column of P would zero the same column of Q for all later iterations,
         # so keep the previous column in that case.
         right = jax.tree.map(
             lambda p, q, old_q: jnp.where(jnp.any(p != 0, axis=0), q, old_q),
             left,
-            mean_in_one_message(local_right, wire),
+            average_in_one_message(local_right, wire),
             state.right_factors,
         )
         means = jax.tree.map(_reconstruct, left, right, values)
@@ -130,7 +130,7 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
     )
 
 
-def _matrix_shape(shape: Shape) -> tuple[int, int]:
+def _choose_matrix_shape(shape: Shape) -> tuple[int, int]:
     """Returns the most nearly square `(n, m)` obtainable by merging adjacent dims."""
     splits = range(1, len(shape))
     shapes = [(math.prod(shape[:dim]), math.prod(shape[dim:])) for dim in splits]

@@ -32,7 +32,7 @@ import jax.numpy as jnp
 from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.contract import Codec
-from diamond.compiler.exchange.payloads.finite_sums import power_of_two_below
+from diamond.compiler.exchange.payloads.finite_sums import floor_to_power_of_two
 from diamond.compiler.exchange.payloads.integers import (
     SMALLEST_SCALE,
     max_abs,
@@ -75,7 +75,7 @@ def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
     def encode(vector: jax.Array, key: jax.Array) -> QsgdPayload:
         buckets = vector.reshape(-1, bucket)
         # Scale by a power of two first, because the squares of large values overflow.
-        unit = power_of_two_below(max_abs(buckets))
+        unit = floor_to_power_of_two(max_abs(buckets))
         scaled = buckets * (1 / unit)[:, None]
         norms = (jnp.sqrt(sum_blocks(scaled * scaled)) * unit).astype(jnp.float32)
         # Clamp a norm that overflows fp32 although the bucket's values are finite.

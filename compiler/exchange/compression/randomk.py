@@ -29,13 +29,13 @@ import jax.numpy as jnp
 from diamond.compiler.exchange.contract import Compressor, Leaves, map_with_index
 from diamond.compiler.exchange.payloads.per_tensor import (
     add_residual,
-    mean_in_one_message,
+    average_in_one_message,
     zeros_like,
 )
 from diamond.compiler.exchange.payloads.sparse import (
     count_selected,
-    scatter,
-    take,
+    scatter_flat,
+    take_flat,
     zero_at,
 )
 from diamond.compiler.exchange.wire import Wire
@@ -73,7 +73,7 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
 
     def select(leaf: jax.Array, indices: jax.Array) -> jax.Array:
         """Returns the k values to send, scaled up if the others are dropped."""
-        selected = take(leaf, indices)
+        selected = take_flat(leaf, indices)
         return selected if feedback else selected * (leaf.size / selected.size)
 
     def mean(
@@ -82,17 +82,17 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
         """Averages a fresh random subset of each leaf over the wire's axis."""
         del pattern
         compensated = add_residual(values, state.residual)
-        seed = wire.seed_for(Stream.INDICES)
+        seed = wire.derive_seed(Stream.INDICES)
 
-        def sample_indices(leaf_index: int, leaf: jax.Array) -> jax.Array:
+        def sample_leaf_indices(leaf_index: int, leaf: jax.Array) -> jax.Array:
             # All members use the same key, so the indices need not be sent.
             key = make_key(fold_in(seed, leaf_index), state.num_rounds, member=0)
-            return random_indices(key, count_selected(density, leaf.size), leaf.size)
+            return sample_indices(key, count_selected(density, leaf.size), leaf.size)
 
-        indices = map_with_index(sample_indices, compensated)
+        indices = map_with_index(sample_leaf_indices, compensated)
         selected = jax.tree.map(select, compensated, indices)
-        selected_means = mean_in_one_message(selected, wire)
-        means = jax.tree.map(scatter, selected_means, indices, compensated)
+        selected_means = average_in_one_message(selected, wire)
+        means = jax.tree.map(scatter_flat, selected_means, indices, compensated)
         residual = zero_at(compensated, indices) if feedback else None
         return means, RandomKState(residual, state.num_rounds + 1)
 
@@ -105,14 +105,14 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
     )
 
 
-def random_indices(key: jax.Array, k: int, size: int) -> jax.Array:
+def sample_indices(key: jax.Array, k: int, size: int) -> jax.Array:
     """Samples `k` distinct indices from `range(size)`, as `int32[k]`.
 
     Picks one index in each of k equal strata, then rotates all by a random offset.
     Every index is equally likely, and unlike a permutation this needs no sort.
 
     Example:
-        >>> indices = random_indices(make_key(1, 0, 0), 3, 10)
+        >>> indices = sample_indices(make_key(1, 0, 0), 3, 10)
         >>> len(set(indices.tolist())), all(0 <= index < 10 for index in indices)
         (3, True)
     """

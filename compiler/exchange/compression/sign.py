@@ -31,7 +31,7 @@ import jax.numpy as jnp
 from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.contract import Codec, skip_smaller_than
-from diamond.compiler.exchange.payloads.finite_sums import overflow_safe_scale
+from diamond.compiler.exchange.payloads.finite_sums import make_prescale
 from diamond.compiler.exchange.payloads.integers import (
     SMALLEST_SCALE,
     pack,
@@ -78,7 +78,7 @@ def _make_codec(block: int, feedback: bool, counts: jax.Array | None) -> Codec:
             block if counts is None else jnp.maximum(counts, 1).astype(vector.dtype)
         )
         # Scale down by a power of two before summing, so that the sum cannot overflow.
-        prescale, power = overflow_safe_scale(block)
+        prescale, power = make_prescale(block)
         scales = sum_blocks(jnp.abs(blocks) * prescale) * (power * (1 / num_values))
         scales = scales.astype(jnp.float32)
         return blocks >= 0, jnp.where(scales < SMALLEST_SCALE, 0, scales)

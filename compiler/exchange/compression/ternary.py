@@ -35,7 +35,7 @@ from diamond.compiler.exchange.contract import (
 )
 from diamond.compiler.exchange.payloads import integers
 from diamond.compiler.exchange.payloads.bucket import ravel
-from diamond.compiler.exchange.payloads.finite_sums import power_of_two_below
+from diamond.compiler.exchange.payloads.finite_sums import floor_to_power_of_two
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Route
 from diamond.compiler.random_bits import Stream, fold_in, make_key, uniform
@@ -71,11 +71,11 @@ def ternary(*, clip: float = 2.5, num_members: int) -> Compressor:
     ) -> tuple[Leaves, TernaryState]:
         """Agrees on the scales, then sums the members' sampled codes."""
         del pattern
-        scales = _shared_scales(values, clip, wire)
+        scales = _agree_on_scales(values, clip, wire)
         codes = _sample_codes(values, scales, state.num_rounds, wire)
         num_chunks = 1 if route == "gather" else wire.size
         # Pad so that every chunk fills a whole number of bytes.
-        vector, unravel = ravel(codes, chunks=_CODES_PER_BYTE * num_chunks)
+        vector, unravel = ravel(codes, num_chunks=_CODES_PER_BYTE * num_chunks)
         totals = _sum_codes(vector.reshape(num_chunks, -1), wire)
         means = jax.tree.map(
             lambda total, s: total.astype(s.dtype) * (s * (1 / wire.size)),
@@ -93,10 +93,10 @@ def ternary(*, clip: float = 2.5, num_members: int) -> Compressor:
     )
 
 
-def _shared_scales(values: Leaves, clip: float, wire: Wire) -> Leaves:
+def _agree_on_scales(values: Leaves, clip: float, wire: Wire) -> Leaves:
     """Returns each leaf's scalar s, maximized over the members in one collective."""
     leaves, treedef = jax.tree.flatten(values)
-    maxima = [_clipped_max(leaf, clip) for leaf in leaves]
+    maxima = [_compute_local_scale(leaf, clip) for leaf in leaves]
     scales = jnp.stack(maxima).astype(jnp.float32)
     # Not every backend propagates NaN through a maximum, but all propagate infinity.
     shared = wire.max(jnp.where(jnp.isnan(scales), jnp.inf, scales))
@@ -104,14 +104,14 @@ def _shared_scales(values: Leaves, clip: float, wire: Wire) -> Leaves:
     return list(jax.tree.unflatten(treedef, leaf_scales))
 
 
-def _clipped_max(leaf: jax.Array, clip: float) -> jax.Array:
+def _compute_local_scale(leaf: jax.Array, clip: float) -> jax.Array:
     """Returns s_i, the largest magnitude in a leaf after clipping."""
     largest = jnp.max(jnp.abs(leaf))
     if not clip:
         return largest
     inverse_size = 1 / leaf.size
     # Scale by a power of two first, because the squares of large values overflow.
-    unit = power_of_two_below(largest)
+    unit = floor_to_power_of_two(largest)
     scaled = leaf * (1 / unit)
     centred = scaled - jnp.sum(scaled) * inverse_size
     sigma = jnp.sqrt(jnp.sum(centred * centred) * inverse_size) * unit
@@ -122,14 +122,14 @@ def _sample_codes(
     values: Leaves, scales: Leaves, num_rounds: jax.Array, wire: Wire
 ) -> Leaves:
     """Samples an int8 code of -1, 0 or 1 for each value."""
-    seed = wire.seed_for(Stream.TERNARIES)
+    seed = wire.derive_seed(Stream.TERNARIES)
 
     def sample(index: int, leaf: jax.Array) -> jax.Array:
         scale = scales[index]
         key = make_key(fold_in(seed, index), num_rounds, wire.rank())
         threshold = uniform(key, leaf.shape).astype(leaf.dtype)
         # Divide in two steps, because the reciprocal of a huge scale underflows to 0.
-        prescale = 1 / power_of_two_below(scale)
+        prescale = 1 / floor_to_power_of_two(scale)
         inverse = 1 / jnp.where(scale == 0, 1, scale * prescale)
         probability = jnp.abs(jnp.clip(leaf, -scale, scale)) * prescale * inverse
         return jnp.where(threshold < probability, jnp.sign(leaf), 0).astype(jnp.int8)

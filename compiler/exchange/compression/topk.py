@@ -27,8 +27,8 @@ from typing import NamedTuple
 from diamond.compiler.exchange.contract import Compressor, Leaves
 from diamond.compiler.exchange.payloads.per_tensor import add_residual, zeros_like
 from diamond.compiler.exchange.payloads.sparse import (
-    largest_indices,
-    sparse_mean,
+    average_sparse,
+    find_largest_indices,
     zero_at,
 )
 from diamond.compiler.exchange.wire import Wire
@@ -64,9 +64,9 @@ def topk(*, density: float = 0.01, feedback: bool = True) -> Compressor:
         del pattern
         compensated = add_residual(values, state.residual)
         # Select after adding the residual, so that small values eventually get sent.
-        indices = largest_indices(compensated, density)
+        indices = find_largest_indices(compensated, density)
         residual = zero_at(compensated, indices) if feedback else None
-        return sparse_mean(compensated, indices, wire), TopKState(residual)
+        return average_sparse(compensated, indices, wire), TopKState(residual)
 
     # Equations for display. The caller substitutes the input {x} and the output {y}.
     selection = f"the largest {density:g} of each tensor, 0 elsewhere"

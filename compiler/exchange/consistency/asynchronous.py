@@ -34,8 +34,8 @@ from diamond.compiler.exchange.equations import format_sum
 from diamond.compiler.exchange.staleness import (
     DelayDistribution,
     Versions,
-    leaf_at_age,
     make_stale_rule,
+    read_version,
 )
 from diamond.compiler.exchange.wire import Wire
 
@@ -58,9 +58,9 @@ def asynchronous(
         wire: The replica axis, whose rank gives each replica different delays.
 
     Example:
-        >>> from diamond.compiler.exchange.staleness import make_distribution
+        >>> from diamond.compiler.exchange.staleness import make_delay_distribution
         >>> from diamond.compiler.exchange.wire import mesh_wire
-        >>> delays = make_distribution(
+        >>> delays = make_delay_distribution(
         ...     distribution="uniform", mean=1.0, seed=0, bound=2
         ... )
         >>> wire = mesh_wire("host", 4)
@@ -74,7 +74,7 @@ def asynchronous(
             return params
         age = distribution.sample(state.clock, wire)
         return [
-            leaf_at_age(leaf, past, state.clock, age)
+            read_version(leaf, past, state.clock, age)
             for leaf, past in zip(params, state.past, strict=True)
         ]
 

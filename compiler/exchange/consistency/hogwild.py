@@ -28,7 +28,7 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves, Rule
-from diamond.compiler.exchange.staleness import Versions, leaf_at_age, make_stale_rule
+from diamond.compiler.exchange.staleness import Versions, make_stale_rule, read_version
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.random_bits import Stream, fold_in, make_key, uniform, uniform_at
 
@@ -55,7 +55,7 @@ def hogwild(
 
     def sample_ages(index: int, leaf: jax.Array, clock: jax.Array) -> jax.Array:
         """Samples the staleness of every coordinate of one leaf."""
-        seed = fold_in(wire.seed_for(Stream.AGES), index)
+        seed = fold_in(wire.derive_seed(Stream.AGES), index)
         key = make_key(seed, clock, wire.rank())
         # Index the noise by global position, so that sharding does not change ages.
         if global_positions is not None:
@@ -71,7 +71,7 @@ def hogwild(
         if state.past is None:
             return params
         return [
-            leaf_at_age(leaf, past, state.clock, sample_ages(index, leaf, state.clock))
+            read_version(leaf, past, state.clock, sample_ages(index, leaf, state.clock))
             for index, (leaf, past) in enumerate(zip(params, state.past, strict=True))
         ]
 

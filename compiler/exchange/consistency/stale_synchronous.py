@@ -58,9 +58,9 @@ def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
         wire: The replica axis, which provides N and this replica's rank.
 
     Example:
-        >>> from diamond.compiler.exchange.staleness import make_distribution
+        >>> from diamond.compiler.exchange.staleness import make_delay_distribution
         >>> from diamond.compiler.exchange.wire import mesh_wire
-        >>> delays = make_distribution(
+        >>> delays = make_delay_distribution(
         ...     distribution="uniform", mean=1.0, seed=0, bound=3
         ... )
         >>> stale_synchronous(distribution=delays, wire=mesh_wire("host", 4)).is_shared

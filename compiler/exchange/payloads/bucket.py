@@ -35,30 +35,30 @@ class Bucket(NamedTuple):
     Attributes:
         shapes: Shape of each leaf, in the tree's order.
         block: Alignment in elements. Each leaf is zero-padded to a multiple of this.
-        elements: Length of the vector, padding included.
+        size: Length of the vector, padding included.
     """
 
     shapes: tuple[tuple[int, ...], ...]
     block: int
-    elements: int
+    size: int
 
 
 def make_bucket(
-    shapes: tuple[tuple[int, ...], ...], *, block: int, chunks: int = 1
+    shapes: tuple[tuple[int, ...], ...], *, block: int, num_chunks: int = 1
 ) -> Bucket:
     """Computes the layout for leaves of the given shapes.
 
     Args:
         shapes: Shape of each leaf, in pytree order.
         block: Alignment of each leaf, in elements.
-        chunks: Number of equal, block-aligned chunks that the vector must split into.
+        num_chunks: Number of equal, block-aligned chunks that the vector splits into.
 
     Example:
-        >>> make_bucket(((3,), (2, 5)), block=4, chunks=3).elements
+        >>> make_bucket(((3,), (2, 5)), block=4, num_chunks=3).size
         24
     """
     padded_size = sum(round_up(math.prod(shape), block) for shape in shapes)
-    return Bucket(shapes, block, round_up(padded_size, block * chunks))
+    return Bucket(shapes, block, round_up(padded_size, block * num_chunks))
 
 
 def count_block_values(bucket: Bucket, block: int) -> jax.Array | None:
@@ -69,7 +69,7 @@ def count_block_values(bucket: Bucket, block: int) -> jax.Array | None:
         block: Block size, which must divide `bucket.block`.
 
     Returns:
-        `int32[bucket.elements / block]`, or None if all blocks are full. Blocks of pure
+        `int32[bucket.size / block]`, or None if all blocks are full. Blocks of pure
         padding count as full, because `unpack` discards them.
 
     Example:
@@ -87,19 +87,19 @@ def count_block_values(bucket: Bucket, block: int) -> jax.Array | None:
         start += round_up(math.prod(shape), bucket.block) // block
     if not partial_blocks:
         return None
-    full_counts = jnp.full(bucket.elements // block, block, jnp.int32)
+    full_counts = jnp.full(bucket.size // block, block, jnp.int32)
     return full_counts.at[jnp.array(partial_blocks)].set(jnp.array(counts, jnp.int32))
 
 
 def pack(tree: Any, bucket: Bucket) -> jax.Array:
-    """Concatenates the leaves of a non-empty pytree into `[bucket.elements]`."""
+    """Concatenates the leaves of a non-empty pytree into `[bucket.size]`."""
     pieces = []
     length = 0
     for leaf in jax.tree.leaves(tree):
         size = round_up(leaf.size, bucket.block)
         pieces.append(jnp.pad(leaf.reshape(-1), (0, size - leaf.size)))
         length += size
-    pieces.append(jnp.zeros(bucket.elements - length, pieces[0].dtype))
+    pieces.append(jnp.zeros(bucket.size - length, pieces[0].dtype))
     return jnp.concatenate(pieces)
 
 
@@ -115,7 +115,7 @@ def unpack(vector: jax.Array, bucket: Bucket, template: T) -> T:
 
 
 def ravel(
-    tree: T, *, block: int = 1, chunks: int = 1
+    tree: T, *, block: int = 1, num_chunks: int = 1
 ) -> tuple[jax.Array, Callable[[jax.Array], T]]:
     """Packs a non-empty pytree into a vector; see `make_bucket` for the options.
 
@@ -123,10 +123,10 @@ def ravel(
         The vector, and a function that unpacks any vector of that length into a pytree
         shaped like `tree`.
     """
-    bucket = make_bucket(leaf_shapes(tree), block=block, chunks=chunks)
+    bucket = make_bucket(get_leaf_shapes(tree), block=block, num_chunks=num_chunks)
     return pack(tree, bucket), lambda vector: unpack(vector, bucket, tree)
 
 
-def leaf_shapes(tree: Any) -> tuple[tuple[int, ...], ...]:
+def get_leaf_shapes(tree: Any) -> tuple[tuple[int, ...], ...]:
     """Returns the shapes of a tree's leaves, in the tree's order."""
     return tuple(tuple(leaf.shape) for leaf in jax.tree.leaves(tree))

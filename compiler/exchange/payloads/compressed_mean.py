@@ -42,20 +42,20 @@ from diamond.compiler.exchange.contract import (
 from diamond.compiler.exchange.payloads.bucket import (
     Bucket,
     count_block_values,
-    leaf_shapes,
+    get_leaf_shapes,
     make_bucket,
     pack,
     unpack,
 )
-from diamond.compiler.exchange.payloads.finite_sums import overflow_safe_scale
-from diamond.compiler.exchange.payloads.uncompressed import uncompressed_mean
+from diamond.compiler.exchange.payloads.finite_sums import make_prescale
+from diamond.compiler.exchange.payloads.uncompressed import average_uncompressed
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Route
 from diamond.compiler.random_bits import Stream, make_key
 
 # Unrolling the loop over members lets XLA fuse the additions. The limit bounds the
 # program size on large axes.
-MAX_UNROLLED = 16
+MAX_UNROLLED_MEMBERS = 16
 
 
 class FeedbackState(NamedTuple):
@@ -83,16 +83,21 @@ def compressed_mean(codec: Codec, num_members: int) -> Compressor:
     if route == "sum":
         return Compressor(
             init=lambda values: (),
-            mean=lambda values, _, wire, pattern: (uncompressed_mean(values, wire), ()),
+            mean=lambda values, _, wire, pattern: (
+                average_uncompressed(values, wire),
+                (),
+            ),
             equations=("{y} = mean of {x}",),
             route="sum",
             reason=reason,
             is_exact=True,
         )
-    chunks = num_members if route == "two_phase" else 1
+    num_chunks = num_members if route == "two_phase" else 1
 
     def make_layout(values: Leaves) -> Bucket:
-        return make_bucket(leaf_shapes(values), block=codec.block, chunks=chunks)
+        return make_bucket(
+            get_leaf_shapes(values), block=codec.block, num_chunks=num_chunks
+        )
 
     def init(values: Leaves) -> FeedbackState:
         """Allocates only the residuals and the counter that the codec needs."""
@@ -100,7 +105,7 @@ def compressed_mean(codec: Codec, num_members: int) -> Compressor:
         if not codec.feedback:
             return FeedbackState(None, None, num_rounds)
         dtype = jax.tree.leaves(values)[0].dtype
-        worker = jnp.zeros(make_layout(values).elements, dtype)
+        worker = jnp.zeros(make_layout(values).size, dtype)
         server = None
         if route == "two_phase":
             server = jnp.zeros(len(worker) // num_members, dtype)
@@ -113,10 +118,10 @@ def compressed_mean(codec: Codec, num_members: int) -> Compressor:
         del pattern
         bucket = make_layout(values)
         dtype = jax.tree.leaves(values)[0].dtype
-        counts = block_counts(codec, bucket)
+        counts = find_block_counts(codec, bucket)
         vector_codec = with_block_counts(codec, counts)
         vector = pack(values, bucket)
-        key = rounding_key(state.num_rounds, wire)
+        key = make_rounding_key(state.num_rounds, wire)
         payload, worker = encode_with_residual(vector, state.worker, vector_codec, key)
         if route == "gather":
             payloads = jax.tree.map(wire.all_gather, payload)
@@ -128,7 +133,7 @@ def compressed_mean(codec: Codec, num_members: int) -> Compressor:
             )
             # Offset the rank, so that the server's rounding noise is independent of
             # every worker's.
-            key = rounding_key(state.num_rounds, wire, offset=num_members)
+            key = make_rounding_key(state.num_rounds, wire, offset=num_members)
             payload, server = encode_with_residual(
                 chunk, state.server, chunk_codec, key
             )
@@ -148,13 +153,13 @@ def compressed_mean(codec: Codec, num_members: int) -> Compressor:
     )
 
 
-def block_counts(codec: Codec, bucket: Bucket) -> jax.Array | None:
+def find_block_counts(codec: Codec, bucket: Bucket) -> jax.Array | None:
     """Counts the non-padding values per block, or returns None if not needed."""
     return count_block_values(bucket, codec.block) if codec.with_counts else None
 
 
 def with_block_counts(codec: Codec, counts: jax.Array | None) -> Codec:
-    """Specializes a codec to the result of `block_counts`."""
+    """Specializes a codec to the result of `find_block_counts`."""
     if codec.with_counts is None or counts is None:
         return codec
     return codec.with_counts(counts)
@@ -174,7 +179,7 @@ def encode_with_residual(
         vector: `[n]`, the values to send.
         residual: `[n]`, error carried over from earlier calls, or None for no feedback.
         codec: Encoding whose block size divides n.
-        key: Key for stochastic rounding, from `rounding_key`.
+        key: Key for stochastic rounding, from `make_rounding_key`.
 
     Returns:
         The payload of `vector + residual`, and the new residual (or None).
@@ -199,7 +204,7 @@ def average_local_chunk(
 
     Args:
         payload: This member's encoded vector, divisible into `wire.size` chunks.
-        counts: Result of `block_counts` for the full vector.
+        counts: Result of `find_block_counts` for the full vector.
         codec: Codec that produced the payload, before `with_block_counts`.
         wire: Collectives over the axis.
         dtype: Dtype to decode and accumulate in.
@@ -224,7 +229,7 @@ def average_payloads(
 
     The sum runs in rank order, so every member computes a bitwise identical result.
     """
-    prescale, power = overflow_safe_scale(num_members)
+    prescale, power = make_prescale(num_members)
 
     def add(total: jax.Array, payload: Payload) -> tuple[jax.Array, None]:
         return total + codec.decode(payload, dtype) * prescale, None
@@ -232,7 +237,9 @@ def average_payloads(
     # Decoding inside the scan avoids materializing all decoded vectors.
     first = codec.decode(jax.tree.map(lambda part: part[0], payloads), dtype) * prescale
     rest = jax.tree.map(lambda part: part[1:], payloads)
-    total, _ = jax.lax.scan(add, first, rest, unroll=min(num_members, MAX_UNROLLED))
+    total, _ = jax.lax.scan(
+        add, first, rest, unroll=min(num_members, MAX_UNROLLED_MEMBERS)
+    )
     return (total * (power * (1 / num_members))).astype(dtype)
 
 
@@ -249,7 +256,7 @@ def _choose_route(codec: Codec, num_members: int) -> tuple[Route, str]:
     return "two_phase", f"an all-reduce cannot sum encoded values; {saving}"
 
 
-def rounding_key(
+def make_rounding_key(
     num_rounds: jax.Array | None, wire: Wire, offset: int = 0
 ) -> jax.Array:
     """Returns this member's stochastic-rounding key for the current exchange.
@@ -262,7 +269,7 @@ def rounding_key(
     """
     if num_rounds is None:
         return jnp.zeros((), jnp.uint32)
-    return make_key(wire.seed_for(Stream.ROUNDING), num_rounds, wire.rank() + offset)
+    return make_key(wire.derive_seed(Stream.ROUNDING), num_rounds, wire.rank() + offset)
 
 
 def _format_equations(codec: Codec, route: Route) -> tuple[str, ...]:

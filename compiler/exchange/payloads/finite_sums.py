@@ -10,14 +10,14 @@ import jax
 import jax.numpy as jnp
 
 
-def overflow_safe_scale(num_terms: int) -> tuple[jax.Array, float]:
+def make_prescale(num_terms: int) -> tuple[jax.Array, float]:
     """Returns `(1 / p, p)`, where p is the smallest power of two >= `num_terms`.
 
     Multiply each term by `1 / p`, so that the sum cannot exceed the largest term in
     magnitude. Then multiply the sum by `p / num_terms` to get the mean.
 
     Example:
-        >>> overflow_safe_scale(3)
+        >>> make_prescale(3)
         (Array(0.25, dtype=float32), 4.0)
     """
     power = 2.0 ** (num_terms - 1).bit_length()
@@ -26,7 +26,7 @@ def overflow_safe_scale(num_terms: int) -> tuple[jax.Array, float]:
     return jax.lax.optimization_barrier(jnp.float32(1 / power)), power
 
 
-def power_of_two_below(magnitudes: jax.Array) -> jax.Array:
+def floor_to_power_of_two(magnitudes: jax.Array) -> jax.Array:
     """Rounds magnitudes down to a power of two, for use as a safe divisor.
 
     Args:
@@ -37,7 +37,7 @@ def power_of_two_below(magnitudes: jax.Array) -> jax.Array:
         inputs that are zero, subnormal, infinite or NaN in float32.
 
     Example:
-        >>> power_of_two_below(jnp.array([1.0, 3.9, 0.0])).tolist()
+        >>> floor_to_power_of_two(jnp.array([1.0, 3.9, 0.0])).tolist()
         [1.0, 2.0, 1.0]
     """
     # Clearing the sign and mantissa bits of a float32 leaves 2^exponent.

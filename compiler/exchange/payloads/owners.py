@@ -31,10 +31,10 @@ def send_to_owners(rows: jax.Array, wire: Wire) -> jax.Array:
     num_members, rank = wire.size, wire.rank()
     if len(rows) == num_members:
         return wire.all_to_all(rows)
-    received = [_clamped_row(rows, rank)]
+    received = [_get_clamped_row(rows, rank)]
     for hop in range(1, num_members):
         pairs: Pairs = tuple(((j - hop) % num_members, j) for j in range(len(rows)))
-        row = _clamped_row(rows, (rank + hop) % num_members)
+        row = _get_clamped_row(rows, (rank + hop) % num_members)
         received.append(wire.permute(row, pairs))
     # Hop h came from member `rank - h`. Reorder the rows by sender.
     return jnp.stack(received)[(rank - jnp.arange(num_members)) % num_members]
@@ -59,7 +59,7 @@ def select_local_row(rows: jax.Array, wire: Wire) -> jax.Array:
     """Returns this member's row of `[S, m]`, or zeros if it is not an owner."""
     if len(rows) == wire.size:
         return rows[wire.rank()]
-    return zero_unless_owner(_clamped_row(rows, wire.rank()), len(rows), wire)
+    return zero_unless_owner(_get_clamped_row(rows, wire.rank()), len(rows), wire)
 
 
 def zero_unless_owner(shard: jax.Array, num_owners: int, wire: Wire) -> jax.Array:
@@ -69,6 +69,6 @@ def zero_unless_owner(shard: jax.Array, num_owners: int, wire: Wire) -> jax.Arra
     return jnp.where(wire.rank() < num_owners, shard, 0)
 
 
-def _clamped_row(rows: jax.Array, rank: jax.Array) -> jax.Array:
+def _get_clamped_row(rows: jax.Array, rank: jax.Array) -> jax.Array:
     """Returns `rows[rank]`, or the last row as a placeholder for a non-owner."""
     return rows[jnp.minimum(rank, len(rows) - 1)]

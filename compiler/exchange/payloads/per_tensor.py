@@ -13,7 +13,7 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves, map_leaves
 from diamond.compiler.exchange.payloads.bucket import ravel
-from diamond.compiler.exchange.payloads.uncompressed import uncompressed_mean
+from diamond.compiler.exchange.payloads.uncompressed import average_uncompressed
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.random_bits import fold_in, make_key, uniform
 
@@ -35,10 +35,10 @@ def add_residual(values: Leaves, residual: Leaves | None) -> Leaves:
     return map_leaves(lambda v, e: v + e, values, residual)
 
 
-def mean_in_one_message(values: Leaves, wire: Wire) -> Leaves:
+def average_in_one_message(values: Leaves, wire: Wire) -> Leaves:
     """Averages all leaves over the wire's mesh axis with a single all-reduce."""
     vector, unravel = ravel(values)
-    [mean] = uncompressed_mean([vector], wire)
+    [mean] = average_uncompressed([vector], wire)
     return unravel(mean)
 
 
@@ -59,13 +59,13 @@ def gram_schmidt(matrix: jax.Array) -> jax.Array:
                [0., 0., 1.]], dtype=float32)
     """
     # A column counts as dependent if projection shrinks it by a factor of sqrt(eps).
-    min_norms = math.sqrt(jnp.finfo(matrix.dtype).eps) * _column_norms(matrix)
+    min_norms = math.sqrt(jnp.finfo(matrix.dtype).eps) * _compute_column_norms(matrix)
     indices = jnp.arange(matrix.shape[1])
 
     def normalize_column(index: int, columns: jax.Array) -> jax.Array:
         """Normalizes one column and projects it out of all later columns."""
         column = jax.lax.dynamic_slice_in_dim(columns, index, 1, axis=1)
-        norm = _column_norms(column)
+        norm = _compute_column_norms(column)
         # Without the finiteness test, inf <= inf would zero an overflow and hide it.
         is_dependent = (norm <= min_norms[index]) & jnp.isfinite(norm)
         inverse = 1 / jnp.where(is_dependent, 1, norm)
@@ -81,18 +81,18 @@ def gram_schmidt(matrix: jax.Array) -> jax.Array:
     return orthonormal
 
 
-def noise_matrix(
+def sample_matrix(
     seed: int, leaf_index: int, shape: tuple[int, int], dtype: jnp.dtype
 ) -> jax.Array:
     """Samples a matrix uniformly from [-1, 1), determined by a seed and a leaf index.
 
     Example:
-        >>> noise_matrix(1, 0, (3, 2), jnp.float32).shape
+        >>> sample_matrix(1, 0, (3, 2), jnp.float32).shape
         (3, 2)
     """
     key = make_key(fold_in(seed, leaf_index), 0, 0)
     return 2 * uniform(key, shape).astype(dtype) - 1
 
 
-def _column_norms(matrix: jax.Array) -> jax.Array:
+def _compute_column_norms(matrix: jax.Array) -> jax.Array:
     return jnp.sqrt(jnp.sum(matrix * matrix, axis=0))

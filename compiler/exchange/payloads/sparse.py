@@ -10,8 +10,8 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves, map_leaves
 from diamond.compiler.exchange.payloads.bucket import ravel
-from diamond.compiler.exchange.payloads.compressed_mean import MAX_UNROLLED
-from diamond.compiler.exchange.payloads.finite_sums import overflow_safe_scale
+from diamond.compiler.exchange.payloads.compressed_mean import MAX_UNROLLED_MEMBERS
+from diamond.compiler.exchange.payloads.finite_sums import make_prescale
 from diamond.compiler.exchange.wire import Wire
 
 
@@ -25,13 +25,13 @@ def count_selected(density: float, size: int) -> int:
     return max(1, round(density * size))
 
 
-def largest_indices(values: Leaves, density: float) -> Leaves:
+def find_largest_indices(values: Leaves, density: float) -> Leaves:
     """Returns the flat indices of each leaf's k largest magnitudes, `int32[k]`.
 
     Ties go to the lower index. NaN ranks highest, so divergence is not hidden.
 
     Example:
-        >>> largest_indices([jnp.array([1.0, -3.0, 3.0, 0.0])], 0.5)
+        >>> find_largest_indices([jnp.array([1.0, -3.0, 3.0, 0.0])], 0.5)
         [Array([1, 2], dtype=int32)]
     """
 
@@ -42,7 +42,7 @@ def largest_indices(values: Leaves, density: float) -> Leaves:
     return map_leaves(find_largest, values)
 
 
-def take(leaf: jax.Array, indices: jax.Array) -> jax.Array:
+def take_flat(leaf: jax.Array, indices: jax.Array) -> jax.Array:
     """Returns the values of a leaf at the given flat indices."""
     return leaf.reshape(-1)[indices]
 
@@ -62,13 +62,15 @@ def zero_at(values: Leaves, indices: Leaves) -> Leaves:
     return map_leaves(clear, values, indices)
 
 
-def scatter(values: jax.Array, indices: jax.Array, template: jax.Array) -> jax.Array:
+def scatter_flat(
+    values: jax.Array, indices: jax.Array, template: jax.Array
+) -> jax.Array:
     """Scatters values to unique flat indices of a zero array shaped like `template`."""
     flat = jnp.zeros(template.size, values.dtype)
     return flat.at[indices].set(values, unique_indices=True).reshape(template.shape)
 
 
-def sparse_mean(values: Leaves, indices: Leaves, wire: Wire) -> Leaves:
+def average_sparse(values: Leaves, indices: Leaves, wire: Wire) -> Leaves:
     """Averages sparse tensors whose indices differ between the members of an axis.
 
     Must run inside `shard_map`. Uses two all-gathers in total, one for the values of
@@ -82,8 +84,8 @@ def sparse_mean(values: Leaves, indices: Leaves, wire: Wire) -> Leaves:
     Returns:
         Dense means shaped like `values`, in which unsent values count as zero.
     """
-    prescale, power = overflow_safe_scale(wire.size)
-    selected = jax.tree.map(take, values, indices)
+    prescale, power = make_prescale(wire.size)
+    selected = jax.tree.map(take_flat, values, indices)
     packed_values, unravel = ravel(selected)
     packed_indices, _ = ravel(indices)
     # Both arrays have shape [num_members, sum of k over leaves].
@@ -102,7 +104,7 @@ def sparse_mean(values: Leaves, indices: Leaves, wire: Wire) -> Leaves:
     # Accumulate one member at a time, so each scatter has unique indices. A single
     # scatter would add duplicates in a backend-dependent order.
     zeros = jax.tree.map(lambda leaf: jnp.zeros(leaf.size, leaf.dtype), values)
-    unroll = min(wire.size, MAX_UNROLLED)
+    unroll = min(wire.size, MAX_UNROLLED_MEMBERS)
     total, _ = jax.lax.scan(add, zeros, payloads, unroll=unroll)
     scale = power * (1 / wire.size)
     return map_leaves(

@@ -2,7 +2,7 @@
 
 A tensor is exempt if its path matches one of the user's `exclude` globs, or if the
 compressor skips its shape. Most compressors skip biases and norm scales, which are
-cheap to send and sensitive to error. `leave_uncompressed` wraps a compressor much as
+cheap to send and sensitive to error. `exempt_leaves` wraps a compressor much as
 `optax.masked` wraps an optimizer: the compressor sees None for each exempt leaf.
 """
 
@@ -37,7 +37,7 @@ class DenseMomentum(NamedTuple):
     inner_state: State
 
 
-def uncompressed_mean(values: Leaves, wire: Wire) -> Leaves:
+def average_uncompressed(values: Leaves, wire: Wire) -> Leaves:
     """Averages leaves over the wire's mesh axis, keeping their dtypes."""
     # Unlike `pmean`, divide first, so that the sum cannot overflow.
     return list(wire.sum(map_leaves(lambda leaf: leaf * (1 / wire.size), values)))
@@ -73,7 +73,7 @@ def find_uncompressed(
     return reasons
 
 
-def leave_uncompressed(
+def exempt_leaves(
     compressor: Compressor, reasons: Mapping[int, str], num_leaves: int
 ) -> Compressor:
     """Wraps a compressor so that exempt leaves are averaged exactly.
@@ -101,7 +101,7 @@ def leave_uncompressed(
         values: Leaves, state: State, wire: Wire, pattern: int
     ) -> tuple[Leaves, State]:
         inner_state = state.inner_state if decay else state
-        exact_means = uncompressed_mean(select_leaves(values, uncompressed), wire)
+        exact_means = average_uncompressed(select_leaves(values, uncompressed), wire)
         lossy_means = [None] * num_leaves
         if compresses_any:
             lossy_means, inner_state = compressor.mean(

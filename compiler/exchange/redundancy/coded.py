@@ -52,29 +52,30 @@ class CodedState(NamedTuple):
     clock: jax.Array
 
 
-def coded(*, stragglers: int, wire: Wire) -> Rule:
+def coded(*, num_stragglers: int, wire: Wire) -> Rule:
     """Returns a consistency rule that uses one on-time gradient from each group.
 
     Args:
-        stragglers: Number of members s that are late at each step.
-        wire: The mesh axis, whose size must be a multiple of `stragglers + 1`.
+        num_stragglers: Number of members s that are late at each step.
+        wire: The mesh axis, whose size must be a multiple of `num_stragglers + 1`.
 
     Example:
         >>> from diamond.compiler.exchange.wire import mesh_wire
-        >>> coded(stragglers=1, wire=mesh_wire("host", 4)).equations[0]
+        >>> coded(num_stragglers=1, wire=mesh_wire("host", 4)).equations[0]
         '1 of 4 members late, drawn from the seed'
     """
-    repeats = stragglers + 1
+    group_size = num_stragglers + 1
 
     def contribute(gradients: Leaves, params: Leaves, state: CodedState) -> Leaves:
         """Keeps the gradients only on the first on-time member of each group."""
-        seed = wire.seed_for(Stream.LATENESS)
-        is_late = sample_late_members(state.clock, stragglers, seed, wire.size)
-        group, index = jnp.divmod(wire.rank(), repeats)
-        # The argmin of a boolean mask is the first False, i.e. the first on time.
-        first = jnp.argmin(is_late.reshape(-1, repeats)[group]).astype(index.dtype)
+        seed = wire.derive_seed(Stream.LATENESS)
+        is_late = sample_late_members(state.clock, num_stragglers, seed, wire.size)
+        group_index, rank_in_group = jnp.divmod(wire.rank(), group_size)
+        # The argmin of a boolean mask is the first False.
+        first_on_time = jnp.argmin(is_late.reshape(-1, group_size)[group_index])
+        is_used = rank_in_group == first_on_time.astype(rank_in_group.dtype)
         # Multiplying by 0 instead would let a straggler's NaN through.
-        return [jnp.where(index == first, repeats * leaf, 0) for leaf in gradients]
+        return [jnp.where(is_used, group_size * leaf, 0) for leaf in gradients]
 
     def apply_mean(
         gradients: Leaves, mean: Leaves, params: Leaves, state: CodedState
@@ -88,9 +89,9 @@ def coded(*, stragglers: int, wire: Wire) -> Rule:
         contribute=contribute,
         apply_mean=apply_mean,
         equations=(
-            f"{stragglers} of {wire.size} members late, drawn from the seed",
-            f"g <- {repeats} g at the first on time of each group of {repeats}, "
-            "0 elsewhere",
+            f"{num_stragglers} of {wire.size} members late, drawn from the seed",
+            f"g <- {group_size} g at the first on time of each group of "
+            f"{group_size}, 0 elsewhere",
             "g <- mean[g]",
         ),
     )
@@ -122,8 +123,8 @@ def repeat_shapes(
     axes: Sequence[MeshAxis], shapes: Mapping[str, jax.ShapeDtypeStruct]
 ) -> dict[str, jax.ShapeDtypeStruct]:
     """Returns the shapes of a batch after its rows are duplicated by `repeat_rows`."""
-    repeats = math.prod(axis.repeats for axis in axes)
+    num_repeats = math.prod(axis.repeats for axis in axes)
     return {
-        name: jax.ShapeDtypeStruct((repeats * x.shape[0], *x.shape[1:]), x.dtype)
+        name: jax.ShapeDtypeStruct((num_repeats * x.shape[0], *x.shape[1:]), x.dtype)
         for name, x in shapes.items()
     }

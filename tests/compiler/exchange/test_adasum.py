@@ -7,7 +7,7 @@ import pytest
 from diamond.compiler.exchange.centralization.adasum import (
     adaptive_sum,
     adasum,
-    inner_products,
+    compute_inner_products,
 )
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.dsl.vocabulary import AllReduce, Call, Local, NoCompression, Synchronous
@@ -73,8 +73,10 @@ def test_one_of_them_if_equal() -> None:
 @pytest.mark.parametrize("small", [0.0, 1e-22])
 def test_what_is_too_small_to_weigh_counts_in_full(small) -> None:
     a, b = np.full(3, small, np.float32), np.array([1, -2, 3], np.float32)
-    np.testing.assert_allclose(adaptive_sum(a, b, inner_products(a, b)), b, atol=1e-20)
-    assert np.isfinite(adaptive_sum(a, a, inner_products(a, a))).all()
+    np.testing.assert_allclose(
+        adaptive_sum(a, b, compute_inner_products(a, b)), b, atol=1e-20
+    )
+    assert np.isfinite(adaptive_sum(a, a, compute_inner_products(a, a))).all()
 
 
 def test_three_members_are_refused() -> None:

@@ -12,9 +12,9 @@ from diamond.compiler.exchange.centralization.gossip import gossip
 from diamond.compiler.exchange.compression.none import none
 from diamond.compiler.exchange.tables import make_codec
 from diamond.compiler.exchange.topologies import (
+    build_mixing_matrix,
+    compute_spectral_gap,
     make_mixings,
-    mixing_matrix,
-    spectral_gap,
 )
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.dsl.vocabulary import (
@@ -99,7 +99,7 @@ def test_topologies_are_the_matrices_of_their_names(topology, size) -> None:
     assert len(rounds) == cycle.get(topology, 1)
     for number, each in enumerate(rounds):
         w = _matrix(topology, size, number)
-        np.testing.assert_allclose(mixing_matrix(each), w, atol=1e-15)
+        np.testing.assert_allclose(build_mixing_matrix(each), w, atol=1e-15)
         np.testing.assert_allclose(w.sum(0), 1)
         for hop in each.hops:
             senders, hearers = zip(*hop.pairs, strict=True)
@@ -229,17 +229,19 @@ def test_push_sum_begins_where_the_parameters_are() -> None:
 def test_the_spectral_gap_of_a_ring_is_its_closed_form(size) -> None:
     angles = 2 * np.pi * np.arange(1, size) / size
     wanted = 1 - np.abs(1 / 3 + 2 / 3 * np.cos(angles)).max()
-    np.testing.assert_allclose(spectral_gap("ring", size), wanted, rtol=1e-9)
+    np.testing.assert_allclose(compute_spectral_gap("ring", size), wanted, rtol=1e-9)
 
 
 @each_case
 def test_the_spectral_gap_tells_how_fast_copies_agree(topology, size) -> None:
     """Over many cycles what is left shrinks by (1 - gap) a mixing."""
     rounds = make_mixings(topology, size)
-    cycle = functools.reduce(lambda m, r: mixing_matrix(r) @ m, rounds, np.eye(size))
+    cycle = functools.reduce(
+        lambda m, r: build_mixing_matrix(r) @ m, rounds, np.eye(size)
+    )
     limit = np.linalg.matrix_power(cycle, 512)
     left = np.linalg.norm(cycle - limit, 2)
-    gap = spectral_gap(topology, size)
+    gap = compute_spectral_gap(topology, size)
     if gap == 1:
         assert left < 1e-12
         return

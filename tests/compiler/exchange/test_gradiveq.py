@@ -129,7 +129,7 @@ def test_it_takes_turns_in_a_loop_of_one_s_own() -> None:
         slice=SLICE,
         keep=KEEP,
         every=EVERY,
-        seed=mesh_wire(AXIS, 2).shared_seed_for(Stream.BASES),
+        seed=mesh_wire(AXIS, 2).derive_shared_seed(Stream.BASES),
     )
     wanted, _ = exchanged(compressor, rounds)
     for one, other in zip(found, wanted, strict=True):

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.compiler.exchange.compression.randomk import random_indices, randomk
+from diamond.compiler.exchange.compression.randomk import randomk, sample_indices
 from diamond.compiler.random_bits import Stream, bits, make_key
 from tests.compiler.exchange.numpy_codecs import seed_of
 from tests.compiler.exchange.rounds import (
@@ -53,7 +53,7 @@ def test_randomk_is_numpy_s(members, feedback) -> None:
 def test_places_differ_and_each_is_as_likely(num, size) -> None:
     counts = np.zeros(size)
     keys = jax.vmap(lambda use: make_key(5, use, 0))(jnp.arange(400))
-    draws = jax.vmap(lambda key: random_indices(key, num, size))(keys)
+    draws = jax.vmap(lambda key: sample_indices(key, num, size))(keys)
     for places in np.asarray(draws):
         assert len(set(places.tolist())) == num
         counts[places] += 1

@@ -7,9 +7,9 @@ import pytest
 
 from diamond.compiler.exchange.staleness import (
     init_versions,
-    leaf_at_age,
-    make_distribution,
+    make_delay_distribution,
     push_version,
+    read_version,
 )
 from diamond.compiler.random_bits import Stream, make_key, uniform
 from tests.compiler.exchange.members import over_members
@@ -40,7 +40,7 @@ def delays_of(law, size, steps):
     ],
 )
 def test_delays_follow_their_law_cut_off_at_the_bound(law, mean, most, shares) -> None:
-    made = make_distribution(distribution=law, mean=mean, seed=3, bound=most)
+    made = make_delay_distribution(distribution=law, mean=mean, seed=3, bound=most)
     found = delays_of(made, size=2, steps=600)
     counts = np.bincount(found.ravel(), minlength=len(shares)) / found.size
     assert len(counts) == len(shares)
@@ -49,7 +49,7 @@ def test_delays_follow_their_law_cut_off_at_the_bound(law, mean, most, shares) -
 
 def test_a_delay_is_a_function_of_seed_axis_step_and_member() -> None:
     found = delays_of(
-        make_distribution(distribution="uniform", mean=2.0, seed=7, bound=4),
+        make_delay_distribution(distribution="uniform", mean=2.0, seed=7, bound=4),
         size=4,
         steps=9,
     )
@@ -62,7 +62,7 @@ def test_a_delay_is_a_function_of_seed_axis_step_and_member() -> None:
 
 def test_a_seed_of_more_than_32_bits_wraps() -> None:
     laws = [
-        make_distribution(distribution="uniform", mean=2.0, seed=s, bound=4)
+        make_delay_distribution(distribution="uniform", mean=2.0, seed=s, bound=4)
         for s in (5, 5 + 2**32, 6)
     ]
     same, wrapped, other = (delays_of(law, size=2, steps=20) for law in laws)
@@ -79,7 +79,7 @@ def test_versions_are_the_parameters_of_the_last_steps(depth) -> None:
             [past], whole = versions.past, jnp.full((2, 2), age)
             expected = now - age if now >= age else -1
             for given in (jnp.int32(age), whole):
-                found = leaf_at_age(x, past, versions.clock, given)
+                found = read_version(x, past, versions.clock, given)
                 np.testing.assert_array_equal(found, np.full((2, 2), expected))
         versions = push_version([x], versions)
 
@@ -89,7 +89,7 @@ def test_a_coordinate_has_an_age_of_its_own() -> None:
     versions = push_version([jnp.asarray([1.0, 10.0])], versions)
     versions = push_version([jnp.asarray([2.0, 20.0])], versions)
     [past], ages = versions.past, jnp.asarray([2, 1])
-    found = leaf_at_age(jnp.asarray([3.0, 30.0]), past, versions.clock, ages)
+    found = read_version(jnp.asarray([3.0, 30.0]), past, versions.clock, ages)
     assert found.tolist() == [1.0, 20.0]
 
 

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from diamond.compiler.exchange.payloads.bucket import (
-    leaf_shapes,
+    get_leaf_shapes,
     make_bucket,
     pack,
     round_up,
@@ -26,7 +26,7 @@ def test_unpacking_undoes_packing(shapes, block, chunks) -> None:
         str(i): np.random.default_rng(i).normal(size=shape).astype(np.float32)
         for i, shape in enumerate(shapes)
     }
-    bucket = make_bucket(leaf_shapes(tree), block=block, chunks=chunks)
+    bucket = make_bucket(get_leaf_shapes(tree), block=block, num_chunks=chunks)
 
     @jax.jit
     def both_ways(tree):
@@ -34,15 +34,15 @@ def test_unpacking_undoes_packing(shapes, block, chunks) -> None:
         return vector, unpack(vector, bucket, tree)
 
     vector, back = both_ways(tree)
-    assert vector.shape == (bucket.elements,)
-    assert bucket.elements % (block * chunks) == 0
+    assert vector.shape == (bucket.size,)
+    assert bucket.size % (block * chunks) == 0
     assert jax.tree.structure(back) == jax.tree.structure(tree)
     assert all(map(np.array_equal, jax.tree.leaves(back), jax.tree.leaves(tree)))
 
 
 def test_leaves_start_at_blocks_and_padding_is_zero() -> None:
     tree = [jnp.ones(3), jnp.full((2, 3), 2.0)]
-    vector = pack(tree, make_bucket(leaf_shapes(tree), block=4, chunks=3))
+    vector = pack(tree, make_bucket(get_leaf_shapes(tree), block=4, num_chunks=3))
     assert vector.tolist() == [1, 1, 1, 0, 2, 2, 2, 2, 2, 2, 0, 0]
 
 

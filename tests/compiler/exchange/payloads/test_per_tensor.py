@@ -7,7 +7,7 @@ import pytest
 from diamond.compiler.exchange.payloads.per_tensor import (
     gram_schmidt,
     matmul,
-    noise_matrix,
+    sample_matrix,
 )
 from diamond.compiler.random_bits import fold_in, make_key, uniform
 
@@ -58,10 +58,10 @@ def test_what_is_no_number_stays_in_sight() -> None:
 
 
 def test_noise_is_even_and_a_leaf_s_own() -> None:
-    one = noise_matrix(7, 2, (3, 4), jnp.float32)
+    one = sample_matrix(7, 2, (3, 4), jnp.float32)
     noise = uniform(make_key(fold_in(7, 2), 0, 0), (3, 4))
     np.testing.assert_array_equal(one, 2 * noise - 1)
-    assert (np.asarray(one) != noise_matrix(7, 3, (3, 4), jnp.float32)).all()
+    assert (np.asarray(one) != sample_matrix(7, 3, (3, 4), jnp.float32)).all()
 
 
 def test_products_are_in_full_precision() -> None:
