@@ -12,6 +12,8 @@ import signal
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
+from diamond.dsl.diagnostics.wording import format_bytes
+
 if TYPE_CHECKING:
     from diamond.compiler.plan import Plan
 
@@ -157,14 +159,12 @@ def explain_out_of_memory(get_plan: "Callable[[], Plan]") -> Iterator[None]:
         if not is_out_of_memory(error):
             raise
 
-        from diamond.compiler.program.explain import format_quantity
-
         lines = [
             f"out of memory: {OUT_OF_MEMORY_ADVICE}",
             "planned memory per device, excluding a step's temporary buffers:",
         ]
         for item in get_plan().memory:
-            lines.append(f"  {item.name}: {format_quantity(item.bytes, 'B')}")
+            lines.append(f"  {item.name}: {format_bytes(item.bytes)}")
         raise RunError("\n".join(lines)) from error
 
 

@@ -13,7 +13,7 @@ from benchmarks.frontier.contenders import (
 )
 from benchmarks.frontier.contest import SCHEMES, scheme_of
 from benchmarks.frontier.results import FILE, Results, best
-from diamond.compiler.program.explain import format_quantity
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.training.session import open_session
 
 PLOT = FILE.with_suffix(".svg")
@@ -92,7 +92,7 @@ def _presets(results: Results) -> str:
     for each in PRESETS:
         ends = [curve.points[-1][1] for curve in results.curves(each)]
         if ends:
-            sent = format_quantity(_planned(each), "B")
+            sent = format_bytes(_planned(each))
             lines.append(f"| {each.title} | {min(ends):.3f} | {sent} |")
     return f"After {BASELINE.steps} steps of the smaller model:\n\n" + "\n".join(lines)
 

@@ -93,12 +93,12 @@ class StepHalves:
                 local, batch, context.model, active
             )
             return (
-                add_dims(losses, len(specs.losses)),
+                add_dims(losses, len(specs.metrics)),
                 add_dims(gradients, self._num_leading_dims),
                 add_dims(variables, len(context.replica_dims.params)),
             )
 
-        out_specs = specs.losses, self._gradient_specs, specs.state.variables
+        out_specs = specs.metrics, self._gradient_specs, specs.state.variables
         return self._split(body, specs.for_batch, out_specs, donates=False)
 
     def _build_update_fn(self, due: DueExchanges) -> StepHalfFn:

@@ -128,11 +128,11 @@ class ExpertSlots(NamedTuple):
         return jnp.einsum("tk,tkw->tw", weights, gathered.reshape(*weights.shape, -1))
 
 
-def expert_capacity(config: Expert, num_tokens: int) -> int:
+def count_expert_slots(config: Expert, num_tokens: int) -> int:
     """Returns the slots per expert, C, when routing `num_tokens` tokens together.
 
     Example:
-        >>> expert_capacity(Expert(experts=4, top_k=2, capacity=1.25), num_tokens=16)
+        >>> count_expert_slots(Expert(experts=4, top_k=2, capacity=1.25), num_tokens=16)
         10
     """
     # Use exact decimal arithmetic: a float error just above an integer would be rounded
@@ -169,7 +169,7 @@ def assign_to_experts(choices: jax.Array, experts: int, capacity: int) -> Expert
     return ExpertSlots(slots.reshape(choices.shape), choice_in_slot, capacity)
 
 
-def balance_loss(probabilities: jax.Array, choices: jax.Array) -> jax.Array:
+def compute_balance_loss(probabilities: jax.Array, choices: jax.Array) -> jax.Array:
     """Returns the load-balancing loss E sum_e f_e P_e, which is 1 if balanced.
 
     Args:
@@ -178,7 +178,7 @@ def balance_loss(probabilities: jax.Array, choices: jax.Array) -> jax.Array:
 
     Example:
         >>> even = jnp.full((4, 2), 0.5)
-        >>> float(balance_loss(even, jnp.array([[0], [0], [1], [0]])))
+        >>> float(compute_balance_loss(even, jnp.array([[0], [0], [1], [0]])))
         1.0
     """
     num_experts = probabilities.shape[1]

@@ -48,7 +48,7 @@ optional in the other papers.
 """
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -69,6 +69,23 @@ from diamond.compiler.parallelism.stages.ticks import TickRange, split_ticks
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
+
+
+def find_pipeline_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
+    """Returns the `pipeline` mesh axis, or None if it is absent or has size 1."""
+    for axis in axes:
+        if isinstance(axis.strategy, vocabulary.Pipeline) and axis.size > 1:
+            return axis
+    return None
+
+
+def count_microbatches(axes: Sequence[MeshAxis]) -> int:
+    """Returns the number of pipeline microbatches, or 1 without a pipeline."""
+    axis = find_pipeline_axis(axes)
+    if axis is None:
+        return 1
+    assert isinstance(axis.strategy, vocabulary.Pipeline)
+    return axis.strategy.microbatches
 
 
 def pipeline_value_and_grad(

@@ -66,7 +66,7 @@ class SequenceGroup(DeviceGroup):
 
         if self.method == "all_to_all":
             return take_chunk(rank)
-        # This must match `zigzag_order`, which arranges the batch on the host.
+        # This must match `make_zigzag_order`, which arranges the batch on the host.
         return jnp.concatenate([take_chunk(rank), take_chunk(num_chunks - 1 - rank)])
 
     def attend(
@@ -90,13 +90,13 @@ class SequenceGroup(DeviceGroup):
         return self.all_to_all(attend_locally(q, k, v), split_dim=1, concat_dim=2)
 
 
-def zigzag_order(num_tokens: int, num_devices: int) -> NDArray[np.int64]:
+def make_zigzag_order(num_tokens: int, num_devices: int) -> NDArray[np.int64]:
     """Returns the token permutation for a ring of N = `num_devices` devices.
 
     Splitting the permuted sequence evenly gives device k the chunks k and 2N-1-k.
 
     Example:
-        >>> zigzag_order(8, 2).tolist()
+        >>> make_zigzag_order(8, 2).tolist()
         [0, 1, 6, 7, 2, 3, 4, 5]
     """
     chunks = np.arange(num_tokens).reshape(2 * num_devices, -1)

@@ -101,7 +101,9 @@ def is_gathered_after_update(axis: MeshAxis) -> bool:
     return isinstance(axis.strategy, vocabulary.Zero) and axis.strategy.stage < 3
 
 
-def global_indices(tensor: TensorSpec, axis_sizes: Mapping[str, int]) -> jax.Array:
+def compute_global_indices(
+    tensor: TensorSpec, axis_sizes: Mapping[str, int]
+) -> jax.Array:
     """Returns the flat index in the full tensor of each element of the local shard.
 
     Must run inside `shard_map` if the tensor is sharded.
@@ -114,7 +116,7 @@ def global_indices(tensor: TensorSpec, axis_sizes: Mapping[str, int]) -> jax.Arr
         Row-major indices, as a `uint32` array with the shard's shape.
 
     Example:
-        >>> global_indices(TensorSpec("w", (2, 3), "float32"), {}).tolist()
+        >>> compute_global_indices(TensorSpec("w", (2, 3), "float32"), {}).tolist()
         [[0, 1, 2], [3, 4, 5]]
     """
     indices: jax.Array = jnp.uint32(0)
@@ -132,13 +134,13 @@ def global_indices(tensor: TensorSpec, axis_sizes: Mapping[str, int]) -> jax.Arr
     return indices
 
 
-def axes_within_layers(tensor: TensorSpec) -> tuple[str, ...]:
+def list_axes_within_layers(tensor: TensorSpec) -> tuple[str, ...]:
     """Returns the mesh axes that shard a tensor, ignoring its stacked-layers dim.
 
     Example:
         >>> cuts = (("stage",), (), ("chip",))
         >>> dims = ("layers", "embed", "mlp")
-        >>> axes_within_layers(TensorSpec("w", (4, 8, 8), "float32", dims, cuts))
+        >>> list_axes_within_layers(TensorSpec("w", (4, 8, 8), "float32", dims, cuts))
         ('chip',)
     """
     layer_sharding = tensor.cuts[1:] if tensor.is_stacked else tensor.cuts

@@ -61,7 +61,7 @@ from diamond.compiler.parallelism.layers.precision import (
     round_to_bf16,
     widen_to_fp32,
 )
-from diamond.compiler.parallelism.layers.remat import checkpoint_policy
+from diamond.compiler.parallelism.layers.remat import make_checkpoint_policy
 from diamond.compiler.plan import MeshAxis, TensorSpec
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
@@ -155,7 +155,7 @@ class ZeroGroup(DeviceGroup):
     def checkpoint(self, loss_fn: Callable[..., Any], remat: str) -> Callable[..., Any]:
         """Wraps a stage 3 loss so that its backward pass gathers parameters again."""
         # A remat policy saves named values only, which already excludes parameters.
-        policy = checkpoint_policy(remat) or self._is_saveable
+        policy = make_checkpoint_policy(remat) or self._is_saveable
         return jax.checkpoint(loss_fn, policy=policy)
 
     def _is_saveable(self, primitive: Any, *operands: Any, **params: Any) -> bool:

@@ -30,7 +30,7 @@ from diamond.compiler.plan import (
 from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
 from diamond.compiler.step.clip_and_accumulate import (
     clip_by_global_norm,
-    find_sharded_parameters,
+    find_param_sharding_axes,
 )
 from diamond.compiler.step.replica_gradient import shard_model
 from diamond.compiler.step.task import Task
@@ -90,7 +90,7 @@ def count_collectives(
         ValueError: If XLA partitions the model but the loss needs explicit collectives.
     """
     communicating_axes = [axis for axis in axes if axis.size > 1]
-    if task.weighted_loss is None and task.variables is None and not task.gathered:
+    if task.weighted_loss is None and task.variables is None and not task.gathers_batch:
         # Replicas only communicate inside the loss to sum loss weights, compute batch
         # statistics or gather examples. This task does none of these.
         communicating_axes = [
@@ -108,7 +108,7 @@ def count_collectives(
         ]
         clip = functools.partial(
             clip_by_global_norm,
-            sharding_axes=find_sharded_parameters(axes, tensors),
+            sharding_axes=find_param_sharding_axes(axes, tensors),
             max_norm=train.clip,
         )
         clip_collectives = _trace_collectives(axes, clip, shard_shapes)
@@ -122,7 +122,7 @@ def count_collectives(
                 f"{cause} XLA's partitioner, which cannot sum the weights of a "
                 "`diamond.Mean`: return a mean over examples, or use `zero`"
             )
-        if task.gathered:
+        if task.gathers_batch:
             raise ValueError(
                 f"{cause} XLA's partitioner, which does not support "
                 "`diamond.gather_batch`: use `zero`"

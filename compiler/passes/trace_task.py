@@ -20,9 +20,9 @@ from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.exchange.tables import make_mixer
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.parallelism.features import shard_columns
+from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.sequence import count_token_chunks
 from diamond.compiler.parallelism.sharding import drop_gathered_axes, shard_tensors
-from diamond.compiler.parallelism.stages.schedules import count_microbatches
 from diamond.compiler.passes.begin_plan import TaskShapes, make_mesh_axes
 from diamond.compiler.passes.check_elementwise import check_elementwise
 from diamond.compiler.passes.count_collectives import count_collectives
@@ -33,7 +33,7 @@ from diamond.compiler.plan import MeshAxis, Plan, TensorSpec, to_local_tensor
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.compiler.step.clip_and_accumulate import with_clipping
 from diamond.compiler.step.ensembles import check_consolidation
-from diamond.compiler.step.model_variables import init_variables
+from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl import vocabulary
 from diamond.dsl.legality.finding import Finding, LegalityError, format_near_multiples
@@ -235,7 +235,7 @@ def _trace_shapes(
     _check_optimizer(scheme, task, params, owned_shapes)
     optimizer_state = jax.eval_shape(task.optimizer.init, owned_shapes)
     key = jax.eval_shape(lambda: jax.random.key(0))
-    variables = jax.eval_shape(init_variables(task), key)
+    variables = jax.eval_shape(get_variables_init(task), key)
     stored_shapes = _with_shapes(params, stored_tensors)
     traffic = count_collectives(
         axes, tensors, task, stored_shapes, variables, device_batch, scheme.train

@@ -15,8 +15,8 @@ from dataclasses import replace
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.parallelism.features import find_features_axis
+from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.sharding import is_gathered_after_update
-from diamond.compiler.parallelism.stages.schedules import count_microbatches
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
 from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges

@@ -16,9 +16,9 @@ from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.plan import ON_HOST, TEMPORARIES, MemoryItem, Plan
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.liveness import (
-    device_bytes,
+    count_device_bytes,
+    count_host_bytes,
     estimate_peak_bytes,
-    host_bytes,
 )
 from diamond.compiler.step.context import make_context
 from diamond.compiler.step.lower import lower
@@ -74,11 +74,11 @@ def add_activation_memory(plan: Plan, task: Task, batch_shapes: BatchShapes) -> 
     aliases = list(zip(jaxpr.outvars[:num_leaves], jaxpr.invars, strict=False))
 
     # The peak includes the gradients, which the plan already lists.
-    peak_bytes = estimate_peak_bytes(jaxpr, aliases, device_bytes)
+    peak_bytes = estimate_peak_bytes(jaxpr, aliases, count_device_bytes)
     grad_bytes = sum(item.bytes for item in plan.memory if item.name == "gradients")
     items = [MemoryItem(TEMPORARIES, max(0, peak_bytes - grad_bytes))]
     if plan.remat == "offload":
-        offloaded_bytes = estimate_peak_bytes(jaxpr, aliases, host_bytes)
+        offloaded_bytes = estimate_peak_bytes(jaxpr, aliases, count_host_bytes)
         if offloaded_bytes:
             items.append(MemoryItem(ON_HOST, offloaded_bytes))
     return replace(plan, memory=(*plan.memory, *items))

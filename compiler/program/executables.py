@@ -36,7 +36,7 @@ class Executables:
     Attributes:
         batch_shapes: Shapes and dtypes of a global batch.
         batch_shardings: Sharding of each array in a training batch.
-        examples_shardings: Sharding of each array in an evaluation batch.
+        eval_shardings: Sharding of each array in an evaluation batch.
         measure: Maps `(consolidate(state), batch)` to replicated per-example metrics.
         average: Maintains a running average of the parameters. None if not configured.
         overlapped: Mesh axes whose exchanges overlap with later steps. Only
@@ -57,9 +57,7 @@ class Executables:
         specs = self._context.specs
         self._state_shardings = make_shardings(mesh, specs.state)
         self.batch_shardings = make_shardings(mesh, specs.for_batch(batch_shapes))
-        self.examples_shardings = make_shardings(
-            mesh, specs.for_evaluation(batch_shapes)
-        )
+        self.eval_shardings = make_shardings(mesh, specs.for_evaluation(batch_shapes))
         params = make_shardings(mesh, specs.one_replica)
         variables = make_shardings(mesh, specs.one_replica_variables)
         self._init_params = _jit_initializer(self._lowering.init_params, params)
@@ -82,7 +80,7 @@ class Executables:
         """Initializes the training state from a PRNG key."""
         params, variables = self._init_params(key), self._init_variables(key)
         # Pretrained weights must be in place before other state is derived from them.
-        load_weights = self._context.task.start
+        load_weights = self._context.task.load_weights
         if load_weights is not None:
             params, variables = (
                 load_weights(params),
@@ -107,7 +105,7 @@ class Executables:
         """Runs one training step on a sharded batch. Donates `arrays`."""
         return self.compile_step(due)(arrays, batch)  # type: ignore[no-any-return]
 
-    def compiled_pieces(self, due: DueExchanges) -> tuple[Any, ...]:
+    def compile_step_parts(self, due: DueExchanges) -> tuple[Any, ...]:
         """Returns every executable that a step runs, compiling as needed."""
         return (self.compile_step(due),)
 

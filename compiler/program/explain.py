@@ -28,7 +28,12 @@ from diamond.compiler.step.global_batch import EXAMPLES_SCOPE
 from diamond.compiler.step.model_variables import STATISTICS_SCOPE, VARIABLES_SCOPE
 from diamond.compiler.step.weighted_loss import WEIGHT
 from diamond.dsl import vocabulary
-from diamond.dsl.diagnostics.wording import format_count, format_table
+from diamond.dsl.diagnostics.wording import (
+    format_bytes,
+    format_count,
+    format_si,
+    format_table,
+)
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import OneBit
 
@@ -75,7 +80,7 @@ def explain(plan: Plan) -> str:
             title = f"data sent by each member of `{axis.name}` during training"
             sections[title] = _describe_egress(plan, axis)
     sections["memory per device"] = format_table(_tabulate_memory(plan))
-    twin_rows = [[m.name, _format_bytes(m.bytes)] for m in list_twin_memory(plan)]
+    twin_rows = [[m.name, format_bytes(m.bytes)] for m in list_twin_memory(plan)]
     sections["memory per twin device, with overlap"] = format_table(twin_rows)
     sections["work"] = format_table(_tabulate_compute(plan))
     paragraphs = ["\n  ".join([name, *body]) for name, body in sections.items() if body]
@@ -89,7 +94,7 @@ def _tabulate_mesh(plan: Plan) -> list[list[str]]:
         link = ""
         if axis.bandwidth is not None:
             latency = f"{(axis.latency or 0) * 1e3:g} ms"
-            link = f"{format_quantity(axis.bandwidth, 'bit/s', 1000)}, {latency}"
+            link = f"{format_si(axis.bandwidth, 'bit/s')}, {latency}"
         if axis.strategy is not None:
             members = "members train alone" if axis.holds_replicas else "one replica"
             role = f"{format_term(axis.strategy)}, {members}"
@@ -151,7 +156,7 @@ def _describe_sharding(plan: Plan) -> list[str]:
         for message in traffic.messages:
             sizes_by_type[message.kind, message.dtype].append(message.operand_bytes)
         for (kind, dtype), sizes in sizes_by_type.items():
-            total = _format_bytes(sum(sizes))
+            total = format_bytes(sum(sizes))
             lines.append(f"  {len(sizes)} x {kind} of {dtype} ({total} in all)")
     return lines
 
@@ -221,7 +226,7 @@ def _format_messages(messages: Sequence[Message]) -> list[str]:
     lines = []
     for _, group in groupby(messages, lambda m: (m.kind, m.dtype, m.elements, m.axis)):
         message, *repeats = group
-        size = _format_bytes(message.operand_bytes)
+        size = format_bytes(message.operand_bytes)
         text = f"{message.kind} of {message.dtype}[{message.elements}]"
         if message.axis:
             text += f" over {message.axis}"
@@ -263,7 +268,7 @@ def _tabulate_bytes_sent(plan: Plan) -> list[list[str]]:
             continue
         ratio = format_ratio(sent_bytes, count_dense_bytes(plan, plan.axis(name)))
         time = f"{seconds[name] * 1e3:.3g} ms" if name in seconds else ""
-        rows.append([name, _format_bytes(sent_bytes), ratio, time])
+        rows.append([name, format_bytes(sent_bytes), ratio, time])
     return rows if len(rows) > 1 else []
 
 
@@ -310,7 +315,7 @@ def _describe_egress(plan: Plan, axis: MeshAxis) -> list[str]:
         tensors = format_count(len(exchange.leaves), "tensor")
         codec = format_term(exchange.agreement.compression)
         encoding = "uncompressed" if codec == "none" else f"as {codec}"
-        size = _format_bytes(sent_bytes * num_devices / num_rounds)
+        size = format_bytes(sent_bytes * num_devices / num_rounds)
         count = f"{num_rounds:,} times"
         rows.append([exchange.subject, tensors, encoding, count, size])
     for traffic in plan.traffic:
@@ -318,16 +323,16 @@ def _describe_egress(plan: Plan, axis: MeshAxis) -> list[str]:
             purpose = _get_purpose(traffic.name, default=traffic.name)
             rows.append([purpose, "", "", "every step", ""])
     total = plan.wire_bytes()[axis.name] * num_devices * plan.steps
-    rows.append(["in the whole run", "", "", "", _format_bytes(total)])
+    rows.append(["in the whole run", "", "", "", format_bytes(total)])
     return format_table(rows)
 
 
 def _tabulate_memory(plan: Plan) -> list[list[str]]:
-    rows = [[item.name, _format_bytes(item.bytes)] for item in plan.memory]
+    rows = [[item.name, format_bytes(item.bytes)] for item in plan.memory]
     total = sum(item.bytes for item in plan.memory)
     has_activations = any(item.name == TEMPORARIES for item in plan.memory)
     name = "together" if has_activations else "together, without activations"
-    return [*rows, [name, _format_bytes(total)]]
+    return [*rows, [name, format_bytes(total)]]
 
 
 def _tabulate_compute(plan: Plan) -> list[list[str]]:
@@ -339,29 +344,8 @@ def _tabulate_compute(plan: Plan) -> list[list[str]]:
         total = plan.flops * plan.num_batch_shards
         # `features` replicates most layers, so the work does not divide among devices.
         if any(isinstance(axis.strategy, vocabulary.Features) for axis in plan.axes):
-            return [*rows, ["all replicas' step", format_quantity(total, "FLOP", 1000)]]
+            return [*rows, ["all replicas' step", format_si(total, "FLOP")]]
         per_device = total / plan.num_devices
-        rows.append(["a device's step", format_quantity(per_device, "FLOP", 1000)])
-        rows.append(["all devices' step", format_quantity(total, "FLOP", 1000)])
+        rows.append(["a device's step", format_si(per_device, "FLOP")])
+        rows.append(["all devices' step", format_si(total, "FLOP")])
     return rows
-
-
-def _format_bytes(num_bytes: float) -> str:
-    return format_quantity(num_bytes, unit="B")
-
-
-def format_quantity(value: float, unit: str, base: int = 1024) -> str:
-    """Formats a value with a binary (`base=1024`) or SI (`base=1000`) unit prefix.
-
-    Example:
-        >>> format_quantity(1536, "B"), format_quantity(2.5e9, "bit/s", 1000)
-        ('1.5 KiB', '2.5 Gbit/s')
-    """
-    prefixes = ["", "Ki", "Mi", "Gi", "Ti"] if base == 1024 else ["", *"kMGTP"]
-    for prefix in prefixes[:-1]:
-        if abs(value) < base:
-            # Three digits would print 1000 to 1023 in scientific notation.
-            digits = 4 if abs(value) >= 1000 else 3
-            return f"{value:.{digits}g} {prefix}{unit}"
-        value /= base
-    return f"{value:.3g} {prefixes[-1]}{unit}"

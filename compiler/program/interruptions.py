@@ -114,7 +114,7 @@ def _compute_goodput(rate: float, interval: float, pause: float) -> float:
     return efficiency / (1 + rate * pause)
 
 
-def interruptions_to_data(scheme: Scheme) -> dict[str, Any]:
+def serialize_interruptions(scheme: Scheme) -> dict[str, Any]:
     """Returns `estimate_interruptions(scheme)` as JSON-serializable data."""
     data = {}
     for name, cost in estimate_interruptions(scheme).items():

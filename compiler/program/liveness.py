@@ -52,12 +52,12 @@ _EXPENSIVE = _parse_names("""
 _FUSIBLE = _CHEAP | _EXPENSIVE
 
 
-def device_bytes(var: Any) -> int:
+def count_device_bytes(var: Any) -> int:
     """Returns the size of a jaxpr variable in bytes, or 0 if it is in host memory."""
     return 0 if _is_on_host(var) else _count_bytes(var)
 
 
-def host_bytes(var: Any) -> int:
+def count_host_bytes(var: Any) -> int:
     """Returns the size of a jaxpr variable in bytes, or 0 if it is in device memory."""
     return _count_bytes(var) if _is_on_host(var) else 0
 
@@ -65,14 +65,14 @@ def host_bytes(var: Any) -> int:
 def estimate_peak_bytes(
     jaxpr: core.Jaxpr,
     aliases: Sequence[tuple[Any, Any]],
-    size_of: SizeFn = device_bytes,
+    size_of: SizeFn = count_device_bytes,
 ) -> int:
     """Returns the peak bytes of live temporaries, excluding arguments and results.
 
     Args:
         jaxpr: The computation to analyze.
         aliases: `(outvar, invar)` pairs in which the output overwrites a donated input.
-        size_of: `device_bytes` or `host_bytes`, to select the memory space.
+        size_of: `count_device_bytes` or `count_host_bytes`, to select the memory space.
 
     Example:
         >>> import jax, jax.numpy as jnp

@@ -16,7 +16,7 @@ from diamond.compiler.program.wire_lane import find_lane_exchanges
 from diamond.compiler.step.bound_exchanges import (
     BoundExchange,
     bind_exchanges,
-    clause_key,
+    make_rule_key,
 )
 from diamond.dsl.vocabulary import Local, Pipelined, Scheme, list_phases
 
@@ -98,7 +98,7 @@ def list_twin_memory(plan: Plan) -> list[MemoryItem]:
     max_elements: dict[str, int] = {}
     for bound in overlapping.values():
         agreement = bound.exchange.agreement
-        clause = clause_key(agreement)
+        clause = make_rule_key(agreement)
         elements = sum(plan.local_tensors[i].elements for i in bound.exchange.leaves)
         # `pipelined` starts a mean at every step, so `delay` of them are in flight.
         if isinstance(agreement.consistency, Pipelined):

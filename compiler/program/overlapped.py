@@ -127,10 +127,10 @@ class OverlappedExecutables(Executables):
         """Whether `run` can execute this step without compiling."""
         return due in self._after_lane or super().is_compiled(due)
 
-    def compiled_pieces(self, due: DueExchanges) -> tuple[Compiled, ...]:
+    def compile_step_parts(self, due: DueExchanges) -> tuple[Compiled, ...]:
         """Returns a step's executables, with the lane's last, compiling as needed."""
         if self._lane.must_run_unsplit(due):
-            return super().compiled_pieces(due)
+            return super().compile_step_parts(due)
         patterns = self._lane.select_sent(due, "gradients")
         patterns |= self._lane.select_sent(due, "parameters")
         on_lane = [self._compile_on_lane(*item) for item in patterns.items()]

@@ -17,7 +17,7 @@ from jax.sharding import Mesh
 
 from diamond.compiler.exchange.redundancy.coded import repeat_rows
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
-from diamond.compiler.parallelism.sequence import zigzag_order
+from diamond.compiler.parallelism.sequence import make_zigzag_order
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import (
     find_due_exchanges,
@@ -145,7 +145,9 @@ class Program:
                 case vocabulary.Sequence(method="ring") if axis.size > 1:
                     # Make the two token chunks of each device adjacent.
                     batch = {
-                        name: np.asarray(x)[:, zigzag_order(np.shape(x)[1], axis.size)]
+                        name: np.asarray(x)[
+                            :, make_zigzag_order(np.shape(x)[1], axis.size)
+                        ]
                         for name, x in batch.items()
                     }
         if self.plan.repeats > 1:
@@ -318,7 +320,7 @@ class Program:
             # Pad the last batch to the compiled shape, and trim its results below.
             batch = {key: pad_examples(x[rows], batch_size) for key, x in data.items()}
             check_batch(batch, shapes, self.rows)
-            sharded = put_batch(batch, shapes, self.executables.examples_shardings)
+            sharded = put_batch(batch, shapes, self.executables.eval_shardings)
             for name, value in self.executables.measure(params, sharded).items():
                 values = np.asarray(value)[: num_examples - start]
                 chunks.setdefault(name, []).append(values)
@@ -348,7 +350,7 @@ class Program:
             CertificateError: If the compiled and the planned communication differ.
         """
         steps = list_step_variants(self.plan)
-        compiled = {due: self.executables.compiled_pieces(due) for due in steps}
+        compiled = {due: self.executables.compile_step_parts(due) for due in steps}
         return certify(self.plan, compiled)
 
 

@@ -106,7 +106,7 @@ class WireLane(NamedTuple):
         context = self.context
         active = context.select_due(due)
         preceding = self._select_preceding(active)
-        out_specs = (self._before_lane_specs(preceding), context.specs.losses)
+        out_specs = (self._before_lane_specs(preceding), context.specs.metrics)
 
         def body(arrays: StateArrays, batch: Batch) -> tuple[PartialStep, Any]:
             """Computes one device's gradients and runs the preceding exchanges."""
@@ -118,7 +118,7 @@ class WireLane(NamedTuple):
             rules, mixers = self._select_changed(values, preceding)
             changed = local._replace(rules=rules, mixers=mixers)
             changed = context.add_replica_dims(changed)
-            losses = add_dims(loss, len(context.specs.losses))
+            losses = add_dims(loss, len(context.specs.metrics))
             # The gradients may differ on every device, so leaving the `shard_map`
             # requires a leading dim per mesh axis.
             leaves = add_dims(values.leaves, self._num_axes)

@@ -17,7 +17,10 @@ from diamond.compiler.exchange.payloads.sharded_sums import find_sharding_axes
 from diamond.compiler.exchange.redundancy.coded import coded
 from diamond.compiler.exchange.tables import can_average_directly, make_mixer, make_rule
 from diamond.compiler.exchange.wire import Wire, WireFactory, mesh_wire
-from diamond.compiler.parallelism.sharding import axes_within_layers, global_indices
+from diamond.compiler.parallelism.sharding import (
+    compute_global_indices,
+    list_axes_within_layers,
+)
 from diamond.compiler.plan import Agreement, Exchange, Plan
 from diamond.dsl.vocabulary import Call, Local
 
@@ -75,7 +78,7 @@ def bind_exchange(
 
     def find_positions(index: int) -> jax.Array:
         sizes = {mesh_axis.name: mesh_axis.size for mesh_axis in plan.axes}
-        return global_indices(plan.tensors[exchange.leaves[index]], sizes)
+        return compute_global_indices(plan.tensors[exchange.leaves[index]], sizes)
 
     wire = _bind_wire(plan, agreement.axis, make_wire)
     if getattr(agreement.centralization, "weights", "equal") == "examples":
@@ -93,7 +96,7 @@ def bind_exchange(
         ),
         sharding_axes=find_sharding_axes(
             [_bind_wire(plan, name, make_wire) for name in plan.shard_axes],
-            [axes_within_layers(plan.tensors[index]) for index in exchange.leaves],
+            [list_axes_within_layers(plan.tensors[index]) for index in exchange.leaves],
         ),
         global_positions=find_positions if plan.shard_axes else None,
     )
@@ -106,7 +109,7 @@ def bind_exchange(
         rule=bind_rule(plan, agreement, context),
         mixer=make_mixer(agreement.centralization, agreement.compression, context),
         wire=context.wire,
-        rule_key=clause_key(agreement) + fragment,
+        rule_key=make_rule_key(agreement) + fragment,
         mixer_key=f"{subject}.{agreement.codec_index}{fragment}",
         carries_variables=bool(plan.variables) and axis.is_loose and is_last_fragment,
     )
@@ -143,7 +146,7 @@ def bind_rule(plan: Plan, agreement: Agreement, context: ExchangeContext) -> Rul
     )
 
 
-def clause_key(agreement: Agreement) -> str:
+def make_rule_key(agreement: Agreement) -> str:
     """Returns the state key of an agreement's consistency rule, e.g. `host.0`."""
     return f"{agreement.axis}.{agreement.rule_index}"
 
@@ -171,5 +174,5 @@ def _needs_anchor(plan: Plan, agreement: Agreement) -> bool:
     return any(
         not can_average_directly(other.compression, other.centralization)
         for other in plan.agreements
-        if clause_key(other) == clause_key(agreement)
+        if make_rule_key(other) == make_rule_key(agreement)
     )

@@ -49,7 +49,7 @@ def with_clipping(
     Args:
         optimizer: Receives the clipped gradients.
         max_norm: Clipping threshold, or None to return `optimizer` unchanged.
-        sharding_axes: Result of `find_sharded_parameters`.
+        sharding_axes: Result of `find_param_sharding_axes`.
         needs_gradient: One flag per leaf. Leaves marked False, such as frozen weights,
             are zeroed and do not count towards the norm. None includes all leaves.
     """
@@ -90,7 +90,7 @@ def clip_by_global_norm(
     return [jnp.where(is_within_limit, x, x / norm * max_norm) for x in gradients]
 
 
-def find_sharded_parameters(
+def find_param_sharding_axes(
     axes: Sequence[MeshAxis], tensors: Sequence[TensorSpec]
 ) -> tuple[ShardingAxis, ...]:
     """Lists each mesh axis that shards parameters, with those parameters' indices."""

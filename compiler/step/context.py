@@ -25,7 +25,7 @@ from diamond.compiler.step.bound_exchanges import (
     bind_exchanges,
 )
 from diamond.compiler.step.clip_and_accumulate import (
-    find_sharded_parameters,
+    find_param_sharding_axes,
     with_clipping,
 )
 from diamond.compiler.step.replica_gradient import ShardedModel, shard_model
@@ -119,7 +119,7 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
     exchanges = bind_exchanges(plan)
     replica_dims = find_replica_dims(plan, exchanges)
     partition = find_partition(plan.axes, plan.tensors, task)
-    sharding_axes = find_sharded_parameters(plan.axes, plan.tensors)
+    sharding_axes = find_param_sharding_axes(plan.axes, plan.tensors)
     needs_gradient = [tensor.needs_gradient for tensor in plan.tensors]
     optimizer = with_clipping(task.optimizer, plan.clip, sharding_axes, needs_gradient)
     # XLA handles the partitioned axis, so the manually sharded model must not see it.

@@ -174,7 +174,7 @@ class GatherUsage(NamedTuple):
     is_nested: bool
 
 
-def find_gathered(
+def trace_gather_usage(
     loss: Callable[..., Any], params: Params, batch: BatchShapes
 ) -> GatherUsage:
     """Traces a loss, without running it, to analyze its calls to `gather_batch`.

@@ -33,7 +33,7 @@ from diamond.compiler.step.member_step import (
 from diamond.compiler.step.model_variables import (
     Variables,
     consolidate_variables,
-    init_variables,
+    get_variables_init,
 )
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Metrics, Params
@@ -100,12 +100,14 @@ def lower(context: StepContext) -> Lowering:
             local = context.drop_replica_dims(arrays)
             local, metrics = member_step(local, batch, task, model, active)
             # Return one value per batch shard, so that logging needs no collective.
-            return context.add_replica_dims(local), add_dims(metrics, len(specs.losses))
+            return context.add_replica_dims(local), add_dims(
+                metrics, len(specs.metrics)
+            )
 
         def step(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Metrics]:
             # The specs depend on the batch's keys, which are known only at call time.
             in_specs = (specs.state, specs.for_batch(batch))
-            run = context.shard_map(body, in_specs, (specs.state, specs.losses))
+            run = context.shard_map(body, in_specs, (specs.state, specs.metrics))
             return run(arrays, batch)  # type: ignore[no-any-return]
 
         return step
@@ -132,7 +134,7 @@ def lower(context: StepContext) -> Lowering:
     in_specs = specs.one_replica, specs.one_replica_variables
     return Lowering(
         init_params=vectorize_init(task.init),
-        init_variables=vectorize_init(init_variables(task)),
+        init_variables=vectorize_init(get_variables_init(task)),
         init_state=context.shard_map(init_replicas, in_specs, specs.state),
         step=make_step,
         start_agreements=make_start,
@@ -168,7 +170,7 @@ def make_partitioned_gradient(
         metrics, gradients, _ = context.model.value_and_grad(
             params, variables=None, point=None, batch=batch
         )
-        metrics = add_dims(metrics, len(specs.losses))
+        metrics = add_dims(metrics, len(specs.metrics))
         return metrics, add_dims(gradients, len(replica_axes))
 
     def run(arrays: StateArrays, batch: Batch) -> tuple[Metrics, Params]:
@@ -180,7 +182,7 @@ def make_partitioned_gradient(
             differentiate,
             context.mesh,
             (PartitionSpec(*leading_axes), specs.for_batch(batch)),
-            (specs.losses, PartitionSpec(*replica_axes)),
+            (specs.metrics, PartitionSpec(*replica_axes)),
         )(params, batch)
         return metrics, gradients
 

@@ -50,7 +50,7 @@ Variables = Any
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def init_variables(task: Task) -> Callable[[jax.Array], Variables]:
+def get_variables_init(task: Task) -> Callable[[jax.Array], Variables]:
     """Returns the initializer `key -> variables`, with None for a stateless model."""
     return task.variables.init if task.variables else _init_nothing
 
@@ -90,7 +90,7 @@ def add_example_indices(batch: Batch, axes: Sequence[MeshAxis]) -> Batch:
     return {**batch, EXAMPLE_INDICES: indices}
 
 
-def synchronize_variables(
+def average_variables(
     variables: Variables, model: ModelVariables, axes: Sequence[MeshAxis]
 ) -> Variables:
     """Averages variables over the tight axes and advances the random streams.

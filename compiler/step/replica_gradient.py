@@ -22,10 +22,10 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.parallelism.model_axes import ModelAxes, find_model_axes
-from diamond.compiler.parallelism.pipeline import pipeline_value_and_grad
-from diamond.compiler.parallelism.stages.schedules import (
+from diamond.compiler.parallelism.pipeline import (
     count_microbatches,
     find_pipeline_axis,
+    pipeline_value_and_grad,
 )
 from diamond.compiler.parallelism.zero import ZeroGroup, make_zero_group
 from diamond.compiler.parallelism.zero_compressed import (
@@ -45,9 +45,9 @@ from diamond.compiler.step.local_loss import Loss, make_local_loss
 from diamond.compiler.step.model_variables import (
     Variables,
     add_example_indices,
+    average_variables,
     find_pooled_axes,
     find_tight_axes,
-    synchronize_variables,
     with_statistics_scope,
 )
 from diamond.compiler.step.task import (
@@ -132,7 +132,7 @@ class ShardedModel(NamedTuple):
             batch = add_example_indices(batch, self.axes)
         if point is not None:
             params = self.to_stored(point)
-        if not self.task.gathered:
+        if not self.task.gathers_batch:
             return self._sum_gradients(params, variables, batch)
         # The loss calls `gather_batch` to compare examples, e.g. a contrastive loss.
         axes = [axis.name for axis in find_tight_axes(self.axes)]
@@ -151,7 +151,7 @@ class ShardedModel(NamedTuple):
             batch,
             self.microbatches,
             axes,
-            self.task.gathered,
+            self.task.differentiable_gathers,
         )
         return self._replace(loss=loss)._sum_gradients(params, variables, batch)
 
@@ -188,7 +188,7 @@ class ShardedModel(NamedTuple):
             # XLA fuses independent all-reduces. The barriers keep these separate, so
             # that each compiled collective can be matched to its entry in the plan.
             gradients, variables = jax.lax.optimization_barrier((gradients, variables))
-            variables = synchronize_variables(variables, self.task.variables, self.axes)
+            variables = average_variables(variables, self.task.variables, self.axes)
             gradients, variables = jax.lax.optimization_barrier((gradients, variables))
         return metrics, gradients, variables
 
@@ -311,7 +311,7 @@ def shard_model(
     summing_groups = (None if compressed else zero, groups.sequence, groups.expert)
     scale = 1 / math.prod(group.size for group in summing_groups if group)
     stage_axis = find_pipeline_axis(axes)
-    if stage_axis is not None and task.gathered:
+    if stage_axis is not None and task.gathers_batch:
         raise ValueError(
             f"`pipeline over {stage_axis.name}` does not support `gather_batch`, "
             "because only the last stage computes the loss: use `zero`"

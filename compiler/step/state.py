@@ -133,7 +133,7 @@ class ArraySpecs(NamedTuple):
             gradients that have not been averaged yet.
         batch: Arrays of a training batch, other than the model input.
         inputs: The model input, whose feature columns may be sharded too.
-        losses: Training metrics, with one value per shard of examples and tokens.
+        metrics: Training metrics, with one value per shard of examples and tokens.
         eval_batch: Arrays of an evaluation batch, replicated over an ensemble.
         eval_inputs: The model input of an evaluation batch.
     """
@@ -145,7 +145,7 @@ class ArraySpecs(NamedTuple):
     per_replica: Params
     batch: PartitionSpec
     inputs: PartitionSpec
-    losses: PartitionSpec
+    metrics: PartitionSpec
     eval_batch: PartitionSpec
     eval_inputs: PartitionSpec
 
@@ -215,7 +215,7 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
         per_replica=like_params(plan.replica_axes, stored),
         batch=batch,
         inputs=PartitionSpec(batch_axes or None, features.name) if features else batch,
-        losses=PartitionSpec(*_in_mesh_order(plan, {*batch_axes, *token_axes})),
+        metrics=PartitionSpec(*_in_mesh_order(plan, {*batch_axes, *token_axes})),
         eval_batch=PartitionSpec(eval_axes),
         # As in training, a device receives only its assigned feature columns.
         eval_inputs=PartitionSpec(eval_axes, *feature_axes),

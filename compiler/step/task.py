@@ -184,15 +184,15 @@ class Task(NamedTuple):
             there are no auxiliary metrics.
         score: Optional host function `(predictions, targets, loss) -> metrics` for
             metrics that are not means over examples.
-        gathered: For each array that the loss passes to `gather_batch`, whether it is
-            differentiable with respect to the parameters.
+        differentiable_gathers: For each array that the loss passes to `gather_batch`,
+            whether it is differentiable with respect to the parameters.
         is_joint: Whether `measure` assigns every example the loss of its entire batch.
         site_examples: Training set size of each federated site. Empty if all replicas
             sample from the same data.
         variables: The model's non-parameter state, or None. If set, `loss`, `measure`
             and `module` run in evaluation mode and take the parameters and variables
             merged into one pytree.
-        start: Optionally replaces freshly initialized parameters or variables, e.g.
+        load_weights: Optionally replaces freshly initialized parameters or variables
             with pretrained ones, keeping their shardings. Called outside `jit`.
     """
 
@@ -213,11 +213,16 @@ class Task(NamedTuple):
     weighted_loss: Callable[[Params, Batch], Mean] | None = None
     loss_and_aux: Callable[[Params, Batch], tuple[Any, dict[str, Any]]] | None = None
     score: Callable[[Any, Any, float], dict[str, float]] | None = None
-    gathered: tuple[bool, ...] = ()
+    differentiable_gathers: tuple[bool, ...] = ()
     is_joint: bool = False
     site_examples: tuple[int, ...] = ()
     variables: ModelVariables | None = None
-    start: Callable[[Params], Params] | None = None
+    load_weights: Callable[[Params], Params] | None = None
+
+    @property
+    def gathers_batch(self) -> bool:
+        """Whether the loss calls `gather_batch`."""
+        return bool(self.differentiable_gathers)
 
     def abstract_params(self) -> Params:
         """Returns the parameters' shapes and dtypes without initializing them."""

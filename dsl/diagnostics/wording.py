@@ -127,3 +127,33 @@ def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
         cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
         lines.append("  ".join(cells).rstrip())
     return lines
+
+
+def format_bytes(num_bytes: float) -> str:
+    """Formats a size with a binary unit prefix.
+
+    Example:
+        >>> format_bytes(1536)
+        '1.5 KiB'
+    """
+    return _format_scaled(num_bytes, 1024, ["B", "KiB", "MiB", "GiB", "TiB"])
+
+
+def format_si(value: float, unit: str) -> str:
+    """Formats a value with an SI unit prefix.
+
+    Example:
+        >>> format_si(2.5e9, "bit/s")
+        '2.5 Gbit/s'
+    """
+    return _format_scaled(value, 1000, [unit, *(prefix + unit for prefix in "kMGTP")])
+
+
+def _format_scaled(value: float, base: int, units: list[str]) -> str:
+    for unit in units[:-1]:
+        if abs(value) < base:
+            # Three digits would print 1000 to 1023 in scientific notation.
+            digits = 4 if abs(value) >= 1000 else 3
+            return f"{value:.{digits}g} {unit}"
+        value /= base
+    return f"{value:.3g} {units[-1]}"

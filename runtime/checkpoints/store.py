@@ -21,7 +21,7 @@ from typing import Any
 import jax
 from orbax.checkpoint.experimental import v1 as ocp
 
-from diamond.compiler.program.explain import format_quantity
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime import files
 from diamond.runtime.checkpoints import leaves, manifest
 from diamond.runtime.checkpoints.manifest import (
@@ -116,8 +116,8 @@ class CheckpointStore(CheckpointReader):
             if disk.f_blocks and free_bytes < needed_bytes:
                 raise SetupError(
                     f"{self.directory} has too little space for a checkpoint "
-                    f"({format_quantity(needed_bytes, 'B')} needed, "
-                    f"{format_quantity(free_bytes, 'B')} free); choose a directory on "
+                    f"({format_bytes(needed_bytes)} needed, "
+                    f"{format_bytes(free_bytes)} free); choose a directory on "
                     "another disk with --out"
                 )
 

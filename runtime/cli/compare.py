@@ -16,6 +16,7 @@ from typing import Literal, NamedTuple
 import click
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.diagnostics.wording import format_bytes, format_table
 from diamond.dsl.vocabulary import Link, Scheme
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import (
@@ -287,8 +288,7 @@ def _label_rows(rows: Sequence[CostRow]) -> list[str]:
 
 def _format_rows(rows: Sequence[CostRow]) -> list[str]:
     """Returns the lines of the text table."""
-    from diamond.compiler.program.explain import format_quantity, format_ratio
-    from diamond.dsl.diagnostics.wording import format_table
+    from diamond.compiler.program.explain import format_ratio
 
     sent_header = f"sent over {_label_axis(rows)}"
     table = [["", sent_header, "of a dense all-reduce", "on the wire", "memory"]]
@@ -297,10 +297,10 @@ def _format_rows(rows: Sequence[CostRow]) -> list[str]:
         table.append(
             [
                 name,
-                "?" if sent is None else format_quantity(sent, "B"),
+                "?" if sent is None else format_bytes(sent),
                 "" if sent is None else format_ratio(sent, row.dense_bytes),
                 "" if seconds is None else f"{seconds * 1e3:.3g} ms",
-                format_quantity(row.memory_bytes, "B"),
+                format_bytes(row.memory_bytes),
             ]
         )
     return [*format_table(table), "", "bytes and time are averages per step"]

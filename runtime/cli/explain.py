@@ -104,7 +104,7 @@ def _build_json_report(
     session: "Session", certificate: "Certificate | None"
 ) -> dict[str, Any]:
     from diamond.compiler.plan.text import plan_to_data
-    from diamond.compiler.program.interruptions import interruptions_to_data
+    from diamond.compiler.program.interruptions import serialize_interruptions
     from diamond.runtime.data.sites import SiteDataset
 
     report: dict[str, Any] = {
@@ -112,7 +112,7 @@ def _build_json_report(
         "wire_bytes_per_step": session.plan.wire_bytes(),
     }
     if session.scheme.interruptions is not None:
-        report["interruptions"] = interruptions_to_data(session.scheme)
+        report["interruptions"] = serialize_interruptions(session.scheme)
     if isinstance(session.data, SiteDataset):
         report["sites"] = [
             None if index in session.data.absent else site._asdict()

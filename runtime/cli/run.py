@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_json, print_summary
@@ -154,7 +155,6 @@ def _summarize_result(
     result: "TrainingResult", wire_bytes: Mapping[str, float]
 ) -> dict[str, str]:
     """Returns the final summary by label. `wire_bytes` is per step, device and axis."""
-    from diamond.compiler.program.explain import format_quantity
     from diamond.runtime.training.metrics import format_metrics
     from diamond.runtime.training.site_metrics import find_worst_site
 
@@ -168,7 +168,7 @@ def _summarize_result(
     if result.steps_per_second is not None:
         rows["steps per second"] = f"{result.steps_per_second:.4g}"
     for axis, sent in wire_bytes.items():
-        rows[f"sent over {axis}"] = f"{format_quantity(sent, 'B')} per step and device"
+        rows[f"sent over {axis}"] = f"{format_bytes(sent)} per step and device"
     rows["checkpoint"] = str(result.checkpoint)
     if result.best_step is not None:
         best_metrics = format_metrics(result.best_metrics)

@@ -20,8 +20,8 @@ from diamond.compiler.parallelism.expert import (
     EXPERT_DIM,
     ExpertSlots,
     assign_to_experts,
-    balance_loss,
-    expert_capacity,
+    compute_balance_loss,
+    count_expert_slots,
 )
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
@@ -100,12 +100,12 @@ class Mixture(nnx.Module):
         # A single weight would normalize to 1 and pass no gradient to the router.
         if top_k > 1:
             weights = weights / jnp.sum(weights, axis=1, keepdims=True)
-        capacity = expert_capacity(self.experts, len(tokens))
+        capacity = count_expert_slots(self.experts, len(tokens))
         slots = assign_to_experts(choices, self.experts.experts, capacity)
         y = self._dispatch_and_combine(tokens, weights.astype(x.dtype), slots)
         has_slot = slots.has_slot.reshape(len(x), -1)  # [examples, tokens * top_k]
         dropped = 1 - has_slot.mean(axis=1, dtype=dtype)
-        stats = RoutingStats(balance_loss(probabilities, choices), dropped)
+        stats = RoutingStats(compute_balance_loss(probabilities, choices), dropped)
         return y.reshape(x.shape), stats
 
     def route_groups(

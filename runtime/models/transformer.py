@@ -24,7 +24,7 @@ from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_
 from diamond.compiler.parallelism.layers.remat import (
     BLOCK_INPUT,
     checkpoint_block,
-    checkpoint_policy,
+    make_checkpoint_policy,
 )
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.dsl.vocabulary.models import Transformer
@@ -230,7 +230,7 @@ class TransformerModule(EmbedAndHead):
             # propagates such mutations out of the wrapped function.
             checkpoint: Any = nnx.remat(
                 lambda module, h: module(checkpoint_name(h, BLOCK_INPUT), documents),
-                policy=checkpoint_policy(self.remat),
+                policy=make_checkpoint_policy(self.remat),
             )
             run = functools.partial(checkpoint, block)
         y: jax.Array = run(x)

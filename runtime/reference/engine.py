@@ -78,7 +78,7 @@ class ReferenceEngine:
         self._has_variables = task.variables is not None
         sharding = make_replica_sharding(scheme, task.dims)
         self.axes = make_replica_axes(scheme, sharding, task.site_examples)
-        if task.gathered and any(axis.stragglers for axis in self.axes):
+        if task.gathers_batch and any(axis.stragglers for axis in self.axes):
             raise ValueError("`coded` does not support losses that call `gather_batch`")
         self.reduce_scatter = make_compressed_reduce_scatter(scheme, sharding)
         self.sizes = tuple(axis.size for axis in self.axes)
@@ -94,8 +94,8 @@ class ReferenceEngine:
             ranks = map(self.ensemble.rank_of, range(self.num_members))
             keys = [jax.random.fold_in(key, rank) for rank in ranks]
         params = list(map(compute.cached_jit(self.task.init), keys))
-        # `Task.start` replaces random values with e.g. pretrained weights.
-        load = self.task.start
+        # `Task.load_weights` replaces random values with e.g. pretrained weights.
+        load = self.task.load_weights
         if load is None:
             return self.make_state(params, keys=keys)
         state = self.make_state(list(map(load, params)), keys=keys)

@@ -38,7 +38,7 @@ def gather_over_members(task: Task) -> Task:
         `task` itself if its loss gathers nothing. Otherwise, a task whose
         `variables.loss` must run under `vmap`s with the three axis names above.
     """
-    if not task.gathered:
+    if not task.gathers_batch:
         return task
     variables = _make_placeholder(task) if task.variables is None else task.variables
 

@@ -118,7 +118,7 @@ def _differentiate_group(
         # Add a microbatch dim of size 1 for the call, and remove it again.
         grad, (loss, variables) = _take(joint_grad(*_stack(inputs[-1:])), 0)
         outputs.append((loss, grad))
-    if task.gathered and len(microbatches) > 1:
+    if task.gathers_batch and len(microbatches) > 1:
         # A contrastive loss also couples the microbatches. Rerun them jointly, each
         # with the variables that it saw in the sequential pass.
         grads, (losses, _) = joint_grad(*_stack(inputs))

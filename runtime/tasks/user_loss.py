@@ -19,9 +19,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.compiler.compat import dce_jaxpr
-from diamond.compiler.parallelism.stages.schedules import count_microbatches
+from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
-from diamond.compiler.step.global_batch import find_gathered
+from diamond.compiler.step.global_batch import trace_gather_usage
 from diamond.compiler.step.task import Batch, BatchShapes, Mean, Params, Task, split_aux
 from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
 from diamond.dsl.vocabulary import Scheme
@@ -100,9 +100,9 @@ def check_user_loss(
         )
 
     # A loss that calls `diamond.gather_batch` couples examples by design.
-    gathered, is_nested = find_gathered(task.loss, params, dict(shapes))
+    gathered, is_nested = trace_gather_usage(task.loss, params, dict(shapes))
     if gathered:
-        task = task._replace(gathered=gathered)
+        task = task._replace(differentiable_gathers=gathered)
         if is_nested and scheme.train.accumulate > 1:
             raise ValueError(
                 "the loss gathers an array that depends on another gathered one, which "

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diamond.compiler.plan import Plan
-from diamond.compiler.program.explain import format_quantity
 from diamond.compiler.program.program import MAX_STEPS_IN_FLIGHT
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.policy import find_inter_site_axis
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime import files
@@ -126,18 +126,18 @@ class DailyLimit:
 
     def _charge_ledger(self, num_bytes: float) -> str | None:
         """Adds `num_bytes` to the ledger, or returns why they do not fit."""
-        limit = format_quantity(self._max_bytes, "B")
+        limit = format_bytes(self._max_bytes)
         if num_bytes > self._max_bytes:
             return (
                 f"this site's policy allows {limit} a day, and the next two exchanges "
-                f"send {format_quantity(num_bytes, 'B')}: choose a smaller codec"
+                f"send {format_bytes(num_bytes)}: choose a smaller codec"
             )
         with self._edit_ledger() as entries:
             used_bytes = sum(entry.num_bytes for entry in entries)
             if used_bytes + num_bytes <= self._max_bytes:
                 entries.append(_LedgerEntry(int(time.time()), num_bytes))
                 return None
-        sent = format_quantity(used_bytes, "B")
+        sent = format_bytes(used_bytes)
         # Expire entries, oldest first, to find out when the request will fit.
         for entry in entries:
             used_bytes -= entry.num_bytes

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 
 from diamond.compiler.plan import Plan, select_busiest_traffic
 from diamond.compiler.plan.plan import DueExchanges, find_due_exchanges
-from diamond.compiler.program.explain import format_quantity
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.policy import find_inter_site_axis
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError
@@ -82,8 +82,8 @@ def check_sent_bytes(
     sent_bytes = plan.wire_bytes()[axis.name] * devices_per_site * plan.steps
     if policy.bytes is not None and sent_bytes > policy.bytes:
         raise InvalidSchemeError(
-            f"{format_quantity(sent_bytes, 'B')} would leave this site in "
+            f"{format_bytes(sent_bytes)} would leave this site in "
             f"{plan.steps:,} steps, and its policy allows "
-            f"{format_quantity(policy.bytes, 'B')}: exchange less often, use a smaller "
+            f"{format_bytes(policy.bytes)}: exchange less often, use a smaller "
             "codec, or train for fewer steps"
         )

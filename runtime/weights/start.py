@@ -142,7 +142,7 @@ def _replace_initial_values(
             flat[path] = _load_sharded(tensor, like=flat[path])
         return unflatten_mapping(flat)
 
-    return task._replace(init=init, start=start)
+    return task._replace(init=init, load_weights=start)
 
 
 def _load_sharded(tensor: LazyTensor, like: jax.Array) -> jax.Array:

@@ -45,11 +45,11 @@ def checkpoint_block(block: Callable[..., Any], remat: str) -> Callable[..., Any
     # of all blocks would be fetched up front.
     return jax.checkpoint(
         lambda x: block(checkpoint_name(x, BLOCK_INPUT)),
-        policy=checkpoint_policy(remat),
+        policy=make_checkpoint_policy(remat),
     )
 
 
-def checkpoint_policy(remat: str) -> Callable[..., Any] | None:
+def make_checkpoint_policy(remat: str) -> Callable[..., Any] | None:
     """Returns the `jax.checkpoint` policy for `remat`, or None for `none`.
 
     JAX honors only the outer policy of nested checkpoints. A checkpoint around the

@@ -19,7 +19,6 @@ from diamond.compiler.parallelism.stages.table import (
     schedule_work,
     verify_table,
 )
-from diamond.compiler.plan import MeshAxis
 from diamond.dsl import vocabulary
 
 
@@ -180,20 +179,3 @@ def make_table(config: vocabulary.Pipeline, stages: int) -> ScheduleTable:
         )
     verify_table(table)
     return table
-
-
-def find_pipeline_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
-    """Returns the `pipeline` mesh axis, or None if it is absent or has size 1."""
-    for axis in axes:
-        if isinstance(axis.strategy, vocabulary.Pipeline) and axis.size > 1:
-            return axis
-    return None
-
-
-def count_microbatches(axes: Sequence[MeshAxis]) -> int:
-    """Returns the number of pipeline microbatches, or 1 without a pipeline."""
-    axis = find_pipeline_axis(axes)
-    if axis is None:
-        return 1
-    assert isinstance(axis.strategy, vocabulary.Pipeline)
-    return axis.strategy.microbatches

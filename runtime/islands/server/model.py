@@ -12,7 +12,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.islands.server import Push, WireFormat, make_update
-from diamond.compiler.step.model_variables import init_variables
+from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.state import State
 from diamond.runtime.checkpoints.leaves import abstract_state
@@ -40,11 +40,14 @@ class ServerModel:
         self._update = jax.jit(make_update(scheme, task, plan, self.wire_format))
 
         key = jax.random.key(scheme.train.seed)
-        params, variables = jax.jit(task.init)(key), jax.jit(init_variables(task))(key)
-        if task.start is not None:
+        params, variables = (
+            jax.jit(task.init)(key),
+            jax.jit(get_variables_init(task))(key),
+        )
+        if task.load_weights is not None:
             # Overwrite the random initialization with pretrained weights.
-            params = task.start(params)
-            variables = task.start(variables) if variables else None
+            params = task.load_weights(params)
+            variables = task.load_weights(variables) if variables else None
         self._averager = average = None
         if scheme.train.average is not None:
             shardings = jax.tree.map(lambda leaf: leaf.sharding, params)

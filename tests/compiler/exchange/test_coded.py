@@ -133,4 +133,6 @@ def test_what_needs_all_members_is_refused(statistics, needed) -> None:
 def test_the_reference_does_not_compare_repeated_examples() -> None:
     program, _ = _compile(FLAT)
     with pytest.raises(ValueError, match="losses that call `gather_batch`"):
-        ReferenceEngine(program.scheme, program.task._replace(gathered=(True,)))
+        ReferenceEngine(
+            program.scheme, program.task._replace(differentiable_gathers=(True,))
+        )

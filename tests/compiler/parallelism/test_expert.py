@@ -10,8 +10,8 @@ import pytest
 
 from diamond.compiler.parallelism.expert import (
     assign_to_experts,
-    balance_loss,
-    expert_capacity,
+    compute_balance_loss,
+    count_expert_slots,
 )
 from diamond.compiler.parallelism.sharding import shard_tensors
 from diamond.compiler.passes.trace_task import plan_scheme
@@ -210,7 +210,7 @@ def test_a_block_sends_its_seats_twice_each_way(
     program = mixed_program(mixed(("lane", 4, EXPERT), precision="fp32", **settings))
     [flow] = program.plan.traffic
     times = settings.get("accumulate", 1)
-    room = expert_capacity(EXPERT, EXAMPLES // 4 // times * TOKENS)
+    room = count_expert_slots(EXPERT, EXAMPLES // 4 // times * TOKENS)
     seats = EXPERT.experts * room * MODEL.width
     crossing = _sent(flow, "all-to-all")
     assert crossing == [seats] * directions * MODEL.layers * times
@@ -224,7 +224,7 @@ def test_a_block_sends_its_seats_twice_each_way(
 def test_a_stage_sends_the_seats_of_its_own_blocks() -> None:
     scheme = _staged("one_f_one_b", precision="fp32")
     plan = plan_scheme(scheme, task_of(scheme), Tokens().example_shapes())
-    room = expert_capacity(EXPERT, EXAMPLES // 2 // 2 * TOKENS)
+    room = count_expert_slots(EXPERT, EXAMPLES // 2 // 2 * TOKENS)
     seats = EXPERT.experts * room * MODEL.width
     flows = [flow for flow in plan.traffic if flow.axis == "lane"]
     sent = {s: _sent(flow, "all-to-all") for flow in flows for s in flow.stages}
@@ -311,7 +311,7 @@ def test_what_is_seated_is_differentiated_like_a_product() -> None:
     ],
 )
 def test_room(term: Expert, tokens: int, room: int) -> None:
-    assert expert_capacity(term, tokens) == room
+    assert count_expert_slots(term, tokens) == room
 
 
 def test_imbalance_is_the_sum_of_the_paper() -> None:
@@ -320,9 +320,9 @@ def test_imbalance_is_the_sum_of_the_paper() -> None:
     named = [2 / 6, 2 / 6, 2 / 6]
     mean = [1.5 / 3, 0.8 / 3, 0.7 / 3]
     truth = 3 * sum(f * p for f, p in zip(named, mean, strict=True))
-    found = balance_loss(jnp.asarray(probabilities), jnp.asarray(chosen))
+    found = compute_balance_loss(jnp.asarray(probabilities), jnp.asarray(chosen))
     assert float(found) == pytest.approx(truth)
-    alone = balance_loss(jnp.asarray(probabilities), jnp.asarray(chosen[:, :1]))
+    alone = compute_balance_loss(jnp.asarray(probabilities), jnp.asarray(chosen[:, :1]))
     assert float(alone) == pytest.approx(3 * (2 / 3 * 0.5 + 1 / 3 * 0.8 / 3))
 
 

@@ -149,7 +149,7 @@ def test_an_evaluation_sends_products_and_no_columns() -> None:
         columns_scheme(("party", 4, Features()), precision="fp32")
     )
     executables, state = program.executables, program.init(jax.random.key(0))
-    shardings = executables.examples_shardings
+    shardings = executables.eval_shardings
     assert shardings["x"].shard_shape((EXAMPLES, 8, 3)) == (EXAMPLES, 2, 3)
     batch = {
         name: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=shardings[name])

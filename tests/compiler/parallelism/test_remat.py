@@ -15,14 +15,14 @@ import pytest
 
 from diamond.compiler.parallelism.layers.remat import (
     checkpoint_block,
-    checkpoint_policy,
+    make_checkpoint_policy,
 )
 from diamond.compiler.plan import ON_HOST
 from diamond.compiler.program.estimates import add_activation_memory
 from diamond.compiler.program.liveness import (
-    device_bytes,
+    count_device_bytes,
+    count_host_bytes,
     estimate_peak_bytes,
-    host_bytes,
 )
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import Expert, Int8, Scheme, Sequence, Tensor, Zero
@@ -139,7 +139,8 @@ def test_the_device_has_the_input_of_one_block_at_a_time() -> None:
     def peaks(remat: str) -> list[int]:
         traced = jax.make_jaxpr(jax.grad(lambda x: _blocks(x, remat)))(x).jaxpr
         return [
-            estimate_peak_bytes(traced, [], size) for size in (device_bytes, host_bytes)
+            estimate_peak_bytes(traced, [], size)
+            for size in (count_device_bytes, count_host_bytes)
         ]
 
     (kept, nothing), (device, host) = peaks("block"), peaks("offload")
@@ -151,7 +152,7 @@ def test_gradients_are_those_of_what_is_kept() -> None:
     x = jnp.linspace(-0.1, 0.1, 64).reshape(8, 8)
     plain = jax.jit(jax.grad(lambda x: _blocks(x, "none")))(x)
     outer = jax.checkpoint(
-        lambda x: _blocks(x, "offload"), policy=checkpoint_policy("offload")
+        lambda x: _blocks(x, "offload"), policy=make_checkpoint_policy("offload")
     )
     for loss in (lambda x: _blocks(x, "offload"), outer):
         assert jnp.allclose(jax.jit(jax.grad(loss))(x), plain, rtol=1e-5)

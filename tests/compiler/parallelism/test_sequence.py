@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec
 from diamond.compiler.compat import make_abstract_mesh, make_mesh
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.ring_attention import ring_attention
-from diamond.compiler.parallelism.sequence import SequenceGroup, zigzag_order
+from diamond.compiler.parallelism.sequence import SequenceGroup, make_zigzag_order
 from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Sequence, Zero
@@ -40,7 +40,9 @@ def _over(devices: int, method: str):
     mesh = make_mesh((devices,), ("host",), jax.devices()[:devices])
     group = SequenceGroup("host", devices, "diamond:host.sequence", method)
     spec = PartitionSpec(None, "host")
-    order = zigzag_order(TOKENS, devices) if method == "ring" else np.arange(TOKENS)
+    order = (
+        make_zigzag_order(TOKENS, devices) if method == "ring" else np.arange(TOKENS)
+    )
 
     def inside(q, k, v):
         q, k = (apply_rope(x, group, RATES) for x in (q, k))

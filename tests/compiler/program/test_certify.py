@@ -48,7 +48,7 @@ def _with_messages(program, name, messages):
     )
     changed = replace(plan, exchanges=exchanges)
     steps = {
-        due: program.executables.compiled_pieces(due)
+        due: program.executables.compile_step_parts(due)
         for due in list_step_variants(plan)
     }
     return certify(changed, steps)

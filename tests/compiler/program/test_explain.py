@@ -6,7 +6,8 @@ import pytest
 
 from diamond.compiler.exchange.compression.onebit import onebit
 from diamond.compiler.exchange.contract import AdamBetas
-from diamond.compiler.program.explain import explain, format_quantity
+from diamond.compiler.program.explain import explain
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import (
     Asynchronous,
     Delays,
@@ -88,8 +89,8 @@ def test_what_can_overlap_says_what_it_hides_and_what_a_twin_holds() -> None:
     assert f"hides up to {busy:.3g} ms per step on the link of host" in text
     _, twin = text.split("memory per twin device, with overlap\n")
     held = {held.name: held.bytes for held in plan.memory}
-    kept = format_quantity(held["host.gradients: state of compression"], "B")
-    crossing = format_quantity(2 * held["gradients"], "B")
+    kept = format_bytes(held["host.gradients: state of compression"])
+    crossing = format_bytes(2 * held["gradients"])
     assert twin.splitlines()[:2] == [
         f"  host.gradients: state of compression    {kept}",
         f"  values being exchanged, and their mean  {crossing}",
@@ -100,7 +101,7 @@ def test_a_twin_holds_all_that_can_cross_at_once() -> None:
     late = (2, Local(4, delay=3), NoCompression())
     plan = program_of(scheme_over(late, (2, Pipelined(2), NoCompression()))).plan
     held = {held.name: held.bytes for held in plan.memory}
-    crossing = format_quantity(2 * (held["parameters"] + 2 * held["gradients"]), "B")
+    crossing = format_bytes(2 * (held["parameters"] + 2 * held["gradients"]))
     assert f"values being exchanged, and their mean  {crossing}" in explain(plan)
 
 

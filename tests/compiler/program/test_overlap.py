@@ -91,7 +91,7 @@ def test_means_are_formed_on_devices_of_their_own() -> None:
     due = next(
         d for d in list_step_variants(program.plan) if ("site.parameters.1", 0) in d
     )
-    *here, across = executables.compiled_pieces(due)
+    *here, across = executables.compile_step_parts(due)
     assert "site.parameters.1" not in {name for piece in here for name in _sent(piece)}
     assert _sent(across) == {"site.parameters.1"}
     inputs = jax.tree.leaves(across.input_shardings[0])

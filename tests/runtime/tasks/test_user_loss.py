@@ -395,7 +395,7 @@ def test_a_loss_that_gathers_the_batch_trains_as_on_one_device(name) -> None:
         program, alone = (
             compiled(each, compared, precision="fp64") for each in (name, "one")
         )
-        assert program.task.gathered
+        assert program.task.gathers_batch
         runs = [trained(p, 3) for p in (program, alone)]
         (state, losses), (expected, told) = runs
         np.testing.assert_allclose(losses, told, rtol=1e-10)
