@@ -2,7 +2,7 @@
 
 That engine runs each member (model replica along the outermost mesh axis) in a separate
 process, and supports a subset of the valid schemes (training configurations). If
-members synchronize in rounds, the scheme must stay valid as members drop out. If they
+members exchange in rounds, the scheme must stay valid as members drop out. If they
 push to a parameter server, each gradient must be decodable by itself. The launcher
 checks this before it starts any process.
 """
@@ -12,9 +12,11 @@ from collections.abc import Iterator
 from diamond.dsl.vocabulary import (
     AllReduce,
     NoCompression,
+    ParameterServer,
     Scheduled,
     Scheme,
     Synchronous,
+    Zero,
     members,
 )
 from diamond.dsl.vocabulary.tables import term_name
@@ -60,22 +62,22 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
         raise SetupError("\n".join(problems))
 
 
-def find_group_problem(scheme: Scheme, size: int) -> str:
-    """Returns the reason why `size` members cannot synchronize, or "" if they can."""
+def find_group_problem(scheme: Scheme, size: int) -> str | None:
+    """Returns why `size` members cannot form a group, or None if they can."""
     return find_size_problem(members.resize_members(scheme, size), size)
 
 
 def _find_size_problems(scheme: Scheme, min_members: int) -> Iterator[str]:
     """Yields the problem of the largest invalid group size, if there is one."""
     config = make_round_config(scheme, min_members)
-    total = config.num_ranks
+    num_ranks = config.num_ranks
     # Search downwards, so that the suggested minimum excludes all invalid sizes.
-    for size in reversed(range(config.min_group_size, total)):
+    for size in reversed(range(config.min_group_size, num_ranks)):
         if problem := find_group_problem(scheme, size):
             yield (
-                f"{size} of {total} members cannot synchronize: {problem}; change the "
-                f"scheme, or pass --hosts {size + 1}:{total} and raise any `quorum` "
-                f"to {size + 1}"
+                f"{size} of {num_ranks} members cannot exchange: {problem}; change the "
+                f"scheme, or pass --hosts {size + 1}:{num_ranks} and raise any "
+                f"`quorum` to {size + 1}"
             )
             return
 
@@ -90,30 +92,32 @@ def _find_server_problems(scheme: Scheme) -> Iterator[str]:
         yield f"{server} does not support schedules; use a single term per clause"
         return
     if not isinstance(rule, (Synchronous, *members.STALE_RULES)):
-        yield f"`{term_name(rule)}` synchronizes in rounds; use it with `allreduce`"
+        yield f"`{term_name(rule)}` exchanges in rounds; use it with `allreduce`"
     if not isinstance(codec, (NoCompression, *BLOCKWISE_CODECS)):
         yield (
             f"{server} cannot decode `{term_name(codec)}` from a single member; "
             "use a blockwise codec, such as `int8`"
         )
-    if (
-        isinstance(rule, members.STALE_RULES)
-        and getattr(centralization, "backup", 0) > 0
-    ):
+    has_backup = isinstance(centralization, ParameterServer) and centralization.backup
+    if has_backup and isinstance(rule, members.STALE_RULES):
         yield f"{server} never waits under `{term_name(rule)}`; remove `backup`"
     # Members have no optimizer and only compute gradients, so the axes inside a member
     # must reduce gradients synchronously and without compression.
-    exact_clauses = (AllReduce(), Synchronous(), NoCompression())
-    inexact_axes = []
-    for block in scheme.replicas:
-        clauses = (block.centralization, block.consistency, block.compression)
-        if block is not outer and clauses != exact_clauses:
-            inexact_axes.append(block.axis)
-    for inner in scheme.parallelism:
-        if getattr(inner.strategy, "compression", NoCompression()) != NoCompression():
-            inexact_axes.append(inner.axis)
-    for name in inexact_axes:
+    for name in _find_inexact_inner_axes(scheme):
         yield (
             f"{server} requires each member's exact gradient; remove the "
             f"consistency, centralization and compression settings of `{name}`"
         )
+
+
+def _find_inexact_inner_axes(scheme: Scheme) -> Iterator[str]:
+    """Yields the axes inside a member that do not compute the exact mean gradient."""
+    exact_clauses = (AllReduce(), Synchronous(), NoCompression())
+    for block in scheme.replicas:
+        clauses = (block.centralization, block.consistency, block.compression)
+        if block.axis != scheme.mesh[0].name and clauses != exact_clauses:
+            yield block.axis
+    for parallel in scheme.parallelism:
+        strategy = parallel.strategy
+        if isinstance(strategy, Zero) and strategy.compression != NoCompression():
+            yield parallel.axis

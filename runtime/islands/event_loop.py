@@ -11,90 +11,25 @@ Every coordinator input is logged, so `replay` can reproduce a run exactly.
 import heapq
 import itertools
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
 
 from diamond.runtime.failures import ChildExitError, RunError
+from diamond.runtime.islands.coordination import (
+    LOST,
+    NO_MEMBER,
+    STOP,
+    TICK,
+    Coordinator,
+    CoordinatorInput,
+    LogEventFn,
+    deliver_input,
+)
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Transport
 
-POLL_INTERVAL = 0.05  # seconds between checks for stop requests and pending starts
-# Seconds from the first ready member until a run may start with some ranks unfilled.
-STARTUP_GRACE = 60.0
-MIN_BACKOFF, MAX_BACKOFF = 1.0, 60.0  # seconds before a failed start is retried
+POLL_SECONDS = 0.05  # between checks for stop requests and pending starts
+MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 60.0  # before retrying a failed start
 # Messages that are only logged, and not passed to the coordinator.
 STATUS_KINDS = ("running", "measured", "saved")
-# Coordinator inputs that are not messages.
-LOST, TICK, STOP = "lost", "tick", "stop"
-
-Replies = list[tuple[int, Message]]  # (recipient, message) pairs
-# Called as `log_event(name, **fields)`. See `journal` for the on-disk event names.
-LogEventFn = Callable[..., None]
-
-
-class Coordinator(Protocol):
-    """A deterministic state machine that assigns work to members.
-
-    A coordinator never reads a clock or the network. The current time is passed in as
-    `now`, in seconds on the transport's clock, and outgoing messages are returned.
-    """
-
-    @property
-    def step(self) -> int:
-        """Training progress, in global batches."""
-
-    @property
-    def deadline(self) -> float:
-        """Time at which `tick` must be called, or infinity if no timeout is pending."""
-
-    def receive(self, member: int, message: Message, now: float) -> Replies:
-        """Handles a message from `member`."""
-
-    def remove_member(self, member: int, now: float) -> Replies:
-        """Handles the permanent loss of `member`."""
-
-    def tick(self, now: float) -> Replies:
-        """Handles an expired `deadline` by proceeding without the missing members."""
-
-    def stop(self) -> None:
-        """Requests that the run save and end as soon as no work would be lost."""
-
-
-class CoordinatorInput(NamedTuple):
-    """A logged input of a coordinator. The field names are keys in `events.jsonl`.
-
-    Attributes:
-        now: Time in seconds on the transport's clock.
-        kind: A message kind, or one of `LOST`, `TICK` and `STOP`.
-        member: Id of the sender or of the lost member. -1 for `TICK` and `STOP`.
-        num_bytes: Total size of the message's arrays.
-    """
-
-    now: float
-    kind: str
-    member: int = -1
-    num_bytes: int = 0
-
-
-def deliver(
-    coordinator: Coordinator,
-    transport: Transport,
-    entry: CoordinatorInput,
-    message: Message | None,
-) -> None:
-    """Passes one input to the coordinator and sends the resulting replies.
-
-    `message` is None for `LOST`, `TICK` and `STOP`.
-    """
-    if entry.kind == STOP:
-        coordinator.stop()
-    if message is not None:
-        replies = coordinator.receive(entry.member, message, entry.now)
-    elif entry.kind == LOST:
-        replies = coordinator.remove_member(entry.member, entry.now)
-    else:
-        replies = coordinator.tick(entry.now)
-    for member, reply in replies:
-        transport.send(member, reply)
 
 
 def run_event_loop(
@@ -123,75 +58,104 @@ def run_event_loop(
         RunError: If `max_restarts` is exceeded.
     """
 
-    def dispatch(kind: str, member: int = -1, message: Message | None = None) -> None:
+    def dispatch(
+        kind: str, member: int = NO_MEMBER, message: Message | None = None
+    ) -> None:
         """Logs a coordinator input and delivers it."""
         num_bytes = sum(array.nbytes for array in message.arrays) if message else 0
-        entry = CoordinatorInput(transport.now(), kind, member, num_bytes)
-        log_event("heard", **entry._asdict())
-        deliver(coordinator, transport, entry, message)
+        event = CoordinatorInput(transport.now(), kind, member, num_bytes)
+        log_event("heard", **event._asdict())
+        deliver_input(coordinator, transport, event, message)
 
-    member_ids = itertools.count()
-    start_times = [transport.now()] * num_members  # min-heap of pending starts
-    ready: set[int] = set()  # live members that have finished compiling
-    highest_step = coordinator.step
-    num_failures = 0
-    backoff = 0.0
-    has_trained = is_stopping = False
+    pool = _MemberPool(transport, num_members, max_restarts, coordinator.step)
+    is_stopping = False
     while True:
-        while start_times and start_times[0] <= transport.now():
-            heapq.heappop(start_times)
-            transport.start(next(member_ids))
+        pool.start_due_members()
         if should_stop() and not is_stopping:
             is_stopping = True
             dispatch(STOP)
 
-        timeout = min(coordinator.deadline - transport.now(), POLL_INTERVAL)
-        if received := transport.receive(timeout):
-            member, message = received
-            fields = dict(message.header)
-            kind = fields.pop("kind")
-            if kind == "end":
+        timeout = min(coordinator.deadline - transport.now(), POLL_SECONDS)
+        match transport.receive(timeout):
+            case member, Message({"kind": "end"}):
                 log_event("ended", member=member)
                 return
-            if kind in STATUS_KINDS:
+            case member, Message({"kind": "fail", "reason": reason, "code": code}):
+                pool.raise_if_fatal(member, ChildExitError(reason, code))
+            case member, Message({"kind": kind, **fields}) if kind in STATUS_KINDS:
                 log_event(kind, member=member, **fields)
-            elif kind == "fail":
-                # A startup error after others have trained is not fatal. It points to
-                # a bad host, and is handled below once the member has exited.
-                if member in ready or not has_trained:
-                    raise ChildExitError(fields["reason"], fields["code"])
-            else:
-                if member not in ready:
-                    ready.add(member)
-                    backoff = 0.0
-                dispatch(kind, member, message)
+            case member, message:
+                pool.mark_ready(member)
+                dispatch(message.kind, member, message)
         if transport.now() >= coordinator.deadline:
             dispatch(TICK)
-        # Steps that are repeated after a rollback do not count as progress.
-        if coordinator.step > highest_step:
-            highest_step = coordinator.step
-            num_failures = 0
-            has_trained = True
+        pool.record_step(coordinator.step)
 
         for member, reason in transport.pop_lost().items():
-            if member in ready:
-                ready.remove(member)
-                heapq.heappush(start_times, transport.now())
-                num_failures += 1
-            else:
-                # The member died during startup, so back off exponentially. A run that
-                # has never trained retries quickly instead, in order to fail fast.
-                heapq.heappush(start_times, transport.now() + backoff)
-                limit = MAX_BACKOFF if has_trained else MIN_BACKOFF
-                backoff = min(max(2 * backoff, MIN_BACKOFF), limit)
-                # One bad host must not use up the restarts while others are training.
-                if not (ready and has_trained):
-                    num_failures += 1
-            # One machine can take down all members, which counts as a single restart.
-            if num_failures > max_restarts * num_members:
-                raise RunError(
-                    f"member {member} {reason}; giving up after {num_failures} members "
-                    "were lost without progress (see --restarts)"
-                )
+            pool.replace_member(member, reason)
             log_event("gone", member=member, reason=reason)
             dispatch(LOST, member)
+
+
+class _MemberPool:
+    """Keeps `num_members` members alive, until too many are lost without progress."""
+
+    def __init__(
+        self, transport: Transport, num_members: int, max_restarts: int, step: int
+    ) -> None:
+        self._transport = transport
+        self._member_ids = itertools.count()
+        self._start_times = [transport.now()] * num_members  # min-heap
+        self._ready: set[int] = set()  # live members that have finished compiling
+        # One machine can take down all members, which counts as a single restart.
+        self._max_failures = max_restarts * num_members
+        self._num_failures = 0
+        self._backoff_seconds = 0.0
+        self._highest_step = step
+        self._has_trained = False
+
+    def start_due_members(self) -> None:
+        while self._start_times and self._start_times[0] <= self._transport.now():
+            heapq.heappop(self._start_times)
+            self._transport.start(next(self._member_ids))
+
+    def mark_ready(self, member: int) -> None:
+        if member not in self._ready:
+            self._ready.add(member)
+            self._backoff_seconds = 0.0
+
+    def record_step(self, step: int) -> None:
+        # Steps that are repeated after a rollback do not count as progress.
+        if step > self._highest_step:
+            self._highest_step = step
+            self._num_failures = 0
+            self._has_trained = True
+
+    def raise_if_fatal(self, member: int, error: ChildExitError) -> None:
+        # A startup error after others have trained is not fatal. It points to a bad
+        # host, and `replace_member` handles it once the member has exited.
+        if member in self._ready or not self._has_trained:
+            raise error
+
+    def replace_member(self, member: int, reason: str) -> None:
+        """Schedules the start of a lost member's successor, or raises `RunError`."""
+        now = self._transport.now()
+        if member in self._ready:
+            self._ready.remove(member)
+            heapq.heappush(self._start_times, now)
+            self._num_failures += 1
+        else:
+            # The member died during startup, so back off exponentially. A run that has
+            # never trained retries quickly instead, in order to fail fast.
+            heapq.heappush(self._start_times, now + self._backoff_seconds)
+            limit = MAX_BACKOFF_SECONDS if self._has_trained else MIN_BACKOFF_SECONDS
+            doubled = max(2 * self._backoff_seconds, MIN_BACKOFF_SECONDS)
+            self._backoff_seconds = min(doubled, limit)
+            # One bad host must not use up the restarts while others are training.
+            if not (self._ready and self._has_trained):
+                self._num_failures += 1
+        if self._num_failures > self._max_failures:
+            raise RunError(
+                f"member {member} {reason}; giving up after {self._num_failures} "
+                "members were lost without progress (see --restarts)"
+            )

@@ -5,7 +5,7 @@ The launcher and every member (a process that trains one model replica) each bui
 
 Progress is measured in two ways. The *step* counts consumed examples, in global
 batches, and drives learning rate schedules. The *clock* counts optimizer steps, and
-determines when members synchronize. The clock runs ahead while members are missing.
+determines when members exchange. The clock runs ahead while members are missing.
 """
 
 import math
@@ -34,7 +34,7 @@ class Job:
     Attributes:
         session: The scheme with its data, model and plan.
         has_server: True if members push gradients to a parameter server, false if they
-            synchronize in rounds.
+            exchange in rounds.
         store: The checkpoints in the run directory.
     """
 

@@ -12,7 +12,7 @@ process that trains one replica), and "lot" is the id of a batch shard.
     met                a round or a server update completed
     running, gone      a member's process started or exited
     joined, lost       a rank was filled or vacated
-    late               a quorum synchronized without a rank
+    late               a quorum exchanged without a rank
     measured, saved    an evaluation or a checkpoint completed
 """
 
@@ -28,30 +28,32 @@ from typing import IO, Any
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import count_batch_shards
 from diamond.runtime import files
-from diamond.runtime.failures import RunError, SetupError, format_reason
+from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.progress import Progress
 from diamond.runtime.supervisor.report import EVENTS_FILE
 from diamond.runtime.training.metrics import MetricsLog, format_metrics, to_json_line
 from diamond.runtime.training.run_directory import RunDirectory
 
-LOG_EVERY = 10  # steps
+LOG_INTERVAL_STEPS = 10
 
 
 class Journal:
     """Writes events and derives the run's metrics from them; see `open_journal`.
 
     Attributes:
-        log: Writer of `metrics.jsonl`.
-        metrics: Held-out metrics of the latest evaluation.
+        metrics_log: Writer of `metrics.jsonl`.
+        held_out_metrics: Results of the latest evaluation.
         saved_step: Step of the latest checkpoint reported since the launch.
         num_steps: Total steps of the run, or 0 until training starts.
-        counts: Number of events logged since the launch, by name.
+        event_counts: Number of events logged since the launch, by name.
     """
 
     def __init__(
-        self, scheme: Scheme, events: IO[str], log: MetricsLog, progress: Progress
+        self, scheme: Scheme, events_file: IO[str], log: MetricsLog, progress: Progress
     ) -> None:
-        self._events, self.log, self._progress = events, log, progress
+        self._events_file = events_file
+        self.metrics_log = log
+        self._progress = progress
         self._axis = scheme.mesh[0]
         self._num_shards = count_batch_shards(scheme)
         self._batch_size = getattr(scheme.data, "batch", 0)
@@ -59,10 +61,10 @@ class Journal:
         self._sent_bytes = log.sent_bytes[self._axis.name] * self._axis.size
         self._losses: list[float] = []
         self._window_start = time.monotonic()
-        self._reported_late: set[int] = set()
-        self.metrics: dict[str, float] = {}
+        self._reported_late_ranks: set[int] = set()
+        self.held_out_metrics: dict[str, float] = {}
         self.saved_step = self.num_steps = 0
-        self.counts = Counter[str]()
+        self.event_counts = Counter[str]()
 
     def log_event(self, event: str, **fields: Any) -> None:
         """Appends an event with JSON-serializable `fields`, and updates the metrics.
@@ -71,21 +73,18 @@ class Journal:
             RunError: If the event cannot be written.
         """
         # Serial numbers let a replay detect missing lines.
-        stamp = {"time": round(time.time(), 3), "serial": self.counts.total()}
+        stamp = {"time": round(time.time(), 3), "serial": self.event_counts.total()}
         line = to_json_line({**stamp, "event": event, **fields})
-        try:
+        with wrap_os_errors(f"cannot write {EVENTS_FILE}", RunError):
             # There is one "heard" event per message, too many to flush individually.
-            print(line, file=self._events, flush=event != "heard")
-        except OSError as error:
-            reason = format_reason(error)
-            raise RunError(f"cannot write {EVENTS_FILE}: {reason}") from error
-        self.counts[event] += 1
-        self._report(event, fields)
+            print(line, file=self._events_file, flush=event != "heard")
+        self.event_counts[event] += 1
+        self._report_event(event, fields)
 
-    def _report(self, event: str, fields: dict[str, Any]) -> None:
+    def _report_event(self, event: str, fields: dict[str, Any]) -> None:
         """Updates the metrics and the progress display for one event."""
         step = fields.get("step", 0)
-        notify = self._progress.note
+        note = self._progress.note
         subject = f"step {step:,}: {self._axis.name} {fields.get('place')}"
         match event:
             case "heard":
@@ -94,43 +93,46 @@ class Journal:
                 self._log_losses(step, fields["losses"])
             case "begun":
                 if self.num_steps:  # training had started before, so this is a rollback
-                    notify(f"too few members remain; rolling back to step {step:,}")
-                    self.log.rewind(step)
+                    note(f"too few members remain; rolling back to step {step:,}")
+                    self.metrics_log.rewind(step)
                 self.num_steps = fields["steps"]
                 self._losses = []
                 self._window_start = time.monotonic()
                 self._progress.start(step, self.num_steps)
             case "running":
-                notify("member {member} started on {host} (pid {pid})".format(**fields))
+                note("member {member} started on {host} (pid {pid})".format(**fields))
             case "gone":
-                notify("member {member} {reason}; restarting".format(**fields))
+                note("member {member} {reason}; restarting".format(**fields))
             case "lost":
-                notify(f"{subject} was lost")
+                note(f"{subject} was lost")
             case "joined":
-                notify(f"{subject} rejoined")
-            case "late" if fields["place"] not in self._reported_late:
-                self._reported_late.add(fields["place"])
-                notify(f"{subject} is late; synchronizing without it")
+                note(f"{subject} rejoined")
+            case "late" if fields["place"] not in self._reported_late_ranks:
+                self._reported_late_ranks.add(fields["place"])
+                note(f"{subject} is late; exchanging without it")
             case "measured" if fields["metrics"]:
-                self.metrics = fields["metrics"]
-                self.log.write_evaluation(step, self.metrics)
-                notify(f"step {step:,}: held-out {format_metrics(self.metrics)}")
+                self.held_out_metrics = fields["metrics"]
+                self.metrics_log.write_evaluation(step, self.held_out_metrics)
+                summary = format_metrics(self.held_out_metrics)
+                note(f"step {step:,}: held-out {summary}")
             case "saved":
                 self.saved_step = step
 
     def _log_losses(self, step: int, losses: list[list[float]]) -> None:
-        """Buffers each member's losses, and logs their mean every `LOG_EVERY` steps."""
+        """Buffers each member's losses, and periodically logs their mean."""
         self._progress.advance(step)
         self._losses += [loss for member_losses in losses for loss in member_losses]
         # There is one loss per batch shard, so this counts global batches.
         num_batches = len(self._losses) / self._num_shards
-        if num_batches >= LOG_EVERY or (self._losses and step == self.num_steps):
+        if num_batches >= LOG_INTERVAL_STEPS or (
+            self._losses and step == self.num_steps
+        ):
             loss = fmean(self._losses)
             now = time.monotonic()
             rate = num_batches * self._batch_size / (now - self._window_start)
             sent_bytes = {self._axis.name: self._sent_bytes // self._axis.size}
             record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
-            self.log.write({**record, "sent_bytes": sent_bytes})
+            self.metrics_log.write({**record, "sent_bytes": sent_bytes})
             self._progress.report_metrics(loss, rate)
             self._losses = []
             self._window_start = now
@@ -171,9 +173,6 @@ def read_events(run: RunDirectory) -> list[dict[str, Any]]:
 
 
 def _open_events(run: RunDirectory, flags: int, mode: str) -> IO[str]:
-    try:
+    with wrap_os_errors(f"cannot open {run.path / EVENTS_FILE}"):
         descriptor = files.open_regular(run.path, EVENTS_FILE, flags)
         return os.fdopen(descriptor, mode, errors="replace")
-    except OSError as error:
-        reason = format_reason(error)
-        raise SetupError(f"cannot open {run.path / EVENTS_FILE}: {reason}") from error

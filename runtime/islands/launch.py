@@ -17,7 +17,7 @@ from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.islands.check import check_scheme
 from diamond.runtime.islands.event_loop import run_event_loop
 from diamond.runtime.islands.job import Job
-from diamond.runtime.islands.journal import open_journal
+from diamond.runtime.islands.journal import Journal, open_journal
 from diamond.runtime.islands.roles import make_coordinator
 from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.progress import Progress
@@ -75,11 +75,13 @@ def launch_islands(
         )
         CheckpointStore(run.checkpoints, warn=progress.note).recover()
         job = Job(session, run)
-        start, _ = job.find_start()
-        if start >= scheme.train.steps:
-            progress.note(f"evaluating step {start:,}; raise `train.steps` to continue")
-        elif start > 0:
-            progress.note(f"resuming from step {start:,}")
+        start_step, _ = job.find_start()
+        if start_step >= scheme.train.steps:
+            progress.note(
+                f"evaluating step {start_step:,}; raise `train.steps` to continue"
+            )
+        elif start_step > 0:
+            progress.note(f"resuming from step {start_step:,}")
         journal = stack.enter_context(open_journal(run, scheme, progress))
         log_event = journal.log_event
         # A replay rebuilds the session and the coordinator from this event.
@@ -89,23 +91,12 @@ def launch_islands(
         transport = stack.enter_context(unopened_transport)
         signals = stack.enter_context(SignalCounter().listen())
         progress.note(f"starting and compiling {num_members} members")
-
-        def should_stop() -> bool:
-            """Returns whether to save and stop, or raises to abort without saving."""
-            if (signal := signals.signal_number) is None:
-                return False
-            if journal.num_steps == 0:
-                raise RunInterruptedError("stopped before the first step", signal)
-            if signals.count > 1:
-                raise RunInterruptedError("stopped without saving", signal)
-            return True
-
         run_event_loop(
             coordinator,
             transport,
             num_members,
             log_event,
-            should_stop=should_stop,
+            should_stop=lambda: _should_stop(signals, journal),
             max_restarts=max_restarts,
         )
     if signals.signal_number is not None and journal.saved_step < journal.num_steps:
@@ -116,10 +107,22 @@ def launch_islands(
         )
     return {
         "steps": journal.saved_step,
-        "loss": journal.log.last_loss,
-        "metrics": journal.metrics,
+        "loss": journal.metrics_log.last_loss,
+        "metrics": journal.held_out_metrics,
         "checkpoint": str(job.store.path(journal.saved_step)),
-        "meetings": journal.counts["met"],
-        "lost_members": journal.counts["gone"],
-        "dropped_gradients": journal.counts["dropped"],
+        "meetings": journal.event_counts["met"],
+        "lost_members": journal.event_counts["gone"],
+        "dropped_gradients": journal.event_counts["dropped"],
     }
+
+
+def _should_stop(signals: SignalCounter, journal: Journal) -> bool:
+    """Returns whether to save and stop, or raises to abort without saving."""
+    signal_number = signals.signal_number
+    if signal_number is None:
+        return False
+    if journal.num_steps == 0:
+        raise RunInterruptedError("stopped before the first step", signal_number)
+    if signals.count > 1:
+        raise RunInterruptedError("stopped without saving", signal_number)
+    return True

@@ -15,17 +15,7 @@ from collections.abc import Sequence
 
 from diamond.dsl.vocabulary import Scheme
 
-
-def crosses_multiple(before: int, after: int, every: int | None) -> bool:
-    """Returns whether `(before, after]` contains a multiple of `every`, if given.
-
-    Example:
-        >>> crosses_multiple(8, 16, every=10), crosses_multiple(10, 18, every=10)
-        (True, False)
-        >>> crosses_multiple(0, 9, every=None)
-        False
-    """
-    return every is not None and after // every > before // every
+ShardIdsByRank = dict[int, tuple[int, ...]]
 
 
 def has_partitioned_data(scheme: Scheme) -> bool:
@@ -38,12 +28,12 @@ class ShardLedger:
 
     Args:
         num_ranks: Number of shards per global batch.
-        steps: Total number of global batches in the run.
-        start: Number of global batches already trained, when resuming.
+        num_steps: Total number of global batches in the run.
+        start_step: Number of global batches already trained, when resuming.
         is_partitioned: Whether shard i of each batch may only go to rank i.
 
     Example:
-        >>> ledger = ShardLedger(num_ranks=2, steps=3)
+        >>> ledger = ShardLedger(num_ranks=2, num_steps=3)
         >>> ledger.assign([0, 1], 2)
         {0: (0, 2), 1: (1, 3)}
         >>> ledger.commit(0)
@@ -56,22 +46,22 @@ class ShardLedger:
     def __init__(
         self,
         num_ranks: int,
-        steps: int,
-        start: int = 0,
+        num_steps: int,
+        start_step: int = 0,
         *,
         is_partitioned: bool = False,
     ) -> None:
         self._num_ranks = num_ranks
-        self._num_assigned = start * num_ranks
-        self._num_shards = steps * num_ranks
+        self._num_assigned = start_step * num_ranks
+        self._num_shards = num_steps * num_ranks
         # Partitioned data has one queue per rank. Otherwise all ranks share a queue.
         num_queues = num_ranks if is_partitioned else 1
-        self._fresh = [
+        self._fresh_ids = [
             itertools.count(self._num_assigned + i, num_queues)
             for i in range(num_queues)
         ]
-        self._requeued = [deque[int]() for _ in range(num_queues)]
-        self._uncommitted: dict[int, tuple[int, ...]] = {}  # shard ids by rank
+        self._requeued_ids = [deque[int]() for _ in range(num_queues)]
+        self._uncommitted: ShardIdsByRank = {}
 
     @property
     def num_remaining(self) -> int:
@@ -83,14 +73,14 @@ class ShardLedger:
         """Number of assigned or committed shards, in whole global batches."""
         return self._num_assigned // self._num_ranks
 
-    def assign(self, ranks: Sequence[int], count: int) -> dict[int, tuple[int, ...]]:
-        """Assigns `count` shards to each rank, and returns their ids by rank.
+    def assign(self, ranks: Sequence[int], num_steps: int) -> ShardIdsByRank:
+        """Assigns each rank a shard per step, and returns their ids by rank.
 
         The ranks must have no open assignment. The caller checks `num_remaining`.
         """
         shard_ids: dict[int, list[int]] = {rank: [] for rank in ranks}
         # Round-robin order gives rank i shard i of each batch if all ranks take part.
-        for _ in range(count):
+        for _ in range(num_steps):
             for rank in ranks:
                 shard_ids[rank].append(self._pop_shard(rank))
         assignment = {rank: tuple(ids) for rank, ids in shard_ids.items()}
@@ -108,12 +98,12 @@ class ShardLedger:
     def requeue(self, shard_ids: Sequence[int]) -> None:
         """Makes shards available again, ahead of shards never assigned before."""
         for shard_id in shard_ids:
-            self._requeued[shard_id % len(self._requeued)].append(shard_id)
+            self._requeued_ids[shard_id % len(self._requeued_ids)].append(shard_id)
         self._num_assigned -= len(shard_ids)
 
-    def close(self) -> int:
+    def end_early(self) -> int:
         """Ends the run after the batches in progress, and returns the final step."""
-        num_started = self._num_assigned + sum(map(len, self._requeued))
+        num_started = self._num_assigned + sum(map(len, self._requeued_ids))
         # Round up to a whole batch, because a checkpoint records only a step.
         num_batches = math.ceil(num_started / self._num_ranks)
         self._num_shards = min(self._num_shards, num_batches * self._num_ranks)
@@ -121,7 +111,7 @@ class ShardLedger:
 
     def _pop_shard(self, rank: int) -> int:
         """Takes the next shard id from the queue that serves `rank`."""
-        queue = rank % len(self._requeued)
+        queue_index = rank % len(self._requeued_ids)
         self._num_assigned += 1
-        requeued = self._requeued[queue]
-        return requeued.popleft() if requeued else next(self._fresh[queue])
+        requeued = self._requeued_ids[queue_index]
+        return requeued.popleft() if requeued else next(self._fresh_ids[queue_index])

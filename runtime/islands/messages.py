@@ -46,13 +46,14 @@ class Message:
         return str(self.header["kind"])
 
 
-def encode(message: Message) -> list[memoryview]:
+def encode_message(message: Message) -> list[memoryview]:
     """Serializes a message into buffers, without copying C-contiguous arrays.
 
     Example:
         >>> sender, receiver = socket.socketpair()
-        >>> sender.sendall(b"".join(encode(Message({"kind": "push"}, [np.arange(3)]))))
-        >>> receive(receiver)
+        >>> message = Message({"kind": "push"}, [np.arange(3)])
+        >>> sender.sendall(b"".join(encode_message(message)))
+        >>> receive_message(receiver)
         Message(header={'kind': 'push'}, arrays=[array([0, 1, 2])])
     """
     arrays = [np.asarray(array, order="C") for array in message.arrays]
@@ -61,14 +62,14 @@ def encode(message: Message) -> list[memoryview]:
     return [memoryview(_LENGTH.pack(len(header)) + header), *map(_view_bytes, arrays)]
 
 
-def receive(
-    connection: socket.socket, wait: Callable[[], None] = lambda: None
+def receive_message(
+    connection: socket.socket, wait_for_bytes: Callable[[], None] = lambda: None
 ) -> Message:
     """Blocks until a complete message has been read.
 
     Args:
         connection: A blocking stream socket.
-        wait: Called before every read. It can raise to implement a timeout.
+        wait_for_bytes: Called before every read. It can raise to implement a timeout.
 
     Raises:
         ConnectionError: If the peer has closed the connection or sent malformed data.
@@ -76,7 +77,7 @@ def receive(
 
     def read_into(buffer: memoryview) -> None:
         while buffer:
-            wait()
+            wait_for_bytes()
             num_bytes = connection.recv_into(buffer)
             if not num_bytes:
                 raise ConnectionError("connection closed by peer")
@@ -87,13 +88,13 @@ def receive(
         read_into(memoryview(buffer))
         return buffer
 
-    [header_size] = _LENGTH.unpack(read_bytes(_LENGTH.size))
+    [header_bytes] = _LENGTH.unpack(read_bytes(_LENGTH.size))
     # Reject a corrupt length before allocating a buffer for it.
-    if header_size > MAX_HEADER_BYTES:
+    if header_bytes > MAX_HEADER_BYTES:
         raise ConnectionError("malformed message")
     arrays = []
     try:
-        header, layouts = json.loads(read_bytes(header_size))
+        header, layouts = json.loads(read_bytes(header_bytes))
         for dtype_name, shape in layouts:
             array = np.empty(shape, getattr(ml_dtypes, dtype_name, dtype_name))
             # NumPy raises TypeError for a byte view of an object array, so a peer

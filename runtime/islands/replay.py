@@ -20,13 +20,12 @@ import numpy as np
 
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.islands.event_loop import (
+from diamond.runtime.islands.coordination import (
     LOST,
-    STOP,
-    TICK,
+    NO_MEMBER,
     Coordinator,
     CoordinatorInput,
-    deliver,
+    deliver_input,
 )
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.messages import Message
@@ -38,7 +37,7 @@ from diamond.runtime.reference.replay.server import ServerReplay
 from diamond.runtime.training.run_directory import RunDirectory
 
 Events = Sequence[dict[str, Any]]
-MESSAGE_TIMEOUT = 60.0  # simulated seconds to wait for a logged message
+MESSAGE_TIMEOUT_SECONDS = 60.0  # simulated time to wait for a logged message
 
 
 class Deviation(NamedTuple):
@@ -69,10 +68,10 @@ def select_last_launch(events: Events) -> Events:
             launches.append([])
         if launches:
             launches[-1].append(event)
-    trained = [launch for launch in launches if _filter_events(launch, "met")]
-    if not trained:
+    trained_launches = [launch for launch in launches if _filter_events(launch, "met")]
+    if not trained_launches:
         raise SetupError("no run of `diamondc launch --engine actors` found")
-    latest = trained[-1]
+    latest = trained_launches[-1]
     for event in _filter_events(latest, "begun"):
         if event["step"]:
             raise SetupError(
@@ -113,7 +112,10 @@ def replay_compiled(
         # With a seed only one thread runs at a time, so members can share devices.
         with ThreadTransport(lambda _, link: train(rerun, link), seed=0) as transport:
             _feed_inputs(coordinator, transport, _filter_events(events, "heard"))
-        saved, replayed = _load_final(job, events), _load_final(rerun, events)
+        saved, replayed = (
+            _load_final_checkpoint(job, events),
+            _load_final_checkpoint(rerun, events),
+        )
     return [name for name in saved if saved[name].tobytes() != replayed[name].tobytes()]
 
 
@@ -126,9 +128,9 @@ def _feed_inputs(
     buffered: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
 
     def wait_for_message(member: int, kind: str) -> Message:
-        deadline = transport.now() + MESSAGE_TIMEOUT
+        deadline = transport.now() + MESSAGE_TIMEOUT_SECONDS
         while not buffered[member, kind]:
-            if received := transport.receive(MESSAGE_TIMEOUT):
+            if received := transport.receive(MESSAGE_TIMEOUT_SECONDS):
                 sender, message = received
                 buffered[sender, message.kind].append(message)
             elif transport.now() > deadline:
@@ -136,18 +138,17 @@ def _feed_inputs(
         return buffered[member, kind].popleft()
 
     started: set[int] = set()
-    for event in inputs:
-        entry = CoordinatorInput(*(event[key] for key in CoordinatorInput._fields))
+    for fields in inputs:
+        event = CoordinatorInput(*(fields[key] for key in CoordinatorInput._fields))
+        if event.member != NO_MEMBER and event.member not in started:
+            started.add(event.member)
+            transport.start(event.member)
         message = None
-        if entry.kind not in (TICK, STOP):
-            if entry.member not in started:
-                started.add(entry.member)
-                transport.start(entry.member)
-            if entry.kind == LOST:
-                transport.kill(entry.member)
-            else:
-                message = wait_for_message(entry.member, entry.kind)
-        deliver(coordinator, transport, entry, message)
+        if event.kind == LOST:
+            transport.kill(event.member)
+        elif event.member != NO_MEMBER:
+            message = wait_for_message(event.member, event.kind)
+        deliver_input(coordinator, transport, event, message)
 
 
 def replay_reference(job: Job, events: Events) -> Deviation:
@@ -170,22 +171,22 @@ def replay_reference(job: Job, events: Events) -> Deviation:
 
     rounds = _filter_events(events, "met")
     losses = [np.concatenate(event["losses"]) for event in rounds]
-    loss_scale = _magnitude(np.concatenate(losses))
+    loss_scale = _compute_scale(np.concatenate(losses))
     loss_errors = []
     for event, actual, expected in zip(rounds, losses, reference_losses, strict=True):
         difference = np.abs(actual - np.concatenate(expected)).max(initial=0)
         loss_errors.append((event["step"], difference / loss_scale))
 
-    saved = _load_final(job, events)
+    saved = _load_final_checkpoint(job, events)
     param_errors = []
     for name, leaf in name_leaves({"params": replay.params}).items():
         # The checkpoint may have leading replica dims, which the reference lacks.
         mean = saved[name].reshape(-1, *leaf.shape).mean(0, dtype=np.float64)
-        param_errors.append(np.abs(mean - leaf).max() / _magnitude(leaf))
+        param_errors.append(np.abs(mean - leaf).max() / _compute_scale(leaf))
     return Deviation(loss_errors, float(np.max(param_errors)))
 
 
-def _magnitude(array: np.ndarray) -> float:
+def _compute_scale(array: np.ndarray) -> float:
     """Returns the largest absolute value, or 1 if that is 0, for use as a divisor."""
     return float(np.abs(array).max()) if array.any() else 1.0
 
@@ -194,7 +195,7 @@ def _filter_events(events: Events, name: str) -> Events:
     return [event for event in events if event["event"] == name]
 
 
-def _load_final(job: Job, events: Events) -> dict[str, Any]:
+def _load_final_checkpoint(job: Job, events: Events) -> dict[str, Any]:
     """Loads all arrays of the last checkpoint mentioned in `events`."""
     step = max(event["step"] for event in _filter_events(events, "saved"))
     if step not in job.store.all_steps():

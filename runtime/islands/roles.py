@@ -3,8 +3,8 @@
 A member is a process that trains one model replica, and the coordinator assigns its
 work. The scheme (training configuration) selects one of two matching pairs:
 
-    collectives, in rounds    `RoundCoordinator` and `Member`
-    parameter server          `ServerCoordinator` and `Worker`
+    collectives, in rounds    `RoundCoordinator` and `RoundMember`
+    parameter server          `ServerCoordinator` and `ServerMember`
 
 The launcher calls `make_coordinator`, and each member process calls `compile_member`.
 """
@@ -17,13 +17,13 @@ from diamond.compiler.islands.island import Island, uses_outermost_axis
 from diamond.compiler.islands.server import build_worker
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.runtime.islands.check import find_group_problem
-from diamond.runtime.islands.event_loop import Coordinator, LogEventFn
+from diamond.runtime.islands.coordination import Coordinator, LogEventFn
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.rounds.coordinator import RoundCoordinator
-from diamond.runtime.islands.rounds.member import Member
+from diamond.runtime.islands.rounds.member import RoundMember
 from diamond.runtime.islands.rounds.protocol import make_round_config
 from diamond.runtime.islands.server.coordinator import ServerCoordinator
-from diamond.runtime.islands.server.worker import Worker
+from diamond.runtime.islands.server.member import ServerMember
 from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.training.session import wrap_value_errors
 
@@ -45,12 +45,12 @@ def make_coordinator(
     """
     scheme, plan = job.session.scheme, job.session.plan
     if job.has_server:
-        start, _ = find_start()
-        return ServerCoordinator(job, start, min_members, log_event)
+        start_step, _ = find_start()
+        return ServerCoordinator(job, start_step, min_members, log_event)
     return RoundCoordinator(
         make_round_config(scheme, min_members),
         scheme.train,
-        syncs_at=lambda clock: uses_outermost_axis(
+        has_exchange=lambda clock: uses_outermost_axis(
             plan, find_due_exchanges(plan, clock)
         ),
         find_start=find_start,
@@ -80,7 +80,7 @@ def compile_member(
     shapes = session.data.example_shapes()
     with wrap_value_errors():
         if job.has_server:
-            return Worker(job, build_worker(scheme, task, shapes, devices)).run
+            return ServerMember(job, build_worker(scheme, task, shapes, devices)).run
         island = Island(scheme, task, session.plan, shapes, devices)
         # Also prepare for the loss of one member. Smaller groups compile on demand.
         groups = [island.full_group]
@@ -88,4 +88,4 @@ def compile_member(
         if survivors and not find_group_problem(scheme, len(survivors)):
             groups.append(survivors)
         island.warm_up(job.read_shard(0), groups)
-    return lambda current_job, link: Member(current_job, island, link).run()
+    return lambda current_job, link: RoundMember(current_job, island, link).run()

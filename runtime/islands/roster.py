@@ -37,14 +37,14 @@ class Roster(dict[int, int]):
         self.update(admitted)
         return list(admitted)
 
-    def ranks_of(self, members: Iterable[int]) -> list[int]:
+    def get_ranks(self, members: Iterable[int]) -> list[int]:
         """Returns the rank of each member."""
         return [self[member] for member in members]
 
-    def others(self, members: Iterable[int]) -> set[int]:
+    def all_except(self, members: Iterable[int]) -> set[int]:
         """Returns the members with a rank that are not among `members`."""
         return set(self).difference(members)
 
-    def sort(self, members: Iterable[int]) -> list[int]:
+    def sort_by_rank(self, members: Iterable[int]) -> list[int]:
         """Returns `members` in rank order."""
         return sorted(members, key=self.__getitem__)

@@ -1,7 +1,7 @@
 """The coordinator of training in rounds; see `protocol` for terms and messages.
 
 It assigns ranks and batch shards to members (replica processes), and evaluates the
-collectives of each round's *group*. With a quorum, the group synchronizes without its
+collectives of each round's *group*. With a quorum, the group exchanges without its
 slow members. These *late* members contribute to a later round instead. Afterwards they
 adopt the state of an up-to-date member, the *leader*, as new members do.
 
@@ -14,8 +14,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 from diamond.dsl.vocabulary import Train
-from diamond.runtime.islands.event_loop import STARTUP_GRACE, LogEventFn, Replies
-from diamond.runtime.islands.ledger import ShardLedger, crosses_multiple
+from diamond.runtime.islands.coordination import (
+    STARTUP_GRACE_SECONDS,
+    LogEventFn,
+    Replies,
+    crosses_multiple,
+)
+from diamond.runtime.islands.ledger import ShardIdsByRank, ShardLedger
 from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.roster import Roster
 from diamond.runtime.islands.rounds import protocol
@@ -31,7 +36,7 @@ class RoundCoordinator:
     Args:
         config: Group size and quorum settings.
         train: Provides the number of steps and the evaluation and checkpoint periods.
-        syncs_at: Returns whether a given optimizer step has collectives across members.
+        has_exchange: Whether a given optimizer step has collectives across members.
         find_start: Returns `(step, clock)` of the latest checkpoint, or `(0, 0)`.
         log_event: Receives every decision, for metrics and replay.
     """
@@ -40,14 +45,14 @@ class RoundCoordinator:
         self,
         config: protocol.RoundConfig,
         train: Train,
-        syncs_at: Callable[[int], bool],
+        has_exchange: Callable[[int], bool],
         find_start: Callable[[], tuple[int, int]],
         log_event: LogEventFn,
     ) -> None:
         self._config, self._train, self._log_event = config, train, log_event
-        self._syncs_at, self._find_start = syncs_at, find_start
+        self._has_exchange, self._find_start = has_exchange, find_start
         self._is_stopping = False
-        self._stragglers = StragglerPolicy(config.quorum, config.grace)
+        self._stragglers = StragglerPolicy(config.quorum, config.grace_seconds)
         self._blocked: set[int] = set()  # members that are waiting for a reply
         self._round = Instruction()  # fields common to this round's instructions
         self._round_length = 0  # in optimizer steps
@@ -59,7 +64,7 @@ class RoundCoordinator:
         self._roster = Roster(self._config.num_ranks)
         self._group: list[int] = []  # in rank order, and empty until training starts
         self._arrived: dict[int, Message] = {}  # the group's unanswered messages
-        self._sync_pending = False  # whether this round still has collectives to run
+        self._is_exchange_due = False  # whether the round has collectives left
         self._deferred: list[int] = []  # late members waiting for the next round
         self._late: set[int] = set()  # group members with work from an earlier round
         self._missed_shards: dict[int, list[int]] = {}  # committed without each member
@@ -76,11 +81,11 @@ class RoundCoordinator:
     @property
     def deadline(self) -> float:
         """Time at which the wait for stragglers, or for the initial members, ends."""
-        timeout = self._stragglers.timeout if self._group else STARTUP_GRACE
+        timeout = self._stragglers.timeout if self._group else STARTUP_GRACE_SECONDS
         return self._wait_start + timeout
 
     @property
-    def _sync_clock(self) -> int:
+    def _exchange_clock(self) -> int:
         """The round's last optimizer step, in which its collectives run."""
         return self._round.clock + self._round_length - 1
 
@@ -107,7 +112,7 @@ class RoundCoordinator:
             return self._regroup([member])
         self._arrived[member] = message
         # The grace period starts once a quorum of up-to-date members has arrived.
-        num_on_time = len([m for m in self._arrived if m not in self._late])
+        num_on_time = len(self._arrived.keys() - self._late)
         if is_contribution and num_on_time == self._config.quorum:
             self._wait_start = min(self._wait_start, now)
         return self._try_answer_group(now)
@@ -153,22 +158,22 @@ class RoundCoordinator:
     def _try_start(self, now: float) -> Replies:
         """Starts from the latest checkpoint if enough members are ready."""
         config = self._config
-        timed_out = now >= self.deadline
-        num_required = config.min_members if timed_out else config.num_ranks
+        has_timed_out = now >= self.deadline
+        num_required = config.min_members if has_timed_out else config.num_ranks
         if len(self._spares) < num_required:
-            if timed_out:
+            if has_timed_out:
                 self._wait_start = now
             return []
-        start, clock = self._find_start()
-        steps = max(self._train.steps, start)
+        step, clock = self._find_start()
+        num_steps = max(self._train.steps, step)
         self._ledger = ShardLedger(
-            config.num_ranks, steps, start, is_partitioned=config.is_partitioned
+            config.num_ranks, num_steps, step, is_partitioned=config.is_partitioned
         )
         members = self._roster.admit(sorted(self._spares))
-        ranks = self._roster.ranks_of(members)
-        self._log_event("begun", step=start, steps=steps, places=ranks)
+        ranks = self._roster.get_ranks(members)
+        self._log_event("begun", step=step, steps=num_steps, places=ranks)
         # All replicas start out equal, as if they had just been averaged.
-        self._round = replace(self._round, clock=clock, step=start, sends_replica=True)
+        self._round = replace(self._round, clock=clock, step=step, sends_replica=True)
         self._round_length = 0
         self._wait_start = math.inf
         return self._start_round(members, (), now)
@@ -179,26 +184,39 @@ class RoundCoordinator:
             return []
         arrived, self._arrived = self._arrived, {}
         self._wait_start = math.inf
-        messages = [arrived[member] for member in self._group]
-        ranks = self._roster.ranks_of(self._group)
-        if not self._sync_pending or messages[0].header["last"]:
+        if self._is_exchange_due:
+            return self._run_collectives([arrived[m] for m in self._group])
+        return self._finish_round(arrived, now)
+
+    def _run_collectives(self, contributions: Sequence[Message]) -> Replies:
+        """Answers the group's contributions, which are in rank order."""
+        if contributions[0].header["last"]:
             # After the last collective, a member's work survives the member's loss.
-            committed = [i for rank in ranks for i in self._ledger.commit(rank)]
-            for member in self._roster.others(self._group):
-                self._missed_shards[member] += committed
-        if self._sync_pending:
-            if messages[0].header["last"]:
-                self._sync_pending = False
-                self._log_event("exchanged", clock=self._sync_clock, places=ranks)
-            results = protocol.evaluate_contributions(messages)
-            return self._reply(zip(self._group, results, strict=True))
-        late = self._roster.ranks_of(m for m in self._group if m in self._late)
+            self._commit_shards()
+            self._is_exchange_due = False
+            ranks = self._roster.get_ranks(self._group)
+            self._log_event("exchanged", clock=self._exchange_clock, places=ranks)
+        results = protocol.evaluate_contributions(contributions)
+        return self._reply(zip(self._group, results, strict=True))
+
+    def _commit_shards(self) -> None:
+        """Marks the group's shards as trained, and as missed by all other members."""
+        for rank in self._roster.get_ranks(self._group):
+            shard_ids = self._ledger.commit(rank)
+            for member in self._roster.all_except(self._group):
+                self._missed_shards[member] += shard_ids
+
+    def _finish_round(self, reports: dict[int, Message], now: float) -> Replies:
+        """Logs the round, given each member's "done" message, and starts the next."""
+        self._commit_shards()
+        ranks = self._roster.get_ranks(self._group)
+        late = self._roster.get_ranks(m for m in self._group if m in self._late)
         step = self._ledger.step
-        losses = [m.header["losses"] for m in messages]
+        losses = [reports[m].header["losses"] for m in self._group]
         self._log_event("met", step=step, places=ranks, late=late, losses=losses)
         # Late members have contributed their work, but their replicas are outdated.
         up_to_date = [m for m in self._group if m not in self._late]
-        mean = protocol.average_replicas([arrived[m] for m in up_to_date])
+        mean = protocol.average_replicas([reports[m] for m in up_to_date])
         return self._start_round(up_to_date, mean, now)
 
     def _start_round(
@@ -216,13 +234,13 @@ class RoundCoordinator:
         clock = previous.clock + self._round_length
         step = max(ledger.step, previous.step)  # `ledger.step` drops after a requeue
         base = Instruction(clock=clock, step=step, restores=not self._group)
-        # Admit members only right after a sync. Otherwise they would copy the leader's
-        # local progress, which would then count twice.
-        has_synced = self._round_length > 0 and self._syncs_at(clock - 1)
-        newcomers = roster.admit(sorted(self._spares)) if has_synced else []
+        # Admit members only right after an exchange. Otherwise they would copy the
+        # leader's local progress, which would then count twice.
+        has_exchanged = self._round_length > 0 and self._has_exchange(clock - 1)
+        newcomers = roster.admit(sorted(self._spares)) if has_exchanged else []
         self._spares.difference_update(roster)
         receivers = [*(m for m in self._group if m in self._late), *newcomers]
-        members = roster.sort([*up_to_date, *receivers])
+        members = roster.sort_by_rank([*up_to_date, *receivers])
         max_length = 0 if self._is_stopping else ledger.num_remaining // len(members)
         # The final checkpoint needs the mean. If it is missing, an empty round follows.
         if previous.sends_replica and max_length == 0:
@@ -233,13 +251,13 @@ class RoundCoordinator:
             self._group = list(up_to_date)
             return self._instruct_finisher()
 
-        # The round lasts up to and including the next sync, or until the data ends.
+        # The round ends with the next exchange, or with the data.
         self._round_length = 0
-        self._sync_pending = False
-        while self._round_length < max_length and not self._sync_pending:
-            self._sync_pending = self._syncs_at(clock + self._round_length)
+        self._is_exchange_due = False
+        while self._round_length < max_length and not self._is_exchange_due:
+            self._is_exchange_due = self._has_exchange(clock + self._round_length)
             self._round_length += 1
-        shard_ids = ledger.assign(roster.ranks_of(members), self._round_length)
+        shard_ids = ledger.assign(roster.get_ranks(members), self._round_length)
         self._choose_group(members, now)
         train = self._train
         periods = (train.evaluate, train.checkpoint)
@@ -248,8 +266,8 @@ class RoundCoordinator:
         self._round = replace(
             base,
             attempt=previous.attempt + 1,
-            group=tuple(roster.ranks_of(self._group)),
-            newcomers=tuple(roster.ranks_of(newcomers)),
+            group=tuple(roster.get_ranks(self._group)),
+            newcomers=tuple(roster.get_ranks(newcomers)),
             sends_replica=is_last or needs_mean,
         )
         # Prefer a leader that is in the group, and so is not a known straggler.
@@ -257,32 +275,32 @@ class RoundCoordinator:
         self._state_sources |= dict.fromkeys(receivers, leader)
         self._log_round(shard_ids, leader, receivers)
 
-        replies = []
-        for member in members:
-            instruction = replace(
-                self._round,
-                # A straggler that is not awaited still needs a group that contains it.
-                group=tuple(sorted({*self._round.group, roster[member]})),
-                rank=roster[member],
-                shard_ids=shard_ids[roster[member]],
-                receives_state=member in receivers,
-            )
-            if member == leader:
-                instruction = replace(
-                    instruction,
-                    sends_state=bool(receivers),
-                    evaluates=crosses_multiple(previous.step, step, train.evaluate),
-                    saves=crosses_multiple(previous.step, step, train.checkpoint),
-                )
-            message = encode_instruction(instruction, mean if member == leader else ())
-            replies.append((member, message))
+        instructions = {m: self._make_instruction(m, shard_ids) for m in members}
+        messages = {m: encode_instruction(instructions[m]) for m in members}
+        leader_instruction = replace(
+            instructions[leader],
+            sends_state=bool(receivers),
+            evaluates=crosses_multiple(previous.step, step, train.evaluate),
+            saves=crosses_multiple(previous.step, step, train.checkpoint),
+        )
+        messages[leader] = encode_instruction(leader_instruction, mean)
         # Late members that have already contributed must do so again for this group.
-        blocked = [m for m in sorted(self._late) if m in self._blocked]
-        contributors = [m for m in blocked if m not in self._state_sources]
-        return self._reply(replies) + self._regroup(contributors)
+        contributors = (self._late & self._blocked).difference(self._state_sources)
+        return self._reply(messages.items()) + self._regroup(sorted(contributors))
+
+    def _make_instruction(self, member: int, shard_ids: ShardIdsByRank) -> Instruction:
+        rank = self._roster[member]
+        return replace(
+            self._round,
+            # A straggler that is not awaited still needs a group that contains it.
+            group=tuple(sorted({*self._round.group, rank})),
+            rank=rank,
+            shard_ids=shard_ids[rank],
+            receives_state=member in self._state_sources,
+        )
 
     def _log_round(
-        self, shard_ids: dict[int, tuple[int, ...]], leader: int, receivers: list[int]
+        self, shard_ids: ShardIdsByRank, leader: int, receivers: list[int]
     ) -> None:
         """Logs the new round's newcomers, shard ids by rank, and state transfers."""
         for rank in self._round.newcomers:
@@ -292,9 +310,9 @@ class RoundCoordinator:
             step=self.step,
             places=list(shard_ids),
             lots=list(shard_ids.values()),
-            meets=self._sync_pending,
+            meets=self._is_exchange_due,
             giver=self._roster[leader],
-            takers=self._roster.ranks_of(receivers),
+            takers=self._roster.get_ranks(receivers),
             newcomers=self._round.newcomers,
         )
 
@@ -304,13 +322,13 @@ class RoundCoordinator:
         self._missed_shards |= {member: [] for member in members}
         self._late = set()
         self._group = members
-        if self._sync_pending:
+        if self._is_exchange_due:
             self._late, self._deferred = set(self._deferred), []
             awaited = {*self._stragglers.select_awaited(members), *self._late}
             if len(awaited) < self._config.min_group_size:
                 awaited = set(self._roster)
-                self._late = self._roster.others(members)
-            self._group = self._roster.sort(awaited)
+                self._late = self._roster.all_except(members)
+            self._group = self._roster.sort_by_rank(awaited)
 
     def _instruct_finisher(self) -> Replies:
         """Asks the first candidate to end the run, while the others stand by."""
@@ -320,38 +338,41 @@ class RoundCoordinator:
     def _shrink_group(self, members: list[int], now: float) -> Replies:
         """Continues the current round with only `members`, if they are enough."""
         waiting = list(self._arrived)
-        are_all_late = all(member in self._late for member in members)
-        if are_all_late and not self._sync_pending:
-            return self._reset()  # no survivor holds the synchronized state
+        are_all_late = self._late.issuperset(members)
+        if are_all_late and not self._is_exchange_due:
+            return self._reset()  # no survivor holds the result of the exchange
         is_too_small = are_all_late or len(members) < self._config.min_group_size
-        if self._sync_pending and is_too_small:
+        if self._is_exchange_due and is_too_small:
             # Wait for the stragglers after all.
-            self._late |= self._roster.others(members)
-            members = self._roster.sort(self._roster)
-            waiting = waiting + self._deferred
+            self._late |= self._roster.all_except(members)
+            members = self._roster.sort_by_rank(self._roster)
+            waiting += self._deferred
             self._deferred = []
         if are_all_late:
-            # Promote the newest surviving state, and retrain the shards it has missed.
-            missed = self._missed_shards
-            newest = min(members, key=lambda member: len(missed[member]))
-            requeued = set(missed[newest])
-            self._late.remove(newest)
-            self._ledger.requeue(sorted(requeued))
-            for member in members:
-                missed[member] = [i for i in missed[member] if i not in requeued]
+            self._promote_newest(members)
         self._group = members
         self._wait_start = math.inf
-        if not self._sync_pending:
+        if not self._is_exchange_due:
             return self._try_answer_group(now)
-        # Means, chunks and gossip partners depend on the group, so the sync restarts.
-        group = tuple(self._roster.ranks_of(members))
+        # Means, chunks and gossip partners depend on the group, so start over.
+        group = tuple(self._roster.get_ranks(members))
         self._arrived = {}
         self._round = replace(self._round, attempt=self._round.attempt + 1, group=group)
         return self._regroup(m for m in members if m in waiting)
 
+    def _promote_newest(self, late_members: list[int]) -> None:
+        """Continues from the newest surviving state, retraining what it has missed."""
+        missed = self._missed_shards
+        newest = min(late_members, key=lambda member: len(missed[member]))
+        requeued = set(missed[newest])
+        self._late.remove(newest)
+        self._ledger.requeue(sorted(requeued))
+        for member in late_members:
+            missed[member] = [i for i in missed[member] if i not in requeued]
+
     def _regroup(self, members: Iterable[int]) -> Replies:
-        """Tells `members` to contribute again, for the current group and sync step."""
-        base = replace(self._round, clock=self._sync_clock)
+        """Tells `members` to contribute again, for the current group and clock."""
+        base = replace(self._round, clock=self._exchange_clock)
         return self._reply(
             (m, encode_instruction(replace(base, rank=self._roster[m]), kind="regroup"))
             for m in members
@@ -367,8 +388,6 @@ class RoundCoordinator:
     def _reply(self, replies: Iterable[tuple[int, Message]]) -> Replies:
         """Returns `replies` as a list, and marks their recipients as unblocked."""
         outgoing = list(replies)
-        for member, _ in outgoing:
-            # A member that is to receive a state stays blocked after its instruction.
-            if member not in self._state_sources:
-                self._blocked.discard(member)
+        # A member that is to receive a state stays blocked after its instruction.
+        self._blocked -= {m for m, _ in outgoing if m not in self._state_sources}
         return outgoing

@@ -29,6 +29,7 @@ from diamond.runtime.islands.rounds.state_transfer import (
     export_shared_state,
     import_replica,
     import_shared_state,
+    reset_drift_correction,
     reset_private_state,
 )
 from diamond.runtime.islands.transports.interface import Link
@@ -42,7 +43,7 @@ class RollbackError(Exception):
     """The run is rolling back to its latest checkpoint."""
 
 
-class Member:
+class RoundMember:
     """Holds one replica's training state and executes the coordinator's instructions.
 
     Args:
@@ -106,10 +107,10 @@ class Member:
 
     def _train_round(self, instruction: Instruction) -> None:
         """Takes one step per assigned batch shard, and reports the losses."""
-        if instruction.newcomers:
-            axis = self._axis.name
-            is_new = instruction.rank in instruction.newcomers
-            self._state = reset_private_state(self._state, axis, with_residuals=is_new)
+        if instruction.rank in instruction.newcomers:
+            self._state = reset_private_state(self._state, self._axis.name)
+        elif instruction.newcomers:
+            self._state = reset_drift_correction(self._state, self._axis.name)
         optimizer = set_schedule_step(self._state.optimizer, instruction.step)
         self._state = self._state._replace(optimizer=optimizer)
 
@@ -150,7 +151,7 @@ class Member:
         state = import_replica(self._state, mean) if mean else self._state
         if self._instruction.saves:
             # This member's private state would be wrong for all other members.
-            state = reset_private_state(state, self._axis.name, with_residuals=True)
+            state = reset_private_state(state, self._axis.name)
             global_state = broadcast_to_members(state, program)
             self._job.save(global_state, step, self._instruction.clock)
             self._link.send(Message({"kind": "saved", "step": step}))

@@ -36,21 +36,21 @@ class RoundConfig:
     Attributes:
         num_ranks: Size of the outermost mesh axis, and so of a complete group.
         min_members: With fewer live members, the run rolls back to a checkpoint.
-        quorum: Number of members that may synchronize without the others. None waits
+        quorum: Number of members that may exchange without the others. None waits
             for all live members.
-        grace: Longest time in seconds that a quorum waits for the others.
+        grace_seconds: Longest time that a quorum waits for the others.
         is_partitioned: Whether each rank has private training data.
     """
 
     num_ranks: int
     min_members: int = 1
     quorum: int | None = None
-    grace: float = 0.0
+    grace_seconds: float = 0.0
     is_partitioned: bool = False
 
     @property
     def min_group_size(self) -> int:
-        """Smallest number of members that may synchronize."""
+        """Smallest number of members that may exchange."""
         if self.quorum is None:
             return self.min_members
         return min(self.min_members, self.quorum)
@@ -58,11 +58,14 @@ class RoundConfig:
 
 def make_round_config(scheme: Scheme, min_members: int) -> RoundConfig:
     """Reads the round settings from the outermost axis of `scheme`."""
-    partitioned = has_partitioned_data(scheme)
-    config = RoundConfig(scheme.mesh[0].size, min_members, is_partitioned=partitioned)
+    config = RoundConfig(
+        scheme.mesh[0].size, min_members, is_partitioned=has_partitioned_data(scheme)
+    )
     redundancy = find_outer_replicas(scheme).redundancy
     if isinstance(redundancy, Quorum):
-        return replace(config, quorum=redundancy.members, grace=redundancy.grace)
+        return replace(
+            config, quorum=redundancy.members, grace_seconds=redundancy.grace
+        )
     return config
 
 
@@ -75,7 +78,7 @@ class Instruction:
     Attributes:
         attempt: Counter that increases with every round and every change of group. It
             lets the coordinator detect outdated contributions.
-        group: Ranks expected to synchronize, ascending and including `rank`.
+        group: Ranks expected to exchange, ascending and including `rank`.
         rank: The recipient's index along the outermost mesh axis.
         clock: Optimizer steps taken so far, which determine the collectives due.
         step: Global batches consumed so far. It lags `clock` once members were missing.
@@ -159,8 +162,8 @@ def evaluate_contributions(messages: Sequence[Message]) -> list[Message]:
     for (kind, is_max, json_pairs), operands in zip(ops, operands_by_op, strict=True):
         pairs = tuple((source, target) for source, target in json_pairs)
         contributions = [Contribution(kind, x, is_max, pairs) for x in operands]
-        for member, result in enumerate(evaluate_collective(contributions)):
-            results[member].append(result)
+        for member_index, result in enumerate(evaluate_collective(contributions)):
+            results[member_index].append(result)
     return [Message({"kind": "results"}, arrays) for arrays in results]
 
 

@@ -29,7 +29,7 @@ _DRIFT_FIELDS, _RESIDUAL_FIELDS = {"correction"}, {"residual", "worker", "server
 
 def export_shared_state(state: State, axis: str) -> list[Array]:
     """Returns host copies of all arrays that are not private, in a fixed order."""
-    private = _find_private_names(state, axis, with_residuals=True)
+    private = _find_private_names(state, axis)
     arrays = leaves.to_arrays(state)
     # Copy, because the next step may overwrite the buffers while they are being sent.
     return [np.array(array) for name, array in arrays.items() if name not in private]
@@ -37,49 +37,64 @@ def export_shared_state(state: State, axis: str) -> list[Array]:
 
 def import_shared_state(state: State, axis: str, shared: Sequence[Array]) -> State:
     """Overwrites the shared part of `state` with arrays from `export_shared_state`."""
-    private = _find_private_names(state, axis, with_residuals=True)
+    private = _find_private_names(state, axis)
     names = [name for name in leaves.to_arrays(state) if name not in private]
     return _replace_arrays(state, dict(zip(names, shared, strict=True)))
 
 
-def reset_private_state(state: State, axis: str, *, with_residuals: bool) -> State:
-    """Zeroes the drift correction and, if `with_residuals`, the residuals.
+def reset_private_state(state: State, axis: str) -> State:
+    """Zeroes the drift correction and the residuals."""
+    return _zero_arrays(state, _find_private_names(state, axis))
+
+
+def reset_drift_correction(state: State, axis: str) -> State:
+    """Zeroes the drift correction, and keeps the residuals.
 
     Drift corrections must sum to zero across members. When one member is replaced, all
     members therefore reset theirs and re-estimate them during the next round.
     """
-    private = _find_private_names(state, axis, with_residuals)
-    arrays = leaves.to_arrays(state)
-    zeros = {n: np.zeros(a.shape, a.dtype) for n, a in arrays.items() if n in private}
-    return _replace_arrays(state, zeros)
+    return _zero_arrays(state, _find_names(state, axis, _DRIFT_FIELDS))
 
 
-def _find_private_names(state: State, axis: str, with_residuals: bool) -> set[str]:
-    """Returns the checkpoint names of the arrays that are private along `axis`."""
-    fields = _DRIFT_FIELDS | _RESIDUAL_FIELDS if with_residuals else _DRIFT_FIELDS
+def _find_private_names(state: State, axis: str) -> set[str]:
+    # DGC's momentum also holds unsent gradients, so all its state is a residual.
+    return _find_names(state, axis, _DRIFT_FIELDS | _RESIDUAL_FIELDS, (DgcState,))
 
-    def mark_private(path: jax.tree_util.KeyPath[Any], node: Any) -> Any:
-        # DGC's momentum also holds unsent gradients, so all its state is a residual.
-        if isinstance(node, DgcState):
-            return jax.tree.map(lambda _: with_residuals, node)
-        return any(getattr(key, "name", "") in fields for key in path)
+
+def _find_names(
+    state: State, axis: str, fields: set[str], types: tuple[type, ...] = ()
+) -> set[str]:
+    """Returns the checkpoint names of `axis`'s arrays inside `fields` or `types`."""
+    keys = {jax.tree_util.GetAttrKey(field) for field in fields}
+
+    def mark_matches(path: jax.tree_util.KeyPath[Any], node: Any) -> Any:
+        is_match = isinstance(node, types) or not keys.isdisjoint(path)
+        return jax.tree.map(lambda _: is_match, node)
 
     mask = jax.tree.map_with_path(
-        mark_private, state, is_leaf=lambda node: isinstance(node, DgcState)
+        mark_matches, state, is_leaf=lambda node: isinstance(node, types)
     )
     return {
         name
-        for name, is_private in leaves.name_leaves(mask).items()
-        if is_private and name.startswith((f"rules/{axis}.", f"mixers/{axis}."))
+        for name, is_match in leaves.name_leaves(mask).items()
+        if is_match and name.startswith((f"rules/{axis}.", f"mixers/{axis}."))
     }
+
+
+def _zero_arrays(state: State, names: set[str]) -> State:
+    arrays = leaves.to_arrays(state)
+    zeros = {n: np.zeros(a.shape, a.dtype) for n, a in arrays.items() if n in names}
+    return _replace_arrays(state, zeros)
 
 
 def _replace_arrays(state: State, replacements: Mapping[str, Array]) -> State:
     """Replaces arrays by checkpoint name, preserving their shardings."""
     arrays = leaves.to_arrays(state)
     for name, array in replacements.items():
-        sharding = getattr(arrays[name], "sharding", None)  # the step is on the host
-        arrays[name] = array if sharding is None else jax.device_put(array, sharding)
+        if isinstance(arrays[name], jax.Array):
+            arrays[name] = jax.device_put(array, arrays[name].sharding)
+        else:  # the step is on the host
+            arrays[name] = array
     replaced: State = leaves.from_arrays(state, arrays)
     return replaced
 

@@ -1,4 +1,4 @@
-"""The parameter server's side of the protocol with its members (worker processes).
+"""The parameter server's side of the protocol with the member processes.
 
     member sends    server replies
     READY           "train" with a batch shard id and the model, as soon as the
@@ -17,9 +17,13 @@ import math
 from dataclasses import dataclass, field
 
 from diamond.compiler.islands.server import Push
-from diamond.runtime.islands.event_loop import STARTUP_GRACE, LogEventFn, Replies
+from diamond.runtime.islands.coordination import (
+    STARTUP_GRACE_SECONDS,
+    LogEventFn,
+    Replies,
+    crosses_multiple,
+)
 from diamond.runtime.islands.job import Job
-from diamond.runtime.islands.ledger import crosses_multiple
 from diamond.runtime.islands.messages import Array, Message
 from diamond.runtime.islands.roster import Roster
 from diamond.runtime.islands.server.model import ServerModel
@@ -40,17 +44,17 @@ class ServerCoordinator:
 
     Args:
         job: The training session and its checkpoints.
-        start: Step of the checkpoint to resume from, or 0.
+        start_step: Step of the checkpoint to resume from, or 0.
         min_members: No shards are assigned while fewer members hold a rank.
         log_event: Receives every decision, for metrics and replay.
     """
 
     def __init__(
-        self, job: Job, start: int, min_members: int, log_event: LogEventFn
+        self, job: Job, start_step: int, min_members: int, log_event: LogEventFn
     ) -> None:
         scheme = job.session.scheme
-        self._model = ServerModel(job, start)
-        self._scheduler = make_scheduler(scheme, start)
+        self._model = ServerModel(job, start_step)
+        self._scheduler = make_scheduler(scheme, start_step)
         self._train = scheme.train
         self._min_members, self._log_event = min_members, log_event
         self._roster = Roster(scheme.mesh[0].size)
@@ -74,14 +78,14 @@ class ServerCoordinator:
         if message.kind == "push":
             self._handle_push(member, message)
         if not self._has_started:
-            self.deadline = min(self.deadline, now + STARTUP_GRACE)
+            self.deadline = min(self.deadline, now + STARTUP_GRACE_SECONDS)
         self._evaluating.pop(member, None)
         self._idle.append(member)
         return self.tick(now)
 
     def remove_member(self, member: int, now: float) -> Replies:
         """Frees a lost member's rank and requeues its unfinished work."""
-        self._idle = [other for other in self._idle if other != member]
+        self._idle = [m for m in self._idle if m != member]
         self._assignments.pop(member, None)
         unfinished = self._evaluating.pop(member, None)
         if self._queued_evaluation is None:  # otherwise a newer one supersedes it
@@ -94,8 +98,8 @@ class ServerCoordinator:
 
     def tick(self, now: float) -> Replies:
         """Fills free ranks, applies a pending update, and hands out work."""
-        roster, train = self._roster, self._train
-        for rank in roster.ranks_of(roster.admit(self._idle)):
+        roster = self._roster
+        for rank in roster.get_ranks(roster.admit(self._idle)):
             self._scheduler.add_rank(rank)
             if self._has_started:
                 self._log_event("joined", place=rank, step=self.step)
@@ -105,8 +109,19 @@ class ServerCoordinator:
             self._has_started = True
             self.deadline = math.inf
             ranks = sorted(roster.values())
-            self._log_event("begun", step=self.step, places=ranks, steps=train.steps)
+            self._log_event(
+                "begun", step=self.step, places=ranks, steps=self._train.steps
+            )
+        self._advance_model()
+        return self._assign_work()
 
+    def stop(self) -> None:
+        """Ends the run at the earliest step at which it can be saved."""
+        self._scheduler.stop()
+
+    def _advance_model(self) -> None:
+        """Applies a pending update, then saves or queues an evaluation if due."""
+        train = self._train
         previous_step = self.step
         is_training = previous_step < self._scheduler.final_step
         if is_training and self._pushes and self._scheduler.try_advance():
@@ -121,11 +136,6 @@ class ServerCoordinator:
             # If evaluations take longer than their period, only the newest is kept.
             header = {"kind": "evaluate", "step": self.step, "ends": ends_run}
             self._queued_evaluation = Message(header, self._model.read_eval_leaves())
-        return self._assign_work()
-
-    def stop(self) -> None:
-        """Ends the run at the earliest step at which it can be saved."""
-        self._scheduler.stop()
 
     def _assign_work(self) -> Replies:
         """Gives the queued evaluation and new batch shards to idle members."""
@@ -162,7 +172,8 @@ class ServerCoordinator:
         scheduler = self._scheduler
         version = assignment.versions[0]
         staleness = (scheduler.version - version) / scheduler.updates_per_step
-        if is_accepted := scheduler.accept(rank, version):
+        is_accepted = scheduler.accept(rank, version)
+        if is_accepted:
             push = Push(message.arrays, assignment.model, staleness, rank)
             self._pushes[assignment.shard_id] = push, message.header["loss"]
         self._log_event(

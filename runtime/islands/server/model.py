@@ -1,12 +1,11 @@
 """The parameter server's model and optimizer state.
 
-The state lives unsharded on the launcher's CPU. Members (worker processes) only pull
+The state lives unsharded on the launcher's CPU. Member processes only pull
 parameters and push gradients. `ServerCoordinator` decides which pushes form an update,
 and this module applies them with the rule from `compiler/islands/server.py`.
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 import jax
 import numpy as np
@@ -15,6 +14,7 @@ from diamond.compiler.islands.server import Push, WireFormat, make_update
 from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.state import State
+from diamond.compiler.step.task import Params
 from diamond.runtime.checkpoints.leaves import abstract_state
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.messages import Array
@@ -25,7 +25,7 @@ class ServerModel:
 
     Args:
         job: The training session and its checkpoints.
-        start: Step of the checkpoint to restore, or 0 to initialize from the seed.
+        start_step: Step of the checkpoint to restore, or 0 to initialize from the seed.
 
     Attributes:
         wire_format: Layout of pulls and encoding of pushes.
@@ -33,22 +33,21 @@ class ServerModel:
             Updates replace the list without mutating it, so a reference is a snapshot.
     """
 
-    def __init__(self, job: Job, start: int) -> None:
+    def __init__(self, job: Job, start_step: int) -> None:
         self._job = job
         scheme, task, plan = job.session.scheme, job.session.task, job.session.plan
         self.wire_format = WireFormat(scheme, plan)
         self._update = jax.jit(make_update(scheme, task, plan, self.wire_format))
 
         key = jax.random.key(scheme.train.seed)
-        params, variables = (
-            jax.jit(task.init)(key),
-            jax.jit(get_variables_init(task))(key),
-        )
+        params = jax.jit(task.init)(key)
+        variables = jax.jit(get_variables_init(task))(key)
         if task.load_weights is not None:
             # Overwrite the random initialization with pretrained weights.
             params = task.load_weights(params)
             variables = task.load_weights(variables) if variables else None
-        self._averager = average = None
+        self._averager = None
+        average = None
         if scheme.train.average is not None:
             shardings = jax.tree.map(lambda leaf: leaf.sharding, params)
             self._averager = ParameterAverage(scheme.train.average.decay, shardings)
@@ -57,8 +56,8 @@ class ServerModel:
         # The server has no rule or codec state, and `save` fills in the step.
         step = np.zeros((), np.int32)
         self._state = State(step, params, opt_state, {}, {}, variables, average)
-        if start:
-            self._state = job.store.restore(start, abstract_state(self._state))
+        if start_step > 0:
+            self._state = job.store.restore(start_step, abstract_state(self._state))
         self.leaves = self._to_host_leaves(self._state.params)
 
     def update(self, pushes: Sequence[Push], step: int, ends_step: bool) -> None:
@@ -91,6 +90,6 @@ class ServerModel:
         """Saves the current state as the checkpoint of `step`."""
         self._job.save(self._state, step, clock=step)
 
-    def _to_host_leaves(self, params: Any) -> list[Array]:
+    def _to_host_leaves(self, params: Params) -> list[Array]:
         """Flattens `params` and the current variables into NumPy arrays."""
         return [np.asarray(x) for x in jax.tree.leaves((params, self._state.variables))]

@@ -1,14 +1,21 @@
 """Consistency rules of the parameter server, as bookkeeping without arrays.
 
-A scheduler decides which batch shard each rank (worker slot) computes next, which
-pushed gradients are accepted, and when they form an update. `ServerCoordinator` calls
-it and moves the actual data. With K shards per global batch, shard id K t + i denotes
-shard i of batch t.
+A scheduler decides which batch shard each member, known by its rank, computes next,
+which pushed gradients are accepted, and when they form an update. `ServerCoordinator`
+calls it and moves the actual data. With K shards per global batch, shard id K t + i
+denotes shard i of batch t.
 """
 
 from typing import Protocol
 
-from diamond.dsl.vocabulary import Scheme, members
+from diamond.dsl.vocabulary import (
+    Asynchronous,
+    Hogwild,
+    ParameterServer,
+    Scheme,
+    StaleSynchronous,
+    members,
+)
 from diamond.runtime.islands.ledger import ShardLedger, has_partitioned_data
 
 
@@ -26,7 +33,7 @@ class Scheduler(Protocol):
     final_step: int
 
     def add_rank(self, rank: int) -> None:
-        """Registers a new worker at `rank`."""
+        """Registers a new member at `rank`."""
 
     def assign(self, rank: int) -> int | None:
         """Returns the next shard id for `rank`, or None if it must wait."""
@@ -41,7 +48,7 @@ class Scheduler(Protocol):
         """
 
     def remove_rank(self, rank: int) -> None:
-        """Unregisters a lost worker and releases its batch shard."""
+        """Unregisters a lost member and releases its batch shard."""
 
     def stop(self) -> None:
         """Lowers `final_step` to the earliest step at which the run can be saved."""
@@ -52,10 +59,10 @@ class AsyncScheduler:
 
     Args:
         ledger: Source of batch shards.
-        num_ranks: Number of worker slots, and so of updates per step.
+        num_ranks: Number of members when none is lost, and so of updates per step.
         max_staleness: Largest accepted age of a gradient in whole steps, or None for no
             limit.
-        max_lead: Largest lead over the slowest worker, in pushes, at which a worker may
+        max_lead: Largest lead over the slowest member, in pushes, at which a member may
             still pull. None for no limit.
     """
 
@@ -75,15 +82,16 @@ class AsyncScheduler:
         self._num_pushes: dict[int, int] = {}  # accepted pushes of each live rank
 
     def add_rank(self, rank: int) -> None:
-        """Registers a new worker at `rank`."""
-        # Start level with the slowest worker, so that no one waits for a catch-up.
+        """Registers a new member at `rank`."""
+        # Start level with the slowest member, so that no one waits for a catch-up.
         self._num_pushes[rank] = min(self._num_pushes.values(), default=0)
 
     def assign(self, rank: int) -> int | None:
         """Returns the next shard id, or None if none is left or `rank` is ahead."""
         if not self._ledger.num_remaining or self._is_ahead(rank):
             return None
-        return self._ledger.assign([rank], 1)[rank][0]
+        [shard_id] = self._ledger.assign([rank], num_steps=1)[rank]
+        return shard_id
 
     def accept(self, rank: int, version: int) -> bool:
         """Accepts a push, or rejects it as too stale and requeues its shard."""
@@ -102,13 +110,13 @@ class AsyncScheduler:
         return True
 
     def remove_rank(self, rank: int) -> None:
-        """Requeues a lost worker's shard and stops waiting for that worker."""
+        """Requeues a lost member's shard and stops waiting for that member."""
         self._ledger.revoke(rank)
         self._num_pushes.pop(rank, None)
 
     def stop(self) -> None:
         """Ends the run once all partly assigned batches are trained."""
-        self.final_step = self._ledger.close()
+        self.final_step = self._ledger.end_early()
 
     def _is_ahead(self, rank: int) -> bool:
         lead = self._num_pushes[rank] - min(self._num_pushes.values())
@@ -121,12 +129,12 @@ class SyncScheduler:
     Args:
         steps: Range of steps to train.
         num_shards: Number of distinct shards per global batch.
-        repeats: Number of adjacent ranks that redundantly compute the same shard.
-        backup: Number of shards per batch that are skipped instead of awaited.
+        ranks_per_shard: Number of adjacent ranks that compute the same shard.
+        num_backups: Number of shards per batch that are skipped instead of awaited.
         is_partitioned: Whether a shard's data is private to its rank.
 
     Example:
-        >>> scheduler = SyncScheduler(range(10), num_shards=2, backup=1)
+        >>> scheduler = SyncScheduler(range(10), num_shards=2, num_backups=1)
         >>> scheduler.assign(0), scheduler.assign(1)
         (0, 1)
         >>> scheduler.accept(1, version=0), scheduler.try_advance()
@@ -141,28 +149,28 @@ class SyncScheduler:
         self,
         steps: range,
         num_shards: int,
-        repeats: int = 1,
-        backup: int = 0,
+        ranks_per_shard: int = 1,
+        num_backups: int = 0,
         *,
         is_partitioned: bool = False,
     ) -> None:
         self.version, self.final_step = steps.start, steps.stop
-        self._num_shards, self._repeats = num_shards, repeats
-        self._backup, self._is_partitioned = backup, is_partitioned
+        self._num_shards, self._ranks_per_shard = num_shards, ranks_per_shard
+        self._num_backups, self._is_partitioned = num_backups, is_partitioned
         self._assigned: dict[int, int] = {}  # rank -> shard index in this batch
         self._pushed: set[int] = set()  # accepted shard indices of this batch
-        self._live_ranks: set[int] = set()  # ranks with a live worker
+        self._live_ranks: set[int] = set()  # ranks with a live member
 
     def add_rank(self, rank: int) -> None:
-        """Registers a new worker at `rank`."""
+        """Registers a new member at `rank`."""
         self._live_ranks.add(rank)
 
     def assign(self, rank: int) -> int | None:
         """Returns a missing shard of the current batch that `rank` should compute."""
-        candidates = [rank // self._repeats]
+        candidates = [rank // self._ranks_per_shard]
         if not self._is_partitioned:
-            # After its default shard, a worker takes over shards of lost workers.
-            covered = {other // self._repeats for other in self._live_ranks}
+            # After its default shard, a member takes over shards of lost members.
+            covered = {r // self._ranks_per_shard for r in self._live_ranks}
             covered.update(self._assigned.values())
             candidates += [s for s in range(self._num_shards) if s not in covered]
         shard = next((s for s in candidates if s not in self._pushed), None)
@@ -183,8 +191,8 @@ class SyncScheduler:
 
     def try_advance(self) -> bool:
         """Moves to the next batch if enough shards have been pushed."""
-        has_enough = len(self._pushed) >= self._num_shards - self._backup
-        # No worker can take over the private shard of an absent rank, so it is skipped.
+        has_enough = len(self._pushed) >= self._num_shards - self._num_backups
+        # No member can take over the private shard of an absent rank, so it is skipped.
         is_exhausted = self._is_partitioned and self._live_ranks.issubset(self._pushed)
         if not (has_enough or is_exhausted):
             return False
@@ -194,7 +202,7 @@ class SyncScheduler:
         return True
 
     def remove_rank(self, rank: int) -> None:
-        """Releases a lost worker's shard."""
+        """Releases a lost member's shard."""
         self._live_ranks.remove(rank)
         self._assigned.pop(rank, None)
 
@@ -204,25 +212,26 @@ class SyncScheduler:
         self._assigned = {}
 
 
-def make_scheduler(scheme: Scheme, start: int) -> Scheduler:
-    """Builds the scheduler for the outermost axis of `scheme`, from step `start`."""
+def make_scheduler(scheme: Scheme, start_step: int) -> Scheduler:
+    """Builds the scheduler for the outermost axis of `scheme`, from `start_step`."""
     replicas = members.find_outer_replicas(scheme)
     num_ranks = scheme.mesh[0].size
     # A checkpoint can be past the end if the user has since lowered `train.steps`.
-    steps = max(scheme.train.steps, start)
+    num_steps = max(scheme.train.steps, start_step)
     is_partitioned = has_partitioned_data(scheme)
-    if isinstance(replicas.consistency, members.STALE_RULES):
-        return AsyncScheduler(
-            ShardLedger(num_ranks, steps, start, is_partitioned=is_partitioned),
-            num_ranks,
-            max_staleness=getattr(replicas.consistency, "max_staleness", None),
-            max_lead=getattr(replicas.consistency, "bound", None),
-        )
+    ledger = ShardLedger(
+        num_ranks, num_steps, start_step, is_partitioned=is_partitioned
+    )
+    rule, server = replicas.consistency, replicas.centralization
+    if isinstance(rule, Asynchronous | Hogwild):
+        return AsyncScheduler(ledger, num_ranks, max_staleness=rule.max_staleness)
+    if isinstance(rule, StaleSynchronous):
+        return AsyncScheduler(ledger, num_ranks, max_lead=rule.bound)
     num_shards = members.count_batch_shards(scheme)
     return SyncScheduler(
-        range(start, steps),
+        range(start_step, num_steps),
         num_shards,
-        repeats=num_ranks // num_shards,
-        backup=getattr(replicas.centralization, "backup", 0),
+        ranks_per_shard=num_ranks // num_shards,
+        num_backups=server.backup if isinstance(server, ParameterServer) else 0,
         is_partitioned=is_partitioned,
     )

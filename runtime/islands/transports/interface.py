@@ -15,9 +15,10 @@ from typing import NamedTuple, Protocol, Self
 
 from diamond.runtime.islands.messages import Message
 
-# Entries are (member, message), or (member, reason) for a loss. Both share one queue,
-# so that a loss cannot overtake the member's last messages.
-Inbox = queue.Queue[tuple[int, Message | str]]
+LossReason = str  # a phrase to follow "member N", such as "was killed by SIGKILL"
+# Messages and losses share one queue, so that a loss cannot overtake the member's last
+# messages. Each comes with the member's id.
+Inbox = queue.Queue[tuple[int, Message | LossReason]]
 
 
 class Link(Protocol):
@@ -62,7 +63,7 @@ class WatchdogLink(NamedTuple):
 
 
 class Transport(Protocol):
-    """Starts members, exchanges messages with them, and detects their loss."""
+    """Starts members, carries their messages, and detects their loss."""
 
     def start(self, member: int) -> None:
         """Starts a member with an unused id. The member sends the first message."""
@@ -73,7 +74,7 @@ class Transport(Protocol):
     def receive(self, timeout: float) -> tuple[int, Message] | None:
         """Returns the next `(sender, message)`, or None on a timeout or a loss."""
 
-    def pop_lost(self) -> dict[int, str]:
+    def pop_lost(self) -> dict[int, LossReason]:
         """Returns the members lost since the last call, each with a readable reason.
 
         A member that exits is reported only after all its messages have been received.
@@ -107,7 +108,7 @@ class ListenerTransport:
     def __init__(self) -> None:
         self._listeners: dict[int, Listener] = {}
         self._inbox: Inbox = queue.Queue()
-        self._lost: dict[int, str] = {}
+        self._lost: dict[int, LossReason] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -138,7 +139,7 @@ class ListenerTransport:
         del self._listeners[member]
         return None
 
-    def pop_lost(self) -> dict[int, str]:
+    def pop_lost(self) -> dict[int, LossReason]:
         """Returns the losses that `receive` has seen since the last call."""
         lost, self._lost = self._lost, {}
         return lost

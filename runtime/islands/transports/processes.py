@@ -18,8 +18,7 @@ import threading
 from collections.abc import Mapping, Sequence
 
 from diamond.runtime.devices import LOCAL_DEVICES_ENV
-from diamond.runtime.islands import messages
-from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.messages import Message, encode_message, receive_message
 from diamond.runtime.islands.transports.interface import Inbox, ListenerTransport
 from diamond.runtime.supervisor.blame import describe_exit
 from diamond.runtime.supervisor.workers import kill_process, start_process
@@ -29,9 +28,9 @@ SOCKET_ENV = "DIAMOND_COORDINATOR_SOCKET"
 TIMEOUT_ENV = "DIAMOND_COORDINATOR_HEARTBEAT"
 HEARTBEAT = Message({"kind": "heartbeat"})
 BEATS_PER_TIMEOUT = 4  # several, so that one delayed heartbeat is harmless
-START_TIMEOUT = 120.0  # seconds allowed until a new process sends its first heartbeat
-EXIT_TIMEOUT = 5.0  # seconds to wait for a process to exit
-POLL_INTERVAL = 0.25  # seconds
+START_TIMEOUT_SECONDS = 120.0  # until a new process sends its first heartbeat
+EXIT_TIMEOUT_SECONDS = 5.0
+POLL_SECONDS = 0.25
 
 
 class SocketLink:
@@ -39,13 +38,13 @@ class SocketLink:
 
     Args:
         connection: A connected stream socket, which the link takes ownership of.
-        keepalive: Idle seconds after which a heartbeat is sent. None sends none.
+        keepalive_seconds: Idle time after which a heartbeat is sent. None sends none.
     """
 
     def __init__(
-        self, connection: socket.socket, keepalive: float | None = None
+        self, connection: socket.socket, keepalive_seconds: float | None = None
     ) -> None:
-        self._connection, self._keepalive = connection, keepalive
+        self._connection, self._keepalive_seconds = connection, keepalive_seconds
         self._outbox: queue.Queue[list[memoryview] | None] = queue.Queue()
         self._sender = threading.Thread(target=self._drain_outbox, daemon=True)
         self._sender.start()
@@ -53,11 +52,11 @@ class SocketLink:
     def send(self, message: Message) -> None:
         """Queues a message for the sender thread."""
         # Encode in the calling thread, so that serialization errors reach the caller.
-        self._outbox.put(messages.encode(message))
+        self._outbox.put(encode_message(message))
 
     def receive(self) -> Message:
         """Blocks until the peer's next message arrives."""
-        return messages.receive(self._connection)
+        return receive_message(self._connection)
 
     def close(self) -> None:
         """Flushes the queue, unless the peer is gone, and closes the socket."""
@@ -70,13 +69,13 @@ class SocketLink:
         with contextlib.suppress(OSError):  # `receive` reports a broken connection
             while True:
                 try:
-                    parts = self._outbox.get(timeout=self._keepalive)
+                    buffers = self._outbox.get(timeout=self._keepalive_seconds)
                 except queue.Empty:
-                    parts = messages.encode(HEARTBEAT)
-                if parts is None:  # sentinel from `close`
+                    buffers = encode_message(HEARTBEAT)
+                if buffers is None:  # sentinel from `close`
                     return
-                while parts:  # frees each array once it is sent
-                    self._connection.sendall(parts.pop(0))
+                while buffers:  # frees each array once it is sent
+                    self._connection.sendall(buffers.pop(0))
 
 
 def connect_to_coordinator(
@@ -110,7 +109,7 @@ class _ProcessListener(threading.Thread):
     ) -> None:
         super().__init__(daemon=True, name=f"member {member}")
         self._member, self._timeout, self._inbox = member, timeout, inbox
-        self._current_timeout = max(timeout, START_TIMEOUT)
+        self._current_timeout = max(timeout, START_TIMEOUT_SECONDS)
         self._connection, child_end = socket.socketpair()
         with child_end:
             fd = child_end.fileno()
@@ -131,20 +130,20 @@ class _ProcessListener(threading.Thread):
         reason = "lost its connection"
         try:
             while True:
-                message = messages.receive(self._connection, self._wait_for_bytes)
+                message = receive_message(self._connection, self._wait_for_bytes)
                 if message.header != HEARTBEAT.header:
                     self._inbox.put((self._member, message))
         except TimeoutError:
             reason = f"did not respond for {self._current_timeout:g} s"
         except OSError:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                reason = describe_exit(self._process.wait(EXIT_TIMEOUT))
+                reason = describe_exit(self._process.wait(EXIT_TIMEOUT_SECONDS))
         finally:
             kill_process(self._process)
             # The replacement needs these devices, so wait for the exit. The wait is
             # bounded, because a process stuck in a driver may never exit.
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(EXIT_TIMEOUT)
+                self._process.wait(EXIT_TIMEOUT_SECONDS)
             with contextlib.suppress(OSError):
                 self._connection.shutdown(socket.SHUT_RDWR)  # ends a blocked send
             self._link.close()
@@ -154,10 +153,10 @@ class _ProcessListener(threading.Thread):
         """Blocks until the socket is readable, or raises if the member is lost."""
         # Count polls instead of reading a clock, so that time during which the launcher
         # was suspended does not count against the member.
-        for _ in range(round(self._current_timeout / POLL_INTERVAL)):
+        for _ in range(round(self._current_timeout / POLL_SECONDS)):
             # Check for an exit first, so that the member's last bytes are still read.
             has_exited = self._process.poll() is not None
-            if self._poller.poll(1000 * POLL_INTERVAL):
+            if self._poller.poll(1000 * POLL_SECONDS):
                 self._current_timeout = self._timeout  # startup is over
                 return
             if has_exited:
@@ -189,7 +188,7 @@ class ProcessTransport(ListenerTransport):
 
     def start(self, member: int) -> None:
         """Spawns a member on the lowest range of devices that no live member uses."""
-        in_use = {self._first_devices[other] for other in self._listeners}
+        in_use = {self._first_devices[live_member] for live_member in self._listeners}
         num_devices = self._devices_per_member
         first = next(i for i in itertools.count(0, num_devices) if i not in in_use)
         devices = ",".join(map(str, range(first, first + num_devices)))
@@ -197,5 +196,6 @@ class ProcessTransport(ListenerTransport):
         listener = _ProcessListener(
             member, self._command, environment, self._timeout, self._inbox
         )
-        self._listeners[member], self._first_devices[member] = listener, first
+        self._listeners[member] = listener
+        self._first_devices[member] = first
         listener.start()

@@ -21,18 +21,22 @@ import ray
 
 from diamond.runtime.failures import format_reason
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import Inbox, ListenerTransport
+from diamond.runtime.islands.transports.interface import (
+    Inbox,
+    ListenerTransport,
+    LossReason,
+)
 from diamond.runtime.islands.transports.processes import (
-    EXIT_TIMEOUT,
-    POLL_INTERVAL,
-    START_TIMEOUT,
+    EXIT_TIMEOUT_SECONDS,
+    POLL_SECONDS,
+    START_TIMEOUT_SECONDS,
 )
 from diamond.runtime.islands.transports.ray_cluster import connect_to_ray
 from diamond.runtime.islands.transports.ray_node import MemberActor, MemberSpec
 
-# Seconds until the user is told that a member has no node, and between reminders.
-FIRST_NOTE_DELAY, NOTE_INTERVAL = 15.0, 60.0
-PLACEMENT_RETRIES = 2
+# Time until the user is told that a member has no node, and between reminders.
+FIRST_NOTE_DELAY_SECONDS, NOTE_INTERVAL_SECONDS = 15.0, 60.0
+MAX_PLACEMENT_RETRIES = 2
 
 
 class _ActorListener(threading.Thread):
@@ -50,12 +54,12 @@ class _ActorListener(threading.Thread):
         self._member, self._timeout = member, spec.timeout
         self._resources, self._inbox, self._note = resources, inbox, note
         # Ray takes its built-in resources as separate arguments.
-        custom = dict(resources)
+        custom_resources = dict(resources)
         actor_class = ray.remote(
-            num_cpus=custom.pop("CPU"),
-            num_gpus=custom.pop("GPU", 0),
-            memory=custom.pop("memory", None),
-            resources=custom,
+            num_cpus=custom_resources.pop("CPU"),
+            num_gpus=custom_resources.pop("GPU", 0),
+            memory=custom_resources.pop("memory", None),
+            resources=custom_resources,
             scheduling_strategy="SPREAD",  # limits the members lost with one node
             max_concurrency=3,  # one thread each for send, receive and stop
         )(MemberActor)
@@ -87,25 +91,27 @@ class _ActorListener(threading.Thread):
             if self._is_terminated:
                 # Wait for the member to exit. It must not write to the run directory
                 # after the launcher has released its lock.
-                ray.wait([self._actor.stop.remote()], timeout=EXIT_TIMEOUT)
+                ray.wait([self._actor.stop.remote()], timeout=EXIT_TIMEOUT_SECONDS)
             self._is_terminated = True
             self._outbox.put(None)
             ray.kill(self._actor)
             sender.join()
             self._inbox.put((self._member, reason))
 
-    def _listen(self) -> str:
+    def _listen(self) -> LossReason:
         """Starts the member, forwards its messages, and returns why it was lost."""
         node = self._schedule_actor()
-        if problem := self._fetch(self._actor.start.remote(), START_TIMEOUT):
+        if problem := self._fetch_result(
+            self._actor.start.remote(), START_TIMEOUT_SECONDS
+        ):
             return (
                 f"failed to start on {node}: {problem}; all nodes must share the "
                 "working directory, the scheme and the run directory"
             )
         self._note(f"member {self._member} is starting on {node}")
         while True:
-            received = self._fetch(self._actor.receive.remote(), self._timeout)
-            if isinstance(received, str):
+            received = self._fetch_result(self._actor.receive.remote(), self._timeout)
+            if isinstance(received, LossReason):
                 return received
             if received is not None:
                 # Copy, because Ray's arrays are read-only and pin its object store.
@@ -115,7 +121,7 @@ class _ActorListener(threading.Thread):
     def _schedule_actor(self) -> str:
         """Waits until Ray has scheduled the actor, and returns the node's name."""
         # Ray keeps scheduling actors on a failed node until it declares the node dead.
-        for _ in range(PLACEMENT_RETRIES):
+        for _ in range(MAX_PLACEMENT_RETRIES):
             try:
                 return self._wait_for_node()
             except ray.exceptions.ActorDiedError as error:
@@ -127,25 +133,25 @@ class _ActorListener(threading.Thread):
     def _wait_for_node(self) -> str:
         """Waits indefinitely, since a node may still join, and reports the shortage."""
         call = self._actor.describe_node.remote()
-        seconds = FIRST_NOTE_DELAY
+        seconds = FIRST_NOTE_DELAY_SECONDS
         while not self._wait_for_call(call, seconds) and not self._is_terminated:
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
             shortage = _describe_shortage(self._resources, nodes)
             self._note(f"member {self._member} is waiting for a node: {shortage}")
-            seconds = NOTE_INTERVAL
-        return str(self._fetch(call, self._timeout))
+            seconds = NOTE_INTERVAL_SECONDS
+        return str(self._fetch_result(call, self._timeout))
 
     def _wait_for_call(self, call: Any, seconds: float) -> bool:
         """Returns whether `call` completes within `seconds`, without fetching it."""
-        waited = 0.0
-        while waited < seconds and not self._is_terminated:
-            finished, _ = ray.wait([call], timeout=POLL_INTERVAL, fetch_local=False)
+        waited_seconds = 0.0
+        while waited_seconds < seconds and not self._is_terminated:
+            finished, _ = ray.wait([call], timeout=POLL_SECONDS, fetch_local=False)
             if finished:
                 return True
-            waited += POLL_INTERVAL
+            waited_seconds += POLL_SECONDS
         return False
 
-    def _fetch(self, call: Any, seconds: float) -> Any:
+    def _fetch_result(self, call: Any, seconds: float) -> Any:
         """Returns the result of `call`. Transfer time does not count towards `seconds`.
 
         Raises:
@@ -154,7 +160,7 @@ class _ActorListener(threading.Thread):
         if self._wait_for_call(call, seconds):
             while not self._is_terminated:
                 with contextlib.suppress(ray.exceptions.GetTimeoutError):
-                    return ray.get(call, timeout=POLL_INTERVAL)
+                    return ray.get(call, timeout=POLL_SECONDS)
         raise TimeoutError
 
     def _drain_outbox(self) -> None:
@@ -162,7 +168,7 @@ class _ActorListener(threading.Thread):
         try:
             # Wait for each call, because a threaded actor may reorder concurrent calls.
             while (message := self._outbox.get()) is not None:
-                self._fetch(self._actor.send.remote(message), float("inf"))
+                self._fetch_result(self._actor.send.remote(message), float("inf"))
         except (TimeoutError, ray.exceptions.RayActorError):
             pass  # `run` reports the loss
         except ray.exceptions.RayError as error:
@@ -200,19 +206,22 @@ class RayTransport(ListenerTransport):
         note: Callable[[str], None],
     ) -> None:
         super().__init__()
-        self._address, self._shared, self._note = address, shared, note
+        self._address, self._shared_paths, self._note = address, shared, note
         self._resources = {"CPU": devices_per_member, **resources}
         env = {k: v for k, v in os.environ.items() if k.startswith(("JAX_", "XLA_"))}
         self._spec = MemberSpec(
             arguments, devices_per_member, timeout, Path.cwd(), env, shared_files={}
         )
-        self._connection = contextlib.ExitStack()
+        self._exit_stack = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         spec = self._spec
         # The files include the run's lock, which is not yet written at construction.
-        spec.shared_files.update({path: path.read_bytes() for path in self._shared})
-        self._note(self._connection.enter_context(connect_to_ray(self._address)))
+        spec.shared_files.update(
+            {path: path.read_bytes() for path in self._shared_paths}
+        )
+        ports_note = self._exit_stack.enter_context(connect_to_ray(self._address))
+        self._note(ports_note)
         wants_cpu = spec.environment.get("JAX_PLATFORMS") == "cpu"
         if ray.cluster_resources().get("GPU") and not wants_cpu:
             self._resources.setdefault("GPU", spec.num_devices)
@@ -222,7 +231,7 @@ class RayTransport(ListenerTransport):
         return self
 
     def __exit__(self, *exception: object) -> None:
-        with self._connection:  # disconnect only after the members have stopped
+        with self._exit_stack:  # disconnect only after the members have stopped
             super().__exit__(*exception)
 
     def start(self, member: int) -> None:

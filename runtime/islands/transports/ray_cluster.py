@@ -18,7 +18,7 @@ from diamond.runtime.failures import SetupError, format_reason
 
 AUTH_MODE_ENV = "RAY_AUTH_MODE"
 MIN_VERSION = (2, 61)
-CONNECT_TIMEOUT = 10.0  # seconds
+CONNECT_TIMEOUT_SECONDS = 10.0
 TOKEN_ADVICE = (
     "run `ray get-auth-token --generate`, copy ~/.ray/auth_token to each node, and "
     f"set {AUTH_MODE_ENV}=token for every `ray start` and for this command"
@@ -88,7 +88,9 @@ def _check_reachable(address: str) -> None:
             f"--ray expects `auto` or HOST:PORT of the head node, found `{address}`"
         )
     try:
-        socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT).close()
+        socket.create_connection(
+            (host.strip("[]"), int(port)), CONNECT_TIMEOUT_SECONDS
+        ).close()
     except OSError as error:
         raise SetupError(
             f"cannot reach Ray at {address}: {format_reason(error)}; use the address "

@@ -16,14 +16,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import partial
 from typing import NamedTuple, Self
 
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.islands.transports.interface import Link, LossReason
 
-DEFAULT_DELAY = 0.1  # mean simulated seconds per message
-DEADLOCK_TIME = 3600.0  # simulated idle seconds after which the run counts as stuck
+DEFAULT_DELAY_SECONDS = 0.1  # mean simulated time per message
+DEADLOCK_SECONDS = 3600.0  # simulated idle time after which the run counts as stuck
 KILLED, EXITED = "was killed", "exited"  # reasons for a loss
 
 
@@ -33,14 +32,20 @@ class _Arrival(NamedTuple):
     time: float
     serial: int  # breaks ties
     member: int
-    content: Message | str  # a string is the reason for a loss
+    content: Message | LossReason
 
 
 class _Link(NamedTuple):
-    """A `Link` made of the transport's methods, bound to one member."""
+    """One member's `Link` to the transport."""
 
-    send: Callable[..., None]
-    receive: Callable[[], Message]
+    transport: "ThreadTransport"
+    member: int
+
+    def send(self, message: Message) -> None:
+        self.transport.send_from(self.member, message)
+
+    def receive(self) -> Message:
+        return self.transport.receive_for(self.member)
 
 
 @dataclass(slots=True)
@@ -49,7 +54,7 @@ class _MemberState:
 
     thread: threading.Thread
     rng: random.Random
-    last_arrival: float = 0.0  # arrival time of its latest message
+    last_arrival_time: float = 0.0  # of its latest message
     inbox: deque[Message] = field(default_factory=deque)
     is_waiting: bool = False
     has_exited: bool = False
@@ -64,7 +69,7 @@ class ThreadTransport:
         seed: Seed of the simulation, in which only a member's main thread may use its
             link. If None, members run concurrently in real time.
         delays: Mean simulated seconds per message, by member id (default
-            `DEFAULT_DELAY`). Each delay is uniform within 50% of the mean.
+            `DEFAULT_DELAY_SECONDS`). Each delay is uniform within 50% of the mean.
         kill_at: Simulated time at which to kill a member, by member id. A member that
             starts after that time is killed immediately.
 
@@ -87,13 +92,14 @@ class ThreadTransport:
     ) -> None:
         assert seed is not None or not (delays or kill_at), "simulation needs a seed"
         self._run, self._seed = run, seed
+        self._is_simulated = seed is not None
         self._delays, self._kill_at = delays or {}, kill_at or {}
         self._condition = threading.Condition()  # guards all fields below
         self._members: dict[int, _MemberState] = {}
         self._arrivals: list[_Arrival] = []  # a heap
         self._serials = itertools.count()
-        self._lost: dict[int, str] = {}
-        self._time = self._last_arrival = 0.0
+        self._lost: dict[int, LossReason] = {}
+        self._time = self._last_arrival_time = 0.0
 
     def __enter__(self) -> Self:
         return self
@@ -106,8 +112,9 @@ class ThreadTransport:
 
     def start(self, member: int) -> None:
         """Starts a member's thread. In a simulation, runs it until it blocks."""
-        run = partial(self._run_member, member)
-        thread = threading.Thread(target=run, daemon=True, name=f"member {member}")
+        thread = threading.Thread(
+            target=self._run_member, args=[member], daemon=True, name=f"member {member}"
+        )
         with self._condition:
             # One generator per member keeps its delays independent of other members.
             rng = random.Random(f"{self._seed} {member}")
@@ -135,7 +142,7 @@ class ThreadTransport:
             self._mark_lost(member, content)
             return None
 
-    def pop_lost(self) -> dict[int, str]:
+    def pop_lost(self) -> dict[int, LossReason]:
         """Returns the members lost since the last call, each with the reason."""
         with self._condition:
             lost, self._lost = self._lost, {}
@@ -143,7 +150,7 @@ class ThreadTransport:
 
     def now(self) -> float:
         """Returns the simulated time in seconds, or the real time without a seed."""
-        return time.monotonic() if self._seed is None else self._time
+        return self._time if self._is_simulated else time.monotonic()
 
     def kill(self, member: int) -> None:
         """Disconnects a member, whose link then raises `ConnectionError`."""
@@ -153,13 +160,13 @@ class ThreadTransport:
 
     def _wait_for_arrival(self, timeout: float) -> bool:
         """Advances time by up to `timeout`, and returns whether an arrival is due."""
-        if self._seed is None:
+        if not self._is_simulated:
             return self._condition.wait_for(lambda: bool(self._arrivals), timeout)
         if self._arrivals and self._arrivals[0].time <= self._time + timeout:
-            self._time = self._last_arrival = self._arrivals[0].time
+            self._time = self._last_arrival_time = self._arrivals[0].time
             return True
-        idle_time = self._time - self._last_arrival
-        is_stuck = not self._arrivals and idle_time > DEADLOCK_TIME
+        idle_seconds = self._time - self._last_arrival_time
+        is_stuck = not self._arrivals and idle_seconds > DEADLOCK_SECONDS
         assert not is_stuck, "deadlock: the coordinator and members wait for each other"
         self._time += timeout
         return False
@@ -176,42 +183,42 @@ class ThreadTransport:
         state = self._members[member]
         state.is_waiting = False
         self._condition.notify_all()
-        if self._seed is not None:
+        if self._is_simulated:
             self._condition.wait_for(lambda: state.is_waiting or state.has_exited)
 
-    def _schedule(self, when: float, member: int, content: Message | str) -> None:
-        arrival = _Arrival(when, next(self._serials), member, content)
+    def _schedule(
+        self, arrival_time: float, member: int, content: Message | LossReason
+    ) -> None:
+        arrival = _Arrival(arrival_time, next(self._serials), member, content)
         heapq.heappush(self._arrivals, arrival)
         self._condition.notify_all()
 
     def _run_member(self, member: int) -> None:
         """Runs a member's main function in its thread, and reports its exit."""
-        send = partial(self._send_from, member)
-        link = _Link(send, partial(self._receive_for, member))
         try:
             with contextlib.suppress(ConnectionError):
-                self._run(member, link)
+                self._run(member, _Link(self, member))
         finally:
             with self._condition, contextlib.suppress(ConnectionError):
                 self._members[member].has_exited = True
                 self._condition.notify_all()
                 # Queue the exit like a message, so that it cannot overtake one.
-                self._send_from(member, EXITED)
+                self.send_from(member, EXITED)
 
-    def _send_from(self, member: int, content: Message | str) -> None:
+    def send_from(self, member: int, content: Message | LossReason) -> None:
         """Implements `Link.send` for `member`."""
         with self._condition:
             state = self._members[member]
             if state.is_lost:
                 raise ConnectionError("the coordinator is gone")
             # Delays accumulate per member, which keeps its messages in order.
-            state.last_arrival = max(state.last_arrival, self.now())
-            if self._seed is not None:
-                mean_delay = self._delays.get(member, DEFAULT_DELAY)
-                state.last_arrival += mean_delay * state.rng.uniform(0.5, 1.5)
-            self._schedule(state.last_arrival, member, content)
+            state.last_arrival_time = max(state.last_arrival_time, self.now())
+            if self._is_simulated:
+                mean_delay = self._delays.get(member, DEFAULT_DELAY_SECONDS)
+                state.last_arrival_time += mean_delay * state.rng.uniform(0.5, 1.5)
+            self._schedule(state.last_arrival_time, member, content)
 
-    def _receive_for(self, member: int) -> Message:
+    def receive_for(self, member: int) -> Message:
         """Implements `Link.receive` for `member`."""
         with self._condition:
             state = self._members[member]

@@ -193,7 +193,7 @@ def test_a_lost_member_is_replaced_and_its_examples_are_trained_by_others() -> N
 
 
 def test_a_quorum_does_not_wait_for_a_slow_member_but_counts_its_work() -> None:
-    config = RoundConfig(4, quorum=3, grace=0.5)
+    config = RoundConfig(4, quorum=3, grace_seconds=0.5)
     simulation = Simulation(config, 0, paces={3: 10.0})
     shard_ids, met = simulation.run(4)
     seconds = simulation.now / LEG / len(met)
@@ -222,7 +222,7 @@ def test_a_quorum_does_not_wait_for_a_slow_member_but_counts_its_work() -> None:
 def test_no_loss_stops_the_others_and_no_example_is_trained_twice(
     seed, deaths, paces, quorum, spares, min_members
 ) -> None:
-    config = RoundConfig(4, min_members, quorum=quorum, grace=1.0)
+    config = RoundConfig(4, min_members, quorum=quorum, grace_seconds=1.0)
     simulation = Simulation(config, seed, paces, deaths, latency=seed % 3 + 0.001)
     shard_ids, met = simulation.run(4 + spares)
     assert shard_ids.max() == 1
@@ -235,7 +235,10 @@ def test_no_loss_stops_the_others_and_no_example_is_trained_twice(
 
 @pytest.mark.parametrize("seconds", [20.0, 31.0, 45.0])
 def test_the_slow_go_on_where_they_are_when_all_others_are_lost(seconds) -> None:
-    config, deaths = RoundConfig(4, quorum=2, grace=1.0), [(seconds, 0), (seconds, 1)]
+    config, deaths = (
+        RoundConfig(4, quorum=2, grace_seconds=1.0),
+        [(seconds, 0), (seconds, 1)],
+    )
     simulation = Simulation(config, 0, {2: 3.0, 3: 3.0}, deaths)
     shard_ids, _ = simulation.run(4)
     assert sum(event["event"] == "begun" for event in simulation.events) == 1
@@ -243,7 +246,7 @@ def test_the_slow_go_on_where_they_are_when_all_others_are_lost(seconds) -> None
 
 
 def test_the_examples_of_a_site_wait_for_it() -> None:
-    ledger = ShardLedger(2, steps=10, is_partitioned=True)
+    ledger = ShardLedger(2, num_steps=10, is_partitioned=True)
     assert ledger.assign([0, 1], 2) == {0: (0, 2), 1: (1, 3)}
     ledger.revoke(1)
     assert ledger.assign([0], 2) == {0: (4, 6)}

@@ -7,8 +7,7 @@ import numpy as np
 import pytest
 
 from diamond.runtime.devices import LOCAL_DEVICES_ENV
-from diamond.runtime.islands import messages
-from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.messages import Message, receive_message
 from diamond.runtime.islands.transports import processes
 from diamond.runtime.islands.transports.processes import ProcessTransport, SocketLink
 from tests.helpers.transports import ECHO, TIMEOUT, ask, start, wait_for_loss
@@ -19,7 +18,7 @@ def test_a_large_state_is_sent_without_waiting_for_its_reader():
     ours.settimeout(TIMEOUT)
     with contextlib.closing(SocketLink(ours)) as link, theirs:
         link.send(Message({}, [np.ones(2**22)]))
-        assert messages.receive(theirs).arrays[0].sum() == 2**22
+        assert receive_message(theirs).arrays[0].sum() == 2**22
 
 
 @pytest.mark.parametrize(
@@ -29,11 +28,11 @@ def test_what_is_no_message_is_refused(header):
     ours, theirs = socket.socketpair()
     with ours, theirs, pytest.raises(ConnectionError, match="malformed message"):
         theirs.sendall(len(header).to_bytes(4) + header + bytes(8))
-        messages.receive(ours)
+        receive_message(ours)
 
 
 def test_a_member_that_never_connects_is_lost(monkeypatch):
-    monkeypatch.setattr(processes, "START_TIMEOUT", 0.5)
+    monkeypatch.setattr(processes, "START_TIMEOUT_SECONDS", 0.5)
     with ProcessTransport(
         ["-c", "import signal; signal.pause()"], 1, 0.25
     ) as transport:

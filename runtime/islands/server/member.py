@@ -1,25 +1,26 @@
-"""The main loop of a parameter server's worker.
+"""The main loop of a member process that pushes to a parameter server.
 
-A worker repeatedly pulls the model, computes the gradient of one batch shard, and
+A member repeatedly pulls the model, computes the gradient of one batch shard, and
 pushes it in compressed form. It also evaluates the model on request. The optimizer runs
-on the server, so the only training state that a worker carries between pushes is its
+on the server, so the only training state that a member carries between pushes is its
 error feedback residual. See `coordinator` for the messages.
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 import jax
 
 from diamond.compiler.islands.island import Island
-from diamond.compiler.islands.server import WireFormat
+from diamond.compiler.islands.server import Leaves, WireFormat
 from diamond.compiler.step.state import State, drop_dims
 from diamond.runtime.islands.job import Job, read_loss
 from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.transports.interface import Link
 
+Residual = Array | jax.Array | None  # None if the codec has no error feedback
 
-class Worker:
+
+class ServerMember:
     """A compiled gradient computation, and the loop that serves requests with it.
 
     Args:
@@ -35,10 +36,10 @@ class Worker:
         # Warm up twice, because the residual is a host array in the first call and a
         # device array in all later calls.
         for _ in range(2):
-            state, residual, _ = self._compute_push(job, state, residual, 0)
+            state, residual, _ = self._compute_push(job, state, residual, shard_id=0)
 
     def run(self, job: Job, link: Link) -> None:
-        """Serves requests until the launcher ends the worker.
+        """Serves requests until the launcher ends the member.
 
         Raises:
             ConnectionError: If the server is gone.
@@ -64,7 +65,7 @@ class Worker:
             state, residual, push = self._compute_push(job, state, residual, shard_id)
             link.send(push)
 
-    def _init_state(self) -> tuple[State, Any]:
+    def _init_state(self) -> tuple[State, Residual]:
         """Returns the initial state and residual."""
         program = self._island.program
         # Frozen parameters are never pulled, so the seed must match the server's.
@@ -79,21 +80,23 @@ class Worker:
         params, variables = jax.tree.unflatten(treedef, leaves)
         return state._replace(params=params, variables=variables)
 
-    def _encode(self, state: State, residual: Any, shard_id: int) -> tuple[Any, Any]:
+    def _encode(
+        self, state: State, residual: Residual, shard_id: int
+    ) -> tuple[Leaves, Residual]:
         """Returns the arrays to push after a step, and the new residual."""
-        # The worker's no-op optimizer stores the gradient as its state. All arrays have
+        # The member's no-op optimizer stores the gradient as its state. All arrays have
         # a leading replica dim of size 1, which is not sent.
         gradients, variables = drop_dims((state.optimizer, state.variables), 1)
         return self._wire_format.encode(gradients, variables, residual, shard_id)
 
     def _compute_push(
-        self, job: Job, state: State, residual: Any, shard_id: int
-    ) -> tuple[State, Any, Message]:
+        self, job: Job, state: State, residual: Residual, shard_id: int
+    ) -> tuple[State, Residual, Message]:
         """Returns the new state, the new residual and the push for one batch shard."""
         # Use the shard's index as the rank, so that dropout masks do not depend on
-        # which worker computes the shard.
-        step, index = divmod(shard_id, len(self._island.full_group))
-        pending = self._island.begin_step(state, job.read_shard(shard_id), index)
+        # which member computes the shard.
+        step, shard_index = divmod(shard_id, len(self._island.full_group))
+        pending = self._island.begin_step(state, job.read_shard(shard_id), shard_index)
         state, metrics = self._island.finish_step(pending)
         arrays, residual = self._jitted_encode(state, residual, shard_id)
         header = {"kind": "push", "loss": read_loss(metrics, step)}
