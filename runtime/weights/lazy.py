@@ -25,10 +25,10 @@ class LazyTensor(Protocol):
 
 
 class LazyStack:
-    """A lazy equivalent of `np.stack(parts, dim)`.
+    """A lazy equivalent of `np.stack(tensors, dim)`.
 
     Args:
-        parts: One or more tensors of equal shape, which may themselves be lazy stacks.
+        tensors: One or more of equal shape, which may themselves be lazy stacks.
         dim: Non-negative position of the new dim in the result.
 
     Example:
@@ -37,15 +37,15 @@ class LazyStack:
         ((2, 2, 3), [[[1.0, 1.0]]])
     """
 
-    def __init__(self, parts: Sequence[LazyTensor], dim: int) -> None:
-        self.parts, self.dim = parts, dim
-        part_shape = parts[0].shape
-        self.shape = (*part_shape[:dim], len(parts), *part_shape[dim:])
+    def __init__(self, tensors: Sequence[LazyTensor], dim: int) -> None:
+        self.tensors, self.dim = tensors, dim
+        inner_shape = tensors[0].shape
+        self.shape = (*inner_shape[:dim], len(tensors), *inner_shape[dim:])
 
     def __getitem__(self, index: tuple[slice, ...]) -> NDArray[Any]:
         """Reads a region. Trailing dims without a slice are read in full."""
         slices = index + (slice(None),) * (len(self.shape) - len(index))
-        # The slice of the stacked dim selects parts, and the others apply within each.
-        part_index = slices[: self.dim] + slices[self.dim + 1 :]
-        parts = [part[part_index] for part in self.parts[slices[self.dim]]]
-        return np.stack([np.asarray(part) for part in parts], self.dim)
+        # The stacked dim's slice selects tensors, and the others apply within each.
+        inner_index = slices[: self.dim] + slices[self.dim + 1 :]
+        selected = self.tensors[slices[self.dim]]
+        return np.stack([tensor[inner_index] for tensor in selected], self.dim)

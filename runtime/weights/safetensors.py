@@ -24,11 +24,11 @@ from diamond.runtime.untrusted_json import check_type, parse_json
 
 Tensors = dict[str, NDArray[Any]]
 SUFFIX = ".safetensors"
-INDEX = "model.safetensors.index.json"
+INDEX_FILE = "model.safetensors.index.json"
 SINGLE_FILE = "model.safetensors"
 LENGTH_BYTES = 8  # width of the header length at the start of a file
 MAX_HEADER_BYTES = 100 * 2**20  # bounds the JSON parsed from an untrusted file
-METADATA = "__metadata__"
+METADATA_KEY = "__metadata__"
 # Valid JSON with the wrong structure raises one of the last three.
 READ_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError)
 DTYPES: dict[str, Any] = {
@@ -70,15 +70,15 @@ def read_tensors(path: Path) -> Tensors:
     """
     if not path.is_dir():
         return _read_file(path)
-    if not (path / INDEX).exists():
+    if not (path / INDEX_FILE).exists():
         return _read_file(path / SINGLE_FILE)
-    file_of_tensor = _read_index(path / INDEX)
-    file_names = sorted(set(file_of_tensor.values()))
+    file_by_tensor = _read_index(path / INDEX_FILE)
+    file_names = sorted(set(file_by_tensor.values()))
     files = {file_name: _read_file(path / file_name) for file_name in file_names}
     # Keep tensors that the index omits, so that callers can report unexpected ones.
     tensors = dict(ChainMap(*files.values()))
     # If several files contain the same tensor, the index decides which one is used.
-    for name, file_name in file_of_tensor.items():
+    for name, file_name in file_by_tensor.items():
         if name not in files[file_name]:
             raise DataError(
                 f"{path / file_name} has no tensor `{name}`, which the index assigns "
@@ -102,14 +102,14 @@ def _read_index(path: Path) -> dict[str, str]:
 def _read_file(path: Path) -> Tensors:
     try:
         data = np.memmap(path, np.uint8, mode="r")
-        header_size = int.from_bytes(data[:LENGTH_BYTES].tobytes(), "little")
-        body_start = LENGTH_BYTES + header_size
+        header_bytes = int.from_bytes(data[:LENGTH_BYTES].tobytes(), "little")
+        body_start = LENGTH_BYTES + header_bytes
         if body_start > len(data):
             raise ValueError("header is longer than the file")
-        if header_size > MAX_HEADER_BYTES:
+        if header_bytes > MAX_HEADER_BYTES:
             raise ValueError(f"header exceeds the limit of {MAX_HEADER_BYTES:,} bytes")
         header = parse_json(data[LENGTH_BYTES:body_start].tobytes())
-        header.pop(METADATA, None)
+        header.pop(METADATA_KEY, None)
         body = data[body_start:]
         return {name: _view_tensor(body, entry) for name, entry in header.items()}
     except FileNotFoundError:
@@ -143,7 +143,7 @@ def write_tensors(
         tensors: Arrays by name.
         metadata: Optional strings to store in the header.
     """
-    header: dict[str, Any] = {METADATA: dict(metadata)} if metadata else {}
+    header: dict[str, Any] = {METADATA_KEY: dict(metadata)} if metadata else {}
     end = 0
     # Ordering by decreasing item size aligns every tensor without padding.
     names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
@@ -158,9 +158,9 @@ def write_tensors(
     text = json.dumps(header, separators=(",", ":")).encode()
     # Pad the header so that the data starts on an 8-byte boundary.
     text += b" " * (-len(text) % 8)
-    partial = path.with_name(path.name + PARTIAL_SUFFIX)
-    with partial.open("wb") as file:
+    partial_path = path.with_name(path.name + PARTIAL_SUFFIX)
+    with partial_path.open("wb") as file:
         file.write(len(text).to_bytes(LENGTH_BYTES, "little") + text)
         for name in names:
             file.write(np.ascontiguousarray(tensors[name]).tobytes())
-    partial.replace(path)
+    partial_path.replace(path)

@@ -23,15 +23,16 @@ from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.failures import DataError, InvalidSchemeError
+from diamond.runtime.failures import DataError, InvalidSchemeError, truncate_lines
 from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.weights.hugging_face import from_hugging_face
 from diamond.runtime.weights.lazy import LazyStack, LazyTensor
 from diamond.runtime.weights.safetensors import read_tensors
 
-MAX_LISTED_MISMATCHES = 8
 TOKENIZER = "tokenizer.json"
+
+_LeafPath = tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,16 +42,16 @@ class _Slot:
     Attributes:
         path: Keys that lead to the leaf.
         shape: Expected shape of the tensor.
-        block: Index along the leading dim if the leaf stacks the blocks of a pipeline.
+        block_index: Position in the leading dim, if the leaf stacks pipeline blocks.
     """
 
-    path: tuple[str, ...]
+    path: _LeafPath
     shape: tuple[int, ...]
-    block: int | None = None
+    block_index: int | None = None
 
-    def __getitem__(self, block: int) -> "_Slot":
+    def __getitem__(self, block_index: int) -> "_Slot":
         """Selects one block of a stacked leaf, as indexing the array would."""
-        return _Slot(self.path, self.shape[1:], block)
+        return _Slot(self.path, self.shape[1:], block_index)
 
 
 def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
@@ -129,20 +130,29 @@ def _replace_initial_values(
 
     def start(initial: Params) -> Params:
         """Replaces the placeholders with the stored tensors, keeping shardings."""
-        parts: dict[tuple[str, ...], dict[int | None, LazyTensor]] = {}
-        for name, slot in _find_slots(task, initial).items():
-            if name in tensors:
-                parts.setdefault(slot.path, {})[slot.block] = tensors[name]
         flat = flatten_mapping(initial)
-        for path, blocks in parts.items():
-            if None in blocks:  # an ordinary, unstacked array
-                tensor = blocks[None]
-            else:
-                tensor = LazyStack([blocks[i] for i in range(len(blocks))], dim=0)
+        for path, tensor in _stack_blocks(_find_slots(task, initial), tensors).items():
             flat[path] = _load_sharded(tensor, like=flat[path])
         return unflatten_mapping(flat)
 
     return task._replace(init=init, load_weights=start)
+
+
+def _stack_blocks(
+    slots: Mapping[str, _Slot], tensors: Mapping[str, LazyTensor]
+) -> dict[_LeafPath, LazyTensor]:
+    """Returns each leaf's stored value, stacking the blocks of a pipeline."""
+    values: dict[_LeafPath, LazyTensor] = {}
+    blocks_by_path: dict[_LeafPath, dict[int, LazyTensor]] = {}
+    for name in sorted(slots.keys() & tensors.keys()):
+        slot = slots[name]
+        if slot.block_index is None:
+            values[slot.path] = tensors[name]
+        else:
+            blocks_by_path.setdefault(slot.path, {})[slot.block_index] = tensors[name]
+    for path, blocks in blocks_by_path.items():
+        values[path] = LazyStack([blocks[i] for i in range(len(blocks))], dim=0)
+    return values
 
 
 def _load_sharded(tensor: LazyTensor, like: jax.Array) -> jax.Array:
@@ -176,12 +186,9 @@ def _check_tensors(
     lines = [
         f"  {name}: the model has {expected.get(name, 'nothing')}, the file "
         f"{actual.get(name, 'nothing')}"
-        for name in dict.fromkeys([*expected, *actual])
+        for name in expected | actual
         if expected.get(name) != actual.get(name)
     ]
-    num_omitted = len(lines) - MAX_LISTED_MISMATCHES
-    if num_omitted > 0:
-        lines[MAX_LISTED_MISMATCHES:] = [f"  and {num_omitted} more"]
     if lines:
         title = f"the weights in `{source}` do not match the model:"
-        raise InvalidSchemeError("\n".join([title, *lines]))
+        raise InvalidSchemeError("\n".join([title, *truncate_lines(lines)]))

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from diamond.runtime.failures import DataError
-from diamond.runtime.weights.safetensors import INDEX, read_tensors, write_tensors
+from diamond.runtime.weights.safetensors import INDEX_FILE, read_tensors, write_tensors
 
 TENSORS = {
     "b": np.arange(3, dtype=np.int8),
@@ -40,12 +40,12 @@ def test_a_folder_with_an_index(tmp_path) -> None:
     write_tensors(tmp_path / "1.safetensors", {"b": TENSORS["b"]})
     write_tensors(tmp_path / "2.safetensors", {"a": TENSORS["a"]})
     index = '{"weight_map": {"a": "2.safetensors", "b": "1.safetensors"%s}}'
-    (tmp_path / INDEX).write_text(index % "")
+    (tmp_path / INDEX_FILE).write_text(index % "")
     assert read_tensors(tmp_path).keys() == {"a", "b"}
-    (tmp_path / INDEX).write_text(index % ', "c": "1.safetensors"')
+    (tmp_path / INDEX_FILE).write_text(index % ', "c": "1.safetensors"')
     with pytest.raises(DataError, match=r"1\.safetensors has no tensor `c`"):
         read_tensors(tmp_path)
-    (tmp_path / INDEX).write_text('{"weight_map": {"a": "../2.safetensors"}}')
+    (tmp_path / INDEX_FILE).write_text('{"weight_map": {"a": "../2.safetensors"}}')
     with pytest.raises(DataError, match="outside its directory"):
         read_tensors(tmp_path)
 
@@ -72,10 +72,10 @@ def test_the_index_decides_which_file_supplies_a_tensor(tmp_path) -> None:
     write_tensors(tmp_path / "1.safetensors", {"a": np.ones(1)})
     write_tensors(tmp_path / "2.safetensors", dict.fromkeys("abc", np.zeros(1)))
     index = '{"weight_map": {"a": "%d.safetensors", "b": "%d.safetensors"}}'
-    (tmp_path / INDEX).write_text(index % (1, 2))
+    (tmp_path / INDEX_FILE).write_text(index % (1, 2))
     values = {name: x.item() for name, x in read_tensors(tmp_path).items()}
     assert values == {"a": 1, "b": 0, "c": 0}
-    (tmp_path / INDEX).write_text(index % (2, 1))
+    (tmp_path / INDEX_FILE).write_text(index % (2, 1))
     with pytest.raises(DataError, match=r"1\.safetensors has no tensor `b`"):
         read_tensors(tmp_path)
 

@@ -1,0 +1,165 @@
+"""Maps the parameters of the built-in `transformer` to Hugging Face tensors.
+
+One list of parameter mappings drives loading pretrained weights, exporting a model, and
+exporting LoRA adapters. Besides the names, the layouts of linear layers differ:
+
+* Llama, Mistral and Qwen store `[outputs, inputs]`, with separate q, k and v.
+* GPT-2 stores `[inputs, outputs]`, with q, k and v concatenated.
+* Diamond stores `[*inputs, *outputs]`, e.g. with a separate dim for the heads. It
+  stacks q, k and v along an extra dim, and likewise the two SwiGLU projections.
+"""
+
+import math
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.dsl.vocabulary.models import Transformer
+from diamond.runtime.weights.lazy import LazyStack, LazyTensor
+from diamond.runtime.weights.safetensors import Tensors
+
+
+class ParamMapping(NamedTuple):
+    """The mapping of one Diamond parameter to one or more Hugging Face tensors.
+
+    Attributes:
+        name: Dotted path of the Diamond parameter.
+        hf_names: Names of the corresponding Hugging Face tensors.
+        shape: Shape of each such tensor in Diamond's layout, before stacking.
+        fan_in: Number of input features of a kernel. None for other parameters.
+        stack_dim: Dim along which the tensors are stacked. None for a single tensor.
+        is_transposed: Whether Hugging Face stores `[outputs, inputs]`.
+    """
+
+    name: str
+    hf_names: tuple[str, ...]
+    shape: tuple[int, ...]
+    fan_in: int | None = None
+    stack_dim: int | None = None
+    is_transposed: bool = False
+
+    def from_hf(self, tensors: Tensors) -> LazyTensor:
+        """Returns the Diamond parameter as a lazy view of the Hugging Face tensors."""
+        views = []
+        for name in self.hf_names:
+            array = tensors[name]
+            if array.size != math.prod(self.shape):
+                raise ValueError(f"`{name}` has shape {list(array.shape)}")
+            # Transposing and splitting dims give views, so the file is not read yet.
+            views.append((array.T if self.is_transposed else array).reshape(self.shape))
+        return views[0] if self.stack_dim is None else LazyStack(views, self.stack_dim)
+
+    def unstack(self, array: NDArray[Any]) -> list[NDArray[Any]]:
+        """Splits an array in Diamond's layout into one per Hugging Face tensor."""
+        if self.stack_dim is None:
+            return [array]
+        return list(np.moveaxis(array, self.stack_dim, 0))
+
+    def to_hf(self, array: NDArray[Any]) -> Tensors:
+        """Converts the Diamond parameter to named Hugging Face tensors."""
+        views = self.unstack(array)
+        if self.fan_in is not None:
+            views = [view.reshape(self.fan_in, -1) for view in views]
+        elif self.name not in ("embed", "places"):  # embedding tables stay 2-D
+            views = [view.reshape(-1) for view in views]
+        views = [view.T if self.is_transposed else view for view in views]
+        return dict(zip(self.hf_names, views, strict=True))
+
+
+def map_params(model: Transformer) -> Iterator[ParamMapping]:
+    """Yields the mapping of every parameter of the model."""
+    assert model.vocabulary is not None
+    vocab, width = model.vocabulary, model.width
+    # GPT-2 is the only supported architecture with learned position embeddings.
+    if model.positions == "learned":
+        yield ParamMapping("embed", ("transformer.wte.weight",), (vocab, width))
+        # `places` is the position embedding. Checkpoints fix that name.
+        yield ParamMapping(
+            "places", ("transformer.wpe.weight",), (model.context, width)
+        )
+        for i in range(model.layers):
+            yield from _map_gpt2_block(model, f"blocks.{i}", f"transformer.h.{i}")
+        yield from _map_norm("norm", "transformer.ln_f", width, has_bias=True)
+    else:
+        yield ParamMapping("embed", ("model.embed_tokens.weight",), (vocab, width))
+        for i in range(model.layers):
+            yield from _map_llama_block(model, f"blocks.{i}", f"model.layers.{i}")
+        yield from _map_norm("norm", "model.norm", width)
+    if not model.tied:
+        yield from _map_linear("head", ["lm_head"], (width,), (vocab,), has_bias=False)
+
+
+def _map_norm(
+    name: str, hf: str, width: int, has_bias: bool = False
+) -> Iterator[ParamMapping]:
+    yield ParamMapping(f"{name}.scale", (f"{hf}.weight",), (width,))
+    if has_bias:
+        yield ParamMapping(f"{name}.bias", (f"{hf}.bias",), (width,))
+
+
+def _map_linear(
+    name: str,
+    hf_layers: list[str],
+    input_shape: tuple[int, ...],
+    output_shape: tuple[int, ...],
+    has_bias: bool = True,
+    is_transposed: bool = True,
+) -> Iterator[ParamMapping]:
+    """Maps a linear layer to one Hugging Face layer, or to several that it fuses."""
+    # Fused layers are stacked just before the output dims.
+    kernel_dim, bias_dim = (len(input_shape), 0) if len(hf_layers) > 1 else (None, None)
+    weights = tuple(f"{layer}.weight" for layer in hf_layers)
+    shape, fan_in = (*input_shape, *output_shape), math.prod(input_shape)
+    yield ParamMapping(
+        f"{name}.kernel", weights, shape, fan_in, kernel_dim, is_transposed
+    )
+    if has_bias:
+        biases = tuple(f"{layer}.bias" for layer in hf_layers)
+        yield ParamMapping(f"{name}.bias", biases, output_shape, stack_dim=bias_dim)
+
+
+def _map_llama_block(model: Transformer, block: str, hf: str) -> Iterator[ParamMapping]:
+    head_dim = model.head_dim or model.width // model.heads
+    embed, hidden = (model.width,), (round(model.width * model.expansion),)
+    heads = (model.heads, head_dim)
+    kv_heads = (model.kv_heads or model.heads, head_dim)
+    has_qkv_bias = model.bias != "none"
+    has_bias = model.bias == "all"
+    attn = f"{block}.attention"
+    q, k, v, out = (f"{hf}.self_attn.{name}_proj" for name in "qkvo")
+    gate, up, down = (f"{hf}.mlp.{name}_proj" for name in ("gate", "up", "down"))
+    if kv_heads == heads:
+        yield from _map_linear(f"{attn}.qkv", [q, k, v], embed, heads, has_qkv_bias)
+    else:  # in grouped-query attention, q has more heads and cannot be stacked
+        yield from _map_linear(f"{attn}.q", [q], embed, heads, has_qkv_bias)
+        yield from _map_linear(f"{attn}.kv", [k, v], embed, kv_heads, has_qkv_bias)
+    yield from _map_linear(f"{attn}.out", [out], heads, embed, has_bias)
+    if model.qk_norm:
+        yield from _map_norm(f"{attn}.q_norm", f"{hf}.self_attn.q_norm", head_dim)
+        yield from _map_norm(f"{attn}.k_norm", f"{hf}.self_attn.k_norm", head_dim)
+    yield from _map_norm(
+        f"{block}.attention_norm", f"{hf}.input_layernorm", model.width
+    )
+    yield from _map_norm(
+        f"{block}.mlp_norm", f"{hf}.post_attention_layernorm", model.width
+    )
+    yield from _map_linear(f"{block}.mlp.up", [gate, up], embed, hidden, has_bias)
+    yield from _map_linear(f"{block}.mlp.down", [down], hidden, embed, has_bias)
+
+
+def _map_gpt2_block(model: Transformer, block: str, hf: str) -> Iterator[ParamMapping]:
+    width, hidden = model.width, round(model.width * model.expansion)
+    heads = (model.heads, width // model.heads)
+    for name, hf_name, input_shape, output_shape in (
+        (f"{block}.attention.qkv", f"{hf}.attn.c_attn", (width,), (3, *heads)),
+        (f"{block}.attention.out", f"{hf}.attn.c_proj", heads, (width,)),
+        (f"{block}.mlp.up", f"{hf}.mlp.c_fc", (width,), (hidden,)),
+        (f"{block}.mlp.down", f"{hf}.mlp.c_proj", (hidden,), (width,)),
+    ):
+        yield from _map_linear(
+            name, [hf_name], input_shape, output_shape, is_transposed=False
+        )
+    yield from _map_norm(f"{block}.attention_norm", f"{hf}.ln_1", width, has_bias=True)
+    yield from _map_norm(f"{block}.mlp_norm", f"{hf}.ln_2", width, has_bias=True)
