@@ -83,43 +83,45 @@ def prepare_devices(
         setting = f" (JAX_PLATFORMS={platforms})" if platforms else ""
         reason = f": {error}" if str(error) else ""
         raise SetupError(f"JAX found no device{setting}{reason}") from error
-    platform = devices[0].platform
-    if platform == "cpu":
+    if devices[0].platform == "cpu":
         num_local = num_virtual
+    return _select_devices(devices, num_local, num_processes, jax.process_index())
+
+
+def _select_devices(
+    devices: "list[jax.Device]", num_local: int, num_processes: int, rank: int
+) -> "list[jax.Device]":
+    """Returns the first `num_local` devices of each process, as seen from `rank`."""
     devices_by_rank = [
         [d for d in devices if d.process_index == i] for i in range(num_processes)
     ]
     counts = [len(local) for local in devices_by_rank]
     fewest = min(counts)
-    if counts[jax.process_index()] < num_local:
+    if counts[rank] < num_local:
+        platform = devices[0].platform
         raise SetupError(_describe_shortage(num_local, fewest, platform, num_processes))
     # Healthy processes report a lost peer, so that the supervisor blames the host that
     # is actually short of devices.
     if fewest < num_local:
-        rank = counts.index(fewest)
         raise PeerLostError(
-            f"process {rank} has {fewest} devices but needs {num_local}"
+            f"process {counts.index(fewest)} has {fewest} devices but needs {num_local}"
         )
     return [device for local in devices_by_rank for device in local[:num_local]]
 
 
 def _describe_shortage(
-    needed: int, available: int, platform: str, num_processes: int = 1
+    num_needed: int, num_found: int, platform: str, num_processes: int = 1
 ) -> str:
     """Returns an error message for too few devices, with the likely cause or fix."""
-    text = f"the mesh needs {needed} devices, this machine has {available} ({platform})"
-    if num_processes > 1:
-        text = (
-            f"the mesh needs {needed} devices in each process, one has {available} "
-            f"({platform})"
-        )
+    where = " in each process, one" if num_processes > 1 else ", this machine"
+    text = f"the mesh needs {num_needed} devices{where} has {num_found} ({platform})"
     if platform != "cpu":
         return f"{text}; JAX_PLATFORMS=cpu trains on virtual CPU devices instead"
     flag = re.search(rf"{DEVICE_COUNT_FLAG}=(\d+)", os.environ.get("XLA_FLAGS", ""))
-    if flag and int(flag[1]) < needed:
+    if flag and int(flag[1]) < num_needed:
         return (
-            f"{text}, as set in XLA_FLAGS; set {DEVICE_COUNT_FLAG}={needed} or remove "
-            "the flag"
+            f"{text}, as set in XLA_FLAGS; set {DEVICE_COUNT_FLAG}={num_needed} or "
+            "remove the flag"
         )
     return f"{text}: JAX was initialized before virtual devices could be configured"
 
@@ -147,10 +149,8 @@ def keep_memory() -> bool:
         >>> keep_memory() in (True, False)
         True
     """
-    if sys.platform != "linux":
-        return False
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is None:
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl and macOS have none
+    if sys.platform != "linux" or mallopt is None:
         return False
     # Serve all threads from one heap, never use mmap, and avoid shrinking the heap.
     settings = ((_ARENA_MAX, 1), (_MMAP_MAX, 0), (_TRIM_THRESHOLD, _MAX_TRIM_BYTES))

@@ -111,11 +111,11 @@ def format_reason(error: Exception) -> str:
     return os.strerror(int(code[1])).lower() if code else text.splitlines()[0]
 
 
-def truncate_lines(lines: list[str], limit: int = 8) -> list[str]:
+def truncate_lines(lines: list[str], max_lines: int = 8) -> list[str]:
     """Shortens an indented list in a message, ending it with `and N more`."""
-    if len(lines) <= limit:
+    if len(lines) <= max_lines:
         return lines
-    return [*lines[:limit], f"  and {len(lines) - limit} more"]
+    return [*lines[:max_lines], f"  and {len(lines) - max_lines} more"]
 
 
 OUT_OF_MEMORY_ADVICE = (
@@ -163,8 +163,8 @@ def explain_out_of_memory(get_plan: "Callable[[], Plan]") -> Iterator[None]:
             f"out of memory: {OUT_OF_MEMORY_ADVICE}",
             "planned memory per device, excluding a step's temporary buffers:",
         ]
-        for item in get_plan().memory:
-            lines.append(f"  {item.name}: {format_bytes(item.bytes)}")
+        for usage in get_plan().memory:
+            lines.append(f"  {usage.name}: {format_bytes(usage.bytes)}")
         raise RunError("\n".join(lines)) from error
 
 

@@ -104,15 +104,15 @@ def write_atomic(directory: Path, name: str, data: bytes) -> None:
     with contextlib.suppress(FileNotFoundError):
         os.close(open_regular(directory, name))  # Opened only to check the file type.
     partial_name = f"{name}{PARTIAL_SUFFIX}"
-    partial = directory / partial_name
-    partial.unlink(missing_ok=True)  # May be left over from a crash, or be a symlink.
+    partial_path = directory / partial_name
+    partial_path.unlink(missing_ok=True)  # May be left from a crash, or be a symlink.
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     with os.fdopen(open_regular(directory, partial_name, flags), "wb") as file:
         file.write(data)
         file.flush()
         # Without this, a power loss could persist the rename but not the data.
         os.fsync(file.fileno())
-    partial.rename(directory / name)
+    partial_path.rename(directory / name)
 
 
 @contextlib.contextmanager

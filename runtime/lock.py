@@ -15,12 +15,12 @@ import fcntl
 import json
 import os
 import platform
-import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from diamond.runtime.background import repeat_in_background
 from diamond.runtime.failures import SetupError
 from diamond.runtime.files import open_regular, write_atomic
 from diamond.runtime.untrusted_json import parse_json
@@ -55,18 +55,14 @@ def hold_lock(run_dir: Path, name: str = RUN_LOCK) -> Iterator[None]:
     descriptor = None
     while descriptor is None:
         descriptor = _try_acquire(run_dir, name)
-    released = threading.Event()
 
-    def refresh_mtime() -> None:
-        while not released.wait(REFRESH_SECONDS):
-            with contextlib.suppress(OSError):
-                os.utime(run_dir / name, follow_symlinks=False)
+    def renew_lease() -> None:
+        os.utime(run_dir / name, follow_symlinks=False)
 
-    threading.Thread(target=refresh_mtime, daemon=True).start()
     try:
-        yield
+        with repeat_in_background(renew_lease, REFRESH_SECONDS, ignore=OSError):
+            yield
     finally:
-        released.set()
         # Clear the owner so that other hosts need not wait for the lease to expire.
         os.ftruncate(descriptor, 0)
         os.close(descriptor)
@@ -82,18 +78,12 @@ def _try_acquire(run_dir: Path, name: str) -> int | None:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            # The owner locks the file before writing to it, so it may still be empty.
-            for _ in range(10):
-                if owner := _read_owner(descriptor):
-                    break
-                time.sleep(0.05)
-            raise _make_in_use_error(run_dir, owner) from None
+            raise _make_in_use_error(run_dir, _wait_for_owner(descriptor)) from None
         owner = _read_owner(descriptor)
         host = platform.node()
         status = os.fstat(descriptor)
-        age = time.time() - status.st_mtime
         # `flock` may not see a lock taken on another host, so check the lease as well.
-        if owner.get("host", host) != host and abs(age) < LEASE_SECONDS:
+        if owner.get("host", host) != host and _is_lease_valid(status):
             raise _make_in_use_error(run_dir, owner)
         # Another process may have replaced the file since we opened it (see below).
         if not os.path.samestat(status, (run_dir / name).lstat()):
@@ -141,9 +131,9 @@ def find_owner(run_dir: Path, name: str = RUN_LOCK) -> dict[str, Any] | None:
         return None
     with os.fdopen(descriptor):
         owner = _read_owner(descriptor)
-        age = time.time() - os.fstat(descriptor).st_mtime
+        status = os.fstat(descriptor)
     # A killed owner leaves its record behind, so check that it is still alive.
-    if not owner or abs(age) >= LEASE_SECONDS:
+    if not owner or not _is_lease_valid(status):
         return None
     pid = owner.get("pid")
     if owner.get("host") == platform.node() and type(pid) is int and pid > 0:
@@ -154,6 +144,19 @@ def find_owner(run_dir: Path, name: str = RUN_LOCK) -> dict[str, Any] | None:
         except PermissionError:  # Alive, but owned by another user.
             pass
     return owner
+
+
+def _is_lease_valid(status: os.stat_result) -> bool:
+    return abs(time.time() - status.st_mtime) < LEASE_SECONDS
+
+
+def _wait_for_owner(descriptor: int) -> dict[str, Any]:
+    """Like `_read_owner`, but retries, since an owner writes only after locking."""
+    for _ in range(10):
+        if owner := _read_owner(descriptor):
+            return owner
+        time.sleep(0.05)
+    return {}
 
 
 def _read_owner(descriptor: int) -> dict[str, Any]:

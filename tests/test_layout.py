@@ -44,6 +44,7 @@ ROOMS = {
         "failures",
         "stop_signals",
         "untrusted_json",
+        "background",
         "files",
         "lock",
         "progress",

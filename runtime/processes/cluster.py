@@ -22,9 +22,9 @@ SLURM_VARIABLES = (
 )
 OPEN_MPI_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK")
 # Set by mpirun up to Open MPI 4; jax uses it to find the first process.
-OPEN_MPI_ADDRESS = "OMPI_MCA_orte_hnp_uri"
+OPEN_MPI_ADDRESS_VARIABLE = "OMPI_MCA_orte_hnp_uri"
 KUBERNETES_VARIABLES = ("KUBERNETES_SERVICE_HOST", "JOB_COMPLETION_INDEX")
-JAX_ADDRESS = "JAX_COORDINATOR_ADDRESS"
+JAX_ADDRESS_VARIABLE = "JAX_COORDINATOR_ADDRESS"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +70,8 @@ def find_cluster(
     """
     if num_processes == 1:
         return None
+    if coordinator is not None:
+        _check_address(coordinator)
     if num_processes is None and process_id is None:
         cluster = _detect_cluster(environment, coordinator)
         # `--coordinator` alone is only valid if a scheduler supplies the ranks.
@@ -80,7 +82,6 @@ def find_cluster(
             "a multi-process run needs all of --coordinator HOST:PORT, --num-processes "
             "N and --process-id I"
         )
-    _check_address(coordinator)
     if process_id >= num_processes:
         raise SetupError(
             f"--process-id {process_id} is out of range for --num-processes "
@@ -103,25 +104,13 @@ def _detect_cluster(
     environment: Mapping[str, str], coordinator: str | None
 ) -> Cluster | None:
     """Detects a scheduler from the environment, with the same precedence as JAX."""
-    if coordinator is not None:
-        _check_address(coordinator)
     if all(name in environment for name in OPEN_MPI_VARIABLES):
-        size, rank = (int(environment[name]) for name in OPEN_MPI_VARIABLES)
-        if size > 1:
-            if OPEN_MPI_ADDRESS in environment:
-                return Cluster("Open MPI", coordinator)
-            # JAX cannot detect Open MPI 5, so every value has to be passed explicitly.
-            address = coordinator or environment.get(JAX_ADDRESS)
-            if address is None:
-                raise SetupError(
-                    "this mpirun does not provide the address of the first process "
-                    "(Open MPI 5 no longer does): add --coordinator HOST:PORT, with a "
-                    "free port on its host"
-                )
-            return Cluster("Open MPI", address, size, rank)
+        num_processes, rank = (int(environment[name]) for name in OPEN_MPI_VARIABLES)
+        if num_processes > 1:
+            return _make_open_mpi_cluster(environment, coordinator, num_processes, rank)
     if all(name in environment for name in SLURM_VARIABLES):
-        has_others = int(environment["SLURM_NTASKS"]) > 1
-        return Cluster("SLURM", coordinator) if has_others else None
+        has_peers = int(environment["SLURM_NTASKS"]) > 1
+        return Cluster("SLURM", coordinator) if has_peers else None
     if all(name in environment for name in KUBERNETES_VARIABLES):
         if importlib.util.find_spec("kubernetes") is None:
             raise SetupError(
@@ -131,3 +120,21 @@ def _detect_cluster(
             )
         return Cluster("Kubernetes", coordinator)
     return None
+
+
+def _make_open_mpi_cluster(
+    environment: Mapping[str, str],
+    coordinator: str | None,
+    num_processes: int,
+    rank: int,
+) -> Cluster:
+    if OPEN_MPI_ADDRESS_VARIABLE in environment:
+        return Cluster("Open MPI", coordinator)
+    # JAX cannot detect Open MPI 5, so every value has to be passed explicitly.
+    address = coordinator or environment.get(JAX_ADDRESS_VARIABLE)
+    if address is None:
+        raise SetupError(
+            "this mpirun does not provide the address of the first process (Open MPI 5 "
+            "no longer does): add --coordinator HOST:PORT, with a free port on its host"
+        )
+    return Cluster("Open MPI", address, num_processes, rank)

@@ -27,11 +27,11 @@ class ElasticMesh:
     axis: str
     axis_sizes: dict[int, int]
 
-    def largest_within(self, num_hosts: int) -> int | None:
+    def count_usable_hosts(self, num_hosts: int) -> int | None:
         """Returns the largest supported host count up to `num_hosts`, or None.
 
         Example:
-            >>> ElasticMesh("host", {2: 4, 4: 8}).largest_within(3)
+            >>> ElasticMesh("host", {2: 4, 4: 8}).count_usable_hosts(3)
             2
         """
         return max((n for n in self.axis_sizes if n <= num_hosts), default=None)
@@ -57,7 +57,7 @@ def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> Elastic
         {1: 1, 2: 2, 4: 4}
     """
     check_process_count(scheme.mesh, max_hosts)
-    axis = find_elastic_axis(scheme)
+    axis = _find_elastic_axis(scheme)
     sizes, problems = {}, {}
     # Include counts below `min_hosts`, so that the error can list every valid choice.
     for num_hosts in range(1, max_hosts + 1):
@@ -77,14 +77,14 @@ def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> Elastic
     return ElasticMesh(axis.name, {n: sizes[n] for n in sizes if n >= min_hosts})
 
 
-def find_size_problem(scheme: Scheme, size: int) -> str:
-    """Returns the first error with the outermost axis at `size`, or `""` if none."""
+def find_size_problem(scheme: Scheme, size: int) -> str | None:
+    """Returns the first error with the outermost axis at `size`, if any."""
     outermost, *inner_axes = scheme.mesh
     resized = replace(scheme, mesh=(Axis(outermost.name, size), *inner_axes))
     for finding in iter_findings(resized):
         if finding.severity == "error":
             return finding.message
-    return ""
+    return None
 
 
 def check_partition(scheme: Scheme) -> None:
@@ -102,7 +102,7 @@ def check_partition(scheme: Scheme) -> None:
         )
 
 
-def find_elastic_axis(scheme: Scheme) -> Axis:
+def _find_elastic_axis(scheme: Scheme) -> Axis:
     """Returns the outermost mesh axis, after checking that it can be resized.
 
     Raises:

@@ -8,11 +8,11 @@ every second. The supervisor uses the file's mtime to detect a frozen process, t
 import contextlib
 import json
 import os
-import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
 
+from diamond.runtime.background import repeat_in_background
 from diamond.runtime.progress import NoProgress, Progress
 
 INTERVAL_SECONDS = 1.0
@@ -43,30 +43,17 @@ class Heartbeat(Progress):
         self.progress: Progress = NoProgress()
         self._path = path
         self._step: int | None = None
-        self._reason: str | None = None
+        self._exit_reason: str | None = None
 
     @contextlib.contextmanager
     def keep_writing(self) -> Iterator["Heartbeat"]:
         """Rewrites the file periodically for the duration of the `with` block."""
-        if self._path is None:
-            yield self
-            return
         self.write()
-        finished = threading.Event()
-
-        def beat() -> None:
-            # Survive transient write errors, or the process would look frozen.
-            while not finished.wait(INTERVAL_SECONDS):
-                with contextlib.suppress(OSError):
-                    self.write()
-
-        thread = threading.Thread(target=beat, daemon=True)
-        thread.start()
         try:
-            yield self
+            # Survive transient write errors, or the process would look frozen.
+            with repeat_in_background(self.write, INTERVAL_SECONDS, ignore=OSError):
+                yield self
         finally:
-            finished.set()
-            thread.join()
             # Publish the steps completed since the last beat.
             with contextlib.suppress(OSError):
                 self.write()
@@ -76,13 +63,15 @@ class Heartbeat(Progress):
         if self._path is None:
             return
         # Renamed into place, so that the supervisor never reads a partial file.
-        partial = self._path.with_suffix(f".{os.getpid()}")
-        partial.write_text(json.dumps({"step": self._step, "reason": self._reason}))
-        partial.replace(self._path)
+        partial_path = self._path.with_suffix(f".{os.getpid()}")
+        partial_path.write_text(
+            json.dumps({"step": self._step, "reason": self._exit_reason})
+        )
+        partial_path.replace(self._path)
 
     def set_exit_reason(self, reason: str) -> None:
         """Publishes a one-line explanation for the supervisor to show after an exit."""
-        self._reason = reason
+        self._exit_reason = reason
         with contextlib.suppress(OSError):
             self.write()
 

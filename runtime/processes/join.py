@@ -19,7 +19,7 @@ import jax
 from diamond.compiler import compat
 from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.cluster import Cluster, find_cluster
-from diamond.runtime.processes.peer_failure import handle_aborts
+from diamond.runtime.processes.peer_failure import install_abort_handler
 from diamond.runtime.processes.peers import ALONE, CoordinatedPeers, Peers
 from diamond.runtime.processes.rendezvous import Participant, wait_for_processes
 
@@ -63,13 +63,8 @@ def join_cluster(
                 f"this host has no network interface `{interface}`; it has "
                 f"{', '.join(names)}"
             )
-    # Gloo logs its connections to stdout, which would corrupt JSON output. Point file
-    # descriptor 1 at the null device and give Python a duplicate of the original.
-    sys.stdout.flush()
-    sys.stdout = os.fdopen(os.dup(1), "w", encoding="utf-8")
-    null = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(null, 1)
-    os.close(null)
+    # Gloo logs its connections to stdout, which would corrupt JSON output.
+    _discard_native_stdout()
     # The preemption service would intercept SIGTERM, which the training loop handles.
     jax.config.update("jax_enable_preemption_service", False)
     try:
@@ -100,6 +95,14 @@ def join_cluster(
     return CoordinatedPeers(CoordinatorStore(), *compat.get_process_index_and_count())
 
 
+def _discard_native_stdout() -> None:
+    """Points file descriptor 1 at the null device, and gives Python the original."""
+    sys.stdout.flush()
+    sys.stdout = os.fdopen(os.dup(1), "w", encoding="utf-8")
+    with Path(os.devnull).open("wb") as null:
+        os.dup2(null.fileno(), 1)
+
+
 @functools.cache
 def find_peers(heartbeat_timeout: int) -> Peers:
     """Returns the process group of a user's script, joining it if necessary.
@@ -123,9 +126,12 @@ def find_peers(heartbeat_timeout: int) -> Peers:
         cluster = find_cluster(None, None, None, os.environ)
         if cluster is None:
             return ALONE
-        program = Path(sys.argv[0]).name
+        script_name = Path(sys.argv[0]).name
         return join_cluster(
-            cluster, heartbeat_timeout=heartbeat_timeout, interface=None, run_id=program
+            cluster,
+            heartbeat_timeout=heartbeat_timeout,
+            interface=None,
+            run_id=script_name,
         )
     rank, num_processes = compat.get_process_index_and_count()
     if num_processes == 1:
@@ -133,24 +139,24 @@ def find_peers(heartbeat_timeout: int) -> Peers:
     return CoordinatedPeers(CoordinatorStore(), rank, num_processes)
 
 
-def leave_cluster(code: int) -> None:
+def leave_cluster(exit_code: int) -> None:
     """Delays the exit of rank 0 until the other ranks have reported their errors.
 
     Once rank 0 exits, JAX aborts the remaining processes, possibly before they print
     anything. Each process should call this after printing its own error.
 
     Args:
-        code: Exit code to use if JAX aborts this process anyway.
+        exit_code: Used if JAX aborts this process anyway.
     """
-    handle_aborts(lambda _: os._exit(code))
+    install_abort_handler(lambda _: os._exit(exit_code))
     with contextlib.suppress(RuntimeError):  # The peers are gone or unresponsive.
         client = compat.get_coordination_client()
         rank, num_processes = compat.get_process_index_and_count()
         if rank != 0:
             client.key_value_set(f"diamond/left/{rank}", "")
             return
-        for peer in range(1, num_processes):
-            client.blocking_key_value_get(f"diamond/left/{peer}", LEAVE_TIMEOUT_MS)
+        for peer_rank in range(1, num_processes):
+            client.blocking_key_value_get(f"diamond/left/{peer_rank}", LEAVE_TIMEOUT_MS)
 
 
 class CoordinatorStore:

@@ -59,7 +59,7 @@ def as_peer_failure(error: BaseException) -> Failure | None:
             "the processes cannot reach each other: choose the network interface with "
             f"--interface NAME ({first_line})"
         )
-    if any(message in text for message in PEER_LOSS_MARKERS):
+    if any(marker in text for marker in PEER_LOSS_MARKERS):
         return PeerLostError(f"another process was lost: {first_line}")
     return None
 
@@ -91,10 +91,10 @@ def report_aborts(
     # Publish the path now, because no handler runs if the process is killed.
     set_exit_reason(f"the native log is in {log}")
 
-    def handle(number: int) -> None:
+    def report_abort(signal_number: int) -> None:
         output = log.read_text(errors="replace")
         failure: Failure = NativeAbortError(f"native code aborted; its log is in {log}")
-        if any(message in output for message in PEER_LOSS_MARKERS):
+        if any(marker in output for marker in PEER_LOSS_MARKERS):
             # JAX names the process if its heartbeats stopped.
             match = re.search(r"stopped sending heartbeats\):\n(\d+)\n", output)
             peer = f"process {match[1]}" if match else "another process"
@@ -102,25 +102,25 @@ def report_aborts(
         set_exit_reason(str(failure))
         exit_with(failure)
 
-    handle_aborts(handle)
+    install_abort_handler(report_abort)
 
 
-def report_native_log(code: int, note: Callable[[str], None]) -> None:
+def report_native_log(exit_code: int, note: Callable[[str], None]) -> None:
     """Points the user to a non-empty native log after a failure, or deletes the log.
 
     Args:
-        code: Exit code of this process. 128 and above mean that a signal stopped the
+        exit_code: That of this process. 128 and above mean that a signal stopped the
             run, in which case the log is of no interest.
         note: Prints a line.
     """
     for log in _native_logs:
-        if code < 128 and log.exists() and log.stat().st_size:
+        if exit_code < 128 and log.exists() and log.stat().st_size:
             note(f"the native log is in {log}")
         else:
             log.unlink(missing_ok=True)
 
 
-def handle_aborts(handle: Callable[[int], object]) -> None:
+def install_abort_handler(handle: Callable[[int], object]) -> None:
     """Installs `handle(signal_number)` as the C-level SIGABRT handler.
 
     `signal.signal` would not work: it defers handlers to the next bytecode instruction,
@@ -134,11 +134,11 @@ def handle_aborts(handle: Callable[[int], object]) -> None:
 _PR_SET_PDEATHSIG = 1  # from <sys/prctl.h>
 
 
-def die_with_parent(parent: int) -> None:
+def die_with_parent(parent_pid: int) -> None:
     """Has the kernel kill this process when its parent exits (Linux only).
 
     Args:
-        parent: Expected parent PID. If that is no longer the parent, exits with code 1.
+        parent_pid: If this is no longer the parent, the process exits with code 1.
 
     Example:
         >>> import subprocess
@@ -150,5 +150,5 @@ def die_with_parent(parent: int) -> None:
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     # The parent may have died before `prctl` took effect.
-    if os.getppid() != parent:
+    if os.getppid() != parent_pid:
         os._exit(1)

@@ -196,13 +196,14 @@ def check_same_settings(peers: Peers, settings: Mapping[str, str]) -> None:
         return
     reports = peers.all_gather([socket.gethostname(), dict(settings)])
     first_host, expected = reports[0]
-    lines = [
-        f"  {name}: {expected.get(name, 'nothing')} in process 0 on {first_host}, "
-        f"{actual.get(name, 'nothing')} in process {rank} on {host}"
-        for rank, (host, actual) in enumerate(reports)
-        for name in dict.fromkeys([*expected, *actual])
-        if expected.get(name) != actual.get(name)
-    ]
+    lines = []
+    for rank, (host, actual) in enumerate(reports):
+        lines += [
+            f"  {name}: {expected.get(name, 'nothing')} in process 0 on {first_host}, "
+            f"{actual.get(name, 'nothing')} in process {rank} on {host}"
+            for name in expected | actual
+            if expected.get(name) != actual.get(name)
+        ]
     title = "the processes have different settings:"
     advice = "use the same scheme, data and versions in all of them"
     raise SetupError("\n".join([title, *failures.truncate_lines(lines), advice]))

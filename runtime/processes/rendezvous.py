@@ -23,14 +23,15 @@ from typing import Any
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
 from diamond.runtime.untrusted_json import check_type, parse_json
 
-# Seconds before a process tells the user, once, that it is still waiting.
-NOTICE_DELAY = 5.0
-# Seconds allowed for connecting, and for a new connection's first message.
-HELLO_TIMEOUT = 5.0
-# Seconds between two attempts to connect.
-RETRY_DELAY = 0.5
-# Longest valid message in bytes. Anything longer comes from an unrelated program.
-MAX_LINE = 4096
+# Time before a process tells the user, once, that it is still waiting.
+NOTICE_DELAY_SECONDS = 5.0
+# Time allowed for connecting, and for a new connection's first message.
+HELLO_TIMEOUT_SECONDS = 5.0
+# Time between two attempts to connect.
+RETRY_SECONDS = 0.5
+# Longest valid message. Anything longer comes from an unrelated program.
+MAX_LINE_BYTES = 4096
+MAX_LISTED_RANKS = 8
 
 NoteFn = Callable[[str], None]
 
@@ -43,13 +44,13 @@ class Participant:
         address: `HOST:PORT` of rank 0.
         num_processes: Expected total number of processes.
         rank: Index of this process.
-        run: Identifier that must be equal across the processes.
+        run_id: Identifier that must be equal across the processes.
     """
 
     address: str
     num_processes: int
     rank: int
-    run: str
+    run_id: str
 
     @property
     def port(self) -> int:
@@ -63,7 +64,7 @@ def wait_for_processes(local: Participant, start_timeout: float, note: NoteFn) -
     Args:
         local: Description of the calling process.
         start_timeout: Seconds to wait for the other processes.
-        note: Receives a message if processes are missing after `NOTICE_DELAY`.
+        note: Receives a message if processes are missing after a few seconds.
 
     Raises:
         SetupError: If the port is unavailable or rank 0 rejects this process.
@@ -71,7 +72,7 @@ def wait_for_processes(local: Participant, start_timeout: float, note: NoteFn) -
 
     Example:
         >>> wait_for_processes(
-        ...     Participant("127.0.0.1:29500", num_processes=1, rank=0, run="tiny"),
+        ...     Participant("127.0.0.1:29500", num_processes=1, rank=0, run_id="tiny"),
         ...     60,
         ...     print,
         ... )
@@ -88,12 +89,10 @@ def _run_server(local: Participant, start_timeout: float, note: NoteFn) -> None:
     """Accepts connections on rank 0 until all other ranks are present."""
     peers: dict[int, socket.socket] = {}  # Keyed by rank.
     deadline = time.monotonic() + start_timeout
-    notice_time = time.monotonic() + NOTICE_DELAY
+    notice_time = time.monotonic() + NOTICE_DELAY_SECONDS
     with _listen(local.port) as listener:
         while len(peers) < local.num_processes - 1:
-            ranks = [str(i) for i in range(1, local.num_processes) if i not in peers]
-            names = ", ".join(ranks[:8]) + (", ..." if len(ranks) > 8 else "")
-            missing = f"{len(ranks)} of {local.num_processes} processes ({names})"
+            missing = _describe_missing(peers, local.num_processes)
             now = time.monotonic()
             if now >= deadline:
                 reason = (
@@ -113,19 +112,28 @@ def _run_server(local: Participant, start_timeout: float, note: NoteFn) -> None:
             for rank in [rank for rank, peer in peers.items() if peer in ready]:
                 peers.pop(rank).close()
             if listener in ready:
-                _admit(local, listener, peers)
+                _admit_peer(local, listener, peers)
     # Sent after the listener was closed, since the receivers then connect to JAX's
     # coordinator on the same port.
     _broadcast(peers)
 
 
+def _describe_missing(peers: Mapping[int, socket.socket], num_processes: int) -> str:
+    """Returns a phrase such as `2 of 4 processes (1, 3)`."""
+    ranks = [str(i) for i in range(1, num_processes) if i not in peers]
+    names = ", ".join(ranks[:MAX_LISTED_RANKS])
+    if len(ranks) > MAX_LISTED_RANKS:
+        names += ", ..."
+    return f"{len(ranks)} of {num_processes} processes ({names})"
+
+
 def _listen(port: int) -> socket.socket:
     """Listens on all interfaces, over both IPv4 and IPv6 if the host supports it."""
-    dual_stack = socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if dual_stack else socket.AF_INET
+    has_dual_stack = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if has_dual_stack else socket.AF_INET
     try:
         return socket.create_server(
-            ("", port), family=family, dualstack_ipv6=dual_stack
+            ("", port), family=family, dualstack_ipv6=has_dual_stack
         )
     except OSError as error:
         advice = "choose another port for all processes with --coordinator HOST:PORT"
@@ -147,68 +155,68 @@ def _wait_readable(sockets: Sequence[socket.socket], seconds: float) -> list[Any
         return [key.fileobj for key, _ in selector.select(max(seconds, 0))]
 
 
-def _admit(
+def _admit_peer(
     local: Participant, listener: socket.socket, peers: dict[int, socket.socket]
 ) -> None:
     """Accepts one connection, and either adds it to `peers` or rejects it."""
     # These errors mean that the peer is not a process of a run, or has disconnected.
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+    errors = (OSError, ValueError, KeyError, TypeError)
+    with contextlib.suppress(*errors), contextlib.ExitStack() as stack:
         peer, _ = listener.accept()
-        with contextlib.ExitStack() as stack:
-            stack.enter_context(peer)
-            hello = _receive(peer, HELLO_TIMEOUT)
-            rank = check_type(int, hello["rank"])
-            refusal = None
-            if hello["run"] != local.run:
-                refusal = (
-                    "another run, with a different scheme or directory, uses "
-                    f"{local.address}: give each run its own port, with --coordinator "
-                    "HOST:PORT"
-                )
-            elif hello["number"] != local.num_processes:
-                refusal = (
-                    f"--num-processes is {hello['number']} in this process, but "
-                    f"{local.num_processes} in the first one at {local.address}"
-                )
-            elif rank in peers:
-                refusal = f"there are two processes with --process-id {rank}"
-            if refusal is None:
-                peers[rank] = peer
-                stack.pop_all()  # keeps the connection open
-            else:
-                _send(peer, refusal=refusal)
+        stack.enter_context(peer)
+        hello = _receive(peer, HELLO_TIMEOUT_SECONDS)
+        rank = check_type(int, hello["rank"])
+        if hello["run"] != local.run_id:
+            refusal = (
+                "another run, with a different scheme or directory, uses "
+                f"{local.address}: give each run its own port, with --coordinator "
+                "HOST:PORT"
+            )
+        elif hello["number"] != local.num_processes:
+            refusal = (
+                f"--num-processes is {hello['number']} in this process, but "
+                f"{local.num_processes} in the first one at {local.address}"
+            )
+        elif rank in peers:
+            refusal = f"there are two processes with --process-id {rank}"
+        else:
+            peers[rank] = peer
+            stack.pop_all()  # keeps the connection open
+            return
+        _send(peer, refusal=refusal)
 
 
 def _run_client(local: Participant, start_timeout: float, note: NoteFn) -> None:
-    """Connects to rank 0 and waits for its final reply."""
-    host = local.address.rpartition(":")[0].strip("[]")  # IPv6 hosts are bracketed.
+    """Asks to join until rank 0 answers."""
     deadline = time.monotonic() + start_timeout
-    notice_time = time.monotonic() + NOTICE_DELAY
+    notice_time = time.monotonic() + NOTICE_DELAY_SECONDS
     while time.monotonic() < deadline:
         # Retry if rank 0 is not listening yet or restarts, or another program answers.
         with contextlib.suppress(OSError, ValueError):
-            with socket.create_connection((host, local.port), HELLO_TIMEOUT) as server:
-                _send(
-                    server, run=local.run, number=local.num_processes, rank=local.rank
-                )
-                # Rank 0 is already counting down, so it times out before this read.
-                reply = _receive(server, start_timeout)
-                while "note" in reply:
-                    note(reply["note"])
-                    reply = _receive(server, start_timeout)
-            if reply.get("is_late"):
-                raise PeerLostError(reply["refusal"])
-            if "refusal" in reply:
-                raise SetupError(reply["refusal"])
-            return
+            return _ask_to_join(local, start_timeout, note)
         if time.monotonic() >= notice_time:
             notice_time = deadline  # Notify only once.
             note(f"waiting for the first process at {local.address}")
-        time.sleep(RETRY_DELAY)
+        time.sleep(RETRY_SECONDS)
     raise PeerLostError(
         f"the first process did not listen at {local.address} within "
         f"{start_timeout:.0f} s"
     )
+
+
+def _ask_to_join(local: Participant, start_timeout: float, note: NoteFn) -> None:
+    """Connects to rank 0 once, and waits for its final reply."""
+    host, _, _ = local.address.rpartition(":")
+    address = (host.strip("[]"), local.port)  # IPv6 hosts are bracketed.
+    with socket.create_connection(address, HELLO_TIMEOUT_SECONDS) as server:
+        _send(server, run=local.run_id, number=local.num_processes, rank=local.rank)
+        # Rank 0 is already counting down, so it times out before this read.
+        while "note" in (reply := _receive(server, start_timeout)):
+            note(reply["note"])
+    if reply.get("is_late"):
+        raise PeerLostError(reply["refusal"])
+    if "refusal" in reply:
+        raise SetupError(reply["refusal"])
 
 
 def _send(peer: socket.socket, **message: Any) -> None:
@@ -236,7 +244,7 @@ def _receive(peer: socket.socket, timeout: float) -> dict[str, Any]:
         # A timeout of zero would switch the socket to non-blocking mode.
         peer.settimeout(max(deadline - time.monotonic(), 0.001))
         byte = peer.recv(1)  # A larger read could consume part of the next message.
-        if not byte or len(line) == MAX_LINE:
+        if not byte or len(line) == MAX_LINE_BYTES:
             raise ValueError("no line")
         line += byte
     return check_type(dict, parse_json(line))

@@ -1,6 +1,6 @@
 """Lets all processes stop after the same step when any one of them needs to stop.
 
-A checkpoint needs every process at the same step, but processes that synchronize only
+A checkpoint needs every process at the same step, but processes that exchange only
 occasionally can be many steps apart. They agree on a last step as follows:
 
 1. The process that wants to stop, e.g. on SIGTERM, publishes its reason.
@@ -16,6 +16,8 @@ import contextlib
 import threading
 from collections.abc import Iterator
 from typing import Protocol
+
+from diamond.runtime.background import repeat_in_background
 
 POLL_SECONDS = 0.25
 
@@ -80,9 +82,9 @@ class SharedStop:
         step: int,
     ) -> None:
         self._store = store
-        self._prefix = prefix
+        self._request_key = f"{prefix}/signal"
         self._rank = rank
-        self._num_processes = num_processes
+        self._step_keys = [f"{prefix}/begun/{i}" for i in range(num_processes)]
         self._started_step = step + 1
         self._has_announced = False
         self._agreed_step: int | None = None
@@ -93,20 +95,15 @@ class SharedStop:
     @contextlib.contextmanager
     def listen(self) -> Iterator[StopConsensus]:
         """Answers other processes' stop requests in the background during the block."""
-        finished = threading.Event()
-        thread = threading.Thread(target=self._poll, args=(finished,), daemon=True)
-        thread.start()
-        try:
+        # The store raises `RuntimeError` once its server has shut down.
+        with repeat_in_background(self._poll, POLL_SECONDS, ignore=RuntimeError):
             yield self
-        finally:
-            finished.set()
-            thread.join()
 
     def decide_stop(self, step: int, reason: int | None) -> int | None:
         """Implements `StopConsensus`. Only uses the store once a stop is requested."""
         with self._lock:
             if reason is not None and not self._has_announced:
-                self._store.put(f"{self._prefix}/signal", str(reason))
+                self._store.put(self._request_key, str(reason))
                 self._announce(step)
             if not self._has_announced:
                 self._started_step = step + 1
@@ -115,24 +112,20 @@ class SharedStop:
             # This cannot deadlock: each peer's background thread announces its step
             # even while its main thread is waiting for this process.
             self._agreed_step = max(
-                int(self._store.wait_for(f"{self._prefix}/begun/{rank}"))
-                for rank in range(self._num_processes)
+                int(self._store.wait_for(key)) for key in self._step_keys
             )
         if step < self._agreed_step:
             return None
-        return int(self._store.wait_for(f"{self._prefix}/signal"))
+        return int(self._store.wait_for(self._request_key))
 
     def _announce(self, step: int) -> None:
         self._has_announced = True
-        self._store.put(f"{self._prefix}/begun/{self._rank}", str(step))
+        self._store.put(self._step_keys[self._rank], str(step))
 
-    def _poll(self, finished: threading.Event) -> None:
-        """Waits for a stop request from any process, then announces our step."""
-        with contextlib.suppress(RuntimeError):  # The store's server has shut down.
-            while not finished.wait(POLL_SECONDS):
-                if self._store.get(f"{self._prefix}/signal") is None:
-                    continue
-                with self._lock:
-                    if not self._has_announced:
-                        self._announce(self._started_step)
-                return
+    def _poll(self) -> None:
+        """Announces this process's step if any process has requested a stop."""
+        if self._has_announced or self._store.get(self._request_key) is None:
+            return
+        with self._lock:
+            if not self._has_announced:
+                self._announce(self._started_step)

@@ -22,8 +22,8 @@ FAILED_CODES = (3,)
 STOPPED_CODES = tuple(128 + number for number in STOP_SIGNALS)
 # The `Cause.kind` used when the supervisor stops the workers to readmit lost hosts.
 PAUSED: Final = "paused"
-# Maximum seconds from the start of a process to its first heartbeat.
-STARTUP_TIMEOUT = 120.0
+# Maximum time from the start of a process to its first heartbeat.
+STARTUP_TIMEOUT_SECONDS = 120.0
 
 CauseKind = Literal["exit", "signal", "frozen", "stuck", "paused"]
 
@@ -61,7 +61,7 @@ class Cause:
         code: Exit code for `"exit"`, signal number for `"signal"`, otherwise None.
         text: A phrase to follow "rank N", e.g. `"was killed by SIGKILL"`.
         reason: The worker's own explanation, if any.
-        hosts_changed: Whether an earlier attempt ran on a different set of hosts.
+        follows_host_change: Whether an earlier attempt ran on different hosts.
     """
 
     rank: int
@@ -70,7 +70,7 @@ class Cause:
     code: int | None
     text: str
     reason: str | None = None
-    hosts_changed: bool = False
+    follows_host_change: bool = False
 
     @property
     def is_final(self) -> bool:
@@ -88,7 +88,7 @@ class Cause:
     def _is_host_fault(self) -> bool:
         # The same command has started before, so a setup error must be due to the host,
         # e.g. one that came back without its GPU.
-        return self.hosts_changed and self.code == SetupError.exit_code
+        return self.follows_host_change and self.code == SetupError.exit_code
 
 
 def find_cause(
@@ -105,33 +105,27 @@ def find_cause(
         >>> find_cause([running, WorkerStatus(1, -9, 0.7, 11)], 30).text
         'was killed by SIGKILL'
     """
-    failed = [status for status in statuses if status.exit_code]
+    failures = [_blame_exit(s, s.exit_code) for s in statuses if s.exit_code]
     # JAX uses the same timeout and may abort the healthy workers just before ours
     # expires. Halve the limit after a failure so that the frozen worker is still found.
-    limit = heartbeat_timeout / 2 if failed else heartbeat_timeout
-    startup_limit = max(limit, STARTUP_TIMEOUT)
-    frozen = [
-        status
-        for status in statuses
-        if status.exit_code is None
-        and status.seconds_silent > (limit if status.has_heartbeat else startup_limit)
-    ]
+    timeout = heartbeat_timeout / 2 if failures else heartbeat_timeout
+    frozen = [status for status in statuses if _is_frozen(status, timeout)]
     # A frozen worker takes the blame only if it can explain all of the exits.
-    blame_frozen = frozen and all(_is_secondary(status) for status in failed)
-    if failed and not blame_frozen:
-        status = min(failed, key=_blame_order)
-        code = status.exit_code
-        assert code is not None
-        kind: CauseKind = "signal" if code < 0 else "exit"
-        text = describe_exit(code)
-        # A worker that stopped on request has already printed its reason.
-        reason = None if code in STOPPED_CODES else status.reason
-        return Cause(status.rank, status.step, kind, abs(code), text, reason)
-    if frozen:
+    if frozen and all(_is_secondary(cause) for cause in failures):
         status = max(frozen, key=lambda status: status.seconds_silent)
         text = f"had no heartbeat for {status.seconds_silent:.0f} s"
         return Cause(status.rank, status.step, "frozen", None, text, status.reason)
-    return None
+    # Blame kills first, then errors, requested stops and secondary failures.
+    return min(
+        failures,
+        key=lambda c: (
+            _is_secondary(c),
+            c.code in STOPPED_CODES,
+            c.kind == "exit",
+            c.rank,
+        ),
+        default=None,
+    )
 
 
 def blame_stuck(statuses: Sequence[WorkerStatus], text: str) -> Cause:
@@ -145,17 +139,24 @@ def blame_stuck(statuses: Sequence[WorkerStatus], text: str) -> Cause:
     return Cause(status.rank, status.step, "stuck", None, text, status.reason)
 
 
-def _is_secondary(status: WorkerStatus) -> bool:
+def _blame_exit(status: WorkerStatus, code: int) -> Cause:
+    kind: CauseKind = "signal" if code < 0 else "exit"
+    # A worker that stopped on request has already printed its reason.
+    reason = None if code in STOPPED_CODES else status.reason
+    return Cause(status.rank, status.step, kind, abs(code), describe_exit(code), reason)
+
+
+def _is_frozen(status: WorkerStatus, timeout: float) -> bool:
+    if not status.has_heartbeat:
+        timeout = max(timeout, STARTUP_TIMEOUT_SECONDS)
+    return status.exit_code is None and status.seconds_silent > timeout
+
+
+def _is_secondary(cause: Cause) -> bool:
     """Returns whether a worker's exit looks like a reaction to losing a peer."""
-    return status.exit_code in (-signal.SIGABRT, PeerLostError.exit_code)
-
-
-def _blame_order(status: WorkerStatus) -> tuple[bool, bool, bool, int]:
-    """Sort key: kills first, then errors, requested stops and secondary failures."""
-    assert status.exit_code is not None
-    is_stopped = status.exit_code in STOPPED_CODES
-    is_exit = status.exit_code > 0
-    return _is_secondary(status), is_stopped, is_exit, status.rank
+    if cause.kind == "signal":
+        return cause.code == signal.SIGABRT
+    return cause.code == PeerLostError.exit_code
 
 
 def describe_exit(code: int) -> str:

@@ -15,20 +15,22 @@ from pathlib import Path
 from diamond.runtime import files
 from diamond.runtime.failures import format_reason
 from diamond.runtime.supervisor.blame import PAUSED, Cause
-from diamond.runtime.supervisor.hosts import Hosts
+from diamond.runtime.supervisor.hosts import HostIndices
 
 CRASH_FILE = "crash.json"
 EVENTS_FILE = "events.jsonl"
 MAX_EVENTS_BYTES = 2**26  # Largest event log that is read back.
 
 
-def write_crash(run_dir: Path, cause: Cause, attempt: int, restarts_left: int) -> None:
+def write_crash(
+    run_dir: Path, cause: Cause, attempt_index: int, restarts_left: int
+) -> None:
     """Writes `crash.json`, replacing any earlier report.
 
     Args:
         run_dir: The run directory. Created if necessary.
         cause: The worker that failed, and how.
-        attempt: Zero-based index of the attempt that crashed.
+        attempt_index: Zero-based index of the attempt that crashed.
         restarts_left: Number of restarts that the supervisor may still make.
 
     Example:
@@ -46,16 +48,16 @@ def write_crash(run_dir: Path, cause: Cause, attempt: int, restarts_left: int) -
         "code": cause.code,
         "cause": describe_cause(cause),
         "time": _format_timestamp(),
-        "start": attempt,
+        "start": attempt_index,
         "restarts_left": restarts_left,
     }
-    with _best_effort_write(run_dir, CRASH_FILE):
+    with _warn_on_write_error(run_dir, CRASH_FILE):
         text = json.dumps(record, indent=1) + "\n"
         files.write_atomic(run_dir, CRASH_FILE, text.encode())
 
 
 def write_host_change(
-    run_dir: Path, old_hosts: Hosts, new_hosts: Hosts, cause: Cause
+    run_dir: Path, old_hosts: HostIndices, new_hosts: HostIndices, cause: Cause
 ) -> None:
     """Adds a change of the active hosts to `events.jsonl`.
 
@@ -84,7 +86,7 @@ def write_host_change(
         "step": cause.step,
         "cause": text,
     }
-    with _best_effort_write(run_dir, EVENTS_FILE):
+    with _warn_on_write_error(run_dir, EVENTS_FILE):
         history = b""
         with contextlib.suppress(FileNotFoundError):
             history = files.read_regular(run_dir, EVENTS_FILE, MAX_EVENTS_BYTES)
@@ -94,7 +96,7 @@ def write_host_change(
 
 
 @contextlib.contextmanager
-def _best_effort_write(run_dir: Path, name: str) -> Iterator[None]:
+def _warn_on_write_error(run_dir: Path, name: str) -> Iterator[None]:
     """Creates `run_dir` and downgrades I/O errors in the block to a warning."""
     try:
         # The workers may have crashed before creating the run directory.

@@ -8,12 +8,13 @@ checkpoint. The supervisor never imports JAX, so it is small and holds no device
 
 import contextlib
 import itertools
+import math
 import os
 import signal
 import socket
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -29,13 +30,13 @@ from diamond.runtime.lock import RESTART_LOCK, hold_lock
 from diamond.runtime.stop_signals import SignalCounter
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import PAUSED, Cause
-from diamond.runtime.supervisor.hosts import ActiveHosts, ElasticConfig
-from diamond.runtime.supervisor.watch import watch
-from diamond.runtime.supervisor.workers import Worker, kill_all, start_worker
+from diamond.runtime.supervisor.hosts import ElasticConfig, ElasticHosts, FixedHosts
+from diamond.runtime.supervisor.watch import WorkerMonitor
+from diamond.runtime.supervisor.workers import Worker, kill_workers, start_worker
 
 # Matches complete checkpoints. Asking `CheckpointStore` instead would import JAX.
 MANIFEST_GLOB = "checkpoints/step-*/MANIFEST.json"
-MAX_BACKOFF = 60.0  # seconds
+MAX_BACKOFF_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,54 +79,68 @@ def supervise(config: LaunchConfig) -> None:
         ChildExitError: If a worker exits for a reason that a restart would not fix.
             Carries the worker's exit code.
     """
-    active = ActiveHosts(config.num_hosts, config.elastic)
+    hosts: FixedHosts | ElasticHosts = FixedHosts(config.num_hosts)
+    if config.elastic is not None:
+        hosts = ElasticHosts(config.num_hosts, config.elastic)
+    run_dir, restarts_left = config.run_dir, config.max_restarts
     backoff = Backoff()
-    num_restarts = 0
     with SignalCounter().listen() as signals, contextlib.ExitStack() as stack:
-        for attempt in itertools.count():
+        for attempt_index in itertools.count():
             # Readmitting a host may fail, so only try while a restart is in reserve.
-            can_grow = num_restarts < config.max_restarts
-            cause = _run_attempt(config, active, signals, can_grow=can_grow)
+            pause_after = hosts.rejoin_seconds if restarts_left else math.inf
+            with _start_workers(config, hosts) as workers:
+                monitor = WorkerMonitor(
+                    workers, signals, config.heartbeat_timeout, config.stall_timeout
+                )
+                cause = monitor.watch(pause_after)
             if cause is None:
                 return
-            cause = replace(cause, hosts_changed=active.has_changed)
-            summary = report.describe_cause(cause)
-            old_hosts = active.hosts
-            # A planned stop to readmit hosts does not count as a restart.
-            if cause.kind == PAUSED:
-                _raise_if_signalled(signals)
-                active.readmit_all()
-                report.write_host_change(config.run_dir, old_hosts, active.hosts, cause)
-                report.print_note(f"{summary}; continuing with {active}")
-                continue
+            cause = replace(cause, follows_host_change=hosts.has_changed)
             # After a stop signal, attribute any exit to that signal, except for a
             # training failure such as a NaN loss, which the user needs to see.
             if not (cause.is_crash and cause.is_final):
                 _raise_if_signalled(signals)
-            restarts_left = 0 if cause.is_final else config.max_restarts - num_restarts
-            if cause.is_crash:
-                report.write_crash(config.run_dir, cause, attempt, restarts_left)
-            if cause.is_final:
-                raise ChildExitError(summary, cause.code or 0)
-            if restarts_left == 0:
-                raise RunError(f"{summary}; no restarts left")
-            if num_restarts == 0:
+            if cause.kind != PAUSED:
+                _report_failure(run_dir, cause, attempt_index, restarts_left)
+
+            old_hosts = hosts.active
+            hosts.update(cause)
+            if hosts.active != old_hosts:
+                report.write_host_change(run_dir, old_hosts, hosts.active, cause)
+            summary = report.describe_cause(cause)
+            # A planned stop to readmit hosts does not count as a restart.
+            if cause.kind == PAUSED:
+                report.print_note(f"{summary}; continuing with {hosts}")
+                continue
+
+            if restarts_left == config.max_restarts:
                 # Optional: this lock only lets `diamondc status` show "restarting".
                 with contextlib.suppress(OSError, SetupError):
-                    stack.enter_context(hold_lock(config.run_dir, RESTART_LOCK))
-            active.drop_host_of(cause.rank)
-            if active.hosts != old_hosts:
-                report.write_host_change(config.run_dir, old_hosts, active.hosts, cause)
-            delay = backoff.record_failure(cause.step)
+                    stack.enter_context(hold_lock(run_dir, RESTART_LOCK))
+            delay_seconds = backoff.record_failure(cause.step)
             origin = "the beginning, since there is no checkpoint"
-            if any(config.run_dir.glob(MANIFEST_GLOB)):
+            if any(run_dir.glob(MANIFEST_GLOB)):
                 origin = "the last checkpoint"
             report.print_note(
-                f"{summary}; restarting {active} in {delay:.0f} s from {origin} "
+                f"{summary}; restarting {hosts} in {delay_seconds:.0f} s from {origin} "
                 f"({format_count(restarts_left, 'restart')} left)"
             )
-            _sleep_unless_signalled(delay, signals)
-            num_restarts += 1
+            _sleep_unless_signalled(delay_seconds, signals)
+            restarts_left -= 1
+
+
+def _report_failure(
+    run_dir: Path, cause: Cause, attempt_index: int, restarts_left: int
+) -> None:
+    """Writes the crash report, and raises unless the run can restart."""
+    if cause.is_crash:
+        report.write_crash(
+            run_dir, cause, attempt_index, 0 if cause.is_final else restarts_left
+        )
+    if cause.is_final:
+        raise ChildExitError(report.describe_cause(cause), cause.code or 0)
+    if restarts_left == 0:
+        raise RunError(f"{report.describe_cause(cause)}; no restarts left")
 
 
 def _sleep_unless_signalled(seconds: float, signals: SignalCounter) -> None:
@@ -145,28 +160,26 @@ def _raise_if_signalled(signals: SignalCounter) -> None:
         )
 
 
-def _run_attempt(
-    config: LaunchConfig, active: ActiveHosts, signals: SignalCounter, *, can_grow: bool
-) -> Cause | None:
-    """Runs one set of workers. Returns why they ended, or None if all succeeded."""
-    pause_after = None
-    if config.elastic is not None and active.is_reduced and can_grow:
-        pause_after = config.elastic.rejoin_after
-    num_processes = len(active.hosts)
-    command = [*config.command, *active.resize_arguments]
+@contextlib.contextmanager
+def _start_workers(
+    config: LaunchConfig, hosts: FixedHosts | ElasticHosts
+) -> Iterator[list[Worker]]:
+    """Starts a worker per active host, and kills all of them after the block."""
+    num_processes = len(hosts.active)
+    command = [*config.command, *hosts.resize_arguments]
     command += ["--num-processes", str(num_processes)]
     if num_processes > 1:
         with socket.create_server(("127.0.0.1", 0)) as listener:
             # Let the OS pick a free port. If another program takes it before rank 0
             # does, the attempt fails and the next one gets a new port.
-            port = listener.getsockname()[1]
+            _, port = listener.getsockname()
         command += ["--coordinator", f"127.0.0.1:{port}"]
         command += ["--interface", config.interface]
         command += ["--heartbeat", str(config.heartbeat_timeout)]
     workers: list[Worker] = []
     with tempfile.TemporaryDirectory(prefix="diamondc-") as heartbeat_dir:
         try:
-            for rank, host in enumerate(active.hosts):
+            for rank, host in enumerate(hosts.active):
                 options = ["--process-id", str(rank)] if num_processes > 1 else []
                 # Index by host, not by rank, so that a host keeps its accelerators.
                 first_id = host * config.devices_per_host
@@ -177,15 +190,9 @@ def _run_attempt(
                     rank, [*command, *options], environment, heartbeat_file
                 )
                 workers.append(worker)
-            return watch(
-                workers,
-                signals,
-                config.heartbeat_timeout,
-                config.stall_timeout,
-                pause_after,
-            )
+            yield workers
         finally:
-            kill_all(workers)
+            kill_workers(workers)
 
 
 class Backoff:
@@ -198,13 +205,13 @@ class Backoff:
     """
 
     def __init__(self) -> None:
-        self._furthest_step = 0
+        self._highest_step = 0
         self._num_failures = 0  # since that step was reached
 
     def record_failure(self, step: int | None) -> float:
         """Records a failure at `step` (None during startup) and returns the delay."""
-        if step is not None and step > self._furthest_step:
-            self._furthest_step = step
+        if step is not None and step > self._highest_step:
+            self._highest_step = step
             self._num_failures = 0
         self._num_failures += 1
-        return min(2.0 ** (self._num_failures - 1), MAX_BACKOFF)
+        return min(2.0 ** (self._num_failures - 1), MAX_BACKOFF_SECONDS)

@@ -5,12 +5,13 @@ workers. Each file runs one `diamondc run` process per host and is a starting po
 the user to edit, so the comments inside the templates are addressed to that user.
 """
 
+import json
 import re
 import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-PORT = 29500  # Coordinator port on Kubernetes, where every pod has its own address.
+K8S_COORDINATOR_PORT = 29500  # Can be fixed, since every pod has its own address.
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +36,7 @@ class SchedulerJob:
         return shlex.join(["diamondc", "run", *self.arguments])
 
     @property
-    def local_devices(self) -> str:
+    def local_device_ids(self) -> str:
         """The value of `JAX_LOCAL_DEVICE_IDS`, e.g. `"0,1,2,3"`."""
         # Under SLURM and Open MPI, JAX would otherwise use only one GPU per process.
         return ",".join(map(str, range(self.devices_per_host)))
@@ -70,7 +71,7 @@ def _render_slurm(job: SchedulerJob) -> str:
 # On CPUs, omit --gpus-per-node. The signal makes a run save and stop before its
 # time is up; the same script continues from there.
 # The run directory must be on a file system that all nodes share.
-export JAX_LOCAL_DEVICE_IDS={job.local_devices}
+export JAX_LOCAL_DEVICE_IDS={job.local_device_ids}
 # JAX finds the processes from SLURM's variables. On CPUs, add --interface NAME if
 # the nodes' names do not resolve to the network to use.
 srun --kill-on-bad-exit=1 {job.command}
@@ -82,7 +83,7 @@ def _render_mpi(job: SchedulerJob) -> str:
     return f"""#!/bin/bash
 # Run on the first host; hosts.txt has a line "NAME slots=1" for each host.
 # The run directory must be on a file system that all hosts share.
-export JAX_LOCAL_DEVICE_IDS={job.local_devices}
+export JAX_LOCAL_DEVICE_IDS={job.local_device_ids}
 # Open MPI provides the ranks, but since version 5 not the address of rank 0, so
 # --coordinator passes it. The port is random to avoid clashes with other jobs.
 # Without --bind-to none, mpirun would give each of two processes a single core.
@@ -97,8 +98,10 @@ def _render_k8s(job: SchedulerJob) -> str:
     """Returns YAML for an indexed Job, plus a headless Service to address pod 0."""
     # Resource names may only contain lowercase letters, digits and inner hyphens.
     name = re.sub(r"[^a-z0-9-]+", "-", job.name.lower()).strip("-") or "run"
+    # JSON strings are valid YAML, which might otherwise see a number or a mapping.
     arguments = "\n".join(
-        f"            - {_quote_yaml(text)}" for text in ("run", *job.arguments)
+        f"            - {json.dumps(text, ensure_ascii=False)}"
+        for text in ("run", *job.arguments)
     )
     return f"""# Needs an image with diamondc, and a volume claim `{name}` that all
 # pods may write to (ReadWriteMany), holding the scheme, its data and the run directory.
@@ -133,7 +136,7 @@ spec:
           command: ["diamondc"]
           args:
 {arguments}
-            - "--coordinator={name}-0.{name}:{PORT}"
+            - "--coordinator={name}-0.{name}:{K8S_COORDINATOR_PORT}"
             - "--num-processes={job.num_hosts}"
             - "--process-id=$(JOB_COMPLETION_INDEX)"
           resources:
@@ -148,12 +151,6 @@ spec:
           persistentVolumeClaim:
             claimName: {name}
 """
-
-
-def _quote_yaml(text: str) -> str:
-    """Double-quotes `text` so that YAML does not parse it as a number or a mapping."""
-    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
-    return f'"{escaped}"'
 
 
 TEMPLATES: Mapping[str, Callable[[SchedulerJob], str]] = {

@@ -1,13 +1,14 @@
 """Monitors the worker processes during one attempt at a run.
 
-`watch` polls each worker's exit code and heartbeat file until all succeed or one fails,
-freezes or stalls. It also forwards stop signals: a worker saves a checkpoint and exits
-on the first signal, and exits immediately on the second.
+`WorkerMonitor` polls each worker's exit code and heartbeat file until all succeed or
+one fails, freezes or stalls. It also forwards stop signals: a worker saves a checkpoint
+and exits on the first signal, and exits immediately on the second.
 
 A "pause" is a stop that the supervisor requests itself, so that a run which has lost
 hosts can be restarted on all of them.
 """
 
+import math
 import signal
 import time
 from collections.abc import Sequence
@@ -34,7 +35,6 @@ class PauseTimer:
     """
 
     def __init__(self, seconds: float) -> None:
-        self.seconds = seconds
         self._deadline = time.monotonic() + seconds
         self._first_steps: dict[int, int] = {}
 
@@ -48,34 +48,8 @@ class PauseTimer:
         return all(step > self._first_steps[rank] for rank, step in steps.items())
 
 
-class StallDetector:
-    """Detects that no worker has finished a step for `seconds`. None disables it."""
-
-    def __init__(self, seconds: float | None) -> None:
-        self._timeout = seconds
-        self._steps: list[int | None] = []
-        self._last_change = time.monotonic()
-
-    def find_cause(self, statuses: Sequence[WorkerStatus]) -> Cause | None:
-        """Blames the slowest worker if the run has stalled, otherwise returns None."""
-        steps = [status.step for status in statuses]
-        if steps != self._steps:
-            self._steps = steps
-            self._last_change = time.monotonic()
-        seconds = time.monotonic() - self._last_change
-        if self._timeout is None or seconds <= self._timeout:
-            return None
-        return blame_stuck(statuses, f"took no step for {self._timeout:.0f} s")
-
-
-def watch(
-    workers: Sequence[Worker],
-    signals: SignalCounter,
-    heartbeat_timeout: float,
-    stall_timeout: float | None = None,
-    pause_after: float | None = None,
-) -> Cause | None:
-    """Blocks until the workers have finished or the attempt has to be abandoned.
+class WorkerMonitor:
+    """Watches one attempt's workers.
 
     Args:
         workers: The running workers.
@@ -84,109 +58,131 @@ def watch(
             Also the time that the others get to exit once one worker has stopped.
         stall_timeout: Seconds without a step before the run counts as stuck, or None
             for no limit.
-        pause_after: Seconds after which to request a pause, or None for never.
-            Workers then get `max(pause_after, heartbeat_timeout)` seconds to exit.
-
-    Returns:
-        None if every worker succeeded, otherwise the root cause. Workers may still be
-        running in that case, and the caller must kill them.
     """
-    pause_timer = None if pause_after is None else PauseTimer(pause_after)
-    stalls = StallDetector(stall_timeout)
-    while True:
-        statuses = _read_statuses(workers)
-        if all(status.exit_code == 0 for status in statuses):
-            return None
-        # A signal sent directly to one worker makes all of them stop.
-        has_stopped = any(status.exit_code in STOPPED_CODES for status in statuses)
-        if has_stopped or signals.signal_number is not None:
-            _wait_for_exit(workers, signals, heartbeat_timeout, stalls)
-            return _find_exit_cause(workers, heartbeat_timeout)
-        if pause_timer is not None and pause_timer.is_due(statuses):
-            # Explain first, or the workers' SIGTERM messages would be a surprise.
-            report.print_note("saving and stopping, to try the lost hosts again")
-            _signal_all(workers, signal.SIGTERM)
-            limit = max(heartbeat_timeout, pause_timer.seconds)
-            cause = _wait_for_exit(workers, signals, heartbeat_timeout, stalls, limit)
-            if cause is None:
-                cause = _find_exit_cause(workers, heartbeat_timeout)
-            if cause and cause.code in STOPPED_CODES and signals.signal_number is None:
-                # It stopped for the pause: the run continues with other hosts.
-                return Cause(cause.rank, cause.step, PAUSED, None, "was stopped")
-            return cause
-        if find_cause(statuses, heartbeat_timeout):
-            # A secondary failure can show up just before its cause, so look again.
-            time.sleep(POLL_SECONDS)
-            if cause := find_cause(_read_statuses(workers), heartbeat_timeout):
+
+    def __init__(
+        self,
+        workers: Sequence[Worker],
+        signals: SignalCounter,
+        heartbeat_timeout: float,
+        stall_timeout: float | None = None,
+    ) -> None:
+        self._workers, self._signals = workers, signals
+        self._heartbeat_timeout = heartbeat_timeout
+        self._stall_timeout = math.inf if stall_timeout is None else stall_timeout
+        self._last_steps: list[int | None] = []
+        self._last_progress_time = time.monotonic()
+        self._num_forwarded_signals = 0
+        self._is_pausing = False
+
+    def watch(self, pause_after: float = math.inf) -> Cause | None:
+        """Blocks until the workers have finished or the attempt has to be abandoned.
+
+        Args:
+            pause_after: Seconds after which to request a pause. Workers then get
+                `max(pause_after, heartbeat_timeout)` seconds to exit.
+
+        Returns:
+            None if every worker succeeded, otherwise the root cause. Workers may still
+            be running in that case, and the caller must kill them.
+        """
+        pause_timer = PauseTimer(pause_after)
+        while True:
+            statuses = self._read_statuses()
+            if all(status.exit_code == 0 for status in statuses):
+                return None
+            # A signal sent directly to one worker makes all of them stop.
+            has_stopped = any(status.exit_code in STOPPED_CODES for status in statuses)
+            if has_stopped or self._signals.count > 0:
+                self._wait_for_exit()
+                return self._find_exit_cause()
+            if pause_timer.is_due(statuses):
+                return self._pause(timeout=max(self._heartbeat_timeout, pause_after))
+            if cause := self._find_failure(statuses) or self._find_stall(statuses):
                 return cause
-        if cause := stalls.find_cause(statuses):
-            return cause
-        time.sleep(POLL_SECONDS)
+            time.sleep(POLL_SECONDS)
 
+    def _pause(self, timeout: float) -> Cause | None:
+        """Stops the workers. The cause is `PAUSED` unless something else intervenes."""
+        # Explain first, or the workers' SIGTERM messages would be a surprise.
+        report.print_note("saving and stopping, to try the lost hosts again")
+        self._is_pausing = True
+        self._signal_workers(signal.SIGTERM)
+        cause = self._wait_for_exit(timeout) or self._find_exit_cause()
+        if cause and cause.code in STOPPED_CODES and self._signals.count == 0:
+            return Cause(cause.rank, cause.step, PAUSED, None, "was stopped")
+        return cause
 
-def _wait_for_exit(
-    workers: Sequence[Worker],
-    signals: SignalCounter,
-    heartbeat_timeout: float,
-    stalls: StallDetector,
-    pause_timeout: float | None = None,
-) -> Cause | None:
-    """Forwards signals while waiting for stopping workers to exit.
+    def _wait_for_exit(self, timeout: float = math.inf) -> Cause | None:
+        """Forwards signals while waiting for stopping workers to exit.
 
-    `pause_timeout` is the overall limit in seconds during a pause, and None otherwise.
+        Returns:
+            None once all have exited, or the cause if one freezes, stalls or times out.
+        """
+        grace_seconds = self._heartbeat_timeout
+        start_time = grace_start_time = time.monotonic()
+        while running := [s for s in self._read_statuses() if s.exit_code is None]:
+            self._forward_signals()
+            now = time.monotonic()
+            # Saving may take long, so the grace period starts when one worker exits.
+            if len(running) == len(self._workers):
+                grace_start_time = now
+            if cause := find_cause(running, grace_seconds) or self._find_stall(running):
+                return cause
+            if now - grace_start_time > grace_seconds:
+                return _blame_slow_stop(running, grace_seconds)
+            if now - start_time > timeout:
+                return _blame_slow_stop(running, timeout)
+            time.sleep(POLL_SECONDS)
+        return None
 
-    Returns:
-        None once all have exited, or the cause if one freezes, stalls or times out.
-    """
-    num_forwarded = 0
-    started = all_alive_at = time.monotonic()
-    while running := [s for s in _read_statuses(workers) if s.exit_code is None]:
-        while signals.signal_number is not None and num_forwarded < signals.count:
-            if pause_timeout is not None and num_forwarded == 0:
-                # The pause has already sent a signal. A second one would make processes
+    def _forward_signals(self) -> None:
+        """Passes on the signals that have arrived since the last call."""
+        signals = self._signals
+        while signals.signal_number and self._num_forwarded_signals < signals.count:
+            if self._is_pausing and self._num_forwarded_signals == 0:
+                # The pause has already sent a signal. A second one would make workers
                 # exit without saving.
                 report.print_note(
                     "already saving and stopping; repeat the signal to exit immediately"
                 )
             else:
-                _signal_all(workers, signals.signal_number)
-            num_forwarded += 1
-        now = time.monotonic()
-        # Saving may take long, so the grace period only starts when one worker exits.
-        if len(running) == len(workers):
-            all_alive_at = now
-        if cause := find_cause(running, heartbeat_timeout):
-            return cause
-        if cause := stalls.find_cause(running):
-            return cause
-        if now - all_alive_at > heartbeat_timeout:
-            return _blame_slow_stop(running, heartbeat_timeout)
-        if pause_timeout is not None and now - started > pause_timeout:
-            return _blame_slow_stop(running, pause_timeout)
+                self._signal_workers(signals.signal_number)
+            self._num_forwarded_signals += 1
+
+    def _find_failure(self, statuses: Sequence[WorkerStatus]) -> Cause | None:
+        """Returns the root cause if a worker has failed or frozen."""
+        if find_cause(statuses, self._heartbeat_timeout) is None:
+            return None
+        # A secondary failure can show up just before its cause, so look again.
         time.sleep(POLL_SECONDS)
-    return None
+        return find_cause(self._read_statuses(), self._heartbeat_timeout)
 
+    def _find_stall(self, statuses: Sequence[WorkerStatus]) -> Cause | None:
+        """Blames the slowest worker if none has finished a step for too long."""
+        steps = [status.step for status in statuses]
+        if steps != self._last_steps:
+            self._last_steps = steps
+            self._last_progress_time = time.monotonic()
+        if time.monotonic() - self._last_progress_time <= self._stall_timeout:
+            return None
+        return blame_stuck(statuses, f"took no step for {self._stall_timeout:.0f} s")
 
-def _find_exit_cause(
-    workers: Sequence[Worker], heartbeat_timeout: float
-) -> Cause | None:
-    """Returns the cause after a stop request, or None if training completed anyway."""
-    statuses = _read_statuses(workers)
-    if all(status.exit_code == 0 for status in statuses):
-        return None
-    if cause := find_cause(statuses, heartbeat_timeout):
-        return cause
-    return _blame_slow_stop(statuses, heartbeat_timeout)
+    def _find_exit_cause(self) -> Cause | None:
+        """Returns the cause after a stop request, or None if training completed."""
+        statuses = self._read_statuses()
+        if all(status.exit_code == 0 for status in statuses):
+            return None
+        timeout = self._heartbeat_timeout
+        return find_cause(statuses, timeout) or _blame_slow_stop(statuses, timeout)
+
+    def _signal_workers(self, signal_number: int) -> None:
+        for worker in self._workers:
+            worker.send_signal(signal_number)
+
+    def _read_statuses(self) -> list[WorkerStatus]:
+        return [worker.read_status() for worker in self._workers]
 
 
 def _blame_slow_stop(statuses: Sequence[WorkerStatus], timeout: float) -> Cause:
     return blame_stuck(statuses, f"did not stop within {timeout:.0f} s")
-
-
-def _signal_all(workers: Sequence[Worker], number: int) -> None:
-    for worker in workers:
-        worker.send(number)
-
-
-def _read_statuses(workers: Sequence[Worker]) -> list[WorkerStatus]:
-    return [worker.read_status() for worker in workers]

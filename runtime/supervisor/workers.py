@@ -31,13 +31,13 @@ class Worker:
         rank: Index of the worker within the run.
         process: The child process, which leads its own process group.
         heartbeat_file: File that the worker periodically rewrites with its step.
-        started: `time.monotonic()` at launch.
+        start_time: `time.monotonic()` at launch.
     """
 
     rank: int
     process: "subprocess.Popen[str]"
     heartbeat_file: Path
-    started: float
+    start_time: float
 
     def read_status(self) -> WorkerStatus:
         """Returns a snapshot of the worker's exit code and heartbeat."""
@@ -48,7 +48,7 @@ class Worker:
             # as the handlers would, so that this counts as a stop rather than a crash.
             code = 128 - code
         step, reason = read_heartbeat(self.heartbeat_file)
-        seconds = time.monotonic() - self.started
+        seconds = time.monotonic() - self.start_time
         with contextlib.suppress(FileNotFoundError):
             # An mtime is wall-clock time, which can jump backwards.
             seconds = max(time.time() - self.heartbeat_file.stat().st_mtime, 0.0)
@@ -61,7 +61,7 @@ class Worker:
             has_heartbeat=self.heartbeat_file.exists(),
         )
 
-    def send(self, signal_number: int) -> None:
+    def send_signal(self, signal_number: int) -> None:
         """Sends a signal to the worker, unless it has already exited."""
         with contextlib.suppress(ProcessLookupError):
             self.process.send_signal(signal_number)
@@ -124,7 +124,7 @@ def kill_process(process: "subprocess.Popen[str]") -> None:
         os.killpg(process.pid, signal.SIGKILL)
 
 
-def kill_all(workers: Sequence[Worker]) -> None:
+def kill_workers(workers: Sequence[Worker]) -> None:
     """Kills all workers and their descendants, then reaps the workers."""
     for worker in workers:
         kill_process(worker.process)

@@ -22,7 +22,7 @@ from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.checkpoints.reader import RESETTABLE_PREFIXES
 from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.processes.arrays import FiniteCheck
+from diamond.runtime.processes.finite_check import FiniteCheck
 from diamond.runtime.processes.peers import Peers, fail_together
 from diamond.runtime.progress import Progress
 from diamond.runtime.training.engine import Engine

@@ -41,7 +41,12 @@ def test_the_numbers_of_hosts_that_go(size, batch, least, most, sizes):
 
 def test_the_largest_number_among_those_that_are_left():
     elastic = find_elastic_mesh(scheme(batch=32), 2, 4)
-    assert [elastic.largest_within(hosts) for hosts in (1, 2, 3, 4)] == [None, 2, 2, 4]
+    assert [elastic.count_usable_hosts(hosts) for hosts in (1, 2, 3, 4)] == [
+        None,
+        2,
+        2,
+        4,
+    ]
 
 
 def test_what_cannot_be_divided_is_refused_with_the_numbers_that_go():

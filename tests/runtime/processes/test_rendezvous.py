@@ -52,11 +52,11 @@ def test_a_port_that_is_taken_is_named(address):
     ("stranger", "reason"),
     [
         (
-            {"num_processes": 2, "rank": 1, "run": "other"},
+            {"num_processes": 2, "rank": 1, "run_id": "other"},
             "another run, with a different scheme or directory, uses",
         ),
         (
-            {"num_processes": 3, "rank": 2, "run": "tiny"},
+            {"num_processes": 3, "rank": 2, "run_id": "tiny"},
             "--num-processes is 3 in this process",
         ),
     ],
@@ -99,6 +99,24 @@ def test_who_is_no_process_of_ours_disturbs_nobody(address, said):
         return wait_for_processes(Participant(address, 2, 1, "tiny"), 60, print)
 
     assert in_threads(2, come) == [None, None]
+
+
+def test_a_client_retries_after_another_program_answers(address, monkeypatch):
+    monkeypatch.setattr(rendezvous, "RETRY_SECONDS", 0)
+
+    def run(rank):
+        if rank == 1:
+            wait_for_processes(Participant(address, 2, 1, "tiny"), 60, print)
+            return
+        for reply in (b"[]\n", b"{}\n"):
+            client, _ = listener.accept()
+            with client:
+                rendezvous._receive(client, 10)
+                client.sendall(reply)
+
+    with socket.create_server(("127.0.0.1", port_of(address))) as listener:
+        listener.settimeout(10)
+        assert in_threads(2, run) == [None, None]
 
 
 def test_a_greeting_has_one_deadline_for_all_of_its_bytes():
@@ -150,7 +168,7 @@ def test_two_by_one_number(address):
 
 
 def test_one_that_does_not_come_is_waited_for_and_named(address, monkeypatch):
-    monkeypatch.setattr(rendezvous, "NOTICE_DELAY", 0)
+    monkeypatch.setattr(rendezvous, "NOTICE_DELAY_SECONDS", 0)
     told = []
     results = met([Participant(address, 3, rank, "tiny") for rank in (0, 2)], 3, told)
     assert [type(each) for each in results] == [PeerLostError, PeerLostError]
@@ -163,7 +181,7 @@ def test_one_that_does_not_come_is_waited_for_and_named(address, monkeypatch):
 
 
 def test_the_first_does_not_come(address, monkeypatch):
-    monkeypatch.setattr(rendezvous, "NOTICE_DELAY", 0)
+    monkeypatch.setattr(rendezvous, "NOTICE_DELAY_SECONDS", 0)
     told = []
     (error,) = met([Participant(address, 2, 1, "tiny")], 2, told)
     assert type(error) is PeerLostError

@@ -126,7 +126,7 @@ def test_fewer_go_on_and_the_lost_one_is_taken_back(
 ):
     monkeypatch.setenv("STUB", "paced SIGKILL")
     mesh = ElasticMesh("host", {1: 2, 2: 4})
-    launched(tmp_path, elastic=ElasticConfig(mesh, rejoin_after=0.5))
+    launched(tmp_path, elastic=ElasticConfig(mesh, rejoin_seconds=0.5))
     none_is_left(starts, 5)
     assert events_of(tmp_path) == [([0, 1], [0]), ([0], [0, 1])]
     told = capfd.readouterr().err
@@ -139,7 +139,7 @@ def test_fewer_go_on_and_the_lost_one_is_taken_back(
 def test_a_host_that_comes_back_broken_is_lost_again(tmp_path, starts, monkeypatch):
     monkeypatch.setenv("STUB", "paced back2")
     monkeypatch.setattr(Backoff, "record_failure", lambda *_: 0.0)
-    elastic = ElasticConfig(ElasticMesh("host", {1: 1, 2: 2}), rejoin_after=0.5)
+    elastic = ElasticConfig(ElasticMesh("host", {1: 1, 2: 2}), rejoin_seconds=0.5)
     launched(tmp_path, elastic=elastic)
     assert events_of(tmp_path) == [([0, 1], [0]), ([0], [0, 1]), ([0, 1], [0])]
     assert crash_of(tmp_path)["cause"].startswith("rank 1 ended with exit code 2")
@@ -148,7 +148,7 @@ def test_a_host_that_comes_back_broken_is_lost_again(tmp_path, starts, monkeypat
 def test_none_is_taken_back_whose_loss_would_end_the_run(tmp_path, starts, monkeypatch):
     monkeypatch.setenv("STUB", "SIGKILL well")
     mesh = ElasticMesh("host", {1: 1, 2: 2})
-    launched(tmp_path, restarts=1, elastic=ElasticConfig(mesh, rejoin_after=0.01))
+    launched(tmp_path, restarts=1, elastic=ElasticConfig(mesh, rejoin_seconds=0.01))
     none_is_left(starts, 3)
     assert events_of(tmp_path) == [([0, 1], [1])]
     assert (tmp_path / "accelerators-0-1").read_text() == "1"  # those of host 1

@@ -6,7 +6,7 @@ import pytest
 
 from diamond.runtime.stop_signals import SignalCounter
 from diamond.runtime.supervisor.blame import PAUSED, WorkerStatus
-from diamond.runtime.supervisor.watch import watch
+from diamond.runtime.supervisor.watch import WorkerMonitor
 
 WELL, FROZEN = 0.1, 99.0
 
@@ -35,7 +35,7 @@ class Fake:
     def _is_over(self):
         return self._looks is not None and self._looks <= 0
 
-    def send(self, number):
+    def send_signal(self, number):
         self.got.append(number)
         if len(self.got) == 1:
             self._on_asked()
@@ -51,7 +51,8 @@ class Fake:
 )
 def test_a_pause_that_does_not_end_has_one_to_blame(silent, heartbeat, patience, text):
     process = Fake(silent=silent)
-    cause = watch([process], SignalCounter(), heartbeat, patience, pause_after=0.01)
+    monitor = WorkerMonitor([process], SignalCounter(), heartbeat, patience)
+    cause = monitor.watch(pause_after=0.01)
     assert process.got == [signal.SIGTERM]
     assert cause.text == text
     assert not cause.is_final
@@ -66,7 +67,8 @@ def test_the_first_signal_in_a_pause_does_not_interrupt_what_saves(times, capsys
             signals._handle(signal.SIGINT, None)
 
     process = Fake(looks=2, on_asked=interrupt)
-    cause = watch([process], signals, heartbeat_timeout=30, pause_after=0.01)
+    monitor = WorkerMonitor([process], signals, heartbeat_timeout=30)
+    cause = monitor.watch(pause_after=0.01)
     assert process.got == [signal.SIGTERM, signal.SIGINT][: max(times, 1)]
     assert (cause.kind == PAUSED) == (times == 0)
     assert ("repeat the signal to exit immediately" in capsys.readouterr().err) == (

@@ -10,7 +10,7 @@ from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.data import DataError
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes import ALONE
-from diamond.runtime.processes.arrays import FiniteCheck
+from diamond.runtime.processes.finite_check import FiniteCheck
 from diamond.runtime.processes.peers import CoordinatedPeers
 from diamond.runtime.progress import ProgressLines
 from diamond.runtime.training.loop import train

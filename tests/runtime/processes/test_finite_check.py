@@ -7,7 +7,7 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
 from diamond.compiler.compat import make_mesh
-from diamond.runtime.processes.arrays import FiniteCheck
+from diamond.runtime.processes.finite_check import FiniteCheck
 
 
 def state_with(name=None, place=0, value=np.nan):

@@ -1,0 +1,105 @@
+"""Finds NaNs and infinities in a training state without communicating.
+
+Each process inspects only its local shards, so the training loop can run the check
+while other collectives are in flight.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from numpy.typing import NDArray
+
+# Bit flags that describe the non-finite values of an array.
+_HAS_NAN = np.int32(1)
+_HAS_INF = np.int32(2)
+
+
+class FiniteCheck:
+    """Detects NaNs and infinities that appear in a state during training.
+
+    Some optimizers are initialized with infinities, e.g. for the best loss so far. A
+    leaf may therefore contain infinities, or NaNs, if it did so initially.
+
+    Args:
+        initial: The initial state. Later states must have the same tree structure.
+
+    Example:
+        >>> check = FiniteCheck({"best": np.array(np.inf), "nu": np.zeros(2)})
+        >>> check.find_non_finite(
+        ...     {"best": np.array(np.inf), "nu": np.array([1.0, np.inf])}
+        ... )
+        'nu'
+        >>> check.find_non_finite({"best": np.array(np.nan), "nu": np.ones(2)})
+        'best'
+    """
+
+    def __init__(self, initial: Any) -> None:
+        self._allowed_flags = _compute_flags(jax.tree.leaves(initial))
+
+    def find_non_finite(self, state: Any) -> str | None:
+        """Returns the path of the first leaf with an offending local shard, or None."""
+        leaves, _ = jax.tree_util.tree_flatten_with_path(state)
+        flags = _compute_flags([leaf for _, leaf in leaves])
+        offenders = np.flatnonzero(flags & ~self._allowed_flags)
+        if not offenders.size:
+            return None
+        path, _ = leaves[offenders[0]]
+        return jax.tree_util.keystr(path, simple=True, separator="/")
+
+
+def _compute_flags(leaves: list[Any]) -> NDArray[np.int32]:
+    """Returns `_flag_non_finite` of each leaf's local shards, shape `[len(leaves)]`."""
+    flags = np.zeros(len(leaves), np.int32)
+    indices_by_mesh: dict[Mesh, list[int]] = {}
+    for i, leaf in enumerate(leaves):
+        array = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
+        if not jnp.issubdtype(array.dtype, jnp.inexact):
+            continue
+        if isinstance(array, jax.Array) and isinstance(array.sharding, NamedSharding):
+            indices_by_mesh.setdefault(leaf.sharding.mesh, []).append(i)
+        else:
+            nan_flag = _HAS_NAN if np.isnan(array).any() else 0
+            inf_flag = _HAS_INF if np.isinf(array).any() else 0
+            flags[i] = nan_flag | inf_flag
+    # Run one collective-free program per mesh and combine its shards on the host.
+    # Devices may still be running overlapped collectives and must not synchronize here.
+    for mesh, indices in indices_by_mesh.items():
+        arrays = [leaves[i] for i in indices]
+        flags_fn = _build_flags_fn(mesh, tuple(array.sharding.spec for array in arrays))
+        for shard in flags_fn(arrays).addressable_shards:
+            flags[indices] |= np.asarray(shard.data).reshape(-1)
+    return flags
+
+
+@functools.cache
+def _build_flags_fn(
+    mesh: Mesh, specs: tuple[PartitionSpec, ...]
+) -> Callable[[list[jax.Array]], jax.Array]:
+    """Returns a jitted map from arrays to per-device flags, `[*mesh_shape, arrays]`."""
+    row_shape = (1,) * mesh.devices.ndim
+
+    def flags_fn(shards: list[jax.Array]) -> jax.Array:
+        flags = jnp.stack([_flag_non_finite(shard) for shard in shards])
+        return flags.reshape(*row_shape, -1)
+
+    mapped = jax.shard_map(
+        flags_fn,
+        mesh=mesh,
+        in_specs=(list(specs),),
+        out_specs=PartitionSpec(*mesh.axis_names),
+        check_vma=False,
+    )
+    return jax.jit(mapped)
+
+
+def _flag_non_finite(array: jax.Array) -> jax.Array:
+    """Returns the bitwise or of `_HAS_NAN` and `_HAS_INF` over an array's values."""
+    # A bitwise-or reduction computes both bits in one pass over the array.
+    flags = jnp.where(jnp.isnan(array), _HAS_NAN, 0)
+    flags |= jnp.where(jnp.isinf(array), _HAS_INF, 0)
+    return jax.lax.reduce_or(flags, range(array.ndim))
