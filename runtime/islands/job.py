@@ -35,6 +35,7 @@ class Job:
         session: The scheme with its data, model and plan.
         has_server: True if members push gradients to a parameter server, false if they
             exchange in rounds.
+        batch_size: Number of examples in a global batch.
         store: The checkpoints in the run directory.
     """
 
@@ -50,9 +51,9 @@ class Job:
         self._identity = identity.describe_run(
             scheme, engine, digests, session.user_parts
         )
-        batch_size = next(iter(session.data.example_shapes().values())).shape[0]
+        self.batch_size = next(iter(session.data.example_shapes().values())).shape[0]
         self._num_shards = members.count_batch_shards(scheme)
-        self._shard_size = batch_size // self._num_shards
+        self._shard_size = self.batch_size // self._num_shards
 
     def read_shard(self, shard_id: int) -> Batch:
         """Reads a batch shard. With K shards, id K t + i is shard i of batch t."""

@@ -49,14 +49,19 @@ class Journal:
     """
 
     def __init__(
-        self, scheme: Scheme, events_file: IO[str], log: MetricsLog, progress: Progress
+        self,
+        scheme: Scheme,
+        batch_size: int,
+        events_file: IO[str],
+        log: MetricsLog,
+        progress: Progress,
     ) -> None:
         self._events_file = events_file
         self.metrics_log = log
         self._progress = progress
         self._axis = scheme.mesh[0]
         self._num_shards = count_batch_shards(scheme)
-        self._batch_size = getattr(scheme.data, "batch", 0)
+        self._batch_size = batch_size
         # The metrics log stores the mean per member, while this is the total.
         self._sent_bytes = log.sent_bytes[self._axis.name] * self._axis.size
         self._losses: list[float] = []
@@ -140,7 +145,7 @@ class Journal:
 
 @contextlib.contextmanager
 def open_journal(
-    run: RunDirectory, scheme: Scheme, progress: Progress
+    run: RunDirectory, scheme: Scheme, batch_size: int, progress: Progress
 ) -> Iterator[Journal]:
     """Opens a run's logs for appending, with metrics rewound to the latest checkpoint.
 
@@ -151,7 +156,7 @@ def open_journal(
     with MetricsLog(run.metrics, start) as log:
         events = _open_events(run, os.O_WRONLY | os.O_APPEND | os.O_CREAT, "a")
         try:
-            yield Journal(scheme, events, log, progress)
+            yield Journal(scheme, batch_size, events, log, progress)
         finally:
             progress.stop()
             with contextlib.suppress(OSError):  # already reported by `log_event`

@@ -82,7 +82,9 @@ def launch_islands(
             )
         elif start_step > 0:
             progress.note(f"resuming from step {start_step:,}")
-        journal = stack.enter_context(open_journal(run, scheme, progress))
+        journal = stack.enter_context(
+            open_journal(run, scheme, job.batch_size, progress)
+        )
         log_event = journal.log_event
         # A replay rebuilds the session and the coordinator from this event.
         source = {"scheme": emit(scheme), "root": str(root.resolve())}

@@ -192,7 +192,7 @@ def _run_client(local: Participant, start_timeout: float, note: NoteFn) -> None:
     notice_time = time.monotonic() + NOTICE_DELAY_SECONDS
     while time.monotonic() < deadline:
         # Retry if rank 0 is not listening yet or restarts, or another program answers.
-        with contextlib.suppress(OSError, ValueError):
+        with contextlib.suppress(OSError, ValueError, TypeError):
             return _ask_to_join(local, start_timeout, note)
         if time.monotonic() >= notice_time:
             notice_time = deadline  # Notify only once.
