@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import jax
 
 from diamond.compiler.islands.island import Island
-from diamond.compiler.islands.server import Leaves, WireFormat
+from diamond.compiler.islands.server import WireFormat
 from diamond.compiler.step.state import State, drop_dims
 from diamond.runtime.islands.job import Job, read_loss
 from diamond.runtime.islands.messages import READY, Array, Message
@@ -82,7 +82,7 @@ class ServerMember:
 
     def _encode(
         self, state: State, residual: Residual, shard_id: int
-    ) -> tuple[Leaves, Residual]:
+    ) -> tuple[Sequence[jax.Array], Residual]:
         """Returns the arrays to push after a step, and the new residual."""
         # The member's no-op optimizer stores the gradient as its state. All arrays have
         # a leading replica dim of size 1, which is not sent.
