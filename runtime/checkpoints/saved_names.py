@@ -48,7 +48,7 @@ SAVED_FIELD_NAMES: dict[type, dict[str, str]] = {
     ReferenceState: {"zero_residuals": "scattered"},
     dgc.DgcState: {"residual": "total"},
     elastic.ElasticState: {"is_stale": "is_old"},
-    gradiveq.GradiveqState: {"residual": "error"},
+    gradiveq.GradiveqState: {"center": "mean", "residual": "error"},
     local.LocalState: {"pending_mean": "sent", "snapshot": "left"},
     powersgd.PowerSgdState: {"residual": "error"},
     topk.LeafResidual: {"residual": "error"},

@@ -165,7 +165,7 @@ def replay_reference(job: Job, events: Events) -> Deviation:
     replay_class = ServerReplay if job.has_server else RoundsReplay
     replay = replay_class(job.session.scheme, job.session.task, job.read_shard)
     try:
-        reference_losses = list(replay.follow(events))
+        reference_losses = list(replay.replay_events(events))
     except ValueError as error:
         raise RunError(f"replay in the reference engine failed: {error}") from error
 

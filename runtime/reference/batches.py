@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary import (
     Sequence,
     Zero,
 )
-from diamond.runtime.reference.shards import find_strategy
+from diamond.runtime.reference.shards import count_devices, find_strategy
 
 Batch = Mapping[str, Any]  # Named arrays with a common leading dim of examples.
 
@@ -67,12 +67,12 @@ def count_batch_parts(scheme: Scheme, has_variables: bool) -> int:
         scheme: The user's declaration of the mesh and its parallelism strategies.
         has_variables: Whether the model has state besides its parameters.
     """
-    zero, expert = find_strategy(scheme, Zero), find_strategy(scheme, Expert)
-    if expert.term is not None:
+    if find_strategy(scheme, Expert) is not None:
         # Tokens compete for expert capacity within one microbatch of one device.
-        return expert.size * zero.size * len(order_microbatches(scheme))
-    is_compressed = zero.term is not None and zero.term.compression != NoCompression()
-    return zero.size if is_compressed or has_variables else 1
+        return count_devices(scheme, Expert, Zero) * len(order_microbatches(scheme))
+    zero = find_strategy(scheme, Zero)
+    is_compressed = zero is not None and zero.compression != NoCompression()
+    return count_devices(scheme, Zero) if is_compressed or has_variables else 1
 
 
 def order_microbatches(scheme: Scheme) -> list[int]:
@@ -88,9 +88,11 @@ def order_microbatches(scheme: Scheme) -> list[int]:
         [2, 1, 0]
     """
     pipeline = find_strategy(scheme, Pipeline)
-    num_inner = pipeline.term.microbatches if pipeline.size > 1 else 1
-    order = np.arange(scheme.train.accumulate * num_inner).reshape(-1, num_inner)
-    if pipeline.size > 1 and pipeline.term.schedule == "gpipe":
+    num_outer = scheme.train.accumulate
+    if pipeline is None or count_devices(scheme, Pipeline) == 1:
+        return list(range(num_outer))
+    order = np.arange(num_outer * pipeline.microbatches).reshape(num_outer, -1)
+    if pipeline.schedule == "gpipe":
         # GPipe runs all forward passes, then the backward passes in reverse.
         order = order[:, ::-1]
     return order.ravel().tolist()
@@ -115,12 +117,13 @@ def find_routing_groups(scheme: Scheme, batch: Batch) -> TokenGroups | None:
         ((0, 1, 6, 7), (2, 3, 4, 5))
     """
     sequence = find_strategy(scheme, Sequence)
-    if find_strategy(scheme, Expert).term is None or sequence.size == 1:
+    num_devices = count_devices(scheme, Sequence)
+    if sequence is None or num_devices == 1 or find_strategy(scheme, Expert) is None:
         return None
     num_tokens = np.shape(next(iter(batch.values())))[1]
     positions = np.arange(num_tokens)
-    if sequence.term.method != "ring":
-        return tuple(map(tuple, positions.reshape(sequence.size, -1).tolist()))
+    if sequence.method != "ring":
+        return tuple(map(tuple, positions.reshape(num_devices, -1).tolist()))
     # Ring attention balances causal work: device k holds chunks k and 2N - 1 - k.
-    chunks = positions.reshape(2 * sequence.size, -1).tolist()
-    return tuple((*chunks[k], *chunks[-1 - k]) for k in range(sequence.size))
+    chunks = positions.reshape(2 * num_devices, -1).tolist()
+    return tuple((*chunks[k], *chunks[-1 - k]) for k in range(num_devices))

@@ -51,16 +51,13 @@ def decode_gradients(
         The mean gradient along `axis` for every member of the mesh.
     """
     means = list(grads)
-    age = axis.agreement_at(step).age(step)
+    age = axis.agreement_at(step).age_at(step)
+    teams = np.arange(axis.size).reshape(-1, axis.team_size).tolist()
     for group in axis.groups:
-        context = axis.make_context(group, paths=(), count=age)
-        stragglers = sample_stragglers(axis.stragglers, axis.size, context)
-        grad_by_team: dict[int, Vector] = {}
-        # `setdefault` keeps the first punctual member of each team.
-        for rank, member in enumerate(group):
-            if rank not in stragglers:
-                grad_by_team.setdefault(rank // axis.team_size, grads[member])
-        mean = average(list(grad_by_team.values()))
+        context = axis.make_context(group, paths=(), exchange_index=age)
+        stragglers = sample_stragglers(axis.num_stragglers, axis.size, context)
+        first_punctual = [min(set(team) - stragglers) for team in teams]
+        mean = average([grads[group[rank]] for rank in first_punctual])
         for member in group:
             means[member] = mean
     return means

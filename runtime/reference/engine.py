@@ -1,6 +1,6 @@
 """The reference engine: a sequential NumPy simulation of distributed training.
 
-A scheme declares how model replicas (members) on a device mesh synchronize. This engine
+A scheme declares how model replicas (members) on a device mesh communicate. This engine
 defines what that means: compiled programs are tested against it, so it shares no
 communication code with the compiler. JAX only runs the unsharded model and the
 optimizer, on one device. With x_i the parameters of member i, one step
@@ -24,17 +24,21 @@ import numpy as np
 from diamond.compiler.step.task import PREDICTED, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.reference import (
-    batches,
-    compute,
     ensemble,
     gathered_loss,
-    model_variables,
+    jax_ops,
     phases,
     updates,
 )
 from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.coded import assign_batch_shards
-from diamond.runtime.reference.consistency import get_rule, syncs_params
+from diamond.runtime.reference.consistency import get_rule, is_param_exchange_due
+from diamond.runtime.reference.gradients import differentiate_parts
+from diamond.runtime.reference.model_variables import (
+    average_variables,
+    exchange_variables,
+    merge_trees,
+)
 from diamond.runtime.reference.shards import make_replica_sharding
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import make_replica_axes
@@ -43,11 +47,10 @@ from diamond.runtime.reference.vectors import (
     Tree,
     Vector,
     average,
+    average_parts,
     flatten,
-    get_layout,
     unflatten,
 )
-from diamond.runtime.reference.weighted_loss import compute_loss_scales, select_output
 from diamond.runtime.reference.zero_compressed import make_compressed_reduce_scatter
 
 
@@ -59,9 +62,9 @@ class ReferenceEngine:
         task: The model, loss and optimizer as pure functions.
         axes: Mesh axes that hold replicas, outermost first.
         reduce_scatter: ZeRO's compressed gradient reduction, or None.
-        sizes: Size of each of `axes`.
-        num_members: Product of `sizes`. Members are numbered row-major.
-        ensemble: The axis that holds independent models, or None.
+        axis_sizes: Size of each of `axes`.
+        num_members: Product of `axis_sizes`. Members are numbered row-major.
+        ensemble_axis: The axis that holds independent models, or None.
         num_models: Size of the ensemble, or 1 without one.
 
     Raises:
@@ -70,7 +73,7 @@ class ReferenceEngine:
     """
 
     def __init__(self, scheme: Scheme, task: Task) -> None:
-        if scheme.train.precision == "fp64" and not compute.has_fp64():
+        if scheme.train.precision == "fp64" and not jax_ops.has_fp64():
             raise ValueError("fp64 precision requires `jax_enable_x64`")
         self.scheme = scheme
         self.task = gathered_loss.gather_over_members(task)
@@ -78,29 +81,31 @@ class ReferenceEngine:
         self._has_variables = task.variables is not None
         sharding = make_replica_sharding(scheme, task.dims)
         self.axes = make_replica_axes(scheme, sharding, task.site_examples)
-        if task.gathers_batch and any(axis.stragglers for axis in self.axes):
+        if task.gathers_batch and any(axis.num_stragglers for axis in self.axes):
             raise ValueError("`coded` does not support losses that call `gather_batch`")
         self.reduce_scatter = make_compressed_reduce_scatter(scheme, sharding)
-        self.sizes = tuple(axis.size for axis in self.axes)
-        self.num_members = math.prod(self.sizes)
-        self.ensemble = next((axis for axis in self.axes if axis.is_ensemble), None)
-        self.num_models = self.ensemble.size if self.ensemble else 1
+        self.axis_sizes = tuple(axis.size for axis in self.axes)
+        self.num_members = math.prod(self.axis_sizes)
+        self.ensemble_axis = next(
+            (axis for axis in self.axes if axis.is_ensemble), None
+        )
+        self.num_models = self.ensemble_axis.size if self.ensemble_axis else 1
         self._has_stepped = False
 
     def init(self, key: jax.Array) -> ReferenceState:
         """Returns the state at step 0, with identical members except in an ensemble."""
         keys = [key] * self.num_members
-        if self.ensemble is not None:
-            ranks = map(self.ensemble.rank_of, range(self.num_members))
+        if self.ensemble_axis is not None:
+            ranks = map(self.ensemble_axis.get_rank, range(self.num_members))
             keys = [jax.random.fold_in(key, rank) for rank in ranks]
-        params = list(map(compute.cached_jit(self.task.init), keys))
+        params = list(map(jax_ops.cached_jit(self.task.init), keys))
         # `Task.load_weights` replaces random values with e.g. pretrained weights.
         load = self.task.load_weights
         if load is None:
             return self.make_state(params, keys=keys)
         state = self.make_state(list(map(load, params)), keys=keys)
         variables = tuple(load(jax.device_put(tree)) for tree in state.variables)
-        return state._replace(variables=compute.as_numpy(variables))
+        return state._replace(variables=jax_ops.as_numpy(variables))
 
     def init_from(self, params: Any) -> ReferenceState:
         """Returns the state at step 0, with every member starting from `params`."""
@@ -132,20 +137,21 @@ class ReferenceEngine:
             raise ValueError(
                 f"expected {self.num_members} parameter trees, got {len(params)}"
             )
-        trees = tuple(compute.as_numpy(tree) for tree in params)
+        trees = tuple(jax_ops.as_numpy(tree) for tree in params)
         if optimizer is None:
-            optimizer = map(compute.cached_jit(self.task.optimizer.init), trees)
-        fields = phases.init_exchange_states(self.axes, trees)
+            optimizer = map(jax_ops.cached_jit(self.task.optimizer.init), trees)
+        state = ReferenceState(step, trees, tuple(optimizer))
+        state = phases.init_exchange_states(self.axes, state)
         if self.reduce_scatter is not None:
-            fields["zero_residuals"] = tuple(map(self.reduce_scatter.init, trees))
+            residuals = tuple(map(self.reduce_scatter.init, trees))
+            state = state._replace(zero_residuals=residuals)
         if self.task.variables is not None:
-            init = compute.cached_jit(self.task.variables.init)
-            if not keys:
-                keys = [jax.random.key(0)] * self.num_members
-            fields["variables"] = tuple(compute.as_numpy(init(key)) for key in keys)
+            init = jax_ops.cached_jit(self.task.variables.init)
+            keys = keys or [jax.random.key(0)] * self.num_members
+            state = state._replace(variables=jax_ops.as_numpy(tuple(map(init, keys))))
         if self.scheme.train.average is not None:
-            fields["averages"] = trees
-        return ReferenceState(step, trees, tuple(optimizer), **(fields | overrides))
+            state = state._replace(averages=trees)
+        return state._replace(**overrides)
 
     def step(
         self, state: ReferenceState, batch: Batch
@@ -153,8 +159,8 @@ class ReferenceEngine:
         """Takes one training step on a global batch, without mutating `state`.
 
         Returns:
-            The next state and the metrics, each an array of shape `sizes`. `loss` is
-            each member's mean loss at the parameters where it took its gradient.
+            The next state and the metrics, each an array of shape `axis_sizes`. `loss`
+            is each member's mean loss at the parameters where it took its gradient.
         """
         train, optimizer = self.scheme.train, self.task.optimizer
         rules = [(axis, get_rule(axis.agreement_at(state.step))) for axis in self.axes]
@@ -181,21 +187,21 @@ class ReferenceEngine:
         # 6. Record reference points only now. An inner axis must measure its next delta
         # from the outer axes' result, or it would undo their update.
         for axis, rule in inner_first:
-            state = rule.finish(axis, state, optimizer)
+            state = rule.finish_exchange(axis, state, optimizer)
         for axis, rule in inner_first:
             outer_axes = self.axes[: axis.index]
-            if any(syncs_params(outer, state.step) for outer in outer_axes):
+            if any(is_param_exchange_due(outer, state.step) for outer in outer_axes):
                 state = rule.on_outer_move(axis, state)
         if state.variables:
-            synced = model_variables.synchronize(self.axes, state.variables, state.step)
-            state = state._replace(variables=synced)
+            variables = exchange_variables(self.axes, state.variables, state.step)
+            state = state._replace(variables=variables)
         # 7. Update the moving average that evaluation uses.
         if train.average is not None:
             state = updates.update_moving_average(state, train.average.decay)
         self._has_stepped = True
-        metrics = {"loss": np.array(losses).reshape(self.sizes)}
+        metrics = {"loss": np.array(losses).reshape(self.axis_sizes)}
         if self.task.loss_and_aux is not None and self.task.variables is None:
-            metrics |= self._measure_aux(read_params, state, batch)
+            metrics |= self._compute_aux_metrics(read_params, state, batch)
         return state._replace(step=state.step + 1), metrics
 
     def is_compiled(self, state: ReferenceState) -> bool:
@@ -211,10 +217,10 @@ class ReferenceEngine:
     ) -> list[dict[str, float]]:
         """Returns the metrics of `batch`, then of each subset indexed by `parts`."""
         models = self.models(state)
-        if self.ensemble is None:
-            outputs = compute.cached_jit(self.task.measure)(models[0], dict(batch))
+        if self.ensemble_axis is None:
+            outputs = jax_ops.cached_jit(self.task.measure)(models[0], dict(batch))
         else:
-            [term] = self.ensemble.rules
+            [term] = self.ensemble_axis.rules
             outputs = ensemble.measure_ensemble(self.task, models, dict(batch), term)
         values = {name: np.asarray(value) for name, value in outputs.items()}
         predictions = values.pop(PREDICTED, None)
@@ -238,7 +244,7 @@ class ReferenceEngine:
         Raises:
             ValueError: For an ensemble, which has several models.
         """
-        if self.ensemble is not None:
+        if self.ensemble_axis is not None:
             raise ValueError("an ensemble has several models; use `models` instead")
         return self.models(state)[0]
 
@@ -248,7 +254,7 @@ class ReferenceEngine:
         This uses the parameters' moving average if the scheme keeps one. Non-parameter
         variables are merged into the same tree.
         """
-        trees = state.averages if state.averages else state.params
+        trees = state.averages or state.params
         members_per_model = self.num_members // self.num_models
         models = []
         # An ensemble axis is outermost, so the members of a model are contiguous.
@@ -257,8 +263,8 @@ class ReferenceEngine:
             mean = average([flatten(tree) for tree in trees[members]])
             params = unflatten(mean, state.params[0])
             if self._has_variables:
-                variables = model_variables.average(state.variables[members])
-                params = model_variables.merge(params, variables)
+                variables = average_variables(state.variables[members])
+                params = merge_trees(params, variables)
             models.append(params)
         return models
 
@@ -276,66 +282,31 @@ class ReferenceEngine:
             Each member's scalar loss, each member's `[num_params]` gradient, and
             `state` with new variables and residuals.
         """
-        if self.task.variables is not None:
-            batch = batches.add_example_indices(batch)
-        shards = assign_batch_shards(batch, self.axes)
-        scales = compute_loss_scales(self.task, self.axes, state.params[0], shards)
-        # Expert routing, ZeRO's codec and stateful layers act on each device's part of
-        # a shard, so `results` holds (loss, gradient) indexed [member][part].
-        num_parts = batches.count_batch_parts(self.scheme, bool(state.variables))
-        parts = [batches.split_batch(shard, num_parts) for shard in shards]
         trees = [unflatten(x, state.params[0]) for x in params]
-        if self.task.variables is None:
-            results = [
-                [self._differentiate(x, part, scale * num_parts) for part in row]
-                for x, row, scale in zip(trees, parts, scales, strict=True)
-            ]
-        else:
-            order = batches.order_microbatches(self.scheme)
-            results, variables = model_variables.differentiate(
-                self.task, self.axes, trees, state.variables, parts, scales, order
-            )
-            state = state._replace(variables=variables)
-
-        losses = [compute.mean([loss for loss, _ in row]) for row in results]
-        part_grads = [[grad for _, grad in row] for row in results]
+        results, variables = differentiate_parts(
+            self.scheme, self.task, self.axes, trees, state.variables, batch
+        )
+        state = state._replace(variables=variables)
+        losses = [average_parts([part.loss for part in parts]) for parts in results]
+        part_grads = [[part.grad for part in parts] for parts in results]
         if self.reduce_scatter is None:
-            return losses, list(map(compute.mean, part_grads)), state
-        layout = get_layout(trees[0])
+            return losses, list(map(average_parts, part_grads)), state
         grads, residuals = [], []
-        for member, old_residual in enumerate(state.zero_residuals):
-            grad, residual = self.reduce_scatter.mean(
-                part_grads[member], old_residual, layout, step=state.step, member=member
-            )
+        for member, member_grads in enumerate(part_grads):
+            grad, residual = self.reduce_scatter.reduce(state, member, member_grads)
             grads.append(grad)
             residuals.append(residual)
         return losses, grads, state._replace(zero_residuals=tuple(residuals))
 
-    def _differentiate(
-        self, params: Tree, part: Batch, scale: float
-    ) -> tuple[Array, Vector]:
-        """Returns a part's loss and flat gradient. `scale` is for weighted losses."""
-        if self.task.weighted_loss is not None:
-            loss_sum = select_output(self.task.weighted_loss, "sum")
-            loss, grad = compute.jit_value_and_grad(loss_sum)(params, part)
-            return np.asarray(loss) * scale, flatten(grad) * scale
-        groups = batches.find_routing_groups(self.scheme, part)
-        if groups is None:
-            differentiate = compute.jit_value_and_grad(self.task.loss)
-        else:
-            assert self.task.routed_loss is not None
-            differentiate = compute.jit_value_and_grad(self.task.routed_loss, groups)
-        loss, grad = differentiate(params, part)
-        return np.asarray(loss), flatten(grad)
-
-    def _measure_aux(
+    def _compute_aux_metrics(
         self, params: Sequence[Vector], state: ReferenceState, batch: Batch
     ) -> dict[str, Array]:
-        """Returns the loss's auxiliary outputs, as arrays of shape `sizes`."""
-        assert self.task.loss_and_aux is not None
-        loss_and_aux = compute.cached_jit(self.task.loss_and_aux)
+        """Returns the loss's auxiliary outputs, as arrays of shape `axis_sizes`."""
+        loss_and_aux = jax_ops.cached_jit(self.task.loss_and_aux)
         auxes = []
         for x, shard in zip(params, assign_batch_shards(batch, self.axes), strict=True):
             _, aux = loss_and_aux(unflatten(x, state.params[0]), shard)
             auxes.append(aux)
-        return {k: np.reshape([aux[k] for aux in auxes], self.sizes) for k in auxes[0]}
+        return {
+            k: np.reshape([aux[k] for aux in auxes], self.axis_sizes) for k in auxes[0]
+        }

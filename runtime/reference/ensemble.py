@@ -15,7 +15,7 @@ import numpy as np
 from diamond.compiler.step.task import PREDICTED, Task
 from diamond.dsl.vocabulary import Ensemble
 from diamond.runtime.reference.batches import Batch
-from diamond.runtime.reference.compute import as_numpy, cached_jit
+from diamond.runtime.reference.jax_ops import as_numpy, cached_jit
 from diamond.runtime.reference.vectors import Array, Tree
 
 
@@ -39,7 +39,7 @@ def measure_ensemble(
     measure_model = cached_jit(task.predictions.model_metrics)
     outputs = _predict_members(task, models, batch)
     are_logits = task.predictions.are_logits
-    prediction = _log_mean_softmax(outputs) if are_logits else outputs.mean(axis=0)
+    prediction = _average_logits(outputs) if are_logits else outputs.mean(axis=0)
     metrics: dict[str, Array] = as_numpy(measure_output(prediction, batch))
 
     if term.consolidation == "vote":
@@ -63,7 +63,7 @@ def measure_ensemble(
 
 def predict_ensemble(task: Task, models: Sequence[Tree], batch: Batch) -> Array:
     """Returns log mean probabilities `[examples, ..., classes]`, for distillation."""
-    return _log_mean_softmax(_predict_members(task, models, batch))
+    return _average_logits(_predict_members(task, models, batch))
 
 
 def _predict_members(task: Task, models: Sequence[Tree], batch: Batch) -> Array:
@@ -73,7 +73,7 @@ def _predict_members(task: Task, models: Sequence[Tree], batch: Batch) -> Array:
     return np.stack([predict(model, batch) for model in models])
 
 
-def _log_mean_softmax(logits: Array) -> Array:
+def _average_logits(logits: Array) -> Array:
     """Averages `[members, ..., classes]` logits over members, in probability space."""
     # Subtracting the maximum keeps `exp` from overflowing.
     weights = np.exp(logits - logits.max(axis=-1, keepdims=True))

@@ -7,6 +7,7 @@ devices. It then runs the axis's codec and reduction once per group and shard, a
 compiled program does, with a separate codec state for every member and shard.
 """
 
+import itertools
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -15,13 +16,13 @@ import jax
 import numpy as np
 
 from diamond.dsl.vocabulary import AllReduce
-from diamond.runtime.reference import centralization, compute
-from diamond.runtime.reference.shards import DeviceSlices, take_slices
+from diamond.runtime.reference import centralization, jax_ops
+from diamond.runtime.reference.context import ExchangeContext
+from diamond.runtime.reference.shards import DeviceSlices, put_slices, take_slices
 from diamond.runtime.reference.state import PerMember, ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import (
     Array,
-    ExchangeContext,
     Layout,
     LeafIndices,
     Leaves,
@@ -44,7 +45,7 @@ def average_over(
     axis: ReplicaAxis,
     state: ReferenceState,
     values: Sequence[Vector],
-    fragment: int = 0,
+    fragment_index: int = 0,
     leaf_indices: LeafIndices | None = None,
 ) -> ExchangeResult:
     """Replaces each member's vector by its group's mean, like `jax.lax.pmean`.
@@ -56,7 +57,7 @@ def average_over(
         axis: Replica axis to reduce over.
         state: Engine state, which provides the step and the codec states.
         values: One vector per member of the mesh.
-        fragment: Index of the model fragment, for rules that sync a part of the model
+        fragment_index: The model fragment, for rules that exchange a part of the model
             at a time. Each fragment has separate codec states.
         leaf_indices: The parameter leaves that are packed in `values`. None means all.
 
@@ -70,10 +71,10 @@ def average_over(
         shards: list[Leaves], states: list[Any], context: ExchangeContext
     ) -> tuple[list[Leaves], list[Any]]:
         shards = _weight_by_examples(axis, state.step, shards)
-        mean, states = centralization.mean(term, codec, shards, states, context)
+        mean, states = centralization.reduce_group(term, codec, shards, states, context)
         return [mean] * len(shards), states
 
-    return map_groups(axis, state, values, average_group, fragment, leaf_indices)
+    return map_groups(axis, state, values, average_group, fragment_index, leaf_indices)
 
 
 def map_groups(
@@ -81,7 +82,7 @@ def map_groups(
     state: ReferenceState,
     values: Sequence[Vector],
     exchange: GroupExchange,
-    fragment: int = 0,
+    fragment_index: int = 0,
     leaf_indices: LeafIndices | None = None,
 ) -> ExchangeResult:
     """Calls `exchange` once per group and shard, and reassembles the results.
@@ -93,26 +94,26 @@ def map_groups(
     if leaf_indices is not None:
         layout = layout.select(leaf_indices)
     device_slices = _list_device_slices(axis, agreement, layout)
-    count = agreement.count_exchanges(state.step, fragment)
+    exchange_index = agreement.count_exchanges(state.step, fragment_index)
     inputs = [split_leaves(vector, layout) for vector in values]
     # Write to copies, because several devices read the same replicated leaf.
     outputs = [[np.array(leaf) for leaf in member_leaves] for member_leaves in inputs]
     # Indexed [member][device]. This undoes `_pack_states`.
     codec_states = [
         [packed] if len(device_slices) == 1 else list(packed)
-        for packed in state.codec_states(axis, fragment)
+        for packed in state.codec_states(axis, fragment_index)
     ]
-    for group in axis.groups:
-        context = axis.make_context(group, layout.paths, count)
-        for device, slices in enumerate(device_slices):
-            shards = [take_slices(inputs[member], slices) for member in group]
-            states = [codec_states[member][device] for member in group]
-            shards, states = exchange(shards, states, context)
-            for rank, member in enumerate(group):
-                codec_states[member][device] = states[rank]
-                for leaf_index, span in enumerate(slices):
-                    outputs[member][leaf_index][span] = shards[rank][leaf_index]
-    state = state.with_codec_states(axis, fragment, _pack_states(codec_states))
+    for group, device in itertools.product(axis.groups, range(len(device_slices))):
+        slices = device_slices[device]
+        shards, states = exchange(
+            [take_slices(inputs[member], slices) for member in group],
+            [codec_states[member][device] for member in group],
+            axis.make_context(group, layout.paths, exchange_index),
+        )
+        for rank, member in enumerate(group):
+            codec_states[member][device] = states[rank]
+            put_slices(outputs[member], slices, shards[rank])
+    state = state.with_codec_states(axis, fragment_index, _pack_states(codec_states))
     return list(map(join_leaves, outputs)), state
 
 
@@ -129,13 +130,13 @@ def init_codec_states(
     """
     term, codec = agreement.centralization, agreement.compression
     codec_states: list[list[Any]] = [[] for _ in range(axis.num_members)]
-    for group in axis.groups:
-        context = axis.make_context(group, layout.paths, count=0)
-        for slices in _list_device_slices(axis, agreement, layout):
-            shard = take_slices(leaves, slices)
-            states = centralization.init(term, codec, shard, axis.size, context)
-            for member, state in zip(group, states, strict=True):
-                codec_states[member].append(state)
+    device_slices = _list_device_slices(axis, agreement, layout)
+    for group, slices in itertools.product(axis.groups, device_slices):
+        context = axis.make_context(group, layout.paths, exchange_index=0)
+        shard = take_slices(leaves, slices)
+        states = centralization.init(term, codec, shard, axis.size, context)
+        for member, state in zip(group, states, strict=True):
+            codec_states[member].append(state)
     return _pack_states(codec_states)
 
 
@@ -143,13 +144,13 @@ def average_floats(axis: ReplicaAxis, step: int, trees: Sequence[Any]) -> PerMem
     """Averages the floating-point leaves of one pytree per member, without a codec.
 
     Used for optimizer states and batch statistics. Every member keeps its integer
-    counters, which lag behind if it was late for a sync.
+    counters, which lag behind if it was late for an exchange.
     """
 
     def average_leaf(leaf: Array, *group_leaves: Array) -> Array:
-        return average(group_leaves) if compute.is_floating(leaf) else leaf
+        return average(group_leaves) if jax_ops.is_floating(leaf) else leaf
 
-    results = compute.as_numpy(list(trees))
+    results = jax_ops.as_numpy(list(trees))
     for group in axis.groups:
         weighted = _weight_by_examples(axis, step, [results[i] for i in group])
         for member in group:
@@ -168,8 +169,8 @@ def _weight_by_examples(axis: ReplicaAxis, step: int, trees: list[Any]) -> list[
         return trees
 
     def scale(rank: int, leaf: Array) -> Array:
-        factor = axis.size * axis.examples[rank] / sum(axis.examples)
-        return leaf * leaf.dtype.type(factor) if compute.is_floating(leaf) else leaf
+        factor = axis.size * axis.examples_per_rank[rank] / sum(axis.examples_per_rank)
+        return leaf * leaf.dtype.type(factor) if jax_ops.is_floating(leaf) else leaf
 
     return [jax.tree.map(partial(scale, rank), tree) for rank, tree in enumerate(trees)]
 

@@ -12,6 +12,7 @@ reuses that path and implements `gather_batch` as an all-gather over the vmapped
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import jax
@@ -40,31 +41,32 @@ def gather_over_members(task: Task) -> Task:
     """
     if not task.gathers_batch:
         return task
-    variables = _make_placeholder(task) if task.variables is None else task.variables
+    variables = (
+        _make_dummy_variables(task) if task.variables is None else task.variables
+    )
 
-    def make_loss(statistics_axes: tuple[str, ...], *groups: Any) -> Callable[..., Any]:
+    def make_loss(statistics_axes: tuple[str, ...], *args: Any) -> Callable[..., Any]:
         """Like `ModelVariables.loss`, but with `gather_batch` bound while tracing."""
-        loss = variables.loss(statistics_axes, *groups)
-
-        def gather(x: jax.Array) -> jax.Array:
-            # Gather the finest split first to restore the order of the global batch.
-            for axis_name in (MICROBATCHES, PARTS, MEMBERS):
-                x = jax.lax.all_gather(x, axis_name, tiled=True)
-            return x
-
-        def gathering_loss(*args: Any) -> Any:
-            with override_gather(gather):
-                return loss(*args)
-
-        return gathering_loss
+        return partial(_call_with_gather, variables.loss(statistics_axes, *args))
 
     return task._replace(variables=variables._replace(loss=make_loss))
 
 
-def _make_placeholder(task: Task) -> ModelVariables:
+def _call_with_gather(loss: Callable[..., Any], *args: Any) -> Any:
+    with override_gather(_gather_examples):
+        return loss(*args)
+
+
+def _gather_examples(x: jax.Array) -> jax.Array:
+    # Gather the finest split first to restore the order of the global batch.
+    for axis_name in (MICROBATCHES, PARTS, MEMBERS):
+        x = jax.lax.all_gather(x, axis_name, tiled=True)
+    return x
+
+
+def _make_dummy_variables(task: Task) -> ModelVariables:
     """Wraps a stateless model so that the engine differentiates its members jointly."""
-    candidates: list[Any] = [task.loss_and_aux, task.weighted_loss, task.loss]
-    stateless_loss = next(fn for fn in candidates if fn is not None)
+    stateless_loss = task.loss_and_aux or task.weighted_loss or task.loss
 
     def loss(params: Any, variables: Any, batch: Any) -> tuple[Any, Any]:
         # The engine adds example indices for dropout, which this loss does not expect.
@@ -74,7 +76,7 @@ def _make_placeholder(task: Task) -> ModelVariables:
     return ModelVariables(
         # A single placeholder array, which the loss passes through unchanged.
         init=lambda key: {"none": jax.numpy.zeros(())},
-        loss=lambda statistics_axes, *groups: loss,
+        loss=lambda statistics_axes, *args: loss,
         start_next_step=lambda variables: variables,
         are_statistics={"none": False},
     )

@@ -16,29 +16,33 @@ averaged over M. Dropout is seeded by an example's index in the global batch.
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
 from diamond.compiler.step.task import Mean, Task, split_aux
-from diamond.runtime.reference import compute, vectors
+from diamond.runtime.reference import jax_ops, vectors
 from diamond.runtime.reference.batches import Batch, split_batch
 from diamond.runtime.reference.exchange import average_floats
 from diamond.runtime.reference.gathered_loss import MEMBERS, MICROBATCHES, PARTS
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Array, Tree, Vector, flatten
 
-LossAndGradient = tuple[Array, Vector]  # A scalar, and an array of shape [num_params].
+
+class LossAndGradient(NamedTuple):
+    """The result of differentiating the loss on some examples."""
+
+    loss: Array  # A scalar.
+    grad: Vector  # Shape [num_params].
 
 
-def differentiate(
+def differentiate_jointly(
     task: Task,
     axes: Sequence[ReplicaAxis],
     params: Sequence[Tree],
     variables: Sequence[Tree],
     parts: Sequence[Sequence[Batch]],
-    loss_scales: Sequence[float],
     order: Sequence[int],
 ) -> tuple[list[list[LossAndGradient]], tuple[Tree, ...]]:
     """Computes all members' losses and gradients, and advances their variables.
@@ -50,7 +54,6 @@ def differentiate(
         variables: Each member's variables before the step.
         parts: Examples indexed `[member][part]`, with one equally sized part per
             device. Batch statistics always span all parts of a member.
-        loss_scales: Each member's normalizer, used only for a weighted loss.
         order: Microbatch indices, in the order in which they update the variables.
 
     Returns:
@@ -74,18 +77,14 @@ def differentiate(
             task, group_params, group_variables, group_batches
         )
         positions = np.ndindex(len(group), num_parts)
-        mean = average([_take(final_variables, *position) for position in positions])
-        next_variables = compute.as_numpy(task.variables.start_next_step(mean))
+        mean = average_variables([_take(final_variables, i, j) for i, j in positions])
+        next_variables = jax_ops.as_numpy(task.variables.start_next_step(mean))
         for rank, member in enumerate(group):
             new_variables[member] = next_variables
-            # A weighted loss is a sum, so cancel the means over microbatches (below)
-            # and over parts (in the caller).
-            num_losses = num_parts * len(order)
-            scale = loss_scales[member] * num_losses if task.weighted_loss else 1.0
-            for part in range(num_parts):
-                loss = compute.mean([values[rank, part] for values in losses])
-                grad = compute.mean([flatten(_take(g, rank, part)) for g in grads])
-                results[member].append((loss * scale, grad * scale))
+            results[member] = [
+                LossAndGradient(losses[rank, i], flatten(_take(grads, rank, i)))
+                for i in range(num_parts)
+            ]
     return results, tuple(new_variables)
 
 
@@ -93,20 +92,20 @@ def _group_identical_members(axes: Sequence[ReplicaAxis]) -> list[list[int]]:
     """Groups the members that share their rank on every axis where replicas differ."""
     groups: dict[tuple[int, ...], list[int]] = {}
     for member in range(math.prod(axis.size for axis in axes)):
-        loose_ranks = tuple(axis.rank_of(member) for axis in axes if axis.is_loose)
+        loose_ranks = tuple(axis.get_rank(member) for axis in axes if axis.is_loose)
         groups.setdefault(loose_ranks, []).append(member)
     return list(groups.values())
 
 
 def _differentiate_group(
     task: Task, params: Tree, variables: Tree, microbatches: Sequence[Batch]
-) -> tuple[list[Array], list[Tree], Tree]:
+) -> tuple[Array, Tree, Tree]:
     """Runs one group's microbatches in sequence.
 
     All arrays in the arguments and results have the leading dims `[members, parts]`.
 
     Returns:
-        The losses per microbatch, the gradients per microbatch, and the variables after
+        The mean losses and gradients over the microbatches, and the variables after
         the last microbatch.
     """
     assert task.variables is not None
@@ -123,7 +122,8 @@ def _differentiate_group(
         # with the variables that it saw in the sequential pass.
         grads, (losses, _) = joint_grad(*_stack(inputs))
         outputs = [_take((losses, grads), k) for k in range(len(microbatches))]
-    return [loss for loss, _ in outputs], [grad for _, grad in outputs], variables
+    losses, grads = jax.tree.map(lambda *xs: vectors.average_parts(xs), *outputs)
+    return losses, grads, variables
 
 
 @functools.lru_cache(maxsize=32)
@@ -146,20 +146,20 @@ def _jit_joint_grad(
     def sum_losses(params: Tree, variables: Tree, batch: Batch) -> Any:
         outputs, variables = loss(params, variables, batch)
         losses, _ = split_aux(outputs)
-        # `Mean.sum` is the numerator of a weighted loss. `differentiate` normalizes it.
+        # `Mean.sum` is the numerator of a weighted loss. The engine normalizes it.
         losses = losses.sum if isinstance(losses, Mean) else losses
         return losses.sum(), (losses, variables)
 
     return jax.jit(jax.grad(sum_losses, has_aux=True))
 
 
-def synchronize(
+def exchange_variables(
     axes: Sequence[ReplicaAxis], variables: tuple[Tree, ...], step: int
 ) -> tuple[Tree, ...]:
-    """Averages the members' variables over each loose axis that syncs at `step`.
+    """Averages the members' variables over each loose axis that is due at `step`.
 
-    An axis is loose if its replicas can differ between steps. `differentiate` has
-    already averaged over the other axes.
+    An axis is loose if its replicas can differ between steps. `differentiate_jointly`
+    has already averaged over the other axes.
     """
     for axis in reversed(axes):
         is_due = axis.agreement_at(step).is_due(step)
@@ -168,11 +168,11 @@ def synchronize(
     return variables
 
 
-def average(variables: Sequence[Tree]) -> Tree:
+def average_variables(variables: Sequence[Tree]) -> Tree:
     """Reduces trees of variables to one: the mean of floats, the minimum of ints."""
 
     def reduce_leaf(*leaves: Array) -> Any:
-        if compute.is_floating(leaves[0]):
+        if jax_ops.is_floating(leaves[0]):
             return vectors.average(leaves)
         return functools.reduce(np.minimum, leaves)
 
@@ -180,16 +180,16 @@ def average(variables: Sequence[Tree]) -> Tree:
     return mean
 
 
-def merge(params: Tree, variables: Tree) -> Tree:
+def merge_trees(params: Tree, variables: Tree) -> Tree:
     """Merges parameters and variables into the single tree that evaluation expects.
 
     Example:
-        >>> merge({"norm": {"scale": 1}}, {"norm": {"mean": 0}, "count": 2})
+        >>> merge_trees({"norm": {"scale": 1}}, {"norm": {"mean": 0}, "count": 2})
         {'norm': {'scale': 1, 'mean': 0}, 'count': 2}
     """
     merged = params | variables
     for key in params.keys() & variables.keys():
-        merged[key] = merge(params[key], variables[key])
+        merged[key] = merge_trees(params[key], variables[key])
     return merged
 
 

@@ -4,7 +4,7 @@ The reference engine must sample exactly the same bits as the compiled program, 
 implement this hash independently. There is no generator state, and any member (model
 replica) can compute any part of any stream. With all arithmetic modulo 2**32,
 
-    key     = mix(mix(mix(seed) + count) + member)
+    key     = mix(mix(mix(seed) + counter) + rank)
     bits[k] = mix((k * 0x9E3779B9) ^ key)
     u[k]    = (bits[k] >> 8) * 2**-24, in [0, 1)
 
@@ -40,26 +40,28 @@ class Stream(Enum):
     BASES = 8  # Initial basis of `gradiveq`.
 
 
-def checksum(axis: str) -> int:
+def hash_axis_name(axis_name: str) -> int:
     """Returns the CRC-32 of an axis name, which unlike `hash` is stable across runs.
 
     Example:
-        >>> hex(checksum("site"))
+        >>> hex(hash_axis_name("site"))
         '0x694309e4'
     """
-    return zlib.crc32(axis.encode())
+    return zlib.crc32(axis_name.encode())
 
 
-def derive_seed(stream: Stream, axis: str, seed: int = 0, outer_rank: int = 0) -> int:
+def derive_seed(
+    stream: Stream, axis_name: str, seed: int = 0, outer_rank: int = 0
+) -> int:
     """Returns a 32-bit seed by folding the arguments into 0, in order.
 
     Callers that need one stream per leaf also `fold_in` the leaf index.
 
     Args:
         stream: Consumer of the random numbers.
-        axis: Name of the mesh axis of the exchange.
+        axis_name: Name of the mesh axis of the exchange.
         seed: The run's seed, or the delay distribution's seed for `DELAYS`.
-        outer_rank: Row-major index over the axes outside `axis`, so that different
+        outer_rank: Row-major index over the axes outside `axis_name`, so that different
             groups get independent noise. Always 0 for `FACTORS` and `BASES`.
 
     Example:
@@ -67,7 +69,7 @@ def derive_seed(stream: Stream, axis: str, seed: int = 0, outer_rank: int = 0) -
         False
     """
     folded = 0
-    for number in (stream.value, checksum(axis), seed, outer_rank):
+    for number in (stream.value, hash_axis_name(axis_name), seed, outer_rank):
         folded = fold_in(folded, number)
     return folded
 
@@ -77,33 +79,37 @@ def fold_in(seed: int, number: int) -> int:
     return int(_mix((int(seed) + int(number)) & WORD_MASK))
 
 
-def bits(seed: int, count: int, member: int, n: int) -> Words:
-    """Samples uint32 words of shape `[n]`.
+def sample_bits(seed: int, counter: int, rank: int, size: int) -> Words:
+    """Samples uint32 words of shape `[size]`.
 
     Args:
         seed: Result of `derive_seed`.
-        count: Step or exchange counter, which makes successive samples differ.
-        member: Rank of the sampling member, or 0 for a sample that all members share.
-        n: Number of words. A shorter sample is a prefix of a longer one.
+        counter: Step or exchange counter, which makes successive samples differ.
+        rank: Rank of the sampling member, or 0 for a sample that all members share.
+        size: Number of words. A shorter sample is a prefix of a longer one.
 
     Example:
-        >>> bits(seed=1, count=0, member=2, n=2).dtype
+        >>> sample_bits(seed=1, counter=0, rank=2, size=2).dtype
         dtype('uint32')
     """
-    key = fold_in(fold_in(fold_in(0, seed), count), member)
-    words: Words = _mix((np.arange(n, dtype=np.uint32) * GOLDEN_RATIO_MULTIPLIER) ^ key)
+    key = fold_in(fold_in(fold_in(0, seed), counter), rank)
+    words: Words = _mix(
+        (np.arange(size, dtype=np.uint32) * GOLDEN_RATIO_MULTIPLIER) ^ key
+    )
     return words
 
 
-def uniform(seed: int, count: int, member: int, n: int) -> NDArray[np.float32]:
-    """Samples `n` float32 values in [0, 1). The arguments are the same as for `bits`.
+def sample_uniform(
+    seed: int, counter: int, rank: int, size: int
+) -> NDArray[np.float32]:
+    """Samples `size` float32 values in [0, 1). See `sample_bits`.
 
     Example:
-        >>> u = uniform(seed=1, count=0, member=2, n=1000)
+        >>> u = sample_uniform(seed=1, counter=0, rank=2, size=1000)
         >>> bool(u.min() >= 0), bool(u.max() < 1), bool(0.45 < u.mean() < 0.55)
         (True, True, True)
     """
-    words = bits(seed, count, member, n)
+    words = sample_bits(seed, counter, rank, size)
     # float32 holds 24 bits exactly, so no value can round up to 1.
     return (words >> np.uint32(8)).astype(np.float32) * np.float32(2.0**-24)
 

@@ -7,11 +7,11 @@ at the start of its phase, so the engine calls `start_phases` before every step.
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 from diamond.dsl.vocabulary import Term
-from diamond.runtime.reference import consistency, vectors
+from diamond.runtime.reference import vectors
 from diamond.runtime.reference.centralization import gossip
+from diamond.runtime.reference.consistency import RULES
 from diamond.runtime.reference.consistency.fragments import assign_fragments
 from diamond.runtime.reference.exchange import init_codec_states
 from diamond.runtime.reference.state import PerMember, ReferenceState
@@ -20,26 +20,23 @@ from diamond.runtime.reference.vectors import LeafIndices, Tree, Vector
 
 
 def init_exchange_states(
-    axes: Sequence[ReplicaAxis], params: Sequence[Tree]
-) -> dict[str, Any]:
-    """Returns the `rules`, `codecs` and `push_sums` fields of a `ReferenceState`.
+    axes: Sequence[ReplicaAxis], state: ReferenceState
+) -> ReferenceState:
+    """Fills in the `rules`, `codecs` and `push_sums` fields of `state`.
 
     Args:
         axes: Replica axes, outermost first.
-        params: Parameters of each model replica. Every phase is initialized as if it
-            started from these.
+        state: Every phase is initialized as if it started from these parameters.
     """
-    flat_params = [vectors.flatten(tree) for tree in params]
+    template, flat_params = state.params[0], state.flat_params
     rules, codecs, push_sums = [], [], []
     for axis in axes:
         rules.append(tuple(_init_rule(rule, flat_params) for rule in axis.rules))
-        codecs.append(tuple(_init_codec(axis, a, params[0]) for a in axis.agreements))
+        codecs.append(tuple(_init_codec(axis, a, template) for a in axis.agreements))
         push_sums.append(tuple(_init_push_sum(a, flat_params) for a in axis.agreements))
-    return {
-        "rules": tuple(rules),
-        "codecs": tuple(codecs),
-        "push_sums": tuple(push_sums),
-    }
+    return state._replace(
+        rules=tuple(rules), codecs=tuple(codecs), push_sums=tuple(push_sums)
+    )
 
 
 def start_phases(axes: Sequence[ReplicaAxis], state: ReferenceState) -> ReferenceState:
@@ -57,7 +54,7 @@ def start_phases(axes: Sequence[ReplicaAxis], state: ReferenceState) -> Referenc
 
 
 def _init_rule(rule: Term, params: Sequence[Vector]) -> PerMember:
-    return tuple(consistency.init(rule, x) for x in params)
+    return tuple(RULES[type(rule)].init(rule, x) for x in params)
 
 
 def _init_push_sum(agreement: Agreement, params: Sequence[Vector]) -> PerMember:
@@ -67,7 +64,7 @@ def _init_push_sum(agreement: Agreement, params: Sequence[Vector]) -> PerMember:
 def _init_codec(
     axis: ReplicaAxis, agreement: Agreement, params: Tree
 ) -> tuple[PerMember, ...]:
-    """Returns initial codec states, indexed `[model fragment][replica]`."""
+    """Returns initial codec states, indexed `[model fragment][member]`."""
     layout = vectors.get_layout(params)
     leaves = [leaf for _, leaf in vectors.walk_leaves(params)]
 

@@ -18,7 +18,7 @@ identically.
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TypeVar
 
 import numpy as np
 
@@ -27,6 +27,7 @@ from diamond.runtime.reference.vectors import Layout, Leaves, Tree, walk_leaves
 
 Slices = tuple[slice, ...]  # Indexes one shard of one leaf, with a slice per dim.
 DeviceSlices = tuple[Slices, ...]  # One device's shard of every leaf.
+S = TypeVar("S")
 TENSOR_DIMS = ("heads", "kv_heads", "mlp", "vocab")
 
 
@@ -35,31 +36,38 @@ class ReplicaSharding:
     """The device grid of one replica. A size of 1 means that a strategy is unused.
 
     Attributes:
-        stages: Number of pipeline stages.
-        experts: Size of the expert-parallel axis.
-        zero: Size of the ZeRO axis.
-        tensor: Size of the tensor-parallel axis.
-        features: Size of the feature-parallel axis.
+        num_stages: Number of pipeline stages.
+        expert_size: Size of the expert-parallel axis.
+        zero_size: Size of the ZeRO axis.
+        tensor_size: Size of the tensor-parallel axis.
+        feature_size: Size of the feature-parallel axis.
         dims: Logical dim names by leaf path, e.g. `{"out/w": ("mlp", "embed")}`.
     """
 
-    stages: int = 1
-    experts: int = 1
-    zero: int = 1
-    tensor: int = 1
-    features: int = 1
+    num_stages: int = 1
+    expert_size: int = 1
+    zero_size: int = 1
+    tensor_size: int = 1
+    feature_size: int = 1
     dims: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     @property
     def grid(self) -> tuple[int, ...]:
         """Shape of the device grid, over which devices are numbered row-major."""
-        return self.stages, self.experts, self.zero, self.tensor, self.features
+        return (
+            self.num_stages,
+            self.expert_size,
+            self.zero_size,
+            self.tensor_size,
+            self.feature_size,
+        )
 
     def slices_by_device(self, layout: Layout) -> list[DeviceSlices]:
         """Returns the slices of the leaves in `layout`, indexed `[device][leaf]`.
 
         Example:
-            >>> ReplicaSharding(zero=2).slices_by_device(Layout(("b",), ((4,),)))
+            >>> layout = Layout(("b",), ((4,),))
+            >>> ReplicaSharding(zero_size=2).slices_by_device(layout)
             [((slice(0, 2, None),),), ((slice(2, 4, None),),)]
         """
         leaves = list(zip(layout.paths, layout.shapes, strict=True))
@@ -80,7 +88,7 @@ class ReplicaSharding:
         """Returns a sharding that only splits stacked blocks into single layers."""
         for path, shape in zip(layout.paths, layout.shapes, strict=True):
             if self.dims.get(path, ())[:1] == ("layers",):
-                return ReplicaSharding(stages=shape[0], dims=self.dims)
+                return ReplicaSharding(num_stages=shape[0], dims=self.dims)
         return UNSHARDED
 
     def _slice_leaf(
@@ -97,40 +105,42 @@ class ReplicaSharding:
             starts[dim] += rank * sizes[dim]
 
         if names[:1] == ("layers",):
-            split(0, self.stages, stage)
+            split(0, self.num_stages, stage)
         if "expert" in names:
-            split(names.index("expert"), self.experts, expert_rank)
+            split(names.index("expert"), self.expert_size, expert_rank)
         for dim, name in enumerate(names):
-            if name in TENSOR_DIMS and shape[dim] % self.tensor == 0:
-                split(dim, self.tensor, tensor_rank)
+            if name in TENSOR_DIMS and shape[dim] % self.tensor_size == 0:
+                split(dim, self.tensor_size, tensor_rank)
                 break
         if "features" in names:
-            split(names.index("features"), self.features, feature_rank)
+            split(names.index("features"), self.feature_size, feature_rank)
         # ZeRO subdivides the result, although its axis precedes `tensor` in the grid.
-        divisible = [dim for dim, size in enumerate(sizes) if size % self.zero == 0]
+        divisible = [
+            dim for dim, size in enumerate(sizes) if size % self.zero_size == 0
+        ]
         if divisible:
-            split(max(divisible, key=lambda dim: sizes[dim]), self.zero, zero_rank)
+            split(max(divisible, key=lambda dim: sizes[dim]), self.zero_size, zero_rank)
         return tuple(slice(i, i + size) for i, size in zip(starts, sizes, strict=True))
 
 
 UNSHARDED = ReplicaSharding()
 
 
-class StrategyAxis(NamedTuple):
-    """The mesh axis of a parallelism strategy. The defaults describe an unused one."""
-
-    term: Any = None  # The strategy's settings, e.g. `Zero(stage=3)`.
-    name: str = ""
-    size: int = 1
+def find_strategy(scheme: Scheme, cls: type[S]) -> S | None:
+    """Returns the settings of the strategy `cls`, e.g. `Zero`, or None if unused."""
+    strategies = (clause.strategy for clause in scheme.parallelism)
+    return next((term for term in strategies if isinstance(term, cls)), None)
 
 
-def find_strategy(scheme: Scheme, cls: type) -> StrategyAxis:
-    """Returns the axis on which `scheme` uses the strategy `cls`, e.g. `Zero`."""
-    sizes = {axis.name: axis.size for axis in scheme.mesh}
-    for clause in scheme.parallelism:
-        if isinstance(clause.strategy, cls):
-            return StrategyAxis(clause.strategy, clause.axis, sizes[clause.axis])
-    return StrategyAxis()
+def find_strategy_axes(scheme: Scheme, *classes: type) -> dict[str, int]:
+    """Returns the sizes by name, in mesh order, of the axes with these strategies."""
+    names = {c.axis for c in scheme.parallelism if isinstance(c.strategy, classes)}
+    return {axis.name: axis.size for axis in scheme.mesh if axis.name in names}
+
+
+def count_devices(scheme: Scheme, *classes: type) -> int:
+    """Returns the number of devices that these strategies span, or 1 if unused."""
+    return math.prod(find_strategy_axes(scheme, *classes).values())
 
 
 def make_replica_sharding(scheme: Scheme, dims: Tree | None) -> ReplicaSharding:
@@ -142,11 +152,11 @@ def make_replica_sharding(scheme: Scheme, dims: Tree | None) -> ReplicaSharding:
             if the model does not name its dims.
     """
     return ReplicaSharding(
-        stages=find_strategy(scheme, Pipeline).size,
-        experts=find_strategy(scheme, Expert).size,
-        zero=find_strategy(scheme, Zero).size,
-        tensor=find_strategy(scheme, Tensor).size,
-        features=find_strategy(scheme, Features).size,
+        num_stages=count_devices(scheme, Pipeline),
+        expert_size=count_devices(scheme, Expert),
+        zero_size=count_devices(scheme, Zero),
+        tensor_size=count_devices(scheme, Tensor),
+        feature_size=count_devices(scheme, Features),
         dims={path: tuple(names) for path, names in walk_leaves(dims or {})},
     )
 
@@ -154,6 +164,12 @@ def make_replica_sharding(scheme: Scheme, dims: Tree | None) -> ReplicaSharding:
 def take_slices(leaves: Leaves, slices: DeviceSlices) -> Leaves:
     """Returns views of one device's shard of each leaf."""
     return [leaf[index] for leaf, index in zip(leaves, slices, strict=True)]
+
+
+def put_slices(leaves: Leaves, slices: DeviceSlices, shards: Leaves) -> None:
+    """Overwrites one device's shard of each leaf in place."""
+    for leaf, index, shard in zip(leaves, slices, shards, strict=True):
+        leaf[index] = shard
 
 
 def list_groups(sizes: tuple[int, ...], axis: int) -> tuple[tuple[int, ...], ...]:

@@ -40,9 +40,9 @@ class ReferenceState(NamedTuple):
     step: int
     params: tuple[Tree, ...]
     optimizer: PerMember
-    rules: tuple[tuple[PerMember, ...], ...]
-    codecs: tuple[tuple[tuple[PerMember, ...], ...], ...]
-    push_sums: tuple[tuple[PerMember, ...], ...]
+    rules: tuple[tuple[PerMember, ...], ...] = ()
+    codecs: tuple[tuple[tuple[PerMember, ...], ...], ...] = ()
+    push_sums: tuple[tuple[PerMember, ...], ...] = ()
     # These three are empty unless the scheme or the model needs them.
     zero_residuals: PerMember = ()
     variables: tuple[Tree, ...] = ()
@@ -69,16 +69,20 @@ class ReferenceState(NamedTuple):
         path = axis.index, axis.agreement_at(self.step).rule_index
         return self._replace(rules=_set_nested(self.rules, path, tuple(states)))
 
-    def codec_states(self, axis: ReplicaAxis, fragment: int) -> PerMember:
+    def codec_states(self, axis: ReplicaAxis, fragment_index: int) -> PerMember:
         """Returns each member's active codec state for one fragment of the model."""
         slot = axis.agreement_at(self.step).codec_state_index
-        return self.codecs[axis.index][slot][fragment]
+        return self.codecs[axis.index][slot][fragment_index]
 
     def with_codec_states(
-        self, axis: ReplicaAxis, fragment: int, states: Sequence[Any]
+        self, axis: ReplicaAxis, fragment_index: int, states: Sequence[Any]
     ) -> "ReferenceState":
-        """Returns a copy in which `codec_states(axis, fragment)` is `states`."""
-        path = axis.index, axis.agreement_at(self.step).codec_state_index, fragment
+        """Returns a copy in which `codec_states(axis, fragment_index)` is `states`."""
+        path = (
+            axis.index,
+            axis.agreement_at(self.step).codec_state_index,
+            fragment_index,
+        )
         return self._replace(codecs=_set_nested(self.codecs, path, tuple(states)))
 
     def push_sum_states(self, axis: ReplicaAxis) -> PerMember:
@@ -93,8 +97,8 @@ class ReferenceState(NamedTuple):
         return self._replace(push_sums=_set_nested(self.push_sums, path, tuple(states)))
 
 
-def _set_nested(items: tuple[Any, ...], path: Sequence[int], value: Any) -> Any:
-    """Returns a copy of nested tuples with `items[path[0]][path[1]]...` replaced."""
+def _set_nested(nested: tuple[Any, ...], path: Sequence[int], value: Any) -> Any:
+    """Returns a copy of nested tuples with `nested[path[0]][path[1]]...` replaced."""
     index, *rest = path
-    item = _set_nested(items[index], rest, value) if rest else value
-    return (*items[:index], item, *items[index + 1 :])
+    child = _set_nested(nested[index], rest, value) if rest else value
+    return (*nested[:index], child, *nested[index + 1 :])

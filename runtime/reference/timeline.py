@@ -1,7 +1,7 @@
 """Resolves a scheme into replica axes and the clauses active at each step.
 
 A replica axis is a mesh axis whose positions (members) each hold a model replica. Three
-clauses define how they synchronize, and each clause may change on a schedule. The
+clauses define how they communicate, and each clause may change on a schedule. The
 reference engine splits training at every change, into *agreements*:
 
     centralization  |      allreduce                        ...
@@ -26,6 +26,7 @@ from diamond.dsl.vocabulary import (
     Ensemble,
     Local,
     NoCompression,
+    OneBit,
     Phase,
     Quorum,
     Replicas,
@@ -35,8 +36,8 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.traits import exchanges_gradients, is_loose
 from diamond.runtime.reference import warmup
+from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.shards import UNSHARDED, ReplicaSharding, list_groups
-from diamond.runtime.reference.vectors import ExchangeContext
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +79,12 @@ class Agreement:
         """Number of model fragments that are exchanged at staggered steps."""
         return self.consistency.fragments if isinstance(self.consistency, Local) else 1
 
-    def age(self, step: int) -> int:
+    def age_at(self, step: int) -> int:
         """Returns the number of steps completed under the rule before `step`."""
         return step - self.rule_start
 
-    def is_due(self, step: int, fragment: int | None = None) -> bool:
-        """Whether `fragment` (by default the last one) is exchanged during `step`.
+    def is_due(self, step: int, fragment_index: int | None = None) -> bool:
+        """Whether a fragment (by default the last one) is exchanged during `step`.
 
         Example:
             >>> agreement = Agreement(0, 3, None, Local(every=2), None, rule_start=3)
@@ -91,31 +92,39 @@ class Agreement:
             [False, True, False, True, False]
         """
         # The + 1 counts `step` itself: the first period ends at age `every - 1`.
-        return (self.age(step) + 1 - self._offset(fragment)) % self.every == 0
+        return (
+            self.age_at(step) + 1 - self._get_offset(fragment_index)
+        ) % self.every == 0
 
-    def count_exchanges(self, step: int, fragment: int | None = None) -> int:
+    def count_exchanges(self, step: int, fragment_index: int | None = None) -> int:
         """Counts a fragment's exchanges in the steps `[codec_state_start, step)`.
 
         Example:
             >>> rule = Local(every=4, fragments=2)
             >>> agreement = Agreement(0, 0, None, rule, None)
-            >>> [agreement.count_exchanges(step, fragment=0) for step in range(8)]
+            >>> [agreement.count_exchanges(step, 0) for step in range(8)]
             [0, 0, 1, 1, 1, 1, 2, 2]
         """
         # Shift the ages so that the fragment's exchanges complete at multiples of the
         # period, then count the multiples in between.
-        shift = self.every - self._offset(fragment)
-        age, age_at_start = self.age(step), self.age(self.codec_state_start)
+        shift = self.every - self._get_offset(fragment_index)
+        age, age_at_start = self.age_at(step), self.age_at(self.codec_state_start)
         return (age + shift) // self.every - (age_at_start + shift) // self.every
 
     def codec_at(self, step: int) -> Term:
         """Returns the codec in effect at `step`, with any warm-up resolved."""
         return warmup.get_active_codec(self.compression, step - self.codec_start)
 
-    def _offset(self, fragment: int | None) -> int:
+    def freezes_variance(self, step: int) -> bool:
+        """Whether the codec is 1-bit Adam and has finished warming up by `step`."""
+        codec = self.compression
+        return isinstance(codec, OneBit) and self.count_exchanges(step) >= codec.start
+
+    def _get_offset(self, fragment_index: int | None) -> int:
         """Returns how many steps into each period a fragment is exchanged."""
-        fragment = self.num_fragments - 1 if fragment is None else fragment
-        return (fragment + 1) * self.every // self.num_fragments
+        if fragment_index is None:
+            return self.every
+        return (fragment_index + 1) * self.every // self.num_fragments
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,38 +140,41 @@ class ReplicaAxis:
         size: Number of ranks.
         groups: Member numbers indexed `[group][rank]`. The members of a group differ
             only along this axis and exchange with each other.
-        rules: Consistency rule of each phase, or just the `Ensemble` settings.
         agreements: Agreements in chronological order, the first starting at step 0.
         b1: Adam's first-moment decay. None for other optimizers.
         stride: Product of the sizes of the replica axes inside this one.
         seed: The run's `train.seed`.
         sharding: Layout of one replica over its devices.
-        examples: Training-set size of each rank. Empty unless data is partitioned.
-        stragglers: Number of stragglers tolerated by `coded`, otherwise 0.
-        has_quorum: Whether a sync may proceed without late members.
+        examples_per_rank: Training-set sizes. Empty unless data is partitioned.
+        num_stragglers: Number of stragglers tolerated by `coded`, otherwise 0.
+        has_quorum: Whether an exchange may proceed without late members.
     """
 
     index: int
     name: str
     size: int
     groups: tuple[tuple[int, ...], ...]
-    rules: tuple[Any, ...]
     agreements: tuple[Agreement, ...]
-    b1: float | None = None
-    stride: int = 1
-    seed: int = 0
-    sharding: ReplicaSharding = UNSHARDED
-    examples: tuple[int, ...] = ()
-    stragglers: int = 0
-    has_quorum: bool = False
+    b1: float | None
+    stride: int
+    seed: int
+    sharding: ReplicaSharding
+    examples_per_rank: tuple[int, ...]
+    num_stragglers: int
+    has_quorum: bool
 
     def agreement_at(self, step: int) -> Agreement:
         """Returns the agreement that is active at `step`."""
         return self.agreements[_find_phase(self.agreements, step)]
 
     @property
+    def rules(self) -> list[Any]:
+        """Consistency rule of each phase, or just the `Ensemble` settings."""
+        return [a.consistency for a in self.agreements if a.start == a.rule_start]
+
+    @property
     def is_ensemble(self) -> bool:
-        """Whether the ranks hold independent models that never synchronize."""
+        """Whether the ranks hold independent models that never communicate."""
         return isinstance(self.rules[0], Ensemble)
 
     @property
@@ -175,7 +187,7 @@ class ReplicaAxis:
     @property
     def team_size(self) -> int:
         """Number of consecutive ranks that train on the same examples under `coded`."""
-        return self.stragglers + 1
+        return self.num_stragglers + 1
 
     @property
     def num_members(self) -> int:
@@ -183,17 +195,19 @@ class ReplicaAxis:
         return len(self.groups) * self.size
 
     def make_context(
-        self, group: Sequence[int], paths: tuple[str, ...], count: int
+        self, group: Sequence[int], paths: tuple[str, ...], exchange_index: int
     ) -> ExchangeContext:
-        """Returns the context of a group's `count`-th exchange of the given leaves."""
-        outer_rank = self.outer_rank_of(group[0])
-        return ExchangeContext(self.name, paths, count, self.b1, self.seed, outer_rank)
+        """Returns the context of one exchange of the given leaves within a group."""
+        outer_rank = self.get_outer_rank(group[0])
+        return ExchangeContext(
+            self.name, paths, exchange_index, self.b1, self.seed, outer_rank
+        )
 
-    def rank_of(self, member: int) -> int:
+    def get_rank(self, member: int) -> int:
         """Returns a member's position along this axis."""
         return member // self.stride % self.size
 
-    def outer_rank_of(self, member: int) -> int:
+    def get_outer_rank(self, member: int) -> int:
         """Returns a member's row-major position over the axes outside this one."""
         return member // (self.size * self.stride)
 
@@ -201,15 +215,15 @@ class ReplicaAxis:
 def make_replica_axes(
     scheme: Scheme,
     sharding: ReplicaSharding = UNSHARDED,
-    examples: tuple[int, ...] = (),
+    examples_per_rank: tuple[int, ...] = (),
 ) -> tuple[ReplicaAxis, ...]:
     """Returns the scheme's replica and ensemble axes, outermost first.
 
     Args:
         scheme: The user's declaration of the mesh and its clauses.
         sharding: Layout of one replica over its devices.
-        examples: Training-set size of each rank of the outermost axis, if the data is
-            partitioned over that axis.
+        examples_per_rank: Training-set size of each rank of the outermost axis, if the
+            data is partitioned over that axis.
 
     Raises:
         ValueError: If the scheme combines clauses illegally.
@@ -223,40 +237,33 @@ def make_replica_axes(
         [('site', 2), ('host', 4)]
     """
     raise_errors(check_legality(scheme), prefix="the scheme is invalid: ")
-    roles: dict[str, Replicas | Ensemble] = {
-        block.axis: block for block in scheme.replicas
-    }
-    for parallel in scheme.parallelism:
-        if isinstance(parallel.strategy, Ensemble):
-            roles[parallel.axis] = parallel.strategy
+    agreements = {block.axis: _make_agreements(block) for block in scheme.replicas}
+    redundancies = {block.axis: block.redundancy for block in scheme.replicas}
+    for clause in scheme.parallelism:
+        if isinstance(clause.strategy, Ensemble):
+            # An ensemble is modeled as a rule that never exchanges.
+            agreement = Agreement(0, 0, AllReduce(), clause.strategy, NoCompression())
+            agreements[clause.axis] = (agreement,)
     # The remaining mesh axes shard a single replica, which `sharding` describes.
-    mesh_axes = [axis for axis in scheme.mesh if axis.name in roles]
+    mesh_axes = [axis for axis in scheme.mesh if axis.name in agreements]
     sizes = tuple(axis.size for axis in mesh_axes)
     axes = []
     for index, axis in enumerate(mesh_axes):
-        role = roles[axis.name]
-        if isinstance(role, Ensemble):  # Modeled as a rule that never exchanges.
-            rules: tuple[Any, ...] = (role,)
-            agreement = Agreement(0, 0, AllReduce(), role, NoCompression())
-            agreements: tuple[Agreement, ...] = (agreement,)
-        else:
-            rules = tuple(phase.value for phase in list_phases(role.consistency))
-            agreements = _make_agreements(role)
-        redundancy = getattr(role, "redundancy", None)
+        redundancy = redundancies.get(axis.name)
+        num_stragglers = redundancy.stragglers if isinstance(redundancy, Coded) else 0
         replica_axis = ReplicaAxis(
             index=index,
             name=axis.name,
             size=axis.size,
             groups=list_groups(sizes, index),
-            rules=rules,
-            agreements=agreements,
+            agreements=agreements[axis.name],
             b1=warmup.get_adam_beta(scheme.train.optimizer, "b1"),
             stride=math.prod(sizes[index + 1 :]),
             seed=scheme.train.seed,
             sharding=sharding,
             has_quorum=isinstance(redundancy, Quorum),
-            examples=examples if index == 0 else (),
-            stragglers=redundancy.stragglers if isinstance(redundancy, Coded) else 0,
+            examples_per_rank=examples_per_rank if index == 0 else (),
+            num_stragglers=num_stragglers,
         )
         axes.append(replica_axis)
     return tuple(axes)
@@ -285,7 +292,7 @@ def _make_agreements(block: Replicas) -> tuple[Agreement, ...]:
             codec_state_start=start,
         )
         # Carry residuals over for as long as they keep their meaning.
-        if agreements and _share_codec_state(agreements[-1], agreement):
+        if agreements and _can_share_codec_state(agreements[-1], agreement):
             agreement = replace(
                 agreement,
                 codec_state_index=agreements[-1].codec_state_index,
@@ -295,7 +302,7 @@ def _make_agreements(block: Replicas) -> tuple[Agreement, ...]:
     return tuple(agreements)
 
 
-def _share_codec_state(old: Agreement, new: Agreement) -> bool:
+def _can_share_codec_state(old: Agreement, new: Agreement) -> bool:
     """Whether adjacent agreements encode the same quantity in the same way."""
     before, after = old.centralization, new.centralization
     if old.codec_start != new.codec_start or type(before) is not type(after):

@@ -14,7 +14,7 @@ import numpy as np
 import optax
 
 from diamond.dsl.vocabulary import Train
-from diamond.runtime.reference import compute, warmup
+from diamond.runtime.reference import jax_ops, warmup
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Vector, flatten, unflatten
@@ -39,27 +39,21 @@ def apply_gradients(
     Returns:
         `state` with new parameters and optimizer states. `step` is not incremented.
     """
-    update = compute.jit_optimizer_step(optimizer)
-    agreements = [axis.agreement_at(state.step) for axis in axes]
-    is_variance_frozen = any(
-        warmup.is_variance_frozen(a.compression, a.count_exchanges(state.step))
-        for a in agreements
-    )
-    b2 = warmup.get_adam_beta(train.optimizer, "b2")
-    new_params, opt_states = [], []
-    members = zip(state.params, state.optimizer, grads, strict=True)
-    for params, opt_state, grad in members:
-        # Mask before clipping, so that frozen parameters do not add to the norm.
-        if train.adapt is not None:
-            grad = flatten(_mask_non_adapters(unflatten(grad, params)))
-        if train.clip is not None:
-            grad = _clip_by_norm(grad, train.clip)
-        params, new_opt_state = update(unflatten(grad, params), opt_state, params)
-        if is_variance_frozen:
-            new_opt_state = warmup.restore_second_moment(b2, opt_state, new_opt_state)
-        new_params.append(compute.as_numpy(params))
-        opt_states.append(new_opt_state)
-    return state._replace(params=tuple(new_params), optimizer=tuple(opt_states))
+    template = state.params[0]
+    # Mask before clipping, so that frozen parameters do not add to the norm.
+    if train.adapt is not None:
+        grads = [flatten(_mask_non_adapters(unflatten(g, template))) for g in grads]
+    if train.clip is not None:
+        grads = [_clip_by_norm(grad, train.clip) for grad in grads]
+    grad_trees = [unflatten(grad, template) for grad in grads]
+    update = jax_ops.jit_optimizer_step(optimizer)
+    results = map(update, grad_trees, state.optimizer, state.params)
+    params, opt_states = zip(*results, strict=True)
+    if any(axis.agreement_at(state.step).freezes_variance(state.step) for axis in axes):
+        b2 = warmup.get_adam_beta(train.optimizer, "b2")
+        assert b2 is not None, "`onebit` requires Adam"
+        opt_states = warmup.restore_second_moment(b2, state.optimizer, opt_states)
+    return state._replace(params=jax_ops.as_numpy(params), optimizer=opt_states)
 
 
 def update_moving_average(state: ReferenceState, decay: float) -> ReferenceState:
@@ -77,6 +71,21 @@ def update_moving_average(state: ReferenceState, decay: float) -> ReferenceState
         return np.asarray(decay * average + (1 - decay) * param)
 
     return state._replace(averages=jax.tree.map(blend, state.averages, state.params))
+
+
+def set_schedule_step(opt_states: Any, step: int) -> Any:
+    """Moves every learning-rate schedule in a pytree of optax states to `step`.
+
+    Other counters, such as the one for Adam's bias correction, are unchanged.
+    """
+
+    def is_schedule(node: Any) -> bool:
+        return isinstance(node, optax.ScaleByScheduleState)
+
+    def set_count(node: Any) -> Any:
+        return type(node)(np.full_like(node.count, step)) if is_schedule(node) else node
+
+    return jax.tree.map(set_count, opt_states, is_leaf=is_schedule)
 
 
 def _mask_non_adapters(grads: Any) -> Any:

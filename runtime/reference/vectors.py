@@ -9,7 +9,7 @@ A parameter-shaped value, such as a gradient, has three interchangeable forms:
 The engine simulates several model replicas (members), so a `list[Vector]` or
 `list[Leaves]` normally has one entry per member.
 
-The means below add in member order, in the dtype of the inputs, and multiply by 1/N
+Means over members add in rank order, in the dtype of the inputs, and multiply by 1/N
 because XLA rewrites a division that way. The last bit matters: a quantizer downstream
 can turn it into a difference of a full quantization step.
 """
@@ -17,14 +17,10 @@ can turn it into a difference of a full quantization step.
 import itertools
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
-
-from diamond.runtime.reference import noise
-from diamond.runtime.reference.noise import Stream
 
 Array = NDArray[Any]
 Tree = dict[str, Any]
@@ -132,31 +128,6 @@ def walk_leaves(tree: Tree, prefix: str = "") -> Iterator[tuple[str, Any]]:
             yield f"{prefix}{key}", tree[key]
 
 
-@dataclass(frozen=True, slots=True)
-class ExchangeContext:
-    """Identifies one exchange within one group of members, mainly for seeding.
-
-    Attributes:
-        axis: Name of the mesh axis that the group spans.
-        paths: Path of each exchanged leaf, matched against a codec's `exclude`.
-        count: Number of exchanges since the codec's state was initialized.
-        b1: Adam's first-moment decay, used by `onebit`. None for other optimizers.
-        seed: The run's `train.seed`.
-        outer_rank: Row-major index of the group over the axes outside `axis`.
-    """
-
-    axis: str
-    paths: tuple[str, ...]
-    count: int
-    b1: float | None = None
-    seed: int = 0
-    outer_rank: int = 0
-
-    def derive_seed(self, stream: Stream) -> int:
-        """Returns this group's seed for a random stream."""
-        return noise.derive_seed(stream, self.axis, self.seed, self.outer_rank)
-
-
 def average(values: Sequence[Array]) -> Array:
     """Returns the mean of N arrays, scaled first so that the sum does not overflow.
 
@@ -181,6 +152,14 @@ def average_decoded(values: Sequence[Array]) -> Array:
     power = 2.0 ** (len(values) - 1).bit_length()
     total = sum_in_order([value * (1 / power) for value in values])
     return np.asarray(total * (power * (1 / len(values))))
+
+
+def average_parts(values: Sequence[Array]) -> Array:
+    """Averages losses or gradients over equally sized parts of one member's batch.
+
+    Unlike the means over members, this divides after summing, which rounds differently.
+    """
+    return sum_in_order(values) / len(values)
 
 
 def sum_in_order(values: Sequence[Array]) -> Array:

@@ -23,35 +23,30 @@ import jax
 import numpy as np
 import optax
 
-from diamond.dsl.vocabulary import Call, Dgc, NoCompression, OneBit, PowerSgd, Term
+from diamond.dsl.vocabulary import Call, Dgc, NoCompression, PowerSgd, Term
 
 NUM_DGC_STAGES = 4
 DEFAULT_ADAM_BETAS = {"b1": 0.9, "b2": 0.999}  # The defaults of `optax.adam`.
 
 
-def get_active_codec(term: Term, steps: int) -> Term:
-    """Returns the warm-up-free codec that `term` amounts to after `steps` steps.
+def get_active_codec(term: Term, age: int) -> Term:
+    """Returns the warm-up-free codec that `term` amounts to after `age` steps.
 
     Example:
         >>> dgc = Dgc(density=0.1, warmup=8)
-        >>> [get_active_codec(dgc, steps).density for steps in (0, 2, 4, 8)]
+        >>> [get_active_codec(dgc, age).density for age in (0, 2, 4, 8)]
         [0.25, 0.1, 0.1, 0.1]
         >>> get_active_codec(PowerSgd(start=3), 2)
         NoCompression()
     """
     if isinstance(term, PowerSgd):
-        return NoCompression() if steps < term.start else replace(term, start=0)
+        return NoCompression() if age < term.start else replace(term, start=0)
     if not isinstance(term, Dgc):
         return term
     for stage in range(1, NUM_DGC_STAGES + 1):
-        if steps < term.warmup * stage // NUM_DGC_STAGES:
+        if age < term.warmup * stage // NUM_DGC_STAGES:
             return replace(term, density=max(0.25**stage, term.density), warmup=0)
     return replace(term, warmup=0)
-
-
-def is_variance_frozen(term: Term, count: int) -> bool:
-    """Whether `term` is 1-bit Adam and has finished warming up after `count` syncs."""
-    return isinstance(term, OneBit) and count >= term.start
 
 
 def get_adam_beta(optimizer: Call, name: Literal["b1", "b2"]) -> float | None:
@@ -68,16 +63,16 @@ def get_adam_beta(optimizer: Call, name: Literal["b1", "b2"]) -> float | None:
     return float(arguments.get(name, DEFAULT_ADAM_BETAS[name]))
 
 
-def restore_second_moment(b2: float | None, before: Any, after: Any) -> Any:
+def restore_second_moment(b2: float, before: Any, after: Any) -> Any:
     """Undoes an optimizer update's effect on Adam's bias-corrected second moment.
 
     Optax divides nu by 1 - b2^t, where t is its count after the update. To keep that
     quotient constant, nu is set to its old value times (1 - b2^t) / (1 - b2^(t-1)).
 
     Args:
-        b2: Adam's second-moment decay. Must not be None.
-        before: Optax state before the update.
-        after: Optax state after the update.
+        b2: Adam's second-moment decay.
+        before: Pytree of optax states before the update.
+        after: The same pytree after the update.
 
     Returns:
         `after` with nu replaced in every `ScaleByAdamState`.
@@ -89,7 +84,6 @@ def restore_second_moment(b2: float | None, before: Any, after: Any) -> Any:
         >>> restore_second_moment(0.5, before, after).nu
         array([1.5])
     """
-    assert b2 is not None
 
     def restore(old: Any, new: Any) -> Any:
         if not _is_adam(new):

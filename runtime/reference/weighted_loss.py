@@ -13,13 +13,11 @@ holds for the gradients.
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import jax
 import numpy as np
 
-from diamond.compiler.step.task import Task
-from diamond.runtime.reference import compute
+from diamond.compiler.step.task import Mean, Task
 from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Tree
@@ -31,17 +29,15 @@ def compute_loss_scales(
     """Returns the factor |M| / W that turns each member's S_i into L_i.
 
     Args:
-        task: The model and loss as pure functions.
+        task: The model and loss as pure functions. `task.weighted_loss` must be set.
         axes: Replica axes, outermost first.
         params: Any member's parameters, since weights depend only on the batch.
         shards: Each member's examples, in row-major order over `axes`.
 
     Returns:
-        One factor per member. It is 1 for an unweighted loss, and 0 if W is 0.
+        One factor per member, which is 0 if W is 0.
     """
-    if task.weighted_loss is None:
-        return [1.0] * len(shards)
-    compute_weight = compute.cached_jit(select_output(task.weighted_loss, "weight"))
+    compute_weight = _jit_weight(task.weighted_loss)
     weights = np.array([float(compute_weight(params, shard)) for shard in shards])
     grid = weights.reshape([axis.size for axis in axes])
     # Members along a loose axis train independently, so they do not pool weights.
@@ -50,8 +46,13 @@ def compute_loss_scales(
     return [1 / mean if mean != 0 else 0.0 for mean in means.reshape(-1).tolist()]
 
 
-# Cached because `jit` recompiles for every new function object.
+# Both are cached because `jit` recompiles for every new function object.
 @functools.lru_cache(maxsize=32)
-def select_output(loss: Callable[..., Any], field: str) -> Callable[..., jax.Array]:
-    """Wraps a weighted loss to return only its `field`, "sum" or "weight"."""
-    return lambda params, batch: getattr(loss(params, batch), field)
+def select_loss_sum(loss: Callable[..., Mean]) -> Callable[..., jax.Array]:
+    """Wraps a weighted loss to return only S_i."""
+    return lambda params, batch: loss(params, batch).sum
+
+
+@functools.lru_cache(maxsize=32)
+def _jit_weight(loss: Callable[..., Mean]) -> Callable[..., jax.Array]:
+    return jax.jit(lambda params, batch: loss(params, batch).weight)

@@ -20,19 +20,22 @@ References:
     training", arXiv 2306.10209, 2023.
 """
 
-from collections.abc import Iterator, Sequence
+import itertools
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from diamond.dsl.vocabulary import Expert, NoCompression, Scheme, Term, Zero
-from diamond.runtime.reference import compute, shards, vectors
-from diamond.runtime.reference.compression import uncompressed
+from diamond.runtime.reference import shards, vectors
 from diamond.runtime.reference.compression.blockwise import Residual
+from diamond.runtime.reference.compression.leaf_selection import find_compressed_leaves
 from diamond.runtime.reference.compression.tables import BLOCK_CODECS, init_push
 from diamond.runtime.reference.consistency.fragments import get_layer_key
-from diamond.runtime.reference.shards import ReplicaSharding, Slices
-from diamond.runtime.reference.vectors import ExchangeContext, Layout, Tree, Vector
+from diamond.runtime.reference.context import ExchangeContext
+from diamond.runtime.reference.shards import DeviceSlices, ReplicaSharding, Slices
+from diamond.runtime.reference.state import ReferenceState
+from diamond.runtime.reference.vectors import Layout, Leaves, Tree, Vector
 
 # One replica's residuals e_i, indexed [ZeRO group][bucket][device].
 Residuals = tuple[tuple[tuple[Residual, ...], ...], ...]
@@ -45,17 +48,15 @@ class CompressedReduceScatter:
     """Simulates the quantized gradient reduction within one replica.
 
     Attributes:
-        axis: Name of the ZeRO mesh axis.
-        num_devices: Size of that axis, N >= 2.
+        axis_name: Name of the ZeRO mesh axis.
         codec: Settings of a block codec, e.g. `Int4()`.
-        sharding: Layout of the replica over its devices.
+        sharding: Layout of the replica over its devices, with `zero_size` N >= 2.
         seed: The run's `train.seed`.
         batch_axes: Sizes by name, in mesh order, of the axes that split the replica's
-            examples. These are `axis` and any expert-parallel axis.
+            examples. These are `axis_name` and any expert-parallel axis.
     """
 
-    axis: str
-    num_devices: int
+    axis_name: str
     codec: Term
     sharding: ReplicaSharding
     seed: int
@@ -67,90 +68,89 @@ class CompressedReduceScatter:
         leaves = vectors.split_leaves(vectors.flatten(params), layout)
 
         def init_bucket(bucket: Bucket) -> tuple[Residual, ...]:
-            pieces = [leaves[k][span] for k, span in bucket]
-            context = self._make_context(layout, bucket, step=0, member=0)
-            return tuple(init_push(self.codec, pieces, self.num_devices, context))
+            pieces = _read_bucket(leaves, bucket)
+            context = self._make_context(layout, bucket, step=0, replica_index=0)
+            return tuple(
+                init_push(self.codec, pieces, self.sharding.zero_size, context)
+            )
 
-        groups = self._list_buckets(layout)
-        return tuple(tuple(map(init_bucket, buckets)) for buckets in groups)
+        return tuple(
+            tuple(map(init_bucket, self._list_buckets(layout, devices)))
+            for devices in self.sharding.slices_by_zero_group(layout)
+        )
 
-    def mean(
-        self,
-        part_grads: Sequence[Vector],
-        residuals: Residuals,
-        layout: Layout,
-        *,
-        step: int,
-        member: int,
+    def reduce(
+        self, state: ReferenceState, replica_index: int, part_grads: Sequence[Vector]
     ) -> tuple[Vector, Residuals]:
         """Reduces the devices' gradients to the gradient of the replica.
 
         Args:
+            state: Holds the residuals, and the step that seeds stochastic rounding.
+            replica_index: Index of the replica, which also seeds stochastic rounding.
             part_grads: A `[num_params]` gradient for each equal part of the replica's
                 examples, in row-major order over `batch_axes` and microbatches.
-            residuals: Result of `init` or of the previous step.
-            layout: Paths and shapes of the parameters.
-            step: Current step, which seeds stochastic rounding.
-            member: Index of the replica, which also seeds stochastic rounding.
 
         Returns:
             The unsharded `[num_params]` gradient, and the new residuals.
         """
-        # Average over everything but the ZeRO axis first, so that each device quantizes
-        # once per step.
-        num_params = part_grads[0].size
-        grid = np.stack(part_grads).reshape(*self.batch_axes.values(), -1, num_params)
-        grid = np.moveaxis(grid, list(self.batch_axes).index(self.axis), 0)
-        grads = [  # [device][leaf]
-            vectors.split_leaves(compute.mean(list(rows)), layout)
-            for rows in grid.reshape(self.num_devices, -1, num_params)
-        ]
-
+        layout = vectors.get_layout(state.params[0])
+        grads = self._average_by_device(part_grads, layout)
         # Start from the uncompressed mean, and overwrite the compressed shards.
         means = vectors.average_leaves(grads)
-        new_residuals = []
-        for buckets, old in zip(self._list_buckets(layout), residuals, strict=True):
-            group_residuals = []
-            for index, (bucket, states) in enumerate(zip(buckets, old, strict=True)):
-                decoded, errors = BLOCK_CODECS[type(self.codec)].push(
+        residuals = [list(group) for group in state.zero_residuals[replica_index]]
+        for group_index, devices in enumerate(
+            self.sharding.slices_by_zero_group(layout)
+        ):
+            for bucket_index, bucket in enumerate(self._list_buckets(layout, devices)):
+                decoded, new_residuals = BLOCK_CODECS[type(self.codec)].push(
                     self.codec,
-                    [[leaves[k][span] for k, span in bucket] for leaves in grads],
-                    list(states),
-                    self._make_context(layout, bucket, step, member),
+                    [_read_bucket(leaves, bucket) for leaves in grads],
+                    residuals[group_index][bucket_index],
+                    self._make_context(layout, bucket, state.step, replica_index),
                     # Every bucket of every device gets a separate noise stream.
-                    rank_offset=index * self.num_devices,
+                    rank_offset=bucket_index * len(devices),
                 )
-                for (k, span), *pieces in zip(bucket, *decoded, strict=True):
-                    means[k][span] = vectors.average_decoded(pieces)
-                group_residuals.append(tuple(errors))
-            new_residuals.append(tuple(group_residuals))
-        return vectors.join_leaves(means), tuple(new_residuals)
+                _write_bucket_mean(means, bucket, decoded)
+                residuals[group_index][bucket_index] = tuple(new_residuals)
+        return vectors.join_leaves(means), tuple(map(tuple, residuals))
 
-    def _list_buckets(self, layout: Layout) -> Iterator[list[Bucket]]:
-        """Yields each ZeRO group's buckets, one per layer with compressed leaves."""
-        block = BLOCK_CODECS[type(self.codec)].block_size(self.codec)
+    def _average_by_device(
+        self, part_grads: Sequence[Vector], layout: Layout
+    ) -> list[Leaves]:
+        """Averages over all but the ZeRO axis, so that a device quantizes only once."""
+        num_params = part_grads[0].size
+        grid = np.stack(part_grads).reshape(*self.batch_axes.values(), -1, num_params)
+        grid = np.moveaxis(grid, list(self.batch_axes).index(self.axis_name), 0)
+        return [
+            vectors.split_leaves(vectors.average_parts(list(device_grads)), layout)
+            for device_grads in grid.reshape(len(grid), -1, num_params)
+        ]
+
+    def _list_buckets(
+        self, layout: Layout, devices: list[DeviceSlices]
+    ) -> list[Bucket]:
+        """Returns a ZeRO group's buckets, one per layer with compressed leaves."""
+        block_size = BLOCK_CODECS[type(self.codec)].block_size(self.codec)
+        # All devices have shards of the same shapes, so inspect the first one.
         placeholders = [np.zeros(shape) for shape in layout.shapes]
-        for devices in self.sharding.slices_by_zero_group(layout):
-            # All devices have shards of the same shapes, so inspect the first one.
-            shard = shards.take_slices(placeholders, devices[0])
-            is_compressed = uncompressed.are_compressed(self.codec, shard, layout.paths)
-            layers: dict[tuple[str, ...], list[int]] = {}
-            for k, path in enumerate(layout.paths):
-                is_sharded = devices[0][k] != devices[1][k]
-                if is_sharded and is_compressed[k] and shard[k].size >= block:
-                    layers.setdefault(get_layer_key(path), []).append(k)
-            yield [
-                [(k, slices[k]) for slices in devices for k in layer]
-                for layer in layers.values()
-            ]
+        shard = shards.take_slices(placeholders, devices[0])
+        layers: dict[tuple[str, ...], list[int]] = {}
+        for k in find_compressed_leaves(self.codec, shard, layout.paths):
+            is_sharded = devices[0][k] != devices[1][k]
+            if is_sharded and shard[k].size >= block_size:
+                layers.setdefault(get_layer_key(layout.paths[k]), []).append(k)
+        return [
+            [(k, slices[k]) for slices, k in itertools.product(devices, leaf_indices)]
+            for leaf_indices in layers.values()
+        ]
 
     def _make_context(
-        self, layout: Layout, bucket: Bucket, step: int, member: int
+        self, layout: Layout, bucket: Bucket, step: int, replica_index: int
     ) -> ExchangeContext:
         """Returns the paths and seeding inputs for one bucket's exchange."""
         paths = tuple(layout.paths[k] for k, _ in bucket)
         return ExchangeContext(
-            self.axis, paths, step, seed=self.seed, outer_rank=member
+            self.axis_name, paths, step, seed=self.seed, outer_rank=replica_index
         )
 
 
@@ -162,13 +162,23 @@ def make_compressed_reduce_scatter(
     Raises:
         ValueError: If ZeRO's codec is not a block codec.
     """
-    term, axis, size = shards.find_strategy(scheme, Zero)
-    if size == 1 or isinstance(term.compression, NoCompression):
+    zero = shards.find_strategy(scheme, Zero)
+    if zero is None or sharding.zero_size == 1 or zero.compression == NoCompression():
         return None
-    if type(term.compression) not in BLOCK_CODECS:
-        raise ValueError(f"`zero` requires a block codec, got {term.compression}")
-    names = axis, shards.find_strategy(scheme, Expert).name
-    batch_axes = {a.name: a.size for a in scheme.mesh if a.name in names}
+    if type(zero.compression) not in BLOCK_CODECS:
+        raise ValueError(f"`zero` requires a block codec, got {zero.compression}")
+    [axis_name] = shards.find_strategy_axes(scheme, Zero)
+    batch_axes = shards.find_strategy_axes(scheme, Zero, Expert)
     return CompressedReduceScatter(
-        axis, size, term.compression, sharding, scheme.train.seed, batch_axes
+        axis_name, zero.compression, sharding, scheme.train.seed, batch_axes
     )
+
+
+def _read_bucket(leaves: Leaves, bucket: Bucket) -> Leaves:
+    return [leaves[k][slices] for k, slices in bucket]
+
+
+def _write_bucket_mean(leaves: Leaves, bucket: Bucket, decoded: list[Leaves]) -> None:
+    """Overwrites a bucket's shards with the mean of `decoded[device][shard]`."""
+    for (k, slices), *pieces in zip(bucket, *decoded, strict=True):
+        leaves[k][slices] = vectors.average_decoded(pieces)

@@ -195,7 +195,7 @@ def _powersgd(kept: Any, place: Place) -> PowerSgdState:
 
 
 def _gradiveq(kept: Any, place: Place) -> GradiveqState:
-    bases = [None if each is None else Basis(each.basis, each.mean) for each in kept]
+    bases = [None if each is None else Basis(each.basis, each.center) for each in kept]
     return GradiveqState(bases, _errors(kept, place.fresh.residual))
 
 

@@ -117,7 +117,7 @@ def compare_with_reference(
         losses = np.reshape(metrics["loss"], (engine.num_members, -1)).mean(axis=1)
         np.testing.assert_allclose(losses, np.ravel(expected["loss"]), rtol=TOLERANCE)
     models = [jax.tree.map(np.asarray, model) for model in engine.models(truth)]
-    if engine.ensemble is not None:
+    if engine.ensemble_axis is not None:
         models = [jax.tree.map(lambda *leaves: np.stack(leaves), *models)]
     assert_close(program.executables.consolidate(state), models[0])
     found, expected = (

@@ -20,7 +20,7 @@ import numpy as np
 from diamond.runtime.reference.vectors import Array, Leaves
 
 
-def combine(values: list[Leaves]) -> Leaves:
+def reduce_pairwise(values: list[Leaves]) -> Leaves:
     """Reduces the members' arrays to the result that every member receives.
 
     Args:

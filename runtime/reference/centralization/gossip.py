@@ -1,14 +1,14 @@
 """NumPy reference for `gossip(topology, push_sum)`: decentralized parameter averaging.
 
 After the optimizer update, each member (model replica) mixes its parameters x_i with a
-few peers, using weights w from `topologies`. This happens at every step under
+few neighbors, using weights w from `topologies`. This happens at every step under
 `synchronous`, and every H steps under `local(every = H)`:
 
     uncompressed:    x_i <- w_ii x_i + sum_{j != i} w_ij x_j
     with a codec C:  x_i <- x_i + sum_{j != i} w_ij C(x_j) - (1 - w_ii) C(x_i)
 
 The columns of w sum to 1, so both forms conserve the mean up to rounding. The second
-follows Koloskova et al., with decoded values in place of their estimates of the peers.
+follows Koloskova et al., with decoded values in place of their neighbor estimates.
 
 If the rows of w do not sum to 1, members converge to different multiples of the mean.
 Push-sum removes that bias: it mixes a numerator and a scalar weight with the same w,
@@ -32,9 +32,10 @@ from diamond.dsl.vocabulary import Gossip, NoCompression, Term
 from diamond.runtime.reference import compression, exchange, vectors
 from diamond.runtime.reference.centralization import topologies
 from diamond.runtime.reference.centralization.topologies import MixingRow
+from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
-from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves, Vector
+from diamond.runtime.reference.vectors import Array, Leaves, Vector
 
 
 class PushSum(NamedTuple):
@@ -60,17 +61,9 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     agreement = axis.agreement_at(state.step)
     if axis.size == 1 or not agreement.is_due(state.step):
         return state
-    term, codec = agreement.centralization, agreement.codec_at(state.step)
-
-    def mix_group(
-        values: list[Leaves], codec_states: list[Any], context: ExchangeContext
-    ) -> tuple[list[Leaves], list[Any]]:
-        """Sends a group's values through the codec, and mixes them."""
-        decoded, codec_states = compression.push(codec, values, codec_states, context)
-        return mix_members(term, codec, values, decoded, context.count), codec_states
-
+    term = agreement.centralization
     if not term.push_sum:
-        params, state = exchange.map_groups(axis, state, state.flat_params, mix_group)
+        params, state = _mix_over(axis, state, state.flat_params)
         return state.with_flat_params(params)
 
     # The optimizer updates the parameters, so first add its progress since the last
@@ -78,14 +71,14 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     push_sums = list(state.push_sum_states(axis))
     pairs = zip(push_sums, state.flat_params, strict=True)
     numerators = [old.numerator + (x - old.debias()) for old, x in pairs]
-    numerators, state = exchange.map_groups(axis, state, numerators, mix_group)
+    numerators, state = _mix_over(axis, state, numerators)
     # The weights are mixed with the same matrix, but never compressed.
-    count = agreement.count_exchanges(state.step)
-    rows = topologies.make_mixing_rows(term.topology, axis.size, count)
+    round_index = agreement.count_exchanges(state.step)
+    rows = topologies.make_mixing_rows(term.topology, axis.size, round_index)
     for group in axis.groups:
         weights = [push_sums[member].weight for member in group]
         for member, row, weight in zip(group, rows, weights, strict=True):
-            mixed_weight = _add_peers(row.self_weight * weight, row, weights)
+            mixed_weight = _add_neighbors(row.self_weight * weight, row, weights)
             push_sums[member] = PushSum(numerators[member], mixed_weight)
     state = state.with_push_sum_states(axis, push_sums)
     return state.with_flat_params([push_sum.debias() for push_sum in push_sums])
@@ -100,8 +93,28 @@ def on_outer_move(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
     return state.with_push_sum_states(axis, push_sums)
 
 
+def _mix_over(
+    axis: ReplicaAxis, state: ReferenceState, params: Sequence[Vector]
+) -> exchange.ExchangeResult:
+    """Sends each member's vector through the codec, and mixes it within its group."""
+    agreement = axis.agreement_at(state.step)
+    term, codec = agreement.centralization, agreement.codec_at(state.step)
+
+    def mix_group(
+        values: list[Leaves], codec_states: list[Any], context: ExchangeContext
+    ) -> tuple[list[Leaves], list[Any]]:
+        decoded, codec_states = compression.push(codec, values, codec_states, context)
+        return mix_members(term, codec, values, decoded, context.index), codec_states
+
+    return exchange.map_groups(axis, state, params, mix_group)
+
+
 def mix_members(
-    term: Gossip, codec: Term, values: list[Leaves], decoded: list[Leaves], count: int
+    term: Gossip,
+    codec: Term,
+    values: list[Leaves],
+    decoded: list[Leaves],
+    round_index: int,
 ) -> list[Leaves]:
     """Applies one round's mixing matrix to a group of members.
 
@@ -110,7 +123,7 @@ def mix_members(
         codec: The codec that produced `decoded`.
         values: Exact values x, indexed `[member][leaf]`.
         decoded: C(x), indexed like `values`. Equal to `values` without compression.
-        count: Number of earlier rounds, which selects time-varying peers.
+        round_index: Number of earlier rounds, which selects time-varying neighbors.
 
     Returns:
         The mixed values, indexed `[member][leaf]`.
@@ -121,7 +134,7 @@ def mix_members(
         [[array([2.])], [array([2.])]]
     """
     is_exact = isinstance(codec, NoCompression)
-    rows = topologies.make_mixing_rows(term.topology, len(values), count)
+    rows = topologies.make_mixing_rows(term.topology, len(values), round_index)
 
     def mix_leaf(rank: int, value: Array, *messages: Array) -> Array:
         row = rows[rank]
@@ -129,9 +142,12 @@ def mix_members(
             mean = vectors.average(messages)
             return mean if is_exact else value + mean - messages[rank]
         if is_exact:
-            return _add_peers(row.self_weight * value, row, messages)
-        # Subtract exactly what the peers add, so that quantization conserves the mean.
-        return _add_peers(value, row, messages) - (1 - row.self_weight) * messages[rank]
+            return _add_neighbors(row.self_weight * value, row, messages)
+        # Subtract exactly what the neighbors add, so that the codec conserves the mean.
+        return (
+            _add_neighbors(value, row, messages)
+            - (1 - row.self_weight) * messages[rank]
+        )
 
     return [
         [mix_leaf(rank, *arrays) for arrays in zip(leaves, *decoded, strict=True)]
@@ -139,8 +155,8 @@ def mix_members(
     ]
 
 
-def _add_peers(total: Array, row: MixingRow, values: Sequence[Array]) -> Array:
-    """Returns `total + sum_j w_ij values[j]` over the peers j in `row`."""
+def _add_neighbors(total: Array, row: MixingRow, values: Sequence[Array]) -> Array:
+    """Returns `total + sum_j w_ij values[j]` over the neighbors j in `row`."""
     return vectors.sum_in_order(
-        [total, *(weight * values[j] for j, weight in row.peers)]
+        [total, *(weight * values[j] for j, weight in row.neighbors)]
     )

@@ -22,11 +22,12 @@ from typing import Any
 
 from diamond.dsl.vocabulary import NoCompression, ParameterServer, Term
 from diamond.runtime.reference import compression, noise, vectors
+from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.noise import Stream
-from diamond.runtime.reference.vectors import ExchangeContext, Leaves
+from diamond.runtime.reference.vectors import Leaves
 
 
-def mean(
+def average_pushes(
     term: ParameterServer,
     codec: Term,
     values: list[Leaves],
@@ -56,10 +57,9 @@ def mean(
     # Seeding by leaf makes the noise independent of how leaves are assigned to shards.
     sent, states = compression.push(codec, values, states, context, seed_by_leaf=True)
     # The two means differ only in rounding, which has to match the compiled program.
-    reduce = (
-        vectors.average if isinstance(codec, NoCompression) else vectors.average_decoded
-    )
-    return [reduce(arrays) for arrays in zip(*sent, strict=True)], states
+    if isinstance(codec, NoCompression):
+        return vectors.average_leaves(sent), states
+    return [vectors.average_decoded(leaf) for leaf in zip(*sent, strict=True)], states
 
 
 def sample_stragglers(
@@ -73,7 +73,9 @@ def sample_stragglers(
     """
     seed = context.derive_seed(Stream.LATENESS)
     ranks = range(num_members)
-    latencies = [noise.bits(seed, context.count, rank, n=1).item() for rank in ranks]
+    latencies = [
+        noise.sample_bits(seed, context.index, rank, size=1).item() for rank in ranks
+    ]
     # Of two members with equal latency, the higher rank counts as slower.
     slowest = sorted(ranks, key=lambda rank: (latencies[rank], rank), reverse=True)
     return set(slowest[:num_stragglers])

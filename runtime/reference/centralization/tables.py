@@ -3,7 +3,7 @@
 The clause selects how the model replicas along a mesh axis (the members) combine their
 values: by an all-reduce (mean, Adasum or majority vote), through a parameter server, or
 by gossip. `reference.exchange` calls this module for one group of members at a time.
-Gossip gives every member a different result, so it uses `init` but not `mean`.
+Gossip gives every member a different result, so it uses only `init`.
 """
 
 from typing import Any
@@ -11,7 +11,8 @@ from typing import Any
 from diamond.dsl.vocabulary import AllReduce, Gossip, ParameterServer, Sign, Term
 from diamond.runtime.reference import compression
 from diamond.runtime.reference.centralization import adasum, majority, parameter_server
-from diamond.runtime.reference.vectors import ExchangeContext, Leaves
+from diamond.runtime.reference.context import ExchangeContext
+from diamond.runtime.reference.vectors import Leaves
 
 
 def init(
@@ -31,7 +32,7 @@ def init(
     return compression.init(codec, leaves, num_members, context)
 
 
-def mean(
+def reduce_group(
     term: AllReduce | ParameterServer,
     codec: Term,
     values: list[Leaves],
@@ -54,17 +55,17 @@ def mean(
         >>> import numpy as np
         >>> from diamond.dsl.vocabulary import NoCompression
         >>> values = [[np.ones(1)], [-np.ones(1)]]
-        >>> context = ExchangeContext("host", paths=("w",), count=0)
-        >>> mean(AllReduce(), NoCompression(), values, [None, None], context)[0]
+        >>> context = ExchangeContext("host", paths=("w",), index=0)
+        >>> reduce_group(AllReduce(), NoCompression(), values, [None, None], context)[0]
         [array([0.])]
     """
     if isinstance(term, ParameterServer):
-        return parameter_server.mean(term, codec, values, states, context)
+        return parameter_server.average_pushes(term, codec, values, states, context)
     if term.reduce == "adasum":
-        return adasum.combine(values), states
+        return adasum.reduce_pairwise(values), states
     if term.reduce == "majority":
         # The legality check rejects a majority vote with any other codec.
         assert isinstance(codec, Sign)
         return majority.majority_vote(codec, values, context.paths), states
     # `term.algorithm` (ring, tree, ...) only routes messages, so it is ignored.
-    return compression.mean(codec, values, states, context)
+    return compression.all_reduce(codec, values, states, context)

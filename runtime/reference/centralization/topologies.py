@@ -23,56 +23,61 @@ class MixingRow(NamedTuple):
 
     Attributes:
         self_weight: The diagonal entry w_ii.
-        peers: Pairs `(j, w_ij)` for j != i, in summation order.
+        neighbors: Pairs `(j, w_ij)` for j != i, in summation order.
     """
 
     self_weight: float
-    peers: tuple[tuple[int, float], ...]
+    neighbors: tuple[tuple[int, float], ...]
 
 
-def make_mixing_rows(topology: str, size: int, round_index: int) -> list[MixingRow]:
+def make_mixing_rows(
+    topology: str, num_members: int, round_index: int
+) -> list[MixingRow]:
     """Returns the mixing matrix of one gossip round, as one sparse row per member.
 
     Args:
         topology: A key of `TOPOLOGIES`.
-        size: Number of members, N.
+        num_members: Number of members, N.
         round_index: Number of earlier rounds, c. Static topologies ignore it.
 
     Example:
         >>> make_mixing_rows("hypercube", 4, 1)[1]
-        MixingRow(self_weight=0.5, peers=((3, 0.5),))
+        MixingRow(self_weight=0.5, neighbors=((3, 0.5),))
     """
-    if size == 1:
+    if num_members == 1:
         return [MixingRow(1.0, ())]
-    return [TOPOLOGIES[topology](size, round_index, rank) for rank in range(size)]
+    return [
+        TOPOLOGIES[topology](num_members, round_index, rank)
+        for rank in range(num_members)
+    ]
 
 
-def _complete(size: int, round_index: int, rank: int) -> MixingRow:
-    others = tuple((j, 1 / size) for j in range(size) if j != rank)
-    return MixingRow(1 / size, others)
+def _make_complete_row(num_members: int, round_index: int, rank: int) -> MixingRow:
+    others = tuple((j, 1 / num_members) for j in range(num_members) if j != rank)
+    return MixingRow(1 / num_members, others)
 
 
-def _ring(size: int, round_index: int, rank: int) -> MixingRow:
-    if size == 2:
+def _make_ring_row(num_members: int, round_index: int, rank: int) -> MixingRow:
+    if num_members == 2:
         return _pair_with(1 - rank)
-    left, right = (rank - 1) % size, (rank + 1) % size
+    left, right = (rank - 1) % num_members, (rank + 1) % num_members
     return MixingRow(1 / 3, ((left, 1 / 3), (right, 1 / 3)))
 
 
-def _exponential(size: int, round_index: int, rank: int) -> MixingRow:
-    period = (size - 1).bit_length()  # ceil(log2(size))
-    return _pair_with((rank - 2 ** (round_index % period)) % size)
+def _make_exponential_row(num_members: int, round_index: int, rank: int) -> MixingRow:
+    period = (num_members - 1).bit_length()  # ceil(log2(num_members))
+    return _pair_with((rank - 2 ** (round_index % period)) % num_members)
 
 
-def _hypercube(size: int, round_index: int, rank: int) -> MixingRow:
-    num_bits = size.bit_length() - 1
+def _make_hypercube_row(num_members: int, round_index: int, rank: int) -> MixingRow:
+    num_bits = num_members.bit_length() - 1
     return _pair_with(rank ^ 2 ** (round_index % num_bits))
 
 
-def _pairs(size: int, round_index: int, rank: int) -> MixingRow:
+def _make_pairs_row(num_members: int, round_index: int, rank: int) -> MixingRow:
     # Circle method: in round r, i pairs with the j for which i + j = 2r mod (N - 1).
     # Member r would pair with itself, so it takes member N - 1 instead.
-    last = size - 1
+    last = num_members - 1
     pivot = round_index % last
     if rank == last:
         return _pair_with(pivot)
@@ -80,23 +85,23 @@ def _pairs(size: int, round_index: int, rank: int) -> MixingRow:
     return _pair_with(last if partner == rank else partner)
 
 
-def _chain(size: int, round_index: int, rank: int) -> MixingRow:
-    neighbors = [j for j in (rank - 1, rank + 1) if 0 <= j < size]
+def _make_chain_row(num_members: int, round_index: int, rank: int) -> MixingRow:
+    neighbors = [j for j in (rank - 1, rank + 1) if 0 <= j < num_members]
     # Each sender j splits its value evenly between itself and its neighbors.
-    weights = {j: 1 / (3 if 0 < j < size - 1 else 2) for j in (rank, *neighbors)}
+    weights = {j: 1 / (3 if 0 < j < num_members - 1 else 2) for j in (rank, *neighbors)}
     return MixingRow(weights[rank], tuple((j, weights[j]) for j in neighbors))
 
 
-def _pair_with(peer: int) -> MixingRow:
-    return MixingRow(0.5, ((peer, 0.5),))
+def _pair_with(neighbor: int) -> MixingRow:
+    return MixingRow(0.5, ((neighbor, 0.5),))
 
 
-# Each function maps (size, round_index, rank) to the row of that rank.
+# Each function maps (num_members, round_index, rank) to the row of that rank.
 TOPOLOGIES: dict[str, Callable[[int, int, int], MixingRow]] = {
-    "complete": _complete,
-    "ring": _ring,
-    "exponential": _exponential,
-    "hypercube": _hypercube,
-    "pairs": _pairs,
-    "chain": _chain,
+    "complete": _make_complete_row,
+    "ring": _make_ring_row,
+    "exponential": _make_exponential_row,
+    "hypercube": _make_hypercube_row,
+    "pairs": _make_pairs_row,
+    "chain": _make_chain_row,
 }

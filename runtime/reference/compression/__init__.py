@@ -1,6 +1,6 @@
 """NumPy references for the codecs that compress values sent between replicas."""
 
+from diamond.runtime.reference.compression.tables import all_reduce as all_reduce
 from diamond.runtime.reference.compression.tables import init as init
 from diamond.runtime.reference.compression.tables import init_push as init_push
-from diamond.runtime.reference.compression.tables import mean as mean
 from diamond.runtime.reference.compression.tables import push as push

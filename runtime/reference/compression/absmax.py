@@ -24,11 +24,6 @@ from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.vectors import Array
 
 
-def block_size(term: Int8 | Int4) -> int:
-    """Returns the number of values that share a scale."""
-    return term.block
-
-
 def round_trip(term: Int8 | Int4, values: Array, context: BlockContext) -> Array:
     """Quantizes and dequantizes a vector, preserving its shape and dtype.
 

@@ -5,7 +5,7 @@ receiver decodes from a given vector. `BlockCodec` builds the reference engine's
 exchanges between members (model replicas) on that:
 
 - `push` packs each member's arrays (leaves) into a vector and quantizes it once.
-- `mean` also averages the results, as a compressed all-reduce does.
+- `all_reduce` also averages the results.
 
 With error feedback, a member keeps its quantization error as a residual, and adds it to
 the next vector that it quantizes.
@@ -23,9 +23,12 @@ import numpy as np
 
 from diamond.dsl.vocabulary import Term
 from diamond.runtime.reference import noise, vectors
-from diamond.runtime.reference.compression import uncompressed
+from diamond.runtime.reference.compression.leaf_selection import find_compressed_leaves
+from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.noise import Stream
-from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves
+from diamond.runtime.reference.vectors import Array, Leaves
+
+Sampler = Callable[[int], Array]
 
 
 class BlockContext(NamedTuple):
@@ -36,7 +39,7 @@ class BlockContext(NamedTuple):
         is_value: Mask over the vector that is False at padding. None means no padding.
     """
 
-    sample: Callable[[int], Array] = np.zeros
+    sample: Sampler = np.zeros
     is_value: Array | None = None
 
 
@@ -73,6 +76,17 @@ class _Packing(NamedTuple):
             unpacked[index] = vector[span].reshape(leaves[index].shape)
         return unpacked
 
+    def sample_noise_by_leaf(
+        self, context: ExchangeContext, rank: int, size: int
+    ) -> Array:
+        """Like `_sample_noise`, but with a separate seed for each leaf."""
+        samples = np.zeros(size, np.float32)  # Padding needs no noise.
+        for index, span in self.spans.items():
+            seed = noise.fold_in(context.derive_seed(Stream.ROUNDING), index)
+            leaf_size = span.stop - span.start
+            samples[span] = noise.sample_uniform(seed, context.index, rank, leaf_size)
+        return samples
+
 
 class BlockCodec(NamedTuple):
     """A blockwise quantizer and the exchanges derived from it.
@@ -80,18 +94,19 @@ class BlockCodec(NamedTuple):
     Every `term` argument holds the codec's settings, e.g. `Int8(block=256)`.
 
     Attributes:
-        block_size: Maps `term` to the number of consecutive values encoded together.
         round_trip: Maps `(term, vector, context)` to the decoded vector, preserving
             shape and dtype. The length is a multiple of the block size.
+        block_size: Maps `term` to the number of consecutive values encoded together.
+            By default, each value is encoded independently.
     """
 
-    block_size: Callable[[Any], int]
     round_trip: Callable[[Any, Array, BlockContext], Array]
+    block_size: Callable[[Any], int] = lambda term: 1
 
     def init(
         self, term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
     ) -> list[Residual]:
-        """Returns each member's zero residuals for a `mean` of `leaves`."""
+        """Returns each member's zero residuals for an `all_reduce` of `leaves`."""
         num_chunks = _count_chunks(num_members)
         packing = self._plan_packing(term, leaves, context.paths, num_chunks)
         if not getattr(term, "feedback", False) or not packing.spans:
@@ -100,7 +115,7 @@ class BlockCodec(NamedTuple):
         server = worker[: worker.size // num_chunks] if num_chunks > 1 else None
         return [Residual(worker, server)] * num_members
 
-    def mean(
+    def all_reduce(
         self,
         term: Term,
         values: list[Leaves],
@@ -128,21 +143,20 @@ class BlockCodec(NamedTuple):
         if not packing.spans:
             return exact_mean, states
 
-        seed = context.derive_seed(Stream.ROUNDING)
-        sample = partial(noise.uniform, seed, context.count)
-        decoded, states = self._send(term, values, states, packing, sample)
+        # The servers' noise streams are numbered after those of the workers.
+        samplers = [partial(_sample_noise, context, i) for i in range(2 * num_members)]
+        decoded, states = self._send(term, values, states, packing, samplers)
         mean = vectors.average_decoded(decoded)
         if num_chunks == 1:
             return packing.unpack(mean, exact_mean), states
 
         chunks = np.split(mean, num_chunks)
         for rank, is_value in enumerate(np.split(packing.is_value, num_chunks)):
-            # The servers' noise streams are numbered after those of the workers.
-            block_context = BlockContext(partial(sample, num_members + rank), is_value)
-            chunks[rank], error = self._quantize(
+            block_context = BlockContext(samplers[num_members + rank], is_value)
+            chunks[rank], residual = self._quantize(
                 term, chunks[rank], states[rank].server, block_context
             )
-            states[rank] = states[rank]._replace(server=error)
+            states[rank] = states[rank]._replace(server=residual)
         return packing.unpack(np.concatenate(chunks), exact_mean), states
 
     def push(
@@ -172,20 +186,10 @@ class BlockCodec(NamedTuple):
         packing = self._plan_packing(term, values[0], context.paths, num_chunks=1)
         if not packing.spans:
             return values, states
-        seed = context.derive_seed(Stream.ROUNDING)
-
-        def sample(rank: int, num_samples: int) -> Array:
-            stream = rank_offset + rank
-            if not seed_by_leaf:
-                return noise.uniform(seed, context.count, stream, num_samples)
-            samples = np.zeros(num_samples, np.float32)  # Padding needs no noise.
-            for index, span in packing.spans.items():
-                leaf_seed = noise.fold_in(seed, index)
-                size = span.stop - span.start
-                samples[span] = noise.uniform(leaf_seed, context.count, stream, size)
-            return samples
-
-        decoded, states = self._send(term, values, states, packing, sample)
+        sample = packing.sample_noise_by_leaf if seed_by_leaf else _sample_noise
+        ranks = range(rank_offset, rank_offset + len(values))
+        samplers = [partial(sample, context, rank) for rank in ranks]
+        decoded, states = self._send(term, values, states, packing, samplers)
         pairs = zip(decoded, values, strict=True)
         return [packing.unpack(vector, leaves) for vector, leaves in pairs], states
 
@@ -194,14 +198,12 @@ class BlockCodec(NamedTuple):
     ) -> _Packing:
         """Lays out the compressed leaves in `num_chunks` chunks of whole blocks."""
         block_size = self.block_size(term)
-        is_compressed = uncompressed.are_compressed(term, leaves, paths)
         spans = {}
         offset = 0
-        for index, leaf in enumerate(leaves):
-            if is_compressed[index]:
-                spans[index] = slice(offset, offset + leaf.size)
-                # Pad every leaf, so that no two leaves share a block and its scale.
-                offset += _round_up(leaf.size, block_size)
+        for index in find_compressed_leaves(term, leaves, paths):
+            spans[index] = slice(offset, offset + leaves[index].size)
+            # Pad every leaf, so that no two leaves share a block and its scale.
+            offset += _round_up(leaves[index].size, block_size)
         is_value = np.zeros(_round_up(offset, num_chunks * block_size), bool)
         for span in spans.values():
             is_value[span] = True
@@ -213,16 +215,16 @@ class BlockCodec(NamedTuple):
         values: list[Leaves],
         states: list[Residual],
         packing: _Packing,
-        sample: Callable[[int, int], Array],
+        samplers: Sequence[Sampler],
     ) -> tuple[list[Array], list[Residual]]:
-        """Quantizes each member's packed leaves, with noise from `sample(rank, n)`."""
+        """Quantizes each member's packed leaves, with noise from `samplers[rank]`."""
         sent, new_states = [], []
         for rank, (leaves, state) in enumerate(zip(values, states, strict=True)):
-            context = BlockContext(partial(sample, rank), packing.is_value)
+            context = BlockContext(samplers[rank], packing.is_value)
             vector = packing.pack(leaves)
-            decoded, error = self._quantize(term, vector, state.worker, context)
+            decoded, residual = self._quantize(term, vector, state.worker, context)
             sent.append(decoded)
-            new_states.append(state._replace(worker=error))
+            new_states.append(state._replace(worker=residual))
         return sent, new_states
 
     def _quantize(
@@ -234,6 +236,12 @@ class BlockCodec(NamedTuple):
         corrected = vector + residual
         decoded = self.round_trip(term, corrected, context)
         return decoded, corrected - decoded
+
+
+def _sample_noise(context: ExchangeContext, rank: int, size: int) -> Array:
+    """Samples one sender's rounding noise for a packed vector."""
+    seed = context.derive_seed(Stream.ROUNDING)
+    return noise.sample_uniform(seed, context.index, rank, size)
 
 
 def _count_chunks(num_members: int) -> int:

@@ -40,11 +40,6 @@ FORMATS = {
 }
 
 
-def block_size(term: Cast) -> int:
-    """Returns 1, since each value is rounded independently."""
-    return 1
-
-
 def round_trip(term: Cast, values: Array, context: BlockContext) -> Array:
     """Rounds values to the target format, preserving their shape and dtype.
 

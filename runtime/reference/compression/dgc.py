@@ -52,7 +52,7 @@ def init(term: Dgc, leaf: Array, context: LeafContext) -> DgcState:
     return DgcState(np.zeros_like(leaf), np.zeros_like(leaf))
 
 
-def exchange(
+def average_leaf(
     term: Dgc, values: list[Array], states: list[DgcState], context: LeafContext
 ) -> tuple[Array, list[DgcState]]:
     """Averages the members' sparsified momentum for one leaf.

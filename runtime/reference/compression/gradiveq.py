@@ -31,20 +31,20 @@ class GradiveqState(NamedTuple):
     """One member's PCA model and residual for one leaf."""
 
     basis: Array  # Principal axes, shape [slice, keep], identical on all members.
-    mean: Array  # Center of the rows, shape [slice], identical on all members.
+    center: Array  # Mean of the rows, shape [slice], identical on all members.
     residual: Array | None  # Shaped like the leaf. None without error feedback.
 
 
 def init(term: Gradiveq, leaf: Array, context: LeafContext) -> GradiveqState:
     """Returns a random orthonormal basis with a zero center and a zero residual."""
     seed = context.derive_init_seed(Stream.BASES)
-    samples = noise.uniform(seed, 0, 0, term.slice * term.keep).astype(leaf.dtype)
-    basis = gram_schmidt(2 * samples.reshape(term.slice, term.keep) - 1)
+    samples = noise.sample_uniform(seed, counter=0, rank=0, size=term.slice * term.keep)
+    basis = gram_schmidt(2 * samples.astype(leaf.dtype).reshape(term.slice, -1) - 1)
     residual = np.zeros_like(leaf) if term.feedback else None
     return GradiveqState(basis, np.zeros(term.slice, leaf.dtype), residual)
 
 
-def exchange(
+def average_leaf(
     term: Gradiveq,
     values: list[Array],
     states: list[GradiveqState],
@@ -62,8 +62,8 @@ def exchange(
         The mean, shaped like the leaf, and the new states.
     """
     inputs = add_residuals(values, [state.residual for state in states])
-    basis, center = states[0].basis, states[0].mean
-    if context.count % term.every == 0:
+    basis, center = states[0].basis, states[0].center
+    if context.exchange.index % term.every == 0:
         mean = average(inputs)
         initial = init(term, mean, context)
         # Power iteration cannot revive a zero column, so restart those columns.

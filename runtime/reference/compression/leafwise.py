@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 
 from diamond.dsl.vocabulary import Term
 from diamond.runtime.reference import noise
-from diamond.runtime.reference.compression import uncompressed
+from diamond.runtime.reference.compression.leaf_selection import find_compressed_leaves
+from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.noise import Stream
-from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves, average
+from diamond.runtime.reference.vectors import Array, Leaves, average
 
 LeafState = Any  # Defined by each codec.
 MemberState = tuple[LeafState, ...]  # One entry per leaf.
@@ -34,18 +35,13 @@ class LeafContext:
     exchange: ExchangeContext
     leaf_index: int
 
-    @property
-    def count(self) -> int:
-        """Number of exchanges since the codec's state was initialized."""
-        return self.exchange.count
-
     def derive_seed(self, stream: Stream) -> int:
         """Returns a seed specific to this leaf and this group of members."""
         return noise.fold_in(self.exchange.derive_seed(stream), self.leaf_index)
 
     def derive_init_seed(self, stream: Stream) -> int:
         """Returns a seed for this leaf's initial state, which all groups share."""
-        seed = noise.derive_seed(stream, self.exchange.axis, self.exchange.seed)
+        seed = noise.derive_seed(stream, self.exchange.axis_name, self.exchange.seed)
         return noise.fold_in(seed, self.leaf_index)
 
 
@@ -57,15 +53,15 @@ class LeafCodec(NamedTuple):
     Attributes:
         init_leaf: Maps `(term, leaf, context)` to the initial state of a compressed
             leaf. Only the shape and dtype of `leaf` may be used.
-        exchange: Maps `(term, values, states, context)` to the mean and the new states.
-            `values` and `states` have one entry per member.
+        average_leaf: Maps `(term, values, states, context)` to the mean and the new
+            states. `values` and `states` have one entry per member.
         init_dense: Maps `(term, leaf)` to the initial state of a dense leaf.
         update_dense: Maps `(term, mean, states)` to the post-processed mean of a dense
             leaf and the new states. Defaults to a no-op.
     """
 
     init_leaf: Callable[[Any, Array, LeafContext], LeafState]
-    exchange: Callable[[Any, list[Array], list[LeafState], LeafContext], LeafResult]
+    average_leaf: Callable[[Any, list[Array], list[LeafState], LeafContext], LeafResult]
     init_dense: Callable[[Any, Array], LeafState] = lambda term, leaf: None
     update_dense: Callable[[Any, Array, list[LeafState]], LeafResult] = (
         lambda term, mean, states: (mean, states)
@@ -75,17 +71,17 @@ class LeafCodec(NamedTuple):
         self, term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
     ) -> list[MemberState]:
         """Returns identical initial states for members that send `leaves`."""
-        is_compressed = uncompressed.are_compressed(term, leaves, context.paths)
+        compressed_indices = find_compressed_leaves(term, leaves, context.paths)
         state = []
         for index, leaf in enumerate(leaves):
-            if is_compressed[index]:
+            if index in compressed_indices:
                 state.append(self.init_leaf(term, leaf, LeafContext(context, index)))
             else:
                 state.append(self.init_dense(term, leaf))
         # States are never mutated, so the members can share one object.
         return [tuple(state)] * num_members
 
-    def mean(
+    def all_reduce(
         self,
         term: Term,
         values: list[Leaves],
@@ -103,17 +99,20 @@ class LeafCodec(NamedTuple):
         Returns:
             The mean of each leaf, which all members share, and the new states.
         """
-        is_compressed = uncompressed.are_compressed(term, values[0], context.paths)
+        compressed_indices = find_compressed_leaves(term, values[0], context.paths)
         means, states_by_leaf = [], []
         for index in range(len(values[0])):
             arrays = [leaves[index] for leaves in values]
-            old_states = [state[index] for state in states]
-            if is_compressed[index]:
-                leaf_context = LeafContext(context, index)
-                mean, new_states = self.exchange(term, arrays, old_states, leaf_context)
+            leaf_states = [state[index] for state in states]
+            if index in compressed_indices:
+                mean, leaf_states = self.average_leaf(
+                    term, arrays, leaf_states, LeafContext(context, index)
+                )
             else:
-                mean, new_states = self.update_dense(term, average(arrays), old_states)
+                mean, leaf_states = self.update_dense(
+                    term, average(arrays), leaf_states
+                )
             means.append(mean)
-            states_by_leaf.append(new_states)
+            states_by_leaf.append(leaf_states)
         # Transpose [leaf][member] back to [member][leaf].
         return means, list(zip(*states_by_leaf, strict=True))

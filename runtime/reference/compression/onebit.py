@@ -31,11 +31,16 @@ import numpy as np
 
 from diamond.dsl.vocabulary import OneBit, Sign
 from diamond.runtime.reference import vectors
-from diamond.runtime.reference.compression import sign, uncompressed
+from diamond.runtime.reference.compression import sign
 from diamond.runtime.reference.compression.blockwise import BlockCodec, Residual
-from diamond.runtime.reference.vectors import Array, ExchangeContext, Leaves
+from diamond.runtime.reference.compression.leaf_selection import (
+    ONE_BIT_BLOCK,
+    find_compressed_leaves,
+)
+from diamond.runtime.reference.context import ExchangeContext
+from diamond.runtime.reference.vectors import Array, Leaves
 
-_SIGN_CODEC = BlockCodec(sign.block_size, sign.round_trip)
+_SIGN_CODEC = BlockCodec(sign.round_trip, block_size=lambda term: term.block)
 
 
 class OneBitState(NamedTuple):
@@ -49,13 +54,13 @@ def init(
     term: OneBit, leaves: Leaves, num_members: int, context: ExchangeContext
 ) -> list[OneBitState]:
     """Returns zero states for members with gradients shaped like `leaves`."""
-    mask = uncompressed.are_compressed(term, leaves, context.paths)
-    momentum = tuple(np.zeros_like(leaf) for leaf in uncompressed.select(leaves, mask))
+    indices = find_compressed_leaves(term, leaves, context.paths)
+    momentum = tuple(np.zeros_like(leaves[i]) for i in indices)
     residuals = _SIGN_CODEC.init(_as_sign(term), leaves, num_members, context)
     return [OneBitState(momentum, residual) for residual in residuals]
 
 
-def mean(
+def all_reduce(
     term: OneBit,
     values: list[Leaves],
     states: list[OneBitState],
@@ -73,41 +78,36 @@ def mean(
         The effective gradient of each leaf, and each member's new state.
     """
     b1 = context.b1
-    momentum = states[0].momentum
     assert b1 is not None
-    mask = uncompressed.are_compressed(term, values[0], context.paths)
-
-    def update_momentum(grads: Leaves) -> Leaves:
-        """Returns Adam's next momentum for each compressed leaf."""
-        pairs = zip(momentum, uncompressed.select(grads, mask), strict=True)
-        return [b1 * m + (1 - b1) * g for m, g in pairs]
-
-    def zero_inactive(leaves: Leaves) -> Leaves:
-        # Entries with m = 0 never had a gradient, so their frozen variance is 0 too. A
-        # sign cannot encode 0, and Adam would divide the spurious value by eps.
-        pairs = zip(leaves, momentum, strict=True)
-        return [np.where(m == 0, 0 * leaf, leaf) for leaf, m in pairs]
-
-    if context.count < term.start:
+    indices = find_compressed_leaves(term, values[0], context.paths)
+    momentum = dict(zip(indices, states[0].momentum, strict=True))
+    if context.index < term.start:
         means = vectors.average_leaves(values)
-        new_momentum = tuple(update_momentum(means))
+        new_momentum = tuple(b1 * m + (1 - b1) * means[i] for i, m in momentum.items())
         return means, [OneBitState(new_momentum, state.residual) for state in states]
 
     # Compressed leaves carry momentum, while dense leaves still carry gradients.
-    messages = [
-        uncompressed.merge(grads, mask, zero_inactive(update_momentum(grads)))
-        for grads in values
-    ]
+    messages = [list(grads) for grads in values]
+    for message in messages:
+        for i, m in momentum.items():
+            message[i] = _zero_inactive(b1 * m + (1 - b1) * message[i], m)
     residuals = [state.residual for state in states]
-    means, residuals = _SIGN_CODEC.mean(_as_sign(term), messages, residuals, context)
-    new_momentum = tuple(zero_inactive(uncompressed.select(means, mask)))
+    means, residuals = _SIGN_CODEC.all_reduce(
+        _as_sign(term), messages, residuals, context
+    )
+    new_momentum = tuple(_zero_inactive(means[i], m) for i, m in momentum.items())
     # Solve Adam's momentum update for the gradient.
-    pairs = zip(new_momentum, momentum, strict=True)
-    effective_grads = [(new - b1 * old) * (1 / (1 - b1)) for new, old in pairs]
-    new_states = [OneBitState(new_momentum, residual) for residual in residuals]
-    return uncompressed.merge(means, mask, effective_grads), new_states
+    for i, new_m in zip(indices, new_momentum, strict=True):
+        means[i] = (new_m - b1 * momentum[i]) * (1 / (1 - b1))
+    return means, [OneBitState(new_momentum, residual) for residual in residuals]
+
+
+def _zero_inactive(leaf: Array, momentum: Array) -> Array:
+    # Entries with m = 0 never had a gradient, so their frozen variance is 0 too. A sign
+    # cannot encode 0, and Adam would divide the spurious value by eps.
+    return np.where(momentum == 0, 0 * leaf, leaf)
 
 
 def _as_sign(term: OneBit) -> Sign:
     """Returns the `sign` settings that compress the same leaves as `term`."""
-    return Sign(block=uncompressed.ONE_BIT_BLOCK, feedback=True, exclude=term.exclude)
+    return Sign(block=ONE_BIT_BLOCK, feedback=True, exclude=term.exclude)

@@ -25,9 +25,9 @@ import numpy as np
 
 from diamond.dsl.vocabulary import PowerSgd
 from diamond.runtime.reference import noise
+from diamond.runtime.reference.compression.leaf_selection import choose_matrix_shape
 from diamond.runtime.reference.compression.leafwise import LeafContext
 from diamond.runtime.reference.compression.orthonormal import gram_schmidt
-from diamond.runtime.reference.compression.uncompressed import choose_matrix_shape
 from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import Array, add_residuals, average
 
@@ -44,12 +44,12 @@ def init(term: PowerSgd, leaf: Array, context: LeafContext) -> PowerSgdState:
     num_rows, num_columns = choose_matrix_shape(leaf.shape)
     rank = min(term.rank, num_rows, num_columns)
     seed = context.derive_init_seed(Stream.FACTORS)
-    samples = noise.uniform(seed, count=0, member=0, n=num_columns * rank)
+    samples = noise.sample_uniform(seed, counter=0, rank=0, size=num_columns * rank)
     q = 2 * samples.astype(leaf.dtype).reshape(num_columns, rank) - 1
     return PowerSgdState(q, np.zeros_like(leaf) if term.feedback else None)
 
 
-def exchange(
+def average_leaf(
     term: PowerSgd,
     values: list[Array],
     states: list[PowerSgdState],
@@ -58,7 +58,7 @@ def exchange(
     """Computes a rank-r approximation of one leaf's mean over the members.
 
     Args:
-        term: Unused, since `init` has encoded the settings in the states.
+        term: Codec settings.
         values: v_i for each member, all of the same shape.
         states: Each member's state.
         context: Unused, since only `init` is random.
@@ -74,7 +74,7 @@ def exchange(
     # zero column of Q would stay zero forever.
     q = np.where(p.any(axis=0), average(local_qs), states[0].q)
     mean = (p @ q.T).reshape(shape)
-    if states[0].residual is None:
+    if not term.feedback:
         return mean, [PowerSgdState(q, None)] * len(values)
     # The paper subtracts the shared mean instead of the member's projection. The means
     # agree in exact arithmetic, but the paper's residuals drift apart without bound.

@@ -24,11 +24,6 @@ from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.vectors import Array
 
 
-def block_size(term: Qsgd) -> int:
-    """Returns the number of values that share a norm."""
-    return term.bucket
-
-
 def round_trip(term: Qsgd, values: Array, context: BlockContext) -> Array:
     """Quantizes and dequantizes a vector, preserving its shape and dtype.
 

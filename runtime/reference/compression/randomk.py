@@ -8,8 +8,8 @@ of their array v_i. No indices need to be sent, and an all-reduce can sum the va
     mean = sum_i p_i / N at the indices, and 0 elsewhere
 
 The paper samples any k indices, whereas here they are stratified over the array.
-`leafwise.LeafCodec` calls `exchange` once per compressed parameter array (leaf), with
-residuals e_i from `topk.init`.
+`leafwise.LeafCodec` calls `average_leaf` once per compressed parameter array (leaf),
+with residuals e_i from `topk.init`.
 
 References:
     Stich, Cordonnier and Jaggi, "Sparsified SGD with memory", arXiv 1809.07599, 2018.
@@ -25,7 +25,7 @@ from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import Array, add_residuals, average
 
 
-def exchange(
+def average_leaf(
     term: RandomK, values: list[Array], states: list[LeafResidual], context: LeafContext
 ) -> tuple[Array, list[LeafResidual]]:
     """Averages a random subset of one leaf's entries over the members.
@@ -58,9 +58,10 @@ def sample_indices(context: LeafContext, k: int, size: int) -> Array:
     indices are then rotated by the same random shift.
     """
     seed = context.derive_seed(Stream.INDICES)
-    # All members use the stream of member 0, so they agree on the indices.
-    words = noise.bits(seed, context.count, member=0, n=k + 1).astype(np.int64)
+    # All members use the stream of rank 0, so they agree on the indices.
+    words = noise.sample_bits(seed, context.exchange.index, rank=0, size=k + 1)
+    offsets, shift = words[:k].astype(np.int64), int(words[k])
     stride = size // k
-    one_per_stride = np.arange(k) * stride + words[:k] % stride
+    one_per_stride = np.arange(k) * stride + offsets % stride
     # Without the cyclic shift, the last `size % k` entries would never be selected.
-    return np.asarray((one_per_stride + words[k] % size) % size)
+    return np.asarray((one_per_stride + shift) % size)

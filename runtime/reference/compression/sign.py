@@ -24,11 +24,6 @@ from diamond.runtime.reference.vectors import Array
 MAX_HALVINGS = 4  # Must match the summation order of the compiled codec.
 
 
-def block_size(term: Sign) -> int:
-    """Returns the number of values that share a scale."""
-    return term.block
-
-
 def round_trip(term: Sign, values: Array, context: BlockContext) -> Array:
     """Replaces each value by its sign times the mean magnitude of its block.
 

@@ -44,41 +44,46 @@ from diamond.runtime.reference.compression import (
     sign,
     ternary,
     topk,
-    uncompressed,
 )
 from diamond.runtime.reference.compression.blockwise import BlockCodec
 from diamond.runtime.reference.compression.leafwise import LeafCodec
-from diamond.runtime.reference.vectors import ExchangeContext, Leaves
+from diamond.runtime.reference.context import ExchangeContext
+from diamond.runtime.reference.vectors import Leaves, average_leaves
 
 State = Any  # One member's codec state, opaque outside the codec.
 MeanAndStates = tuple[Leaves, list[State]]
 
 
 class TreeCodec(NamedTuple):
-    """A codec that directly implements this module's `init` and `mean`."""
+    """A codec that directly implements this module's `init` and `all_reduce`."""
 
     init: Callable[[Any, Leaves, int, ExchangeContext], list[State]]
-    mean: Callable[[Any, list[Leaves], list[State], ExchangeContext], MeanAndStates]
+    all_reduce: Callable[
+        [Any, list[Leaves], list[State], ExchangeContext], MeanAndStates
+    ]
 
 
 BLOCK_CODECS: dict[type[Term], BlockCodec] = {
-    Cast: BlockCodec(cast.block_size, cast.round_trip),
-    Int8: BlockCodec(absmax.block_size, absmax.round_trip),
-    Int4: BlockCodec(absmax.block_size, absmax.round_trip),
-    Qsgd: BlockCodec(qsgd.block_size, qsgd.round_trip),
-    Sign: BlockCodec(sign.block_size, sign.round_trip),
+    Cast: BlockCodec(cast.round_trip),
+    Int8: BlockCodec(absmax.round_trip, block_size=lambda term: term.block),
+    Int4: BlockCodec(absmax.round_trip, block_size=lambda term: term.block),
+    Qsgd: BlockCodec(qsgd.round_trip, block_size=lambda term: term.bucket),
+    Sign: BlockCodec(sign.round_trip, block_size=lambda term: term.block),
 }
 LEAF_CODECS: dict[type[Term], LeafCodec] = {
-    Ternary: LeafCodec(ternary.init, ternary.exchange),
-    TopK: LeafCodec(topk.init, topk.exchange),
-    RandomK: LeafCodec(topk.init, randomk.exchange),
-    Dgc: LeafCodec(dgc.init, dgc.exchange, dgc.init_dense, dgc.update_dense),
-    PowerSgd: LeafCodec(powersgd.init, powersgd.exchange),
-    Gradiveq: LeafCodec(gradiveq.init, gradiveq.exchange),
+    Ternary: LeafCodec(ternary.init, ternary.average_leaf),
+    TopK: LeafCodec(topk.init, topk.average_leaf),
+    RandomK: LeafCodec(topk.init, randomk.average_leaf),
+    Dgc: LeafCodec(dgc.init, dgc.average_leaf, dgc.init_dense, dgc.update_dense),
+    PowerSgd: LeafCodec(powersgd.init, powersgd.average_leaf),
+    Gradiveq: LeafCodec(gradiveq.init, gradiveq.average_leaf),
 }
 TREE_CODECS: dict[type[Term], TreeCodec] = {
-    NoCompression: TreeCodec(uncompressed.init, uncompressed.mean),
-    OneBit: TreeCodec(onebit.init, onebit.mean),
+    NoCompression: TreeCodec(
+        init=lambda term, leaves, num_members, context: [None] * num_members,
+        all_reduce=lambda term, values, states, _: (average_leaves(values), states),
+    ),
+    OneBit: TreeCodec(onebit.init, onebit.all_reduce),
 }
 
 _CODECS: dict[type[Term], BlockCodec | LeafCodec | TreeCodec] = {
@@ -95,18 +100,18 @@ check_implementations(
 def init(
     term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
 ) -> list[State]:
-    """Returns each member's initial codec state for `mean`.
+    """Returns each member's initial codec state for `all_reduce`.
 
     Args:
         term: Codec settings.
         leaves: Arrays with the shapes and dtype that one member will send.
         num_members: Size of the group that exchanges.
-        context: Leaf paths and the inputs to the random seeds. `count` is ignored.
+        context: Leaf paths and the inputs to the random seeds. `index` is ignored.
     """
     return _CODECS[type(term)].init(term, leaves, num_members, context)
 
 
-def mean(
+def all_reduce(
     term: Term, values: list[Leaves], states: list[State], context: ExchangeContext
 ) -> MeanAndStates:
     """Simulates a compressed all-reduce.
@@ -123,11 +128,11 @@ def mean(
     Example:
         >>> import numpy as np
         >>> values = [[np.array([3.0])], [np.array([1.0])]]
-        >>> context = ExchangeContext("site", paths=("w",), count=0)
-        >>> mean(NoCompression(), values, [None, None], context)
+        >>> context = ExchangeContext("site", paths=("w",), index=0)
+        >>> all_reduce(NoCompression(), values, [None, None], context)
         ([array([2.])], [None, None])
     """
-    return _CODECS[type(term)].mean(term, values, states, context)
+    return _CODECS[type(term)].all_reduce(term, values, states, context)
 
 
 def init_push(
@@ -146,7 +151,7 @@ def push(
     *,
     seed_by_leaf: bool = False,
 ) -> tuple[list[Leaves], list[State]]:
-    """Simulates compressed point-to-point messages, to a server or a gossip peer.
+    """Simulates compressed point-to-point messages, to a server or a gossip neighbor.
 
     Args:
         term: Settings of `none` or a block codec. Other codecs cannot push.

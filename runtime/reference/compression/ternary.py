@@ -32,7 +32,7 @@ def init(term: Ternary, leaf: Array, context: LeafContext) -> None:
     """Returns None, since the codec is stateless."""
 
 
-def exchange(
+def average_leaf(
     term: Ternary, values: list[Array], states: list[None], context: LeafContext
 ) -> tuple[Array, list[None]]:
     """Averages the members' ternarized values of one leaf.
@@ -51,13 +51,15 @@ def exchange(
     # The scale is transmitted as float32, whatever the training precision.
     scale = np.max(np.stack(member_scales)).astype(np.float32).astype(dtype)
     if scale == 0:
-        # Everything clips to 0, and `encode` would divide by zero.
+        # Everything clips to 0, and `ternarize` would divide by zero.
         return np.zeros_like(values[0]), states
     codes = []
     seed = context.derive_seed(Stream.TERNARIES)
-    for member, array in enumerate(values):
-        samples = noise.uniform(seed, context.count, member, array.size).astype(dtype)
-        codes.append(encode(array, scale, samples.reshape(array.shape)))
+    for rank, array in enumerate(values):
+        samples = noise.sample_uniform(seed, context.exchange.index, rank, array.size)
+        codes.append(
+            ternarize(array, scale, samples.astype(dtype).reshape(array.shape))
+        )
     return sum_in_order(codes).astype(dtype) * (scale * (1 / len(values))), states
 
 
@@ -76,11 +78,12 @@ def compute_scale(array: Array, clip: float) -> Array:
     return np.asarray(scale)
 
 
-def encode(array: Array, scale: Array, samples: Array) -> Array:
+def ternarize(array: Array, scale: Array, samples: Array) -> Array:
     """Returns the int32 codes t_i, given uniform `samples` shaped like `array`.
 
     Example:
-        >>> encode(np.array([1.0, -3.0, 0.2]), np.array(2.0), np.full(3, 0.4)).tolist()
+        >>> array = np.array([1.0, -3.0, 0.2])
+        >>> ternarize(array, np.array(2.0), np.full(3, 0.4)).tolist()
         [1, -1, 0]
     """
     clipped = np.clip(array, -scale, scale)

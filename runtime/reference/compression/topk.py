@@ -9,7 +9,7 @@ largest entries of an array v_i, along with their indices:
     mean = (sum_i c_i) / N
 
 With feedback, entries are delayed but never lost: a member's messages and its residual
-e_i add up to its inputs. `leafwise.LeafCodec` calls `init` and `exchange` once per
+e_i add up to its inputs. `leafwise.LeafCodec` calls `init` and `average_leaf` once per
 compressed parameter array (leaf). `randomk` and `dgc` reuse the helpers.
 
 References:
@@ -38,7 +38,7 @@ def init(term: TopK | RandomK, leaf: Array, context: LeafContext) -> LeafResidua
     return LeafResidual(np.zeros_like(leaf) if term.feedback else None)
 
 
-def exchange(
+def average_leaf(
     term: TopK, values: list[Array], states: list[LeafResidual], context: LeafContext
 ) -> tuple[Array, list[LeafResidual]]:
     """Averages the members' sparsified values of one leaf.

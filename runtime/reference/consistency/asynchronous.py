@@ -70,5 +70,5 @@ def _sample_delays(axis: ReplicaAxis, step: int) -> list[int]:
     """Returns each member's delay. Repeated calls for one step give the same delays."""
     agreement = axis.agreement_at(step)
     rule = agreement.consistency
-    age = agreement.age(step)
+    age = agreement.age_at(step)
     return delays.sample_delays(rule.delays, rule.max_staleness, axis, age)

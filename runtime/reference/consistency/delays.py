@@ -50,9 +50,9 @@ def sample_delays(delays: Delays, bound: int, axis: ReplicaAxis, age: int) -> li
     cdf = compute_cdf(delays, bound)
     samples = []
     for member in range(axis.num_members):
-        outer_rank = axis.outer_rank_of(member)
+        outer_rank = axis.get_outer_rank(member)
         seed = noise.derive_seed(Stream.DELAYS, axis.name, delays.seed, outer_rank)
-        [quantile] = noise.uniform(seed, age, axis.rank_of(member), 1)
+        [quantile] = noise.sample_uniform(seed, age, axis.get_rank(member), 1)
         # `cdf` has at most `bound` entries, so the index is already clipped.
         samples.append(int(np.searchsorted(cdf, quantile, side="right")))
     return samples

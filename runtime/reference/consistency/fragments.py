@@ -1,6 +1,6 @@
 """Partitions a model's parameters into fragments for Streaming DiLoCo.
 
-`local(fragments = P)` synchronizes one of P fragments at a time to spread communication
+`local(fragments = P)` exchanges one of P fragments at a time to spread communication
 over the period. The reference engine infers layers from the parameter paths and assigns
 them to fragments round-robin, so a layer is never split.
 """

@@ -1,6 +1,6 @@
 """NumPy reference for `hogwild(max_staleness = T)`: lock-free, inconsistent reads.
 
-A worker that reads shared parameters while others write them sees coordinates of
+A thread that reads shared parameters while others write them sees coordinates of
 different ages. To simulate this, member (model replica) i samples u_k uniformly from
 [0, 1) for every coordinate k at every step t:
 
@@ -40,15 +40,17 @@ def read_parameters(
         state: Engine state at step t, which holds the parameter history.
         params: x(t) for every member of the mesh, each of shape `[num_params]`.
     """
-    age = axis.agreement_at(state.step).age(state.step)
+    age = axis.agreement_at(state.step).age_at(state.step)
     shapes = vectors.get_layout(state.params[0]).shapes
     stale_params = []
     for member, history in enumerate(versions.get_histories(axis, state, params)):
-        rank, outer_rank = axis.rank_of(member), axis.outer_rank_of(member)
+        rank, outer_rank = axis.get_rank(member), axis.get_outer_rank(member)
         seed = noise.derive_seed(Stream.AGES, axis.name, axis.seed, outer_rank)
         # Sample leaf by leaf, to get the same bits as the compiled program.
         samples = [
-            noise.uniform(noise.fold_in(seed, index), age, rank, math.prod(shape))
+            noise.sample_uniform(
+                noise.fold_in(seed, index), age, rank, math.prod(shape)
+            )
             for index, shape in enumerate(shapes)
         ]
         quantiles = np.concatenate(samples).astype(history[0].dtype)

@@ -1,15 +1,15 @@
 """NumPy reference for `local(every = H)`: local SGD, DiLoCo and their relatives.
 
 The model replicas along a mesh axis (the members) take H optimizer steps independently
-and then synchronize. Each stores an anchor a_i, its parameters x_i after the previous
-sync or at the rule's first step. After every H-th optimizer update,
+between exchanges. Each stores an anchor a_i, its parameters x_i after the previous
+exchange or at the rule's first step. After every H-th optimizer update,
 
     d    = mean_i (a_i - x_i)
-    x_i <- outer_step(a_i, d)    see `reference.outer`
-    a_i <- x_i                   once all axes have synchronized
+    x_i <- outer_step(a_i, d)    see `outer.py`
+    a_i <- x_i                   once all axes have exchanged
 
 With H = 1, the outer step `average` and plain SGD, this equals `synchronous`.
-`reference.correction` has the per-step corrections for non-IID data.
+`correction.py` has the per-step corrections for non-IID data.
 """
 
 from typing import NamedTuple
@@ -17,9 +17,8 @@ from typing import NamedTuple
 import optax
 
 from diamond.dsl.vocabulary import AllReduce, Average, Local, NoCompression, Scaffold
-from diamond.runtime.reference import compute, exchange
-from diamond.runtime.reference.correction import update_drift
-from diamond.runtime.reference.outer import outer_step
+from diamond.runtime.reference import exchange, jax_ops
+from diamond.runtime.reference.consistency.outer import apply_outer_step
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import Vector
@@ -31,7 +30,7 @@ class LocalState(NamedTuple):
     All arrays have shape `[num_params]`.
 
     Attributes:
-        anchor: a_i, the parameters after the last sync.
+        anchor: a_i, the parameters after the last exchange.
         momentum: Momentum buffer of the outer optimizer.
         pending_mean: Mean delta d that is still in flight. None without a `delay`.
         snapshot: x_i at the time d was sent. None unless `progress = keep`.
@@ -57,10 +56,10 @@ def init(rule: Local, params: Vector) -> LocalState:
 
 
 def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Takes the outer step along `axis`, if a sync is due at this step.
+    """Takes the outer step along `axis`, if an exchange is due at this step.
 
-    The anchors stay unchanged until `finish`, because an outer axis may still change
-    the parameters in the same step.
+    The anchors stay unchanged until `finish_exchange`, because an outer axis may still
+    change the parameters in the same step.
     """
     agreement = axis.agreement_at(state.step)
     if not agreement.is_due(state.step):
@@ -68,7 +67,7 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     params = state.flat_params
     # Averaging the parameters directly is equivalent only if all anchors are equal.
     # Under a quorum, a late member has an older anchor.
-    if _is_plain_average(agreement, state.step) and not axis.has_quorum:
+    if _is_exact_average(agreement, state.step) and not axis.has_quorum:
         means, state = exchange.average_over(axis, state, params)
         return state.with_flat_params(means)
 
@@ -78,19 +77,22 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     mean_deltas, state = exchange.average_over(axis, state, deltas)
     for member, delta in enumerate(mean_deltas):
         old = rule_states[member]
-        # `anchor - delta` recovers the members' mean without a second exchange.
-        drift = update_drift(old.drift, params[member], old.anchor - delta, rule.every)
-        params[member], momentum = outer_step(
+        drift = old.drift
+        if drift is not None:
+            # This recovers the members' mean without a second exchange.
+            mean = old.anchor - delta
+            drift = drift + (params[member] - mean) / rule.every
+        params[member], momentum = apply_outer_step(
             rule.outer, axis.size, old.anchor, old.momentum, delta
         )
         rule_states[member] = old._replace(momentum=momentum, drift=drift)
     return state.with_rule_states(axis, rule_states).with_flat_params(params)
 
 
-def finish(
+def finish_exchange(
     axis: ReplicaAxis, state: ReferenceState, optimizer: optax.GradientTransformation
 ) -> ReferenceState:
-    """Moves the anchors after a sync, and applies the rule's `state` policy.
+    """Moves the anchors after an exchange, and applies the rule's `state` policy.
 
     The policy concerns the inner optimizer's state. `keep` leaves it unchanged,
     `average` averages its floating-point arrays without compression, and `reset`
@@ -110,13 +112,13 @@ def finish(
         opt_states = exchange.average_floats(axis, state.step, state.optimizer)
         return state._replace(optimizer=opt_states)
     if agreement.consistency.state == "reset":
-        init_optimizer = compute.cached_jit(optimizer.init)
+        init_optimizer = jax_ops.cached_jit(optimizer.init)
         return state._replace(optimizer=tuple(map(init_optimizer, state.params)))
     return state
 
 
-def _is_plain_average(agreement: Agreement, step: int) -> bool:
-    """Whether the sync reduces to an uncompressed mean of the parameters."""
+def _is_exact_average(agreement: Agreement, step: int) -> bool:
+    """Whether the exchange reduces to an uncompressed mean of the parameters."""
     term, rule = agreement.centralization, agreement.consistency
     is_average = rule.outer == Average() and rule.correction is None
     is_mean = isinstance(term, AllReduce) and term.reduce == "mean"

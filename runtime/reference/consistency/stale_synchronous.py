@@ -58,7 +58,7 @@ def exchange_gradients(
     """
     agreement = axis.agreement_at(state.step)
     rule = agreement.consistency
-    waits = sample_delays(rule.delays, rule.bound, axis, agreement.age(state.step))
+    waits = sample_delays(rule.delays, rule.bound, axis, agreement.age_at(state.step))
     messages, backlogs = [], []
     for backlog, grad, wait in zip(state.rule_states(axis), grads, waits, strict=True):
         pending = backlog.pending + grad

@@ -1,13 +1,13 @@
 """NumPy reference for Streaming DiLoCo: `local` with `fragments`, `delay` or `merge`.
 
-The model is split into P fragments. The model replicas (members) synchronize each
+The model is split into P fragments. The model replicas (members) exchange each
 fragment every H steps, staggered by H/P steps, and keep training for the D steps that
 the message is in flight. Restricted to one fragment, let x_i be the parameters of
-member i, a the anchor (the result of the previous sync), and A the `merge` weight:
+member i, a the anchor (the result of the previous exchange), and A the `merge` weight:
 
     on sending:     d    = mean_i (a - x_i)
                     s_i  = x_i
-    D steps later:  a   <- outer_step(a, d)            see `reference.outer`
+    D steps later:  a   <- outer_step(a, d)            see `outer.py`
                     x_i <- A x_i + (1 - A) a           by default
                     x_i <- x_i + (1 - A) (a - s_i)     if progress = keep
 
@@ -23,7 +23,7 @@ References:
 
 from diamond.runtime.reference import exchange, vectors
 from diamond.runtime.reference.consistency.fragments import assign_fragments
-from diamond.runtime.reference.outer import outer_step
+from diamond.runtime.reference.consistency.outer import apply_outer_step
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import LeafIndices, Vector
@@ -43,64 +43,73 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     agreement = axis.agreement_at(state.step)
     fragments = assign_fragments(state.params[0], agreement.num_fragments)
     send_step = state.step - agreement.consistency.delay
-    for fragment, leaves in enumerate(fragments):
-        if not leaves:  # The model has fewer layers than fragments.
+    for fragment_index, leaf_indices in enumerate(fragments):
+        if not leaf_indices:  # The model has fewer layers than fragments.
             continue
         # Send first, so that a fragment without a delay is merged in the same step.
-        if agreement.is_due(state.step, fragment):
-            state = _send(axis, state, fragment, leaves)
-        if send_step >= agreement.rule_start and agreement.is_due(send_step, fragment):
-            state = _merge(axis, state, leaves)
+        if agreement.is_due(state.step, fragment_index):
+            state = _send_fragment(axis, state, fragment_index, leaf_indices)
+        if send_step >= agreement.rule_start and agreement.is_due(
+            send_step, fragment_index
+        ):
+            state = _merge_fragment(axis, state, leaf_indices)
     return state
 
 
-def _send(
-    axis: ReplicaAxis, state: ReferenceState, fragment: int, leaves: LeafIndices
+def _send_fragment(
+    axis: ReplicaAxis,
+    state: ReferenceState,
+    fragment_index: int,
+    leaf_indices: LeafIndices,
 ) -> ReferenceState:
     """Averages a fragment's deltas and stores the mean, with any snapshot s_i."""
-    indices = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaves)
+    coords = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaf_indices)
     rule_states, params = state.rule_states(axis), state.flat_params
-    deltas = [(s.anchor - x)[indices] for s, x in zip(rule_states, params, strict=True)]
-    mean_deltas, state = exchange.average_over(axis, state, deltas, fragment, leaves)
+    deltas = [(s.anchor - x)[coords] for s, x in zip(rule_states, params, strict=True)]
+    mean_deltas, state = exchange.average_over(
+        axis, state, deltas, fragment_index, leaf_indices
+    )
     new_states = []
     for old, delta, x in zip(rule_states, mean_deltas, params, strict=True):
-        # Without a delay, the buffer only exists until `_merge` in the same step.
+        # Without a delay, the buffer only exists until the merge in the same step.
         pending = 0 * old.anchor if old.pending_mean is None else old.pending_mean
-        pending = _set_at(pending, indices, delta)
+        pending = _set_at(pending, coords, delta)
         snapshot = old.snapshot
         if snapshot is not None:
-            snapshot = _set_at(snapshot, indices, x[indices])
+            snapshot = _set_at(snapshot, coords, x[coords])
         new_states.append(old._replace(pending_mean=pending, snapshot=snapshot))
     return state.with_rule_states(axis, new_states)
 
 
-def _merge(
-    axis: ReplicaAxis, state: ReferenceState, leaves: LeafIndices
+def _merge_fragment(
+    axis: ReplicaAxis, state: ReferenceState, leaf_indices: LeafIndices
 ) -> ReferenceState:
     """Takes the outer step for a fragment and blends it into every member."""
     rule = axis.agreement_at(state.step).consistency
-    indices = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaves)
+    coords = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaf_indices)
     rule_states, params = list(state.rule_states(axis)), state.flat_params
     for member, (old, x) in enumerate(zip(rule_states, params, strict=True)):
-        anchor, momentum = old.anchor[indices], old.momentum[indices]
-        delta = old.pending_mean[indices]
-        anchor, momentum = outer_step(rule.outer, axis.size, anchor, momentum, delta)
+        anchor, momentum = old.anchor[coords], old.momentum[coords]
+        delta = old.pending_mean[coords]
+        anchor, momentum = apply_outer_step(
+            rule.outer, axis.size, anchor, momentum, delta
+        )
         if old.snapshot is None:
-            merged = rule.merge * x[indices] + (1 - rule.merge) * anchor
+            merged = rule.merge * x[coords] + (1 - rule.merge) * anchor
         else:
             # Preserve the local progress made while the message was in flight.
-            merged = x[indices] + (1 - rule.merge) * (anchor - old.snapshot[indices])
-        params[member] = _set_at(x, indices, merged)
+            merged = x[coords] + (1 - rule.merge) * (anchor - old.snapshot[coords])
+        params[member] = _set_at(x, coords, merged)
         rule_states[member] = old._replace(
-            anchor=_set_at(old.anchor, indices, anchor),
-            momentum=_set_at(old.momentum, indices, momentum),
+            anchor=_set_at(old.anchor, coords, anchor),
+            momentum=_set_at(old.momentum, coords, momentum),
             pending_mean=old.pending_mean if rule.delay else None,
         )
     return state.with_rule_states(axis, rule_states).with_flat_params(params)
 
 
-def _set_at(vector: Vector, indices: Vector, values: Vector) -> Vector:
-    """Returns the NumPy equivalent of `vector.at[indices].set(values)`."""
+def _set_at(vector: Vector, coords: Vector, values: Vector) -> Vector:
+    """Returns the NumPy equivalent of `vector.at[coords].set(values)`."""
     result = vector.copy()
-    result[indices] = values
+    result[coords] = values
     return result

@@ -30,7 +30,7 @@ def exchange_gradients(
     Returns:
         The averaged gradients, in the same order, and `state` with new codec states.
     """
-    if axis.stragglers:
+    if axis.num_stragglers:
         # Under gradient coding, several members compute each gradient, and only one of
         # them may count.
         return coded.decode_gradients(axis, state.step, grads), state

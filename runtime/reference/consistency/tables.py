@@ -24,10 +24,10 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.tables import check_implementations
 from diamond.dsl.vocabulary.traits import is_streaming
-from diamond.runtime.reference import correction
 from diamond.runtime.reference.centralization import gossip
 from diamond.runtime.reference.consistency import (
     asynchronous,
+    correction,
     elastic,
     hogwild,
     local,
@@ -66,8 +66,8 @@ class Rule(NamedTuple):
         exchange_gradients: Returns the exchanged gradients and the new engine state.
         correct_gradients: Adjusts gradients locally, just before the optimizer update.
         correct_parameters: Adjusts parameters locally, just after the update.
-        exchange_parameters: Synchronizes parameters between members.
-        finish: Runs once all axes have exchanged, e.g. to record the result.
+        exchange_parameters: Combines the parameters of the members.
+        finish_exchange: Runs once all axes have exchanged, e.g. to record the result.
         on_outer_move: Runs last, if an outer axis has changed the parameters.
     """
 
@@ -77,7 +77,7 @@ class Rule(NamedTuple):
     correct_gradients: VectorHook = lambda axis, state, grads: grads
     correct_parameters: StateHook = _keep_state
     exchange_parameters: StateHook = _keep_state
-    finish: FinishHook = lambda axis, state, optimizer: state
+    finish_exchange: FinishHook = lambda axis, state, optimizer: state
     on_outer_move: StateHook = _keep_state
 
 
@@ -94,7 +94,7 @@ RULES: dict[type, Rule] = {
     Local: Rule(
         local.init,
         exchange_parameters=local.exchange_parameters,
-        finish=local.finish,
+        finish_exchange=local.finish_exchange,
         correct_gradients=correction.correct_gradients,
         correct_parameters=correction.correct_parameters,
     ),
@@ -125,13 +125,8 @@ def get_rule(agreement: Agreement) -> Rule:
     return RULES[type(agreement.consistency)]
 
 
-def syncs_params(axis: ReplicaAxis, step: int) -> bool:
-    """Whether `axis` syncs parameters at `step` (if streaming, the last fragment)."""
+def is_param_exchange_due(axis: ReplicaAxis, step: int) -> bool:
+    """Whether `axis` exchanges parameters (if streaming, the last fragment)."""
     agreement = axis.agreement_at(step)
     exchanges_parameters = get_rule(agreement).exchange_parameters is not _keep_state
     return exchanges_parameters and agreement.is_due(step)
-
-
-def init(rule: Any, params: Vector) -> Any:
-    """Returns one member's initial state for `rule`, given its flat `params`."""
-    return RULES[type(rule)].init(rule, params)

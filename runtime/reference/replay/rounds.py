@@ -6,7 +6,7 @@ late, fail or join, so the result of a run depends on the round coordinator's de
 
     begun      All ranks start from the initial state.
     dealt      A round starts. Late and new ranks ("takers") adopt the state of the
-               "giver", and the listed ranks train up to the step of the next sync.
+               "giver", and the listed ranks train up to the step of the next exchange.
     exchanged  The m ranks present take that step as a scheme with m replicas would.
     met        The round is complete, and its losses are compared with the log.
 
@@ -27,10 +27,10 @@ from diamond.dsl.vocabulary.traits import VERSIONED_RULES
 from diamond.runtime.reference.batches import Batch, add_example_indices
 from diamond.runtime.reference.compression.blockwise import Residual
 from diamond.runtime.reference.compression.dgc import DgcState
-from diamond.runtime.reference.compute import set_schedule_step
 from diamond.runtime.reference.engine import ReferenceEngine
 from diamond.runtime.reference.phases import start_phases
 from diamond.runtime.reference.state import ReferenceState
+from diamond.runtime.reference.updates import set_schedule_step
 from diamond.runtime.reference.vectors import Tree, average
 
 Event = dict[str, Any]  # One line of `events.jsonl`.
@@ -66,7 +66,7 @@ class RoundsReplay:
         self._losses: dict[int, list[float]] = {}
         self.params: Tree = {}
 
-    def follow(self, events: Sequence[Event]) -> Iterator[list[list[float]]]:
+    def replay_events(self, events: Sequence[Event]) -> Iterator[list[list[float]]]:
         """Replays `events`, yielding each round's losses as `[participant][step]`."""
         for event in events:
             match event["event"]:
@@ -75,11 +75,9 @@ class RoundsReplay:
                 case "dealt":
                     self._begin_round(event)
                 case "exchanged":
-                    self._synchronize(tuple(event["places"]), event["clock"])
+                    self._exchange(tuple(event["places"]), event["clock"])
                 case "met":
-                    on_time = [r for r in event["places"] if r not in event["late"]]
-                    replicas = [x for r in on_time for x in self._states[r].params]
-                    self.params = jax.tree.map(lambda *xs: average(xs), *replicas)
+                    self._end_round(event)
                     yield [self._losses[rank] for rank in event["places"]]
 
     def _begin_round(self, event: Event) -> None:
@@ -101,61 +99,60 @@ class RoundsReplay:
             states[rank] = state._replace(optimizer=optimizer)
             self._pending_shards[rank] = list(shard_ids)
             self._losses[rank] = []
-        # Ranks do not communicate in these steps, so any rank can fill an absent slot.
-        sources = [rank if rank in ranks else ranks[0] for rank in self._all_ranks]
-        # If the round ends in a sync, its last step waits for the `exchanged` event.
+        # If the round ends in an exchange, its last step waits for that event.
         num_steps = len(event["lots"][0])
         for _ in range(num_steps - 1 if event["meets"] else num_steps):
-            self._step(self._all_ranks, [states[rank] for rank in sources], sources)
+            self._step(self._all_ranks, active_ranks=ranks)
 
-    def _synchronize(self, group: Ranks, sync_step: int) -> None:
-        """Takes step `sync_step`, in which the ranks in `group` exchange."""
-        engine = self._get_engine(self._all_ranks)
-        states = []
+    def _exchange(self, group: Ranks, exchange_step: int) -> None:
+        """Takes step `exchange_step`, in which the ranks in `group` exchange."""
+        axes, states = self._get_engine(self._all_ranks).axes, self._states
         for rank in group:
             # A late rank keeps its old state, but skips ahead to the group's step and
             # starts any scheduled phase that it missed.
-            state = self._states[rank]
-            for step in range(state.step, sync_step):
-                state = start_phases(engine.axes, state)._replace(step=step + 1)
-            states.append(state)
+            for step in range(states[rank].step, exchange_step):
+                states[rank] = start_phases(axes, states[rank])._replace(step=step + 1)
         if group == self._all_ranks:
-            self._step(group, states, group)
+            self._step(group, active_ranks=group)
             return
         # Residual shapes depend on the group size, so convert them there and back.
         reduced, full = self._init_ranks(group)[0], self._init_ranks(self._all_ranks)[0]
+        for rank in group:
+            states[rank] = _fold_residuals(states[rank], reduced, rank, len(group))
+        self._step(group, active_ranks=group)
         for i, rank in enumerate(group):
-            states[i] = _fold_residuals(states[i], reduced, rank, len(group))
-        self._step(group, states, group)
-        for i, rank in enumerate(group):
-            state = self._states[rank]
-            self._states[rank] = _fold_residuals(state, full, i, len(group))
+            states[rank] = _fold_residuals(states[rank], full, i, len(group))
 
-    def _step(
-        self, group: Ranks, states: Sequence[ReferenceState], sources: Sequence[int]
-    ) -> None:
-        """Takes one step and records each rank's new state and loss.
+    def _end_round(self, event: Event) -> None:
+        on_time = [self._states[r] for r in event["places"] if r not in event["late"]]
+        self.params = jax.tree.map(
+            lambda *xs: average(xs), *_join_ranks(on_time).params
+        )
+
+    def _step(self, group: Ranks, active_ranks: Sequence[int]) -> None:
+        """Takes one step and records each active rank's new state and loss.
 
         Args:
             group: Ranks that make up the outermost axis in this step.
-            states: Input state for each rank in `group`.
-            sources: The rank whose examples each rank in `group` trains on. If the two
-                differ, the slot is only a filler and its result is discarded.
+            active_ranks: The ranks of `group` that train. All of them in an exchange.
         """
         engine = self._get_engine(group)
+        # Ranks do not communicate between exchanges, so any rank can fill an absent
+        # slot. The filler's result is discarded.
+        sources = [rank if rank in active_ranks else active_ranks[0] for rank in group]
+        state = _join_ranks([self._states[rank] for rank in sources])
         shards = [self._read_shard(self._pending_shards[rank][0]) for rank in sources]
         rules = [rule for axis in engine.axes for rule in axis.rules]
         has_delays = any(isinstance(rule, VERSIONED_RULES) for rule in rules)
-        if states[0].variables and engine.axes[0].is_loose and not has_delays:
+        if state.variables and engine.axes[0].is_loose and not has_delays:
             # These islands compute their gradient before the group is decided, so
             # dropout depends on their rank in the full mesh.
-            for i, rank in enumerate(group):
-                shards[i] = add_example_indices(shards[i], rank)
+            shards = list(map(add_example_indices, shards, group))
         batch = {name: np.concatenate([s[name] for s in shards]) for name in shards[0]}
-        state, metrics = engine.step(_join_ranks(states), batch)
+        state, metrics = engine.step(state, batch)
         new_states = _split_ranks(state, len(group))
         for i, rank in enumerate(group):
-            if rank == sources[i]:
+            if rank in active_ranks:
                 self._states[rank] = new_states[i]
                 self._losses[rank].append(float(np.mean(metrics["loss"][i])))
                 del self._pending_shards[rank][0]
@@ -164,8 +161,9 @@ class RoundsReplay:
         """Returns the cached engine for a mesh of just `group`."""
         if group not in self._engines:
             task = self._task
-            if examples := task.site_examples:  # Empty unless data is partitioned.
-                task = task._replace(site_examples=tuple(examples[r] for r in group))
+            if task.site_examples:  # Empty unless data is partitioned.
+                examples = tuple(task.site_examples[rank] for rank in group)
+                task = task._replace(site_examples=examples)
             scheme = resize_members(self._scheme, len(group))
             self._engines[group] = ReferenceEngine(scheme, task)
         return self._engines[group]
@@ -230,7 +228,7 @@ def _copy_fields(
 
 
 def _fold_residuals(
-    state: ReferenceState, template: ReferenceState, chunk: int, group_size: int
+    state: ReferenceState, template: ReferenceState, chunk_index: int, group_size: int
 ) -> ReferenceState:
     """Converts one rank's block-codec residuals for a group of a different size.
 
@@ -241,7 +239,7 @@ def _fold_residuals(
     Args:
         state: State of one rank.
         template: A rank's initial state in the new group, with zero residuals.
-        chunk: Index of the chunk that the rank served in the old group.
+        chunk_index: The chunk that the rank served in the old group.
         group_size: m, the number of ranks in the reduced group.
     """
 
@@ -251,7 +249,7 @@ def _fold_residuals(
         # Extend and then truncate, since the new padding may be longer or shorter.
         worker = np.concatenate([old.worker, zeros.worker])
         if old.server is not None:
-            start = chunk * old.server.size
+            start = chunk_index * old.server.size
             worker[start : start + old.server.size] += group_size * old.server
         return Residual(worker[: zeros.worker.size], zeros.server)
 

@@ -16,18 +16,27 @@ import jax
 import numpy as np
 
 from diamond.compiler.step.task import Task
-from diamond.dsl.vocabulary import Replicas, Scheme, members
-from diamond.runtime.reference import compression, compute
+from diamond.dsl.vocabulary import (
+    AllReduce,
+    Asynchronous,
+    Hogwild,
+    Replicas,
+    Scheme,
+    StaleSynchronous,
+    members,
+)
+from diamond.runtime.reference import compression, jax_ops
 from diamond.runtime.reference.batches import Batch, add_example_indices
+from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.engine import ReferenceEngine
 from diamond.runtime.reference.replay.rounds import Event
 from diamond.runtime.reference.state import ReferenceState
-from diamond.runtime.reference.updates import apply_gradients
+from diamond.runtime.reference.updates import apply_gradients, set_schedule_step
 from diamond.runtime.reference.vectors import (
-    ExchangeContext,
     Tree,
     Vector,
     average,
+    flatten,
     get_layout,
     join_leaves,
     split_leaves,
@@ -38,7 +47,7 @@ class _Push(NamedTuple):
     """One worker's contribution to an update."""
 
     loss: float
-    gradient: Vector  # Shape [num_params], after compensation and weighting.
+    grad: Vector  # Shape [num_params], after compensation and weighting.
     # Non-parameter variables of the worker's replicas, before and after its pass.
     old_variables: tuple[Tree, ...]
     new_variables: tuple[Tree, ...]
@@ -56,18 +65,16 @@ class ServerReplay:
     def __init__(self, scheme: Scheme, task: Task, read_shard: Callable[[int], Batch]):
         self._replicas = members.find_outer_replicas(scheme)
         self._read_shard = read_shard
-        self._rule: Any = self._replicas.consistency
+        self._rule = self._replicas.consistency
         self._num_workers = scheme.mesh[0].size
         self._num_shards = members.count_batch_shards(scheme)
         is_stale = isinstance(self._rule, members.STALE_RULES)
         self._updates_per_step = self._num_workers if is_stale else 1
-        self._examples, self._seed = task.site_examples, scheme.train.seed
+        self._seed = scheme.train.seed
         # The engine simulates a single worker. This class applies the outermost axis's
         # rule and codec itself, and inner axes average exactly.
-        plain_scheme = members.replace_outer_replicas(
-            scheme, Replicas(self._replicas.axis)
-        )
-        self._engine = ReferenceEngine(members.resize_members(plain_scheme, 1), task)
+        scheme = members.replace_outer_replicas(scheme, Replicas(self._replicas.axis))
+        self._engine = ReferenceEngine(members.resize_members(scheme, 1), task)
         self._version = 0
         self._history = {0: self._engine.init(jax.random.key(self._seed))}
         self._residuals: dict[int, Any] = {}  # Keyed by worker process.
@@ -77,14 +84,16 @@ class ServerReplay:
         """The server's parameters after the last replayed update."""
         return self._history[self._version].params[0]
 
-    def follow(self, events: Sequence[Event]) -> Iterator[list[list[float]]]:
+    def replay_events(self, events: Sequence[Event]) -> Iterator[list[list[float]]]:
         """Replays `events`, yielding one `[loss]` per push for every server update.
 
         Raises:
             ValueError: If a logged push is staler than the rule allows.
         """
         # Index of the last event that reads each version, after which it is freed.
-        last_reads = {v: i for i, e in enumerate(events) for v in e.get("versions", ())}
+        last_reads: dict[int, int] = {}
+        for index, event in enumerate(events):
+            last_reads |= dict.fromkeys(event.get("versions", ()), index)
         pushes: dict[int, _Push] = {}
         # Accepted pushes per live rank. A newcomer starts level with the slowest.
         num_pushes: dict[int, int] = {}
@@ -114,14 +123,17 @@ class ServerReplay:
 
     def _check_staleness(self, event: Event, num_pushes: dict[int, int]) -> None:
         """Raises ValueError if a push exceeds the rule's `bound` or `max_staleness`."""
-        if hasattr(self._rule, "bound"):
+        if isinstance(self._rule, StaleSynchronous):
             # `stale_synchronous` limits a worker's lead over the slowest worker.
             staleness = num_pushes[event["place"]] - min(num_pushes.values())
             limit = self._rule.bound
         else:
             missed_updates = self._version - min(event["versions"])
             staleness = missed_updates // self._updates_per_step
-            limit = getattr(self._rule, "max_staleness", 0)
+            rule = self._rule
+            limit = (
+                rule.max_staleness if isinstance(rule, Asynchronous | Hogwild) else 0
+            )
         if staleness > limit:
             raise ValueError(
                 f"update {self._version} is {staleness} steps stale (limit: {limit})"
@@ -129,45 +141,50 @@ class ServerReplay:
 
     def _compute_push(self, event: Event) -> _Push:
         """Recomputes a logged push and updates the worker's residual."""
-        shard_id, worker = event["lot"], event["member"]
-        # Reassemble the parameters that the worker read. The leaves are spread over its
-        # pulls round-robin, and each pull may have seen a different version.
-        layout = get_layout(self.params)
+        shard_id = event["lot"]
         pulls = [self._history[version] for version in event["versions"]]
-        by_pull = [split_leaves(state.flat_params[0], layout) for state in pulls]
-        leaves = [by_pull[i % len(pulls)][i] for i in range(len(layout.paths))]
-        pulled = join_leaves(leaves)
+        pulled = _assemble_params(pulls)
         batch = self._read_shard(shard_id)
         if pulls[0].variables:
             batch = add_example_indices(batch, shard_id % self._num_shards)
         params = [pulled] * self._engine.num_members
         losses, grads, state = self._engine.compute_gradients(pulls[0], params, batch)
+        grad = self._compress(average(grads), event["member"], shard_id)
+        grad = self._compensate_staleness(grad, pulled, event["versions"][0])
+        term = self._replicas.centralization
+        if isinstance(term, AllReduce) and term.weights == "examples":
+            examples = self._engine.task.site_examples
+            grad = grad * (self._num_workers * examples[event["place"]] / sum(examples))
+        return _Push(float(np.mean(losses)), grad, pulls[0].variables, state.variables)
 
-        # Compress the gradient, with the shard id as the counter for rounding noise.
+    def _compress(self, grad: Vector, worker: int, shard_id: int) -> Vector:
+        """Returns a gradient as the server decodes it, and updates the residual."""
         codec: Any = self._replicas.compression
-        axis = self._replicas.axis
-        context = ExchangeContext(axis, layout.paths, shard_id, seed=self._seed)
+        layout = get_layout(self.params)
+        leaves = split_leaves(grad, layout)
+        # The shard id serves as the counter for rounding noise.
+        context = ExchangeContext(
+            self._replicas.axis, layout.paths, shard_id, seed=self._seed
+        )
         if worker not in self._residuals:
             self._residuals[worker] = compression.init_push(codec, leaves, 1, context)
-        grad_leaves = split_leaves(average(grads), layout)
         [decoded], self._residuals[worker] = compression.push(
-            codec, [grad_leaves], self._residuals[worker], context
+            codec, [leaves], self._residuals[worker], context
         )
-        grad = join_leaves(decoded)
+        return join_leaves(decoded)
 
-        # The server compensates for staleness and weights by the worker's data size.
-        compensation = getattr(self._rule, "compensation", "none")
-        if compensation == "damped":
-            staleness = (self._version - event["versions"][0]) / self._updates_per_step
-            grad = grad / max(staleness, 1)
-        elif compensation == "dc":
-            # DC-ASGD: a Taylor step, with grad * grad in place of the Hessian.
-            current = self._history[self._version].flat_params[0]
-            grad = grad + self._rule.strength * grad * grad * (current - pulled)
-        if getattr(self._replicas.centralization, "weights", "equal") == "examples":
-            num_examples = self._examples[event["place"]]
-            grad = grad * (self._num_workers * num_examples / sum(self._examples))
-        return _Push(float(np.mean(losses)), grad, pulls[0].variables, state.variables)
+    def _compensate_staleness(
+        self, grad: Vector, pulled: Vector, pulled_version: int
+    ) -> Vector:
+        """Corrects a gradient that was computed at the older parameters `pulled`."""
+        match self._rule:
+            case Asynchronous(compensation="damped"):
+                staleness = (self._version - pulled_version) / self._updates_per_step
+                grad = grad / max(staleness, 1)
+            case Asynchronous(compensation="dc", strength=strength):
+                # DC-ASGD: a Taylor step, with grad * grad in place of the Hessian.
+                grad = grad + strength * grad * grad * (flatten(self.params) - pulled)
+        return grad
 
     def _apply_pushes(self, pushes: Sequence[_Push]) -> ReferenceState:
         """Returns the server's next version, given the pushes of one update."""
@@ -175,8 +192,8 @@ class ServerReplay:
         weight = 1 / self._updates_per_step
         engine = self._engine
         step = self._version // self._updates_per_step
-        state = old._replace(optimizer=compute.set_schedule_step(old.optimizer, step))
-        grads = [average([push.gradient for push in pushes])] * engine.num_members
+        state = old._replace(optimizer=set_schedule_step(old.optimizer, step))
+        grads = [average([push.grad for push in pushes])] * engine.num_members
         state = apply_gradients(
             engine.scheme.train, engine.task.optimizer, engine.axes, state, grads
         )
@@ -187,7 +204,7 @@ class ServerReplay:
         def update_variable(current: Any, pulled: Any, *pushed: Any) -> Any:
             # Statistics move by `weight` towards the workers' mean. Integer counters
             # advance by one worker's increment.
-            if compute.is_floating(current):
+            if jax_ops.is_floating(current):
                 return current + weight * (average(pushed) - current)
             return current + (pushed[0] - pulled)
 
@@ -196,3 +213,10 @@ class ServerReplay:
             update_variable, old.variables, pushes[0].old_variables, *new_variables
         )
         return state._replace(variables=variables)
+
+
+def _assemble_params(pulls: Sequence[ReferenceState]) -> Vector:
+    """Returns the parameters that a worker read, given the version of each pull."""
+    # The leaves are spread over the pulls round-robin.
+    by_pull = [jax.tree.leaves(state.params[0]) for state in pulls]
+    return join_leaves([by_pull[i % len(pulls)][i] for i in range(len(by_pull[0]))])

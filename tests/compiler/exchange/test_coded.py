@@ -18,7 +18,8 @@ from diamond.runtime.data.open import open_data
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.reference.centralization.parameter_server import sample_stragglers
 from diamond.runtime.reference.coded import decode_gradients
-from diamond.runtime.reference.vectors import ExchangeContext, flatten
+from diamond.runtime.reference.context import ExchangeContext
+from diamond.runtime.reference.vectors import flatten
 from diamond.runtime.tasks.task import make_task
 
 # Plain SGD, since Adam would hide a wrong scale of the gradients.

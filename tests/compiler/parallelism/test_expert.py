@@ -346,7 +346,7 @@ def test_experts_are_cut_before_shards() -> None:
     axes = (MeshAxis("lane", 2, strategy=EXPERT), MeshAxis("host", 2, strategy=Zero()))
     [tensor] = shard_tensors([TensorSpec("up", shape, "float32", dims)], axes)
     assert tensor.cuts == (("lane",), ("host",))
-    cutter = ReplicaSharding(zero=2, experts=2, dims={"up": dims})
+    cutter = ReplicaSharding(zero_size=2, expert_size=2, dims={"up": dims})
     cuts = [cut for [cut] in cutter.slices_by_device(Layout(("up",), (shape,)))]
     found = [[(part.start, part.stop) for part in cut] for cut in cuts]
     assert found == [[(e, e + 4), (z, z + 3)] for e in (0, 4) for z in (0, 3)]

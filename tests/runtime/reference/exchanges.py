@@ -5,7 +5,7 @@ import dataclasses
 import numpy as np
 
 from diamond.runtime.reference import compression
-from diamond.runtime.reference.vectors import ExchangeContext
+from diamond.runtime.reference.context import ExchangeContext
 
 
 def paths_of(leaves):
@@ -31,8 +31,10 @@ class Exchange:
         self.states = compression.init(term, like, num, self.meeting)
 
     def __call__(self, values):
-        meeting = dataclasses.replace(self.meeting, count=self.count)
-        result, self.states = compression.mean(self.term, values, self.states, meeting)
+        meeting = dataclasses.replace(self.meeting, index=self.count)
+        result, self.states = compression.all_reduce(
+            self.term, values, self.states, meeting
+        )
         self.count += 1
         return result
 

@@ -79,7 +79,7 @@ def test_those_who_are_late_are_not_waited_for(backup):
     seen, last = bowls.steps(targets, 24), set()
     for count, at in enumerate(seen):
         seed = noise.derive_seed(noise.Stream.LATENESS, "axis0")
-        lots = [int(noise.bits(seed, count, i, 1)[0]) for i in range(4)]
+        lots = [int(noise.sample_bits(seed, count, i, 1)[0]) for i in range(4)]
         late = sorted(np.argsort(lots)[4 - backup :])
         assert at == pytest.approx([np.delete(targets, late).mean()] * 4)
         last |= set(late)
@@ -96,11 +96,11 @@ def test_the_late_keep_what_they_owe():
 def test_adasum_of_four_is_a_tree():
     rng = np.random.default_rng(0)
     values = [[rng.normal(size=(2, 3)), rng.normal(size=4)] for _ in range(4)]
-    got = adasum.combine(values)
+    got = adasum.reduce_pairwise(values)
     for leaf in range(2):
         a, b, c, d = (v[leaf] for v in values)
         close(got[leaf], _adasum(_adasum(a, b), _adasum(c, d)))
-    assert adasum.combine(values[:1]) == values[0]
+    assert adasum.reduce_pairwise(values[:1]) == values[0]
 
 
 def _adasum(a, b):

@@ -8,7 +8,7 @@ from diamond.runtime.reference import compression, noise
 from diamond.runtime.reference.compression import absmax, qsgd, sign
 from diamond.runtime.reference.compression.blockwise import BlockContext, Residual
 from diamond.runtime.reference.compression.tables import BLOCK_CODECS
-from diamond.runtime.reference.vectors import ExchangeContext
+from diamond.runtime.reference.context import ExchangeContext
 from tests.runtime.reference.exchanges import (
     Exchange,
     mean_once,
@@ -90,7 +90,9 @@ def test_workers_and_servers_draw_lots_of_their_own():
             qsgd.round_trip(
                 term,
                 p,
-                BlockContext(lambda n, m=m, c=count: noise.uniform(SEED, c, m, n)),
+                BlockContext(
+                    lambda n, m=m, c=count: noise.sample_uniform(SEED, c, m, n)
+                ),
             )
             for m, p in enumerate(padded)
         ]
@@ -101,7 +103,7 @@ def test_workers_and_servers_draw_lots_of_their_own():
                     term,
                     p,
                     BlockContext(
-                        lambda n, m=m, c=count: noise.uniform(SEED, c, 3 + m, n)
+                        lambda n, m=m, c=count: noise.sample_uniform(SEED, c, 3 + m, n)
                     ),
                 )
                 for m, p in enumerate(chunks)

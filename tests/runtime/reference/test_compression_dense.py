@@ -17,13 +17,18 @@ from diamond.dsl.vocabulary import (
     Ternary,
     TopK,
 )
-from diamond.runtime.reference.compression.uncompressed import are_compressed
+from diamond.runtime.reference.compression.leaf_selection import find_compressed_leaves
 from tests.runtime.reference.exchanges import Exchange, mean_once, members
 
 VECTOR_CODECS = [Cast, Int8, Int4, Qsgd]
 MATRICES = [Sign, OneBit, Ternary, TopK, RandomK, Dgc, PowerSgd, Gradiveq]
 SHAPES = [(), (9,), (33, 33), (3, 3, 121)]
 PATHS = ("a/scale", "a/b", "a/w", "c/w")
+
+
+def are_compressed(term, leaves, paths):
+    indices = find_compressed_leaves(term, leaves, paths)
+    return [i in indices for i in range(len(leaves))]
 
 
 @pytest.mark.parametrize("kind", VECTOR_CODECS + MATRICES)

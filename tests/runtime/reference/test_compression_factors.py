@@ -77,7 +77,7 @@ def test_a_member_keeps_what_its_own_projection_misses():
 def test_the_first_factor_is_drawn_for_the_leaf():
     exchange = Exchange(PowerSgd(rank=2), members(1, (3,), (12, 15))[0], 2, axis="pod")
     seed = noise.fold_in(noise.derive_seed(noise.Stream.FACTORS, "pod"), 1)
-    u = noise.uniform(seed, 0, 0, 30).astype(np.float64)
+    u = noise.sample_uniform(seed, 0, 0, 30).astype(np.float64)
     assert [memories[0] for memories in exchange.states] == [None, None]
     for memories in exchange.states:
         assert (memories[1].q == 2 * u.reshape(15, 2) - 1).all()
@@ -150,7 +150,7 @@ def test_a_basis_by_hand():
     first = np.array([[3.0, 1.0], [1.0, 1.0]])  # spread along the first place
     assert (exchange([[first]])[0] == first).all()
     memory = exchange.states[0][0]
-    assert memory.mean.tolist() == [2, 1]
+    assert memory.center.tolist() == [2, 1]
     assert np.abs(memory.basis).ravel().tolist() == [1, 0]
     assert exchange([[np.array([[5.0, 4.0], [0.0, 0.0]])]])[0].tolist() == [
         [5, 1],
@@ -163,8 +163,8 @@ def test_the_first_basis_is_drawn_and_orthonormal():
     term = Gradiveq(slice=6, keep=3)
     (memories,) = Exchange(term, [np.zeros((9, 9))], 1).states
     seed = noise.fold_in(noise.derive_seed(noise.Stream.BASES, "site"), 0)
-    u = noise.uniform(seed, 0, 0, 18).reshape(6, 3) * 2.0 - 1
+    u = noise.sample_uniform(seed, 0, 0, 18).reshape(6, 3) * 2.0 - 1
     basis = memories[0].basis
     assert basis.T @ basis == pytest.approx(np.eye(3))
     assert basis[:, 0] == pytest.approx(u[:, 0] / np.linalg.norm(u[:, 0]))
-    assert (memories[0].mean == 0).all()
+    assert (memories[0].center == 0).all()

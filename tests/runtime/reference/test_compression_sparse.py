@@ -8,8 +8,8 @@ from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression.leafwise import LeafContext
 from diamond.runtime.reference.compression.randomk import sample_indices
 from diamond.runtime.reference.compression.topk import count_selected, select_top_k
+from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.noise import Stream
-from diamond.runtime.reference.vectors import ExchangeContext
 from tests.runtime.reference.exchanges import (
     Exchange,
     mean_once,
@@ -83,7 +83,8 @@ def test_places_differ_and_each_is_as_likely(num, size):
 def test_places_by_hand():
     place = LeafContext(ExchangeContext("pod", (), 4), 1)
     words = [
-        int(word) for word in noise.bits(place.derive_seed(Stream.INDICES), 4, 0, 4)
+        int(word)
+        for word in noise.sample_bits(place.derive_seed(Stream.INDICES), 4, 0, 4)
     ]
     want = [(j * 3 + words[j] % 3 + words[3] % 10) % 10 for j in range(3)]
     assert sample_indices(place, 3, 10).tolist() == want

@@ -45,7 +45,7 @@ def test_clipping_is_about_the_spread_not_the_size():
 
 def test_values_cross_where_the_lot_is_below_their_share():
     v, u = np.array([0.5, 0.5, -0.5, 0.0]), np.array([0.2, 0.3, 0.2, 0.0])
-    assert ternary.encode(v, np.float64(2.0), u).tolist() == [1, 0, -1, 0]
+    assert ternary.ternarize(v, np.float64(2.0), u).tolist() == [1, 0, -1, 0]
 
 
 def test_members_draw_lots_of_their_own():

@@ -20,7 +20,7 @@ NARROW = {
 
 
 def draw(n, member=0):
-    return noise.uniform(5, 1, member, n)
+    return noise.sample_uniform(5, 1, member, n)
 
 
 def halves(n):

@@ -46,8 +46,8 @@ def test_members_agree_wherever_an_axis_has_just_met(scheme):
     state = engine.init(jax.random.key(0))
     for step in range(6):
         state, metrics = engine.step(state, tiny_batch(step))
-        assert metrics["loss"].shape == engine.sizes
-        x = members(state).reshape(*engine.sizes, -1)
+        assert metrics["loss"].shape == engine.axis_sizes
+        x = members(state).reshape(*engine.axis_sizes, -1)
         assert np.isfinite(x).all()
         met = [a for a in engine.axes if meets(a.agreement_at(step), step)]
         for axis in met:

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Average, Bmuf, Int8, Local, Nesterov, SlowMo
-from diamond.runtime.reference.outer import outer_step
+from diamond.runtime.reference.consistency.outer import apply_outer_step
 from tests.runtime.reference.runs import ADAM, On, Parabola, close, run
 
 pytestmark = pytest.mark.usefixtures("x64")
@@ -54,4 +54,4 @@ def test_without_momentum_all_are_average(outer):
 
 def test_average_leaves_momentum_alone():
     a, b, d = np.array([3.0]), np.array([7.0]), np.array([1.0])
-    assert outer_step(Average(), 2, a, b, d) == (2.0, 7.0)
+    assert apply_outer_step(Average(), 2, a, b, d) == (2.0, 7.0)

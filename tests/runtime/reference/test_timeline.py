@@ -74,7 +74,7 @@ def test_a_member_s_place_outside_is_row_major():
     mesh = (Axis("pod", 2), Axis("site", 3), Axis("host", 2))
     blocks = tuple(Replicas(axis.name) for axis in mesh)
     places = [
-        [axis.outer_rank_of(member) for member in range(12)]
+        [axis.get_outer_rank(member) for member in range(12)]
         for axis in make_replica_axes(Scheme("s", mesh=mesh, replicas=blocks))
     ]
     assert places[0] == [0] * 12

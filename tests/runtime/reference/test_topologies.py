@@ -27,7 +27,7 @@ def matrix(topology, size, number):
     w = np.zeros((size, size))
     for i, row in enumerate(make_mixing_rows(topology, size, number)):
         w[i, i] += row.self_weight
-        for peer, weight in row.peers:
+        for peer, weight in row.neighbors:
             w[i, peer] += weight
     return w
 
@@ -52,13 +52,13 @@ def test_after_enough_mixings_all_have_heard_all(topology):
 
 def test_one_member_hears_nobody():
     for topology in ("complete", "ring", "exponential", "hypercube", "pairs", "chain"):
-        assert [row.peers for row in make_mixing_rows(topology, 1, 3)] == [()]
+        assert [row.neighbors for row in make_mixing_rows(topology, 1, 3)] == [()]
 
 
 def test_peers_by_hand():
     def peers(topology, size, number):
         return [
-            [p for p, _ in row.peers]
+            [p for p, _ in row.neighbors]
             for row in make_mixing_rows(topology, size, number)
         ]
 
@@ -78,7 +78,9 @@ def test_peers_by_hand():
 def test_in_a_tournament_all_meet_all_once(size):
     met = []
     for number in range(size - 1):
-        opponent = [row.peers[0][0] for row in make_mixing_rows("pairs", size, number)]
+        opponent = [
+            row.neighbors[0][0] for row in make_mixing_rows("pairs", size, number)
+        ]
         assert [opponent[j] for j in opponent] == list(range(size))
         met += [(i, j) for i, j in enumerate(opponent) if i < j]
     assert sorted(met) == list(itertools.combinations(range(size), 2))

@@ -94,7 +94,7 @@ def test_drawn_delays_are_a_loop():
 
 def _delay(age, place):
     seed = noise.derive_seed(noise.Stream.DELAYS, "axis0", seed=5)
-    u = noise.uniform(seed, age, place, 1)[0]
+    u = noise.sample_uniform(seed, age, place, 1)[0]
     return sum(u >= threshold for threshold in (0.5, 0.75, 0.875))
 
 
@@ -124,7 +124,7 @@ def test_coordinates_are_of_steps_of_their_own():
 def _torn(seen, step, place):
     sizes = enumerate((5, 30, 3, 15))
     seeds = [(noise.fold_in(SEED, leaf), n) for leaf, n in sizes]
-    u = [noise.uniform(seed, step, place, n) for seed, n in seeds]
+    u = [noise.sample_uniform(seed, step, place, n) for seed, n in seeds]
     ages = (np.concatenate(u).astype(float) * 3).astype(int)
     back = [seen[max(step - d, 0)] for d in range(3)]
     return np.choose(ages, back)

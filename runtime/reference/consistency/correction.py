@@ -1,8 +1,9 @@
 """NumPy reference for the client-drift corrections of `local`: FedProx and SCAFFOLD.
 
-Under `local`, model replicas (members) train independently for H steps between syncs,
-and drift apart if their data is not identically distributed. Let x_i be the parameters
-of member i, g_i its gradient, and a_i its anchor, the parameters after the last sync.
+Under `local`, model replicas (members) train independently for H steps between
+exchanges, and drift apart if their data is not identically distributed. Let x_i be the
+parameters of member i, g_i its gradient, and a_i its anchor, the parameters after the
+last exchange.
 
 `proximal(mu)` pulls each member towards its anchor, and is a no-op for mu = 0:
 
@@ -11,7 +12,7 @@ of member i, g_i its gradient, and a_i its anchor, the parameters after the last
 `scaffold` subtracts an estimate h_i of the drift per step, which starts at 0:
 
     x_i <- x_i - h_i                       after every optimizer update
-    h_i <- h_i + (x_i - mean_j x_j) / H    just before every sync
+    h_i <- h_i + (x_i - mean_j x_j) / H    just before every exchange, in `local.py`
 
 h_i is in units of parameters rather than gradients. With plain SGD, this is equivalent
 to the paper's control variates.
@@ -31,7 +32,7 @@ from diamond.runtime.reference.vectors import Vector
 
 # Fails at import time if the language has a correction that is not handled here.
 check_implementations(
-    "correction", (Proximal, Scaffold), "runtime/reference/correction.py"
+    "correction", (Proximal, Scaffold), "runtime/reference/consistency/correction.py"
 )
 
 
@@ -53,17 +54,3 @@ def correct_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSta
         return state
     pairs = zip(state.flat_params, state.rule_states(axis), strict=True)
     return state.with_flat_params([x - rule_state.drift for x, rule_state in pairs])
-
-
-def update_drift(
-    drift: Vector | None, params: Vector, mean: Vector, period: int
-) -> Vector | None:
-    """Returns one member's new h_i at a sync, or None without SCAFFOLD.
-
-    Args:
-        drift: Current h_i, shape `[num_params]`, or None without SCAFFOLD.
-        params: The member's parameters just before the sync.
-        mean: Mean of `params` over the members.
-        period: Steps between syncs, H.
-    """
-    return None if drift is None else drift + (params - mean) / period

@@ -1,7 +1,7 @@
 """NumPy reference for the outer optimizers of `local`.
 
 Under `local`, N model replicas train independently from a common anchor a, their
-parameters after the last sync. At the next sync, an outer optimizer treats the mean
+parameters after the last exchange. At the next one, an outer optimizer treats the mean
 delta d = mean_i (a - x_i) as a gradient and computes new parameters x. Its momentum
 buffer b starts at 0.
 
@@ -33,7 +33,7 @@ from diamond.dsl.vocabulary import Average, Bmuf, Nesterov, SlowMo, Term
 from diamond.runtime.reference.vectors import Vector
 
 
-def outer_step(
+def apply_outer_step(
     outer: Term, num_replicas: int, anchor: Vector, buffer: Vector, delta: Vector
 ) -> tuple[Vector, Vector]:
     """Applies one update of an outer optimizer.
@@ -41,7 +41,7 @@ def outer_step(
     Args:
         outer: The optimizer's settings from the scheme.
         num_replicas: N, which sets BMUF's default momentum 1 - 1/N.
-        anchor: Flat parameters a after the last sync.
+        anchor: Flat parameters a after the last exchange.
         buffer: Momentum buffer b, shaped like `anchor`.
         delta: Mean delta d (old minus new), shaped like `anchor`.
 
@@ -54,7 +54,7 @@ def outer_step(
     Example:
         >>> import numpy as np
         >>> one = np.ones(1)
-        >>> outer_step(Nesterov(lr=0.5, momentum=0.5), 2, 4 * one, 2 * one, one)
+        >>> apply_outer_step(Nesterov(lr=0.5, momentum=0.5), 2, 4 * one, 2 * one, one)
         (array([3.]), array([2.]))
     """
     match outer:

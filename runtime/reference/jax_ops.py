@@ -7,8 +7,7 @@ once.
 """
 
 import functools
-import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -44,30 +43,6 @@ def jit_optimizer_step(optimizer: optax.GradientTransformation) -> Function:
         return optax.apply_updates(params, updates), opt_state
 
     return jax.jit(step)
-
-
-def set_schedule_step(opt_states: Any, step: int) -> Any:
-    """Moves every learning-rate schedule in a pytree of optax states to `step`.
-
-    Other counters, such as the one for Adam's bias correction, are unchanged.
-    """
-
-    def is_schedule(node: Any) -> bool:
-        return isinstance(node, optax.ScaleByScheduleState)
-
-    def set_count(node: Any) -> Any:
-        return type(node)(np.full_like(node.count, step)) if is_schedule(node) else node
-
-    return jax.tree.map(set_count, opt_states, is_leaf=is_schedule)
-
-
-def mean(arrays: Sequence[Any]) -> Any:
-    """Averages losses or gradients over equally sized parts of one replica's batch.
-
-    This divides after summing. Means over replicas use `vectors.average`, which rounds
-    differently.
-    """
-    return functools.reduce(operator.add, arrays) / len(arrays)
 
 
 def as_numpy(tree: Any) -> Any:

@@ -1,0 +1,36 @@
+"""What a reference codec knows about an exchange, besides the values to send.
+
+An exchange combines values over a group of members, the model replicas along one mesh
+axis. Codecs are pure functions, so whatever seeds their noise or schedules their
+warm-up is passed to them in an `ExchangeContext`.
+"""
+
+from dataclasses import dataclass
+
+from diamond.runtime.reference import noise
+from diamond.runtime.reference.noise import Stream
+
+
+@dataclass(frozen=True, slots=True)
+class ExchangeContext:
+    """Identifies one exchange within one group of members, mainly for seeding.
+
+    Attributes:
+        axis_name: Name of the mesh axis that the group spans.
+        paths: Path of each exchanged leaf, matched against a codec's `exclude`.
+        index: Number of exchanges since the codec's state was initialized.
+        b1: Adam's first-moment decay, used by `onebit`. None for other optimizers.
+        seed: The run's `train.seed`.
+        outer_rank: Row-major index of the group over the axes outside `axis_name`.
+    """
+
+    axis_name: str
+    paths: tuple[str, ...]
+    index: int
+    b1: float | None = None
+    seed: int = 0
+    outer_rank: int = 0
+
+    def derive_seed(self, stream: Stream) -> int:
+        """Returns this group's seed for a random stream."""
+        return noise.derive_seed(stream, self.axis_name, self.seed, self.outer_rank)
