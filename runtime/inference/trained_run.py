@@ -205,7 +205,9 @@ def build_model(
         model = config.make_module
     elif isinstance(config, Transformer):
         vocab_size = len(tensors["embed"])
-        model = make_module_factory(config, (config.context,), vocab_size, tokens=True)
+        model = make_module_factory(
+            config, (config.context,), vocab_size, has_tokens=True
+        )
     else:
         model = make_module_factory(config, input_shape, len(tensors["head.bias"]))
     return functionalize(model), unflatten_mapping(tensors, sep=".")

@@ -5,9 +5,9 @@ Each linear layer keeps its kernel W frozen and trains two small factors A and B
     y = x W + (alpha / rank) (x A) B
 
 A starts random and B starts at zero, so adding adapters does not change the model's
-output. Frozen parameters need no gradients, optimizer state or synchronization. Use
-`add_adapters` on the model, `train_adapters` on the optimizer, and `merge_adapters` to
-export plain weights.
+output. Frozen parameters need no gradients, optimizer state or communication. Use
+`add_adapters` on the model, `restrict_to_adapters` on the optimizer, and
+`merge_adapters` to export plain weights.
 
 Reference: E. Hu, Y. Shen, P. Wallis, Z. Allen-Zhu, Y. Li, S. Wang, L. Wang and W. Chen,
 "LoRA: low-rank adaptation of large language models", arXiv 2106.09685, 2021.
@@ -40,13 +40,13 @@ class Adapter(nnx.Module):
 
     def __init__(self, dense: Dense, config: Lora, key: jax.Array) -> None:
         dims = dense.kernel.get_metadata("dims")
-        num_input_dims = len(dense.inputs)
+        num_input_dims = len(dense.in_shape)
         self.scale = config.alpha / config.rank
-        std = 1 / math.sqrt(math.prod(dense.inputs))
-        shape = (*dense.inputs, config.rank)
+        std = 1 / math.sqrt(math.prod(dense.in_shape))
+        shape = (*dense.in_shape, config.rank)
         a = std * jax.random.normal(key, shape, jnp.float32)
         self.a = nnx.Param(a, dims=(*dims[:num_input_dims], "rank"))
-        b = jnp.zeros((config.rank, *dense.outputs), jnp.float32)
+        b = jnp.zeros((config.rank, *dense.out_shape), jnp.float32)
         self.b = nnx.Param(b, dims=("rank", *dims[num_input_dims:]))
 
     def __call__(
@@ -110,7 +110,7 @@ def _mask_adapters(params: Any) -> Any:
     return jax.tree.map_with_path(lambda path, _: key in path, params)
 
 
-def train_adapters(
+def restrict_to_adapters(
     optimizer: optax.GradientTransformation,
 ) -> optax.GradientTransformation:
     """Restricts an optimizer to the adapters. Other parameters get zero updates."""

@@ -26,7 +26,7 @@ from diamond.compiler.parallelism.layers.ring_attention import split_heads
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
-from diamond.runtime.models.layers import Dense, RmsNorm
+from diamond.runtime.models.layers import Dense, Dims, RmsNorm
 
 
 class Attention(nnx.Module):
@@ -43,49 +43,42 @@ class Attention(nnx.Module):
     """
 
     def __init__(self, config: Transformer, axes: ModelAxes = UNSHARDED) -> None:
-        width, heads = config.width, config.heads
-        head_dim = config.head_dim or width // heads
+        width, num_heads = config.width, config.heads
+        head_dim = config.head_dim or width // num_heads
         # A tuple is a static attribute, whereas NNX would treat an array as state.
         use_rope = config.positions == "rope"
-        self.freqs = tuple(rope_frequencies(config, head_dim)) if use_rope else None
-        self.sequence = axes.sequence
+        self.freqs = tuple(compute_rope_freqs(config, head_dim)) if use_rope else None
+        self.sequence_group = axes.sequence
         self.window = config.window
         std = 1 / math.sqrt(width)
         has_bias = config.bias != "none"
-        make_projection = partial(Dense, (width,), std=std, bias=has_bias, axes=axes)
-        kv_heads = config.kv_heads or heads
-        self.is_grouped = kv_heads != heads
+        make_dense = partial(Dense, (width,), std=std, use_bias=has_bias, axes=axes)
+        num_kv_heads = config.kv_heads or num_heads
+        self.is_grouped = num_kv_heads != num_heads
         if self.is_grouped:
-            local_heads = axes.local_size("heads", heads)
-            local_kv_heads = axes.local_size("kv_heads", kv_heads)
-            # Each device must hold the keys and values of all its queries.
-            is_aligned = local_heads * kv_heads == local_kv_heads * heads
-            if heads % kv_heads or not is_aligned:
-                raise ValueError(
-                    f"cannot divide {heads} query heads evenly among {kv_heads} "
-                    "key/value heads on every device"
-                )
-            self.q = make_projection((heads, head_dim), ("embed", "heads", "head_dim"))
+            _check_head_groups(num_heads, num_kv_heads, axes)
+            dims: Dims = ("embed", "heads", "head_dim")
+            self.q = make_dense((num_heads, head_dim), dims)
             dims = ("embed", "kv", "kv_heads", "head_dim")
-            self.kv = make_projection((2, kv_heads, head_dim), dims)
+            self.kv = make_dense((2, num_kv_heads, head_dim), dims)
         else:
             dims = ("embed", "qkv", "heads", "head_dim")
-            self.qkv = make_projection((3, heads, head_dim), dims)
+            self.qkv = make_dense((3, num_heads, head_dim), dims)
         self.out = Dense(
-            (heads, head_dim),
+            (num_heads, head_dim),
             (width,),
             ("heads", "head_dim", "embed"),
             # Scale down by the number of residual branches, two per block, as in GPT-2.
-            std=1 / math.sqrt(2 * config.layers * heads * head_dim),
-            bias=config.bias == "all",
+            std=1 / math.sqrt(2 * config.layers * num_heads * head_dim),
+            use_bias=config.bias == "all",
             axes=axes,
         )
         # All heads share the QK norm scales, so sharded heads give partial gradients.
-        is_sharded = axes.local_size("heads", heads) != heads
+        is_sharded = axes.local_size("heads", num_heads) != num_heads
         group = axes.tensor if is_sharded else None
-        norm = partial(RmsNorm, head_dim, eps=config.norm_eps, group=group)
-        self.q_norm = norm() if config.qk_norm else None
-        self.k_norm = norm() if config.qk_norm else None
+        make_norm = partial(RmsNorm, head_dim, eps=config.norm_eps, group=group)
+        self.q_norm = make_norm() if config.qk_norm else None
+        self.k_norm = make_norm() if config.qk_norm else None
 
     def __call__(self, x: jax.Array, documents: jax.Array | None = None) -> jax.Array:
         """Applies self-attention and returns an array shaped like `x`.
@@ -103,13 +96,25 @@ class Attention(nnx.Module):
         if self.q_norm is not None and self.k_norm is not None:
             q, k = self.q_norm(q), self.k_norm(k)
         if self.freqs is not None:
-            q = apply_rope(q, self.sequence, self.freqs)
-            k = apply_rope(k, self.sequence, self.freqs)
+            q = apply_rope(q, self.sequence_group, self.freqs)
+            k = apply_rope(k, self.sequence_group, self.freqs)
         attend = partial(causal_attention, window=self.window)
-        if self.sequence is not None:
+        if self.sequence_group is not None:
             assert documents is None, "rejected by `check_separator`"
-            return self.out(self.sequence.attend(q, k, v, attend))
+            return self.out(self.sequence_group.attend(q, k, v, attend))
         return self.out(attend(q, k, v, documents))
+
+
+def _check_head_groups(num_heads: int, num_kv_heads: int, axes: ModelAxes) -> None:
+    num_local_heads = axes.local_size("heads", num_heads)
+    num_local_kv_heads = axes.local_size("kv_heads", num_kv_heads)
+    # Each device must hold the keys and values of all its queries.
+    is_aligned = num_local_heads * num_kv_heads == num_local_kv_heads * num_heads
+    if num_heads % num_kv_heads or not is_aligned:
+        raise ValueError(
+            f"cannot divide {num_heads} query heads evenly among {num_kv_heads} "
+            "key/value heads on every device"
+        )
 
 
 def unstack(x: jax.Array, dim: int) -> list[jax.Array]:
@@ -163,7 +168,7 @@ def causal_attention(
     return jnp.swapaxes(output.reshape(len(q), -1, num_tokens, head_dim), 1, 2)
 
 
-def rope_frequencies(config: Transformer, head_dim: int) -> NDArray[np.float64]:
+def compute_rope_freqs(config: Transformer, head_dim: int) -> NDArray[np.float64]:
     """Returns the RoPE frequencies in radians per token, `[head_dim / 2]`.
 
     Args:
@@ -171,7 +176,8 @@ def rope_frequencies(config: Transformer, head_dim: int) -> NDArray[np.float64]:
         head_dim: Number of channels per head. Must be even.
 
     Example:
-        >>> rope_frequencies(Transformer(rope_theta=100.0), head_dim=4).tolist()
+        >>> config = Transformer(rope_theta=100.0)
+        >>> compute_rope_freqs(config, head_dim=4).tolist()
         [1.0, 0.1]
     """
     freqs = config.rope_theta ** (-np.arange(0, head_dim, 2) / head_dim)
@@ -189,23 +195,23 @@ def rope_frequencies(config: Transformer, head_dim: int) -> NDArray[np.float64]:
 
 
 def apply_rope(
-    x: jax.Array, sequence: SequenceGroup | None, freqs: Sequence[float]
+    x: jax.Array, sequence_group: SequenceGroup | None, freqs: Sequence[float]
 ) -> jax.Array:
     """Rotates the channel pairs `(i, i + head_dim / 2)` by position-dependent angles.
 
     Args:
         x: Queries or keys, `[examples, local_tokens, heads, head_dim]`.
-        sequence: Devices that split the tokens, or None if `x` is the full sequence.
-        freqs: Frequencies from `rope_frequencies`.
+        sequence_group: Devices that split the tokens, or None if `x` has them all.
+        freqs: Frequencies from `compute_rope_freqs`.
     """
-    num_tokens = x.shape[1] * (sequence.size if sequence else 1)
+    num_tokens = x.shape[1] * (sequence_group.size if sequence_group else 1)
     # NumPy computes the `[tokens, 1, head_dim / 2]` table in fp64 at trace time.
     angles = (np.arange(num_tokens)[:, None] * np.asarray(freqs))[:, None, :]
     x32 = widen_to_fp32(x)
     cos = jnp.asarray(np.cos(angles), x32.dtype)
     sin = jnp.asarray(np.sin(angles), x32.dtype)
-    if sequence is not None:
-        cos, sin = sequence.select_local(cos), sequence.select_local(sin)
+    if sequence_group is not None:
+        cos, sin = sequence_group.select_local(cos), sequence_group.select_local(sin)
     a, b = jnp.split(x32, 2, axis=-1)
     rotated = jnp.concatenate([a * cos - b * sin, a * sin + b * cos], axis=-1)
     return rotated.astype(x.dtype)

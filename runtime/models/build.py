@@ -2,25 +2,20 @@
 
 A training scheme specifies only the architecture, e.g. `mlp(width = 64)`. Input and
 output sizes come from the dataset, and the local shard sizes from the mesh.
-`make_module_factory` combines the three and rejects mismatches. The `apply_*` functions
-let losses treat dense and mixture-of-experts models uniformly.
+`make_module_factory` combines the three and rejects mismatches.
 """
 
 import math
-from collections.abc import Callable
-from functools import partial
 
-import jax
 from flax import nnx
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
-from diamond.compiler.step.task import Params, TokenGroups
 from diamond.dsl.vocabulary.models import ConvNet, Lora, Mlp, Model, ResNet, Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.models.adapters import add_adapters
 from diamond.runtime.models.convnet import ConvNetModule
-from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
+from diamond.runtime.models.functional import ModuleFactory
 from diamond.runtime.models.layers import init_weights
 from diamond.runtime.models.mixture import MixtureModule
 from diamond.runtime.models.mlp import MlpModule
@@ -33,9 +28,9 @@ Shape = tuple[int, ...]
 def make_module_factory(
     config: Model,
     input_shape: Shape,
-    outputs: int,
+    num_outputs: int,
     *,
-    tokens: bool = False,
+    has_tokens: bool = False,
     axes: ModelAxes = UNSHARDED,
     remat: str = "none",
     experts: Expert | None = None,
@@ -47,8 +42,8 @@ def make_module_factory(
     Args:
         config: Architecture and hyperparameters.
         input_shape: Shape of one example, without the batch dim.
-        outputs: Number of classes, vocabulary entries or regression targets.
-        tokens: Whether an example is a token sequence with one target per token.
+        num_outputs: Number of classes, vocabulary entries or regression targets.
+        has_tokens: Whether an example is a token sequence with one target per token.
         axes: Device groups that shard the layers. The module holds one device's shards.
         remat: Rematerialization of transformer blocks, as in `Train.remat`.
         experts: If set, replaces feed-forward layers with mixtures of experts.
@@ -65,50 +60,53 @@ def make_module_factory(
         >>> make(nnx.Rngs(0)).head.kernel.shape
         (16, 10)
     """
-    name = term_name(config)
-
-    def make_factory(
-        construct: Callable[[], nnx.Module], adapt: Lora | None = None
-    ) -> ModuleFactory:
-        """Extends a constructor with weight initialization and optional adapters."""
-        # Adapters take their key last, so they do not change the base weights.
-        return lambda rngs: add_adapters(init_weights(construct(), rngs), adapt, rngs)
-
     if isinstance(config, Transformer):
-        _check_transformer(config, input_shape, tokens)
-        if axes.features is not None:
-            raise ValueError(f"the tokens of `{name}` have no columns to shard")
-        if experts is not None:
-            moe = partial(MixtureModule, config, experts, outputs, axes, remat=remat)
-            return make_factory(moe)
-        dense = partial(
-            TransformerModule, config, outputs, axes, remat=remat, separator=separator
-        )
-        return make_factory(dense, adapt)
-
-    if experts is not None:
+        _check_transformer(config, input_shape, has_tokens, axes)
+    elif experts is not None:
         raise ValueError("`expert` needs the feed-forward layers of a `transformer`")
-    if remat != "none":
+    elif remat != "none":
         raise ValueError(f"`remat = {remat}` needs the blocks of a `transformer`")
-    if tokens:
+    elif has_tokens:
         raise ValueError("token data requires a `transformer` model")
-    if isinstance(config, Mlp):
-        mlp = partial(MlpModule, config, math.prod(input_shape), outputs, axes)
-        return make_factory(mlp, adapt)
+    elif isinstance(config, ConvNet | ResNet):
+        _check_image_model(config, input_shape, axes)
 
-    assert isinstance(config, ConvNet | ResNet)
-    if axes != UNSHARDED:
-        raise ValueError(f"the layers of `{name}` cannot be sharded over devices")
-    height, width, channels = _get_image_shape(config, input_shape)
-    if isinstance(config, ResNet):
-        return make_factory(partial(ResNetModule, config, channels, outputs))
-    image_shape = (height, width, channels)
-    return make_factory(partial(ConvNetModule, config, image_shape, outputs))
+    def make_module(rngs: nnx.Rngs) -> nnx.Module:
+        module: nnx.Module
+        match config:
+            case Transformer() if experts is not None:
+                module = MixtureModule(config, experts, num_outputs, axes, remat=remat)
+            case Transformer():
+                module = TransformerModule(
+                    config, num_outputs, axes, remat=remat, separator=separator
+                )
+            case Mlp():
+                module = MlpModule(config, math.prod(input_shape), num_outputs, axes)
+            case ConvNet():
+                module = ConvNetModule(
+                    config, _add_channel_dim(input_shape), num_outputs
+                )
+            case ResNet():
+                _, _, in_channels = _add_channel_dim(input_shape)
+                module = ResNetModule(config, in_channels, num_outputs)
+            case _:
+                raise NotImplementedError(f"no module for `{term_name(config)}`")
+        # Adapters take their key last, so they do not change the base weights.
+        return add_adapters(init_weights(module, rngs), adapt, rngs)
+
+    return make_module
 
 
-def _check_transformer(config: Transformer, input_shape: Shape, tokens: bool) -> None:
-    """Rejects non-token data, invalid head sizes and overlong sequences."""
-    if not tokens:
+def _add_channel_dim(image_shape: Shape) -> Shape:
+    """Returns `(height, width, channels)`, with one channel if that dim is missing."""
+    return image_shape if len(image_shape) == 3 else (*image_shape, 1)
+
+
+def _check_transformer(
+    config: Transformer, input_shape: Shape, has_tokens: bool, axes: ModelAxes
+) -> None:
+    """Rejects non-token data, invalid head sizes, long sequences and a feature axis."""
+    if not has_tokens:
         raise ValueError(
             "`transformer` expects token sequences with one target per token, such as "
             f"`text`, but the examples have shape {input_shape}"
@@ -127,65 +125,24 @@ def _check_transformer(config: Transformer, input_shape: Shape, tokens: bool) ->
             f"`context` of `transformer` is {config.context}, but the examples have "
             f"{input_shape[0]} tokens"
         )
+    if axes.features is not None:
+        raise ValueError("the tokens of `transformer` have no columns to shard")
 
 
-def _get_image_shape(config: ConvNet | ResNet, shape: Shape) -> tuple[int, int, int]:
-    """Validates an image shape and returns `(height, width, channels)`."""
+def _check_image_model(config: ConvNet | ResNet, shape: Shape, axes: ModelAxes) -> None:
+    """Rejects sharded layers, and examples that are not large enough images."""
+    name = term_name(config)
+    if axes != UNSHARDED:
+        raise ValueError(f"the layers of `{name}` cannot be sharded over devices")
     if len(shape) not in (2, 3):
         raise ValueError(
-            f"`{term_name(config)}` expects images of shape [height, width] or "
+            f"`{name}` expects images of shape [height, width] or "
             f"[height, width, channels], but the examples have shape {shape}"
         )
     height, width = shape[:2]
-    channels = shape[2] if len(shape) == 3 else 1
     # Each stage halves the resolution, rounding down.
     if isinstance(config, ConvNet) and min(height, width) < 2**config.stages:
         raise ValueError(
             f"`stages = {config.stages}` of `convnet` is too many for an image of "
             f"{height} x {width}: each stage halves the resolution"
         )
-    return height, width, channels
-
-
-def apply_with_penalty(
-    model: FunctionalModule,
-    params: Params,
-    x: jax.Array,
-    groups: TokenGroups | None = None,
-) -> tuple[jax.Array, jax.Array | None]:
-    """Applies a model and returns its outputs and auxiliary loss.
-
-    Args:
-        model: A functionalized module.
-        params: Parameters of `model`.
-        x: A batch of inputs.
-        groups: Token positions to route separately (see `Mixture.route_groups`), or
-            None to route all tokens together.
-
-    Returns:
-        The outputs, and the weighted load-balancing loss to add to the mean loss. The
-        latter is None unless the model is a mixture of experts.
-    """
-    module = model.merge(params)
-    x = model.cast_inputs(x)
-    if not isinstance(module, MixtureModule):
-        return module(x), None
-    outputs, routing = module.apply_with_routing(x, groups)
-    return outputs, module.experts.balance * routing.imbalance
-
-
-def apply_with_metrics(
-    model: FunctionalModule, params: Params, x: jax.Array
-) -> tuple[jax.Array, dict[str, jax.Array]]:
-    """Applies a model for evaluation and returns its outputs and per-example metrics.
-
-    A mixture of experts reports `dropped`, the fraction of routing choices that
-    exceeded expert capacity. Other models report no metrics.
-    """
-    module = model.merge(params)
-    x = model.cast_inputs(x)
-    if not isinstance(module, MixtureModule):
-        return module(x), {}
-    # Route examples separately, so that results do not depend on the rest of the batch.
-    outputs, routing = jax.vmap(lambda row: module.apply_with_routing(row[None]))(x)
-    return outputs[:, 0], {"dropped": routing.dropped[:, 0]}

@@ -24,9 +24,9 @@ class Conv(nnx.Module):
     Args:
         in_channels: Number of input channels.
         out_channels: Number of output channels.
-        size: Height and width of the kernel. Must be odd.
+        kernel_size: Height and width of the kernel. Must be odd.
         stride: Downsampling factor. The output resolution is rounded up.
-        bias: Whether to add a per-channel bias.
+        use_bias: Whether to add a per-channel bias.
     """
 
     def __init__(
@@ -34,26 +34,28 @@ class Conv(nnx.Module):
         in_channels: int,
         out_channels: int,
         *,
-        size: int = 3,
+        kernel_size: int = 3,
         stride: int = 1,
-        bias: bool = True,
+        use_bias: bool = True,
     ) -> None:
         dims = ("kernel_height", "kernel_width", "channels_in", "channels_out")
-        std = math.sqrt(2 / (size * size * in_channels))  # He initialization.
-        self.size = size
+        std = math.sqrt(2 / (kernel_size**2 * in_channels))  # He initialization.
+        self.kernel_size = kernel_size
         self.stride = stride
-        shape = (size, size, in_channels, out_channels)
-        self.kernel = layers.normal_param(shape, std, dims)
-        self.bias = layers.constant_param(shape[3:], 0.0, dims[3:]) if bias else None
+        shape = (kernel_size, kernel_size, in_channels, out_channels)
+        self.kernel = layers.make_normal_param(shape, std, dims)
+        self.bias = (
+            layers.make_constant_param(shape[3:], 0.0, dims[3:]) if use_bias else None
+        )
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[batch, h, w, in]` to `[batch, h/stride, w/stride, out]`."""
         _, height, width, _ = x.shape
-        padding = self.size // 2
+        padding = self.kernel_size // 2
         padded = jnp.pad(x, ((0, 0), (padding, padding), (padding, padding), (0, 0)))
         patches = [
             padded[:, i : i + height : self.stride, j : j + width : self.stride]
-            for i, j in itertools.product(range(self.size), repeat=2)
+            for i, j in itertools.product(range(self.kernel_size), repeat=2)
         ]
         # The last dim is ordered (row, column, channel), like the flattened kernel.
         stacked = jnp.concatenate(patches, axis=-1)
@@ -76,15 +78,17 @@ class ConvNetModule(nnx.Module):
     """
 
     def __init__(
-        self, config: ConvNet, image_shape: tuple[int, int, int], num_outputs: int
+        self, config: ConvNet, image_shape: tuple[int, ...], num_outputs: int
     ) -> None:
-        height, width, channels = image_shape
+        height, width, in_channels = image_shape
         stage_channels = [config.channels * 2**i for i in range(config.stages)]
-        all_channels = [channels, *stage_channels]
-        pairs = itertools.pairwise(all_channels)
+        all_channels = [in_channels, *stage_channels]
         has_norm = config.norm != "none"
         # A normalization layer supplies the bias, if there is one.
-        self.stages = nnx.List(Conv(a, b, bias=not has_norm) for a, b in pairs)
+        self.stages = nnx.List(
+            Conv(*channels, use_bias=not has_norm)
+            for channels in itertools.pairwise(all_channels)
+        )
         self.norms = layers.make_channel_norms(config.norm, stage_channels)
         downscale = 2**config.stages
         fan_in = (height // downscale) * (width // downscale) * all_channels[-1]
@@ -111,8 +115,8 @@ class ConvNetModule(nnx.Module):
 
 def _max_pool(x: jax.Array) -> jax.Array:
     """Applies 2 x 2 max pooling, dropping the last row or column of an odd size."""
-    examples, height, width, channels = x.shape
+    _, height, width, num_channels = x.shape
     height, width = height // 2, width // 2
     cropped = x[:, : 2 * height, : 2 * width]
-    windows = cropped.reshape(examples, height, 2, width, 2, channels)
+    windows = cropped.reshape(len(x), height, 2, width, 2, num_channels)
     return jnp.max(windows, axis=(2, 4))

@@ -39,7 +39,6 @@ class FunctionalModule(NamedTuple):
 
     Attributes:
         init: Maps a PRNG key to initial parameters.
-        apply: Maps `(params, *inputs)` to the module's outputs.
         merge: Rebuilds the module from `params`, in evaluation mode. Variables are read
             from the same dict if present, and keep their initial values otherwise.
         export: Converts `params` to the form `nnx.update` accepts, in which list
@@ -53,13 +52,16 @@ class FunctionalModule(NamedTuple):
     """
 
     init: Callable[[jax.Array], Params]
-    apply: Callable[..., Any]
     merge: Callable[[Params], Any]
     export: Callable[[Params], Any]
     dims: Any
     dtypes: dict[str, Any]
     cast_inputs: Callable[[Any], Any] = lambda x: x
     variables: VariableFunctions | None = None
+
+    def apply(self, params: Params, *inputs: Any) -> Any:
+        """Calls the module in evaluation mode."""
+        return self.merge(params)(*self.cast_inputs(inputs))
 
 
 def functionalize(model: nnx.Module | ModuleFactory) -> FunctionalModule:
@@ -84,15 +86,15 @@ def functionalize(model: nnx.Module | ModuleFactory) -> FunctionalModule:
         (4, 3)
     """
     if isinstance(model, nnx.Module):
-        parts = _split(model)
+        template = _split_module(model)
         # Return copies, because a training step donates the buffers of its parameters.
-        return _make_functional(parts, lambda key: _copy_parts(parts))
+        return _make_functional(template, lambda key: _copy_state(template))
     factory = _with_positional_rngs(model)
     # Avoid materializing the parameters here: they may not fit on one device.
-    template = _split_abstract(factory)
-    if template is None:
-        template = _split(factory(nnx.Rngs(0)))
-    module = _make_functional(template, lambda key: _split(factory(nnx.Rngs(key))))
+    template = _split_abstract(factory) or _split_module(factory(nnx.Rngs(0)))
+    module = _make_functional(
+        template, lambda key: _split_module(factory(nnx.Rngs(key)))
+    )
     # Checks, planning and compilation all trace `init`. With jit they share one trace
     # instead of each running the module's constructor.
     return module._replace(init=jax.jit(module.init, inline=True))
@@ -132,12 +134,6 @@ def with_precision(model: FunctionalModule, precision: str) -> FunctionalModule:
     if precision != "bf16":
         return model
 
-    def merge(params: Params) -> Any:
-        return model.merge(round_to_bf16(params))
-
-    def apply(params: Params, *inputs: Any) -> Any:
-        return merge(params)(*round_to_bf16(inputs))
-
     variables = model.variables
     if variables is not None:
         # In training only the parameters are rounded, not the running statistics.
@@ -146,7 +142,9 @@ def with_precision(model: FunctionalModule, precision: str) -> FunctionalModule:
             merge=lambda params, *rest: merge_unrounded(round_to_bf16(params), *rest)
         )
     return model._replace(
-        merge=merge, apply=apply, cast_inputs=round_to_bf16, variables=variables
+        merge=lambda params: model.merge(round_to_bf16(params)),
+        cast_inputs=round_to_bf16,
+        variables=variables,
     )
 
 
@@ -155,7 +153,7 @@ def call_in_training(
     params: Params,
     variables: Params | None,
     batch: Batch,
-    axes: tuple[str, ...],
+    statistics_axes: tuple[str, ...],
     call: Callable[[Any], Any],
 ) -> tuple[Any, Params | None]:
     """Runs `call` on a rebuilt submodule and captures its variable updates.
@@ -166,7 +164,7 @@ def call_in_training(
         variables: Variables of the submodule. Other entries are passed through. None
             selects evaluation mode, and is also used for stateless models.
         batch: The current microbatch, whose `EXAMPLE_INDICES` entry seeds dropout.
-        axes: Mesh axes over which batch statistics are pooled.
+        statistics_axes: Mesh axes over which batch statistics are pooled.
         call: Function of the NNX module.
 
     Returns:
@@ -175,7 +173,9 @@ def call_in_training(
     if variables is None or submodule.variables is None:
         return call(submodule.merge(params)), variables
     example_indices = batch[EXAMPLE_INDICES]
-    module = submodule.variables.merge(params, variables, example_indices, axes)
+    module = submodule.variables.merge(
+        params, variables, example_indices, statistics_axes
+    )
     result = call(module)
     return result, {**variables, **submodule.variables.read(module, variables)}
 
@@ -186,15 +186,7 @@ def _with_positional_rngs(factory: Callable[..., nnx.Module]) -> ModuleFactory:
     Raises:
         ValueError: If the factory requires arguments besides `rngs`.
     """
-    is_class = isinstance(factory, type)
-    # Inspecting a module class directly would give the signature of NNX's metaclass.
-    function = getattr(factory, "__init__") if is_class else factory  # noqa: B009
-    try:
-        arguments = list(inspect.signature(function).parameters.values())
-    except (TypeError, ValueError):  # Some C callables have no signature.
-        arguments = []
-    if is_class:
-        arguments = arguments[1:]  # Skip `self`.
+    arguments = _list_arguments(factory)
     has_rngs_keyword = any(
         arg.name == "rngs" and arg.kind in (arg.POSITIONAL_OR_KEYWORD, arg.KEYWORD_ONLY)
         for arg in arguments
@@ -213,13 +205,25 @@ def _with_positional_rngs(factory: Callable[..., nnx.Module]) -> ModuleFactory:
             f"`lambda rngs: {name}(..., rngs=rngs)` instead"
         )
 
-    def make(rngs: nnx.Rngs) -> nnx.Module:
+    def make_module(rngs: nnx.Rngs) -> nnx.Module:
         # Flax would otherwise shard annotated parameters on creation, which fails
         # without an active mesh.
         with nnx.use_eager_sharding(False):
             return factory(rngs=rngs) if has_rngs_keyword else factory(rngs)
 
-    return make
+    return make_module
+
+
+def _list_arguments(factory: Any) -> list[inspect.Parameter]:
+    """Returns the arguments of a function, or of a constructor without `self`."""
+    is_class = isinstance(factory, type)
+    try:
+        # Inspecting a module class itself would give the signature of NNX's metaclass.
+        signature = inspect.signature(factory.__init__ if is_class else factory)
+    except (TypeError, ValueError):  # Some C callables have no signature.
+        return []
+    arguments = list(signature.parameters.values())
+    return arguments[1:] if is_class else arguments
 
 
 class _SplitModule(NamedTuple):
@@ -230,31 +234,31 @@ class _SplitModule(NamedTuple):
         params: NNX state of the parameters, possibly abstract.
         variables: NNX state of all other variables.
         constants: NNX state of the arrays outside any variable.
-        statistics: Paths of the variables that are `nnx.BatchNorm` running averages.
+        statistic_paths: The variables that are `nnx.BatchNorm` running averages.
     """
 
     graph: Any
     params: Any
     variables: Any
     constants: Any
-    statistics: frozenset[Path]
+    statistic_paths: frozenset[Path]
 
 
-def _split(module: nnx.Module) -> _SplitModule:
-    parts: Any = nnx.split(module, nnx.Param, nnx.Variable, ...)
-    graph, params, variables, constants = parts
-    statistics = [
+def _split_module(module: nnx.Module) -> _SplitModule:
+    states: Any = nnx.split(module, nnx.Param, nnx.Variable, ...)
+    graph, params, variables, constants = states
+    statistic_paths = [
         (*path, name)
         for path, node in nnx.iter_graph(module)
         if isinstance(node, nnx.BatchNorm)
         for name in ("mean", "var")
     ]
-    return _SplitModule(graph, params, variables, constants, frozenset(statistics))
+    return _SplitModule(graph, params, variables, constants, frozenset(statistic_paths))
 
 
-def _copy_parts(parts: _SplitModule) -> _SplitModule:
-    params, variables = jax.tree.map(jnp.copy, (parts.params, parts.variables))
-    return parts._replace(params=params, variables=variables)
+def _copy_state(template: _SplitModule) -> _SplitModule:
+    params, variables = jax.tree.map(jnp.copy, (template.params, template.variables))
+    return template._replace(params=params, variables=variables)
 
 
 def _split_abstract(factory: ModuleFactory) -> _SplitModule | None:
@@ -263,38 +267,40 @@ def _split_abstract(factory: ModuleFactory) -> _SplitModule | None:
     Returns None if the module holds plain arrays. Their concrete values are needed, and
     NNX would treat them as static attributes during tracing.
     """
-    # `eval_shape` returns only arrays, so the graph is passed out through this list.
-    traced: list[_SplitModule] = []
+    # The graph is passed out through this variable. If it were returned, JAX would
+    # compare the module's static attributes, which need not support `==`.
+    template: _SplitModule | None = None
 
     def split() -> tuple[Any, Any, Any]:
+        nonlocal template
         module = factory(nnx.Rngs(0))
         nodes = [node for _, node in nnx.iter_graph(module)]
-        parts = _split(module)
+        traced = _split_module(module)
         if not any(isinstance(node, jax.Array | np.ndarray) for node in nodes):
-            traced.append(parts)
-        return parts.params, parts.variables, parts.constants
+            template = traced
+        return traced.params, traced.variables, traced.constants
 
     params, variables, constants = jax.eval_shape(split)
-    if not traced:
+    if template is None:
         return None
     if nnx.to_flat_state(variables):
         # Variables need concrete values. Under jit, the parameters are dead code.
-        variables = jax.jit(lambda: _split(factory(nnx.Rngs(0))).variables)()
-    return traced[0]._replace(params=params, variables=variables, constants=constants)
+        variables = jax.jit(lambda: _split_module(factory(nnx.Rngs(0))).variables)()
+    return template._replace(params=params, variables=variables, constants=constants)
 
 
 def _make_functional(
-    parts: _SplitModule, make_parts: Callable[[jax.Array], _SplitModule]
+    template: _SplitModule, init_module: Callable[[jax.Array], _SplitModule]
 ) -> FunctionalModule:
     """Builds the pure functions of a split module.
 
     Args:
-        parts: Template for rebuilding the module. Its parameters may be abstract.
-        make_parts: Maps a PRNG key to a freshly initialized split module.
+        template: The module to rebuild. Its parameters may be abstract.
+        init_module: Maps a PRNG key to a freshly initialized split module.
     """
-    flat_params = dict(nnx.to_flat_state(parts.params))
+    flat_params = dict(nnx.to_flat_state(template.params))
     _check_float_params(flat_params)
-    variables = dict(nnx.to_flat_state(parts.variables))
+    variables = dict(nnx.to_flat_state(template.variables))
     initial_values = {path: v.get_value() for path, v in variables.items()}
     rng_paths = {p for p, v in variables.items() if isinstance(v, nnx.RngState)}
     # Map string paths back to NNX paths. RNG streams are stored as raw key data, which
@@ -314,7 +320,7 @@ def _make_functional(
     def merge_with_variables(params: Params, values: Mapping[Path, Any]) -> Any:
         """Rebuilds the module. `values` override `params` and the initial variables."""
         leaves = {**initial_values, **flatten_mapping(export(params)), **values}
-        return nnx.merge(parts.graph, unflatten_mapping(leaves), parts.constants)
+        return nnx.merge(template.graph, unflatten_mapping(leaves), template.constants)
 
     def merge(params: Params) -> Any:
         """Rebuilds the module in evaluation mode."""
@@ -328,14 +334,13 @@ def _make_functional(
         dims[stringify_path(path)] = read_dim_names(variable)
         dtypes[".".join(stringify_path(path))] = variable.get_value().dtype
     variable_fns = make_variable_functions(
-        parts.variables,
-        parts.statistics,
-        init=lambda key: _to_dict(make_parts(key).variables),
+        template.variables,
+        template.statistic_paths,
+        init=lambda key: _convert_to_dict(init_module(key).variables),
         merge=merge_with_variables,
     )
     return FunctionalModule(
-        init=lambda key: _to_dict(make_parts(key).params),
-        apply=lambda params, *inputs: merge(params)(*inputs),
+        init=lambda key: _convert_to_dict(init_module(key).params),
         merge=merge,
         export=export,
         dims=unflatten_mapping(dims),
@@ -344,7 +349,7 @@ def _make_functional(
     )
 
 
-def _to_dict(state: Any) -> Params:
+def _convert_to_dict(state: Any) -> Params:
     """Converts an NNX state to a nested, string-keyed dict of plain arrays."""
     return nest_by_strings({p: get_raw_array(v) for p, v in nnx.to_flat_state(state)})
 

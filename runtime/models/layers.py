@@ -28,12 +28,14 @@ M = TypeVar("M", bound=nnx.Module)
 HEAD_STD = 0.1
 
 
-def normal_param(shape: Sequence[int], std: float, dims: Dims) -> nnx.Param[jax.Array]:
+def make_normal_param(
+    shape: Sequence[int], std: float, dims: Dims
+) -> nnx.Param[jax.Array]:
     """Creates an fp32 placeholder that `init_weights` fills from N(0, std^2)."""
     return nnx.Param(jnp.zeros(tuple(shape), jnp.float32), dims=dims, std=std)
 
 
-def constant_param(
+def make_constant_param(
     shape: Sequence[int], value: float, dims: Dims
 ) -> nnx.Param[jax.Array]:
     """Creates an fp32 parameter initialized to `value`."""
@@ -41,7 +43,7 @@ def constant_param(
 
 
 def init_weights(module: M, rngs: nnx.Rngs) -> M:
-    """Samples every `normal_param` of a module in place and seeds its dropout layers.
+    """Samples the placeholder weights of a module in place and seeds its dropout.
 
     Args:
         module: A newly constructed module. Weights are filled in path order.
@@ -56,15 +58,15 @@ def init_weights(module: M, rngs: nnx.Rngs) -> M:
         True
     """
     state = nnx.state(module, nnx.Param)
-    leaves = [leaf for _, leaf in nnx.to_flat_state(state)]
-    weights = [leaf for leaf in leaves if "std" in leaf.get_metadata()]
-    num_weights = sum(leaf.get_value().size for leaf in weights)
+    params = [param for _, param in nnx.to_flat_state(state)]
+    weights = [param for param in params if "std" in param.get_metadata()]
+    num_weights = sum(param.get_value().size for param in weights)
     noise = jax.random.normal(rngs.params(), (num_weights,), jnp.float32)
     start = 0
-    for leaf in weights:
-        shape = leaf.get_value().shape
+    for param in weights:
+        shape = param.get_value().shape
         stop = start + math.prod(shape)
-        leaf.set_value(leaf.get_metadata("std") * noise[start:stop].reshape(shape))
+        param.set_value(param.get_metadata("std") * noise[start:stop].reshape(shape))
         start = stop
     nnx.update(module, state)
     # Seed dropout last, so that enabling it does not change the initial weights.
@@ -82,45 +84,49 @@ class Dense(nnx.Module):
     all-reduces the partial products. A sharded layer must run inside `shard_map`.
 
     Args:
-        inputs: Global sizes of the contracted input dims.
-        outputs: Global sizes of the output dims.
+        in_shape: Global sizes of the contracted input dims.
+        out_shape: Global sizes of the output dims.
         dims: Logical name of each kernel dim, inputs first.
         std: Standard deviation of the initial kernel.
-        bias: Whether to add a bias, initialized to zero.
+        use_bias: Whether to add a bias, initialized to zero.
         fp32_output: Whether to return at least fp32 for bf16 operands, as for logits.
         axes: Device groups that shard the model.
     """
 
     def __init__(
         self,
-        inputs: Sequence[int],
-        outputs: Sequence[int],
+        in_shape: Sequence[int],
+        out_shape: Sequence[int],
         dims: Dims,
         *,
         std: float,
-        bias: bool = True,
+        use_bias: bool = True,
         fp32_output: bool = False,
         axes: ModelAxes = UNSHARDED,
     ) -> None:
         self.fp32_output = fp32_output
-        named_sizes = zip(dims, (*inputs, *outputs), strict=True)
+        named_sizes = zip(dims, (*in_shape, *out_shape), strict=True)
         local_shape = tuple(axes.local_size(name, size) for name, size in named_sizes)
-        num_in = len(inputs)
-        self.inputs, self.outputs = local_shape[:num_in], local_shape[num_in:]
-        self.kernel = normal_param(local_shape, std, dims)
-        self.bias = constant_param(self.outputs, 0.0, dims[num_in:]) if bias else None
-        has_all_columns = self.outputs == tuple(outputs)
+        num_in_dims = len(in_shape)
+        self.in_shape = local_shape[:num_in_dims]
+        self.out_shape = local_shape[num_in_dims:]
+        self.kernel = make_normal_param(local_shape, std, dims)
+        out_dims = dims[num_in_dims:]
+        self.bias = (
+            make_constant_param(self.out_shape, 0.0, out_dims) if use_bias else None
+        )
+        has_all_columns = self.out_shape == tuple(out_shape)
         self.column_group = None if has_all_columns else axes.tensor
-        has_all_rows = self.inputs == tuple(inputs)
-        self.row_group = None if has_all_rows else axes.row_group(dims[:num_in])
+        has_all_rows = self.in_shape == tuple(in_shape)
+        self.row_group = None if has_all_rows else axes.row_group(dims[:num_in_dims])
         self.adapter: Any = nnx.data(None)  # `add_adapters` may attach a LoRA adapter.
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """Maps `[..., *inputs]` to `[..., *outputs]`."""
+        """Maps `[..., *in_shape]` to `[..., *out_shape]`."""
         if self.column_group is not None:
             x = self.column_group.copy_to_group(x)
-        batch_shape = x.shape[: x.ndim - len(self.inputs)]
-        fan_in = math.prod(self.inputs)
+        batch_shape = x.shape[: x.ndim - len(self.in_shape)]
+        fan_in = math.prod(self.in_shape)
         # XLA's CPU backend computes the weight gradient over twice as fast in 2D.
         x = x.reshape(-1, fan_in)
         kernel = self.kernel[...].reshape(fan_in, -1)
@@ -134,16 +140,27 @@ class Dense(nnx.Module):
         # The bias follows the all-reduce, so that it is added only once.
         if self.bias is not None:
             y = add_broadcast(y, self.bias[...].reshape(-1))
-        return y.reshape(*batch_shape, *self.outputs)
+        return y.reshape(*batch_shape, *self.out_shape)
 
 
 def make_head(
-    width: int, size: int, dims: Dims, axes: ModelAxes = UNSHARDED, *, bias: bool = True
+    width: int,
+    num_outputs: int,
+    dims: Dims,
+    axes: ModelAxes = UNSHARDED,
+    *,
+    use_bias: bool = True,
 ) -> Dense:
-    """Creates an output layer from `width` features to `size` fp32 logits."""
+    """Creates an output layer from `width` features to `num_outputs` fp32 logits."""
     std = HEAD_STD / math.sqrt(width)
     return Dense(
-        (width,), (size,), dims, std=std, bias=bias, fp32_output=True, axes=axes
+        (width,),
+        (num_outputs,),
+        dims,
+        std=std,
+        use_bias=use_bias,
+        fp32_output=True,
+        axes=axes,
     )
 
 
@@ -187,7 +204,7 @@ class RmsNorm(nnx.Module):
     ) -> None:
         self.eps = eps
         self.group = group
-        self.scale = constant_param((width,), 1.0, ("embed",))
+        self.scale = make_constant_param((width,), 1.0, ("embed",))
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Normalizes `[..., width]`."""
@@ -208,8 +225,8 @@ class LayerNorm(nnx.Module):
 
     def __init__(self, width: int, *, eps: float = 1e-6) -> None:
         self.eps = eps
-        self.scale = constant_param((width,), 1.0, ("embed",))
-        self.bias = constant_param((width,), 0.0, ("embed",))
+        self.scale = make_constant_param((width,), 1.0, ("embed",))
+        self.bias = make_constant_param((width,), 0.0, ("embed",))
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Normalizes `[..., width]`."""
@@ -224,10 +241,10 @@ class LayerNorm(nnx.Module):
 class BatchNorm(nnx.BatchNorm):
     """`nnx.BatchNorm` with logical dim names and statistics in at least fp32."""
 
-    def __init__(self, channels: int) -> None:
+    def __init__(self, num_channels: int) -> None:
         metadata = {"dims": ("channels_out",)}
         super().__init__(
-            channels,
+            num_channels,
             momentum=0.9,
             rngs=nnx.Rngs(0),  # Required, but the initializers are constant.
             scale_metadata=metadata,

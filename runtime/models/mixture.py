@@ -4,6 +4,8 @@ It replaces the dense transformer if a mesh axis has the `expert` strategy. A ro
 sends each token to its top-k experts. Every expert has a fixed number of slots, and
 choices beyond that capacity are dropped. See `compiler/parallelism/expert.py` for the
 equations, the slot assignment and the communication cost.
+
+The `apply_with_*` functions let losses treat dense models and mixtures uniformly.
 """
 
 import functools
@@ -23,12 +25,14 @@ from diamond.compiler.parallelism.expert import (
     compute_balance_loss,
     count_expert_slots,
 )
+from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
-from diamond.compiler.step.task import TokenGroups
+from diamond.compiler.step.task import Params, TokenGroups
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
-from diamond.runtime.models.layers import Dense, normal_param
+from diamond.runtime.models.functional import FunctionalModule
+from diamond.runtime.models.layers import Dense, make_normal_param
 from diamond.runtime.models.transformer import BlockBase, EmbedAndHead
 
 
@@ -49,39 +53,39 @@ class Mixture(nnx.Module):
 
     Args:
         config: Transformer hyperparameters, which set the size of each expert.
-        experts: Number of experts, `top_k` and capacity factor.
+        routing: Number of experts, `top_k` and capacity factor.
         axes: Device groups. An expert axis splits the experts, and a tensor axis splits
             the hidden units of each expert.
     """
 
     def __init__(
-        self, config: Transformer, experts: Expert, axes: ModelAxes = UNSHARDED
+        self, config: Transformer, routing: Expert, axes: ModelAxes = UNSHARDED
     ) -> None:
-        self.experts = experts
-        self.gated = config.mlp == "swiglu"
+        self.routing = routing
+        self.is_gated = config.mlp == "swiglu"
         width = config.width
-        hidden = max(1, round(config.width * config.expansion))
-        local_experts = axes.local_size(EXPERT_DIM, experts.experts)
-        local_hidden = axes.local_size("mlp", hidden)
+        hidden_size = max(1, round(config.width * config.expansion))
+        num_local_experts = axes.local_size(EXPERT_DIM, routing.experts)
+        local_hidden_size = axes.local_size("mlp", hidden_size)
         self.expert_group = axes.expert
-        self.tensor_group = axes.tensor if local_hidden != hidden else None
+        self.tensor_group = axes.tensor if local_hidden_size != hidden_size else None
         self.router = Dense(
             (width,),
-            (experts.experts,),
+            (routing.experts,),
             ("embed", "router"),
             std=1 / math.sqrt(width),
-            bias=False,
+            use_bias=False,
             fp32_output=True,
         )
         # SwiGLU stacks its gate and value projections along the `gate` dim.
-        self.up = normal_param(
-            (local_experts, width, 2 if self.gated else 1, local_hidden),
+        self.up = make_normal_param(
+            (num_local_experts, width, 2 if self.is_gated else 1, local_hidden_size),
             1 / math.sqrt(width),
             (EXPERT_DIM, "embed", "gate", "mlp"),
         )
-        self.down = normal_param(
-            (local_experts, local_hidden, width),
-            1 / math.sqrt(2 * config.layers * hidden),
+        self.down = make_normal_param(
+            (num_local_experts, local_hidden_size, width),
+            1 / math.sqrt(2 * config.layers * hidden_size),
             (EXPERT_DIM, "mlp", "embed"),
         )
 
@@ -92,19 +96,17 @@ class Mixture(nnx.Module):
             The output, with the same shape as `x`, and the routing statistics.
         """
         tokens = x.reshape(-1, x.shape[-1])
-        top_k = self.experts.top_k
-        logits = self.router(tokens)
-        dtype = jnp.promote_types(logits.dtype, jnp.float32)
-        probabilities = jax.nn.softmax(logits.astype(dtype), axis=-1)
+        top_k = self.routing.top_k
+        probabilities = jax.nn.softmax(widen_to_fp32(self.router(tokens)), axis=-1)
         weights, choices = jax.lax.top_k(probabilities, top_k)
         # A single weight would normalize to 1 and pass no gradient to the router.
         if top_k > 1:
             weights = weights / jnp.sum(weights, axis=1, keepdims=True)
-        capacity = count_expert_slots(self.experts, len(tokens))
-        slots = assign_to_experts(choices, self.experts.experts, capacity)
+        capacity = count_expert_slots(self.routing, len(tokens))
+        slots = assign_to_experts(choices, self.routing.experts, capacity)
         y = self._dispatch_and_combine(tokens, weights.astype(x.dtype), slots)
         has_slot = slots.has_slot.reshape(len(x), -1)  # [examples, tokens * top_k]
-        dropped = 1 - has_slot.mean(axis=1, dtype=dtype)
+        dropped = 1 - has_slot.mean(axis=1, dtype=probabilities.dtype)
         stats = RoutingStats(compute_balance_loss(probabilities, choices), dropped)
         return y.reshape(x.shape), stats
 
@@ -146,10 +148,10 @@ class Mixture(nnx.Module):
 
     def _apply_experts(self, x: jax.Array) -> jax.Array:
         """Maps `[local experts, slots, width]` to the same shape."""
-        local_experts, width, _, _ = self.up.shape
-        kernel = self.up[...].reshape(local_experts, width, -1)
+        num_local_experts, width, _, _ = self.up.shape
+        kernel = self.up[...].reshape(num_local_experts, width, -1)
         up = jnp.einsum("esw,ewh->esh", x, kernel)
-        if self.gated:
+        if self.is_gated:
             gate, up = jnp.split(up, 2, axis=-1)
             hidden = jax.nn.silu(gate) * up
         else:
@@ -161,10 +163,10 @@ class MixtureBlock(BlockBase):
     """A pre-norm transformer block with a `Mixture` as its feed-forward layer."""
 
     def __init__(
-        self, config: Transformer, experts: Expert, axes: ModelAxes = UNSHARDED
+        self, config: Transformer, routing: Expert, axes: ModelAxes = UNSHARDED
     ) -> None:
         super().__init__(config, axes)
-        self.mlp = Mixture(config, experts, axes)
+        self.mlp = Mixture(config, routing, axes)
 
     def __call__(
         self, x: jax.Array, groups: TokenGroups | None = None
@@ -181,8 +183,8 @@ class MixtureModule(EmbedAndHead):
 
     Args:
         config: Transformer hyperparameters.
-        experts: Routing configuration, shared by all layers.
-        vocab: Global vocabulary size.
+        routing: Routing configuration, shared by all layers.
+        vocab_size: Global vocabulary size.
         axes: Device groups that shard the layers.
         remat: Rematerialization of blocks: `none`, `block`, `full` or `offload`.
     """
@@ -190,21 +192,22 @@ class MixtureModule(EmbedAndHead):
     def __init__(
         self,
         config: Transformer,
-        experts: Expert,
-        vocab: int,
+        routing: Expert,
+        vocab_size: int,
         axes: ModelAxes = UNSHARDED,
         *,
         remat: str = "none",
     ) -> None:
-        super().__init__(config, vocab, axes)
+        super().__init__(config, vocab_size, axes)
         self.remat = remat
-        self.experts = experts
-        blocks = (MixtureBlock(config, experts, axes) for _ in range(config.layers))
+        self.routing = routing
+        blocks = (MixtureBlock(config, routing, axes) for _ in range(config.layers))
         self.blocks = nnx.List(blocks)
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""
-        return self.apply_with_routing(tokens)[0]
+        logits, _ = self.apply_with_routing(tokens)
+        return logits
 
     def apply_with_routing(
         self, tokens: jax.Array, groups: TokenGroups | None = None
@@ -222,6 +225,50 @@ class MixtureModule(EmbedAndHead):
             x, stats = checkpoint_block(apply, self.remat)(x)
             all_stats.append(stats)
         return self.compute_logits(x), _average_stats(all_stats)
+
+
+def apply_with_penalty(
+    model: FunctionalModule,
+    params: Params,
+    x: jax.Array,
+    groups: TokenGroups | None = None,
+) -> tuple[jax.Array, jax.Array | None]:
+    """Applies a model and returns its outputs and auxiliary loss.
+
+    Args:
+        model: A functionalized module.
+        params: Parameters of `model`.
+        x: A batch of inputs.
+        groups: Token positions to route separately (see `Mixture.route_groups`), or
+            None to route all tokens together.
+
+    Returns:
+        The outputs, and the weighted load-balancing loss to add to the mean loss. The
+        latter is None unless the model is a mixture of experts.
+    """
+    module = model.merge(params)
+    x = model.cast_inputs(x)
+    if not isinstance(module, MixtureModule):
+        return module(x), None
+    outputs, stats = module.apply_with_routing(x, groups)
+    return outputs, module.routing.balance * stats.imbalance
+
+
+def apply_with_metrics(
+    model: FunctionalModule, params: Params, x: jax.Array
+) -> tuple[jax.Array, dict[str, jax.Array]]:
+    """Applies a model for evaluation and returns its outputs and per-example metrics.
+
+    A mixture of experts reports `dropped`, the fraction of routing choices that
+    exceeded expert capacity. Other models report no metrics.
+    """
+    module = model.merge(params)
+    x = model.cast_inputs(x)
+    if not isinstance(module, MixtureModule):
+        return module(x), {}
+    # Route examples separately, so that results do not depend on the rest of the batch.
+    outputs, stats = jax.vmap(lambda row: module.apply_with_routing(row[None]))(x)
+    return outputs[:, 0], {"dropped": stats.dropped[:, 0]}
 
 
 def _average_stats(all_stats: Sequence[RoutingStats]) -> RoutingStats:

@@ -45,21 +45,21 @@ class MlpModule(nnx.Module):
         axes: ModelAxes = UNSHARDED,
     ) -> None:
         self.activation = config.activation
-        sizes = [num_features, *[config.width] * config.layers]
-        # Tensor parallelism shards `mlp` dims but not `embed` dims. Alternating them
-        # pairs each column-parallel layer with a row-parallel one.
-        hidden_names = ["embed" if i % 2 else "mlp" for i in range(config.layers)]
-        dim_names = ["features", *hidden_names]
-        gain = GAINS[config.activation]
+        fan_in, in_dim = num_features, "features"
         layers = []
-        for i in range(config.layers):
-            dims = (dim_names[i], dim_names[i + 1])
-            std = math.sqrt(gain / sizes[i])
-            layers.append(Dense((sizes[i],), (sizes[i + 1],), dims, std=std, axes=axes))
+        for index in range(config.layers):
+            # Tensor parallelism shards `mlp` dims but not `embed` dims. Alternating
+            # them pairs each column-parallel layer with a row-parallel one.
+            out_dim = "embed" if index % 2 else "mlp"
+            std = math.sqrt(GAINS[config.activation] / fan_in)
+            layers.append(
+                Dense((fan_in,), (config.width,), (in_dim, out_dim), std=std, axes=axes)
+            )
+            fan_in, in_dim = config.width, out_dim
         self.hidden = nnx.List(layers)
-        self.norms = make_channel_norms(config.norm, sizes[1:])
+        self.norms = make_channel_norms(config.norm, [config.width] * config.layers)
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
-        self.head = make_head(sizes[-1], num_outputs, (dim_names[-1], "classes"), axes)
+        self.head = make_head(fan_in, num_outputs, (in_dim, "classes"), axes)
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Flattens `[examples, ...]` and returns `[examples, outputs]`."""

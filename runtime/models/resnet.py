@@ -27,11 +27,15 @@ class NormedConv(nnx.Module):
         out_channels: int,
         norm: str,
         *,
-        size: int = 3,
+        kernel_size: int = 3,
         stride: int = 1,
     ) -> None:
         self.conv = Conv(
-            in_channels, out_channels, size=size, stride=stride, bias=False
+            in_channels,
+            out_channels,
+            kernel_size=kernel_size,
+            stride=stride,
+            use_bias=False,
         )
         self.norm = CHANNEL_NORMS[norm](out_channels)
 
@@ -60,7 +64,7 @@ class ResidualBlock(nnx.Module):
         # The projection shortcut. The name `way` is fixed because it is a checkpoint
         # key.
         self.way = (
-            NormedConv(in_channels, out_channels, norm, size=1, stride=stride)
+            NormedConv(in_channels, out_channels, norm, kernel_size=1, stride=stride)
             if in_channels != out_channels
             else None
         )
@@ -77,18 +81,18 @@ class ResNetModule(nnx.Module):
 
     Args:
         config: Architecture hyperparameters.
-        channels: Number of channels of the input images.
+        in_channels: Number of channels of the input images.
         num_outputs: Number of classes or regression targets.
     """
 
-    def __init__(self, config: ResNet, channels: int, num_outputs: int) -> None:
-        self.stem = NormedConv(channels, config.channels, config.norm)
+    def __init__(self, config: ResNet, in_channels: int, num_outputs: int) -> None:
+        self.stem = NormedConv(in_channels, config.channels, config.norm)
         blocks = []
         width = config.channels
-        for stage in range(config.stages):
-            for block in range(config.blocks):
+        for stage_index in range(config.stages):
+            for block_index in range(config.blocks):
                 # Later stages start by halving the resolution and doubling the width.
-                stride = 2 if stage > 0 and block == 0 else 1
+                stride = 2 if stage_index > 0 and block_index == 0 else 1
                 blocks.append(ResidualBlock(width, width * stride, config.norm, stride))
                 width *= stride
         self.blocks = nnx.List(blocks)

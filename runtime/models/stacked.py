@@ -8,8 +8,8 @@ keys.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from operator import itemgetter, methodcaller
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -53,55 +53,59 @@ def with_stacked_blocks(
         model: A model with a list `blocks` of identically shaped blocks.
         order: The model's block index for each entry of the stack.
     """
-
-    def stack(params: Params) -> Params:
-        if BLOCKS not in params:  # A tree of variables may have no entry for blocks.
-            return params
-        blocks = [params[BLOCKS][str(layer)] for layer in order]
-        return {**params, BLOCKS: jax.tree.map(_stack_leaves, *blocks)}
-
-    def unstack(params: Params) -> Params:
-        if BLOCKS not in params:
-            return params
-        blocks = {
-            str(layer): jax.tree.map(itemgetter(i), params[BLOCKS])
-            for i, layer in enumerate(order)
-        }
-        return {**params, BLOCKS: blocks}
-
-    def merge(params: Params) -> Any:
-        return model.merge(unstack(params))
-
-    def stack_variables(inner: VariableFunctions) -> VariableFunctions:
-        """Wraps each function to take and return stacked trees."""
-        are_statistics = dict(inner.are_statistics)
-        if BLOCKS in are_statistics:
-            # All blocks have the same structure, so the first stands for the stack.
-            are_statistics[BLOCKS] = are_statistics[BLOCKS]["0"]
-        return VariableFunctions(
-            init=lambda key: stack(inner.init(key)),
-            merge=lambda params, tree, indices, axes: inner.merge(
-                unstack(params), unstack(tree), indices, axes
-            ),
-            read=lambda module, tree: stack(inner.read(module, unstack(tree))),
-            start_next_step=lambda tree: stack(inner.start_next_step(unstack(tree))),
-            are_statistics=are_statistics,
-        )
-
     # The logical dim name `LAYERS` marks the dim that the pipeline axis shards.
     block_dims = jax.tree.map(
         lambda names: (LAYERS, *names),
         model.dims[BLOCKS]["0"],
         is_leaf=lambda node: isinstance(node, tuple),
     )
+    variables = model.variables
+    if variables is not None:
+        variables = _stack_variables(variables, order)
     return model._replace(
-        init=lambda key: stack(model.init(key)),
-        apply=lambda params, *inputs: merge(params)(*inputs),
-        merge=merge,
-        export=lambda params: model.export(unstack(params)),
+        init=lambda key: _stack_blocks(order, model.init(key)),
+        merge=lambda params: model.merge(_unstack_blocks(order, params)),
+        export=lambda params: model.export(_unstack_blocks(order, params)),
         dims={**model.dims, BLOCKS: block_dims},
-        variables=None if model.variables is None else stack_variables(model.variables),
+        variables=variables,
     )
+
+
+def _stack_variables(
+    inner: VariableFunctions, order: Sequence[int]
+) -> VariableFunctions:
+    """Wraps each function to take and return stacked trees."""
+    stack, unstack = partial(_stack_blocks, order), partial(_unstack_blocks, order)
+    are_statistics = dict(inner.are_statistics)
+    if BLOCKS in are_statistics:
+        # All blocks have the same structure, so the first stands for the stack.
+        are_statistics[BLOCKS] = are_statistics[BLOCKS]["0"]
+    return VariableFunctions(
+        init=lambda key: stack(inner.init(key)),
+        merge=lambda params, tree, indices, axes: inner.merge(
+            unstack(params), unstack(tree), indices, axes
+        ),
+        read=lambda module, tree: stack(inner.read(module, unstack(tree))),
+        start_next_step=lambda tree: stack(inner.start_next_step(unstack(tree))),
+        are_statistics=are_statistics,
+    )
+
+
+def _stack_blocks(order: Sequence[int], tree: Params) -> Params:
+    if BLOCKS not in tree:  # A tree of variables may have no entry for blocks.
+        return tree
+    blocks = [tree[BLOCKS][str(block_index)] for block_index in order]
+    return {**tree, BLOCKS: jax.tree.map(_stack_leaves, *blocks)}
+
+
+def _unstack_blocks(order: Sequence[int], tree: Params) -> Params:
+    if BLOCKS not in tree:
+        return tree
+    blocks = {
+        str(block_index): jax.tree.map(itemgetter(row), tree[BLOCKS])
+        for row, block_index in enumerate(order)
+    }
+    return {**tree, BLOCKS: blocks}
 
 
 def _stack_leaves(*leaves: jax.Array) -> jax.Array:
@@ -113,7 +117,7 @@ def _stack_leaves(*leaves: jax.Array) -> jax.Array:
 
 def make_transformer_parts(
     config: Transformer,
-    vocab: int,
+    vocab_size: int,
     loss_fn: Callable[[jax.Array, jax.Array], jax.Array | Mean],
     train: Train,
     axes: ModelAxes,
@@ -124,7 +128,7 @@ def make_transformer_parts(
 
     Args:
         config: Transformer hyperparameters.
-        vocab: Global vocabulary size.
+        vocab_size: Global vocabulary size.
         loss_fn: Maps `(logits, targets)` to per-example losses, or to a `Mean` of
             per-example sums and weights.
         train: Training settings. Only `precision`, `remat` and `adapt` are used.
@@ -133,18 +137,17 @@ def make_transformer_parts(
         statistics_axes: Mesh axes over which batch statistics are pooled.
     """
 
-    def make_ends(rngs: nnx.Rngs) -> nnx.Module:
-        """Builds the layers before and after the blocks."""
-        return init_weights(EmbedAndHead(config, vocab, axes), rngs)
+    def make_embed_and_head(rngs: nnx.Rngs) -> nnx.Module:
+        return init_weights(EmbedAndHead(config, vocab_size, axes), rngs)
 
     def make_block(rngs: nnx.Rngs) -> nnx.Module:
-        if experts:
+        if experts is not None:
             return MixtureBlock(config, experts, axes)
         module = init_weights(TransformerBlock(config, axes), rngs)
         return add_adapters(module, train.adapt, rngs)
 
     # These modules serve as templates. The weights are passed in with each call.
-    ends = with_precision(functionalize(make_ends), train.precision)
+    embed_and_head = with_precision(functionalize(make_embed_and_head), train.precision)
     block = with_precision(functionalize(make_block), train.precision)
 
     def embed(
@@ -152,34 +155,37 @@ def make_transformer_parts(
     ) -> tuple[jax.Array, Params | None]:
         """Embeds a microbatch's tokens, on the first stage."""
         call = methodcaller("embed_tokens", batch["x"])
-        return call_in_training(ends, params, variables, batch, statistics_axes, call)
+        return call_in_training(
+            embed_and_head, params, variables, batch, statistics_axes, call
+        )
 
     def apply_block(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
     ) -> tuple[BlockOutput, Params | None]:
         """Applies one block. A mixture of experts also returns its balance loss."""
 
-        def run(x: jax.Array) -> tuple[jax.Array, Params | None]:
+        def call_block(x: jax.Array) -> tuple[jax.Array, Params | None]:
             return call_in_training(
                 block, params, variables, batch, statistics_axes, lambda m: m(x)
             )
 
         if variables is not None:
             # Rebuild the module inside the checkpoint, so its mutations are outputs.
-            y, new_variables = checkpoint_block(run, train.remat)(x)
+            y, new_variables = checkpoint_block(call_block, train.remat)(x)
             return (y, None), new_variables
         output = checkpoint_block(block.merge(params), train.remat)(x)
         if experts is None:
             return (output, None), None
-        y, routing = output
+        y, stats = output
         # The pipeline sums these terms, and the balance loss is a mean over layers.
-        return (y, experts.balance / config.layers * routing.imbalance), None
+        return (y, experts.balance / config.layers * stats.imbalance), None
 
-    def head_loss(
+    def compute_head_loss(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
     ) -> tuple[jax.Array, Params | None]:
         """Computes a microbatch's loss from the last block's output."""
-        logits = ends.merge(params).compute_logits(x)  # The head has no variables.
+        # The head has no variables.
+        logits = embed_and_head.merge(params).compute_logits(x)
         loss = loss_fn(logits, batch["y"])
         if isinstance(loss, Mean):
             # Normalize by the weight of the entire batch, not only of this microbatch.
@@ -187,4 +193,4 @@ def make_transformer_parts(
             return jnp.sum(loss.sum) * factor, variables
         return jnp.mean(loss), variables
 
-    return PipelineParts(embed, apply_block, head_loss)
+    return PipelineParts(embed, apply_block, compute_head_loss)

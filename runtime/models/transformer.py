@@ -12,7 +12,6 @@ checkpoint keys.
 
 import functools
 import math
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -34,7 +33,7 @@ from diamond.runtime.models.layers import (
     Dense,
     add_broadcast,
     make_head,
-    normal_param,
+    make_normal_param,
 )
 
 # Initial scale of a tied embedding, as in GPT-2. The untied scale of 1 would give far
@@ -50,22 +49,23 @@ class FeedForward(nnx.Module):
     """
 
     def __init__(self, config: Transformer, axes: ModelAxes = UNSHARDED) -> None:
-        self.gated = config.mlp == "swiglu"
-        hidden = max(1, round(config.width * config.expansion))
+        self.is_gated = config.mlp == "swiglu"
+        width = config.width
+        hidden_size = max(1, round(width * config.expansion))
         # G and U are stacked on a separate dim, so that sharding `mlp` keeps each gate
         # on the same device as its value.
-        outputs = (2, hidden) if self.gated else (hidden,)
-        dims = ("embed", "gate", "mlp") if self.gated else ("embed", "mlp")
-        dense = functools.partial(Dense, bias=config.bias == "all", axes=axes)
-        self.up = dense((config.width,), outputs, dims, std=1 / math.sqrt(config.width))
+        up_shape = (2, hidden_size) if self.is_gated else (hidden_size,)
+        dims = ("embed", "gate", "mlp") if self.is_gated else ("embed", "mlp")
+        make_dense = functools.partial(Dense, use_bias=config.bias == "all", axes=axes)
+        self.up = make_dense((width,), up_shape, dims, std=1 / math.sqrt(width))
         # Scale down by the number of residual branches, two per block, as in GPT-2.
-        down_std = 1 / math.sqrt(2 * config.layers * hidden)
-        self.down = dense((hidden,), (config.width,), ("mlp", "embed"), std=down_std)
+        down_std = 1 / math.sqrt(2 * config.layers * hidden_size)
+        self.down = make_dense((hidden_size,), (width,), ("mlp", "embed"), std=down_std)
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, tokens, width]` to the same shape."""
         up = self.up(x)
-        if self.gated:
+        if self.is_gated:
             gate, up = unstack(up, up.ndim - 2)
             return self.down(jax.nn.silu(gate) * up)
         return self.down(jax.nn.gelu(up))
@@ -98,10 +98,9 @@ class BlockBase(nnx.Module):
     """The attention, norms and dropout shared by dense and sparse (MoE) blocks."""
 
     def __init__(self, config: Transformer, axes: ModelAxes = UNSHARDED) -> None:
-        norm = functools.partial(NORMS[config.norm], eps=config.norm_eps)
-        self.attention_norm = norm(config.width)
+        self.attention_norm = NORMS[config.norm](config.width, eps=config.norm_eps)
         self.attention = Attention(config, axes)
-        self.mlp_norm = norm(config.width)
+        self.mlp_norm = NORMS[config.norm](config.width, eps=config.norm_eps)
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
 
     def attend(self, x: jax.Array, documents: jax.Array | None = None) -> jax.Array:
@@ -134,37 +133,41 @@ class EmbedAndHead(nnx.Module):
     """
 
     def __init__(
-        self, config: Transformer, vocab: int, axes: ModelAxes = UNSHARDED
+        self, config: Transformer, vocab_size: int, axes: ModelAxes = UNSHARDED
     ) -> None:
         width = config.width
-        local_vocab = axes.local_size("vocab", vocab)
-        self.vocab_group = axes.tensor if local_vocab != vocab else None
-        self.sequence = axes.sequence
+        local_vocab_size = axes.local_size("vocab", vocab_size)
+        self.vocab_group = axes.tensor if local_vocab_size != vocab_size else None
+        self.sequence_group = axes.sequence
         std = TIED_STD if config.tied else 1.0
-        self.embed = normal_param((local_vocab, width), std, ("vocab", "embed"))
+        self.embed = make_normal_param(
+            (local_vocab_size, width), std, ("vocab", "embed")
+        )
         # Learned position embeddings. The name `places` is fixed by checkpoints.
         is_learned = config.positions == "learned"
         shape = (config.context, width)
         self.places = (
-            normal_param(shape, 0.1, ("context", "embed")) if is_learned else None
+            make_normal_param(shape, 0.1, ("context", "embed")) if is_learned else None
         )
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
         self.norm = NORMS[config.norm](width, eps=config.norm_eps)
         if config.tied:
             self.head = None
         else:
-            self.head = make_head(width, vocab, ("embed", "vocab"), axes, bias=False)
+            self.head = make_head(
+                width, vocab_size, ("embed", "vocab"), axes, use_bias=False
+            )
 
     def embed_tokens(self, tokens: jax.Array) -> jax.Array:
         """Maps tokens `[examples, tokens]` to `[examples, tokens, width]`."""
         x = lookup_embeddings(self.embed[...], tokens, self.vocab_group)
         if self.places is not None:
-            num_local = tokens.shape[1]
-            if self.sequence is None:
-                positions = self.places[:num_local]
+            num_local_tokens = tokens.shape[1]
+            if self.sequence_group is None:
+                positions = self.places[:num_local_tokens]
             else:
-                positions = self.places[: num_local * self.sequence.size]
-                positions = self.sequence.select_local(positions)
+                positions = self.places[: num_local_tokens * self.sequence_group.size]
+                positions = self.sequence_group.select_local(positions)
             x = add_broadcast(x, positions)
         return x if self.drop is None else self.drop(x)
 
@@ -184,7 +187,7 @@ class TransformerModule(EmbedAndHead):
 
     Args:
         config: Architecture hyperparameters.
-        vocab: Global vocabulary size.
+        vocab_size: Global vocabulary size.
         axes: Device groups that shard the layers. A sharded module must be called
             inside `shard_map`, and returns logits for its local tokens and vocabulary.
         remat: Rematerialization of blocks: `none`, `block`, `full` or `offload`.
@@ -194,13 +197,13 @@ class TransformerModule(EmbedAndHead):
     def __init__(
         self,
         config: Transformer,
-        vocab: int,
+        vocab_size: int,
         axes: ModelAxes = UNSHARDED,
         *,
         remat: str = "none",
         separator: int | None = None,
     ) -> None:
-        super().__init__(config, vocab, axes)
+        super().__init__(config, vocab_size, axes)
         self.remat = remat
         self.separator = separator
         self.blocks = nnx.List(
@@ -223,15 +226,14 @@ class TransformerModule(EmbedAndHead):
         self, block: TransformerBlock, x: jax.Array, documents: jax.Array | None
     ) -> jax.Array:
         """Applies a block under the rematerialization policy `self.remat`."""
+        y: jax.Array
         if self.drop is None or self.remat == "none":
-            run = checkpoint_block(lambda h: block(h, documents), self.remat)
+            y = checkpoint_block(lambda h: block(h, documents), self.remat)(x)
         else:
             # Dropout increments its RNG counter. Unlike `jax.checkpoint`, `nnx.remat`
             # propagates such mutations out of the wrapped function.
-            checkpoint: Any = nnx.remat(
+            y = nnx.remat(
                 lambda module, h: module(checkpoint_name(h, BLOCK_INPUT), documents),
                 policy=make_checkpoint_policy(self.remat),
-            )
-            run = functools.partial(checkpoint, block)
-        y: jax.Array = run(x)
+            )(block, x)
         return y

@@ -46,7 +46,7 @@ class VariableFunctions(NamedTuple):
 
 def make_variable_functions(
     template: nnx.State[Any, Any],
-    statistics: frozenset[Path],
+    statistic_paths: frozenset[Path],
     init: Callable[[jax.Array], Params],
     merge: Callable[[Params, Mapping[Path, Any]], Any],
 ) -> VariableFunctions:
@@ -54,18 +54,18 @@ def make_variable_functions(
 
     Args:
         template: The non-parameter variables. Only their paths and types are used.
-        statistics: Paths of the batch normalization running averages.
+        statistic_paths: Paths of the batch normalization running averages.
         init: Maps a PRNG key to the initial variables.
         merge: Rebuilds the module from `(params, {NNX path: variable value})`.
     """
-    classes = {path: type(variable) for path, variable in nnx.to_flat_state(template)}
+    variable_types = {path: type(v) for path, v in nnx.to_flat_state(template)}
 
     def merge_for_training(
         params: Params, variables: Params, indices: jax.Array, axes: tuple[str, ...]
     ) -> Any:
         """Rebuilds the module with per-example keys and pooled batch statistics."""
-        values = _select_paths(variables, classes)
-        for path, cls in classes.items():
+        values = _select_paths(variables, variable_types)
+        for path, cls in variable_types.items():
             if issubclass(cls, nnx.RngKey):
                 # The stored count advances once per step. Fold it into the key, and let
                 # NNX count this forward pass's calls from zero.
@@ -81,23 +81,25 @@ def make_variable_functions(
 
     def read(module: Any, old_variables: Params) -> Params:
         """Returns the module's updated variables, in their stored dtypes."""
-        values = _select_paths(old_variables, classes)
-        current = dict(nnx.to_flat_state(nnx.state(module, nnx.Variable)))
+        values = _select_paths(old_variables, variable_types)
+        module_variables = dict(nnx.to_flat_state(nnx.state(module, nnx.Variable)))
         for path, old in values.items():
             # RNG state is not read back, so all microbatches of a step share keys.
-            if not issubclass(classes[path], nnx.RngState):
-                values[path] = current[path].get_value().astype(old.dtype)
+            if not issubclass(variable_types[path], nnx.RngState):
+                values[path] = module_variables[path].get_value().astype(old.dtype)
         return nest_by_strings(values)
 
     def start_next_step(variables: Params) -> Params:
-        values = _select_paths(variables, classes)
+        values = _select_paths(variables, variable_types)
         for path, value in values.items():
-            if issubclass(classes[path], nnx.RngCount):
+            if issubclass(variable_types[path], nnx.RngCount):
                 values[path] = value + 1
         return nest_by_strings(values)
 
-    mask = nest_by_strings({path: path in statistics for path in classes})
-    return VariableFunctions(init, merge_for_training, read, start_next_step, mask)
+    are_statistics = nest_by_strings({p: p in statistic_paths for p in variable_types})
+    return VariableFunctions(
+        init, merge_for_training, read, start_next_step, are_statistics
+    )
 
 
 def get_raw_array(variable: nnx.Variable[Any]) -> Any:

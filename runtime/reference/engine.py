@@ -86,9 +86,7 @@ class ReferenceEngine:
         self.reduce_scatter = make_compressed_reduce_scatter(scheme, sharding)
         self.axis_sizes = tuple(axis.size for axis in self.axes)
         self.num_members = math.prod(self.axis_sizes)
-        self.ensemble_axis = next(
-            (axis for axis in self.axes if axis.is_ensemble), None
-        )
+        self.ensemble_axis = next((a for a in self.axes if a.is_ensemble), None)
         self.num_models = self.ensemble_axis.size if self.ensemble_axis else 1
         self._has_stepped = False
 

@@ -93,9 +93,8 @@ def sample_bits(seed: int, counter: int, rank: int, size: int) -> Words:
         dtype('uint32')
     """
     key = fold_in(fold_in(fold_in(0, seed), counter), rank)
-    words: Words = _mix(
-        (np.arange(size, dtype=np.uint32) * GOLDEN_RATIO_MULTIPLIER) ^ key
-    )
+    positions = np.arange(size, dtype=np.uint32)
+    words: Words = _mix((positions * GOLDEN_RATIO_MULTIPLIER) ^ key)
     return words
 
 

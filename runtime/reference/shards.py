@@ -115,9 +115,7 @@ class ReplicaSharding:
         if "features" in names:
             split(names.index("features"), self.feature_size, feature_rank)
         # ZeRO subdivides the result, although its axis precedes `tensor` in the grid.
-        divisible = [
-            dim for dim, size in enumerate(sizes) if size % self.zero_size == 0
-        ]
+        divisible = [dim for dim, n in enumerate(sizes) if n % self.zero_size == 0]
         if divisible:
             split(max(divisible, key=lambda dim: sizes[dim]), self.zero_size, zero_rank)
         return tuple(slice(i, i + size) for i, size in zip(starts, sizes, strict=True))

@@ -78,11 +78,8 @@ class ReferenceState(NamedTuple):
         self, axis: ReplicaAxis, fragment_index: int, states: Sequence[Any]
     ) -> "ReferenceState":
         """Returns a copy in which `codec_states(axis, fragment_index)` is `states`."""
-        path = (
-            axis.index,
-            axis.agreement_at(self.step).codec_state_index,
-            fragment_index,
-        )
+        slot = axis.agreement_at(self.step).codec_state_index
+        path = axis.index, slot, fragment_index
         return self._replace(codecs=_set_nested(self.codecs, path, tuple(states)))
 
     def push_sum_states(self, axis: ReplicaAxis) -> PerMember:

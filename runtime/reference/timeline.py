@@ -92,9 +92,8 @@ class Agreement:
             [False, True, False, True, False]
         """
         # The + 1 counts `step` itself: the first period ends at age `every - 1`.
-        return (
-            self.age_at(step) + 1 - self._get_offset(fragment_index)
-        ) % self.every == 0
+        num_steps = self.age_at(step) + 1
+        return (num_steps - self._get_offset(fragment_index)) % self.every == 0
 
     def count_exchanges(self, step: int, fragment_index: int | None = None) -> int:
         """Counts a fragment's exchanges in the steps `[codec_state_start, step)`.

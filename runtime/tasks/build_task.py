@@ -28,9 +28,9 @@ from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
-from diamond.runtime.models.adapters import train_adapters
-from diamond.runtime.models.build import apply_with_metrics, apply_with_penalty
+from diamond.runtime.models.adapters import restrict_to_adapters
 from diamond.runtime.models.functional import with_precision
+from diamond.runtime.models.mixture import apply_with_metrics, apply_with_penalty
 from diamond.runtime.tasks.losses import (
     ExampleLosses,
     LossFn,
@@ -82,7 +82,7 @@ def build_task(
     if train.adapt is not None:
         # LoRA fine-tuning freezes everything except the adapters.
         base_optimizer = optimizer or build_optimizer(train.optimizer, train.steps)
-        optimizer = train_adapters(base_optimizer)
+        optimizer = restrict_to_adapters(base_optimizer)
     if optimizer is None:
         tx = build_optimizer(train.optimizer, train.steps)
         check_mask(train.optimizer, trace_init(model.init))

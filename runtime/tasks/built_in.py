@@ -131,7 +131,7 @@ def _build_shard(spec: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
         spec.term,
         spec.inputs,
         spec.num_outputs,
-        tokens=spec.has_tokens,
+        has_tokens=spec.has_tokens,
         axes=axes,
         remat=spec.remat,
         experts=spec.experts,

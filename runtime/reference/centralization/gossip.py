@@ -144,10 +144,8 @@ def mix_members(
         if is_exact:
             return _add_neighbors(row.self_weight * value, row, messages)
         # Subtract exactly what the neighbors add, so that the codec conserves the mean.
-        return (
-            _add_neighbors(value, row, messages)
-            - (1 - row.self_weight) * messages[rank]
-        )
+        sent = (1 - row.self_weight) * messages[rank]
+        return _add_neighbors(value, row, messages) - sent
 
     return [
         [mix_leaf(rank, *arrays) for arrays in zip(leaves, *decoded, strict=True)]

@@ -20,6 +20,8 @@ References:
 
 from typing import Any
 
+import numpy as np
+
 from diamond.dsl.vocabulary import NoCompression, ParameterServer, Term
 from diamond.runtime.reference import compression, noise, vectors
 from diamond.runtime.reference.context import ExchangeContext
@@ -72,10 +74,10 @@ def sample_stragglers(
         2
     """
     seed = context.derive_seed(Stream.LATENESS)
-    ranks = range(num_members)
     latencies = [
-        noise.sample_bits(seed, context.index, rank, size=1).item() for rank in ranks
+        noise.sample_bits(seed, context.index, rank, size=1).item()
+        for rank in range(num_members)
     ]
     # Of two members with equal latency, the higher rank counts as slower.
-    slowest = sorted(ranks, key=lambda rank: (latencies[rank], rank), reverse=True)
-    return set(slowest[:num_stragglers])
+    slowest_first = np.argsort(latencies, kind="stable")[::-1]
+    return set(slowest_first[:num_stragglers].tolist())

@@ -46,10 +46,8 @@ def make_mixing_rows(
     """
     if num_members == 1:
         return [MixingRow(1.0, ())]
-    return [
-        TOPOLOGIES[topology](num_members, round_index, rank)
-        for rank in range(num_members)
-    ]
+    make_row = TOPOLOGIES[topology]
+    return [make_row(num_members, round_index, rank) for rank in range(num_members)]
 
 
 def _make_complete_row(num_members: int, round_index: int, rank: int) -> MixingRow:

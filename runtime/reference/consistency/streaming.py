@@ -43,15 +43,14 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     agreement = axis.agreement_at(state.step)
     fragments = assign_fragments(state.params[0], agreement.num_fragments)
     send_step = state.step - agreement.consistency.delay
+    was_active = send_step >= agreement.rule_start
     for fragment_index, leaf_indices in enumerate(fragments):
         if not leaf_indices:  # The model has fewer layers than fragments.
             continue
         # Send first, so that a fragment without a delay is merged in the same step.
         if agreement.is_due(state.step, fragment_index):
             state = _send_fragment(axis, state, fragment_index, leaf_indices)
-        if send_step >= agreement.rule_start and agreement.is_due(
-            send_step, fragment_index
-        ):
+        if was_active and agreement.is_due(send_step, fragment_index):
             state = _merge_fragment(axis, state, leaf_indices)
     return state
 

@@ -19,14 +19,14 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.attention import (
     apply_rope,
     causal_attention,
-    rope_frequencies,
+    compute_rope_freqs,
 )
 from diamond.runtime.reference import ReferenceEngine
 from tests.helpers.shards import Tokens, cut_program, cut_scheme, task_of, tokens_at
 
 TOKENS, HEADS, SIZE = 16, 8, 4
 SHAPE = (2, TOKENS, HEADS, SIZE)
-RATES = rope_frequencies(Transformer(), SIZE)
+RATES = compute_rope_freqs(Transformer(), SIZE)
 
 
 @pytest.fixture(autouse=True)

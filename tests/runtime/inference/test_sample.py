@@ -18,7 +18,7 @@ SETTINGS = {
 
 def make(settings):
     term = diamond.Transformer(layers=2, width=16, heads=2, context=12, **settings)
-    model = functionalize(make_module_factory(term, (12,), 10, tokens=True))
+    model = functionalize(make_module_factory(term, (12,), 10, has_tokens=True))
     # Ten times the usual weights, so that tokens differ in their probabilities.
     params = jax.tree.map(lambda x: 10 * x, jax.jit(model.init)(jax.random.key(0)))
     return term, model, params

@@ -251,3 +251,16 @@ def test_a_stream_draws_new_numbers_in_each_step() -> None:
     assert (draw(variables) == draw(variables)).all()
     assert (draw(variables) != draw(next_step)).any()
     assert (draw(f.variables.init(jax.random.key(1))) != draw(variables)).any()
+
+
+def test_static_attributes_are_never_compared() -> None:
+    class Incomparable:
+        def __eq__(self, other):
+            raise TypeError
+
+    def make(rngs):
+        module = nnx.Linear(2, 2, rngs=rngs)
+        module.settings = Incomparable()
+        return module
+
+    assert functionalize(make).dtypes == functionalize(make).dtypes

@@ -23,7 +23,9 @@ def test_dense_is_the_contraction_of_its_dims() -> None:
 
 def test_dense_joins_several_input_dims() -> None:
     dims = ("heads", "head_dim", "embed")
-    dense = init_weights(Dense((2, 3), (6,), dims, std=1.0, bias=False), nnx.Rngs(0))
+    dense = init_weights(
+        Dense((2, 3), (6,), dims, std=1.0, use_bias=False), nnx.Rngs(0)
+    )
     x = jax.random.normal(jax.random.key(1), (4, 5, 2, 3))
     expected = jnp.einsum("bthd,hde->bte", x, dense.kernel[...])
     np.testing.assert_allclose(dense(x), expected, atol=1e-5)
@@ -43,7 +45,7 @@ def test_products_have_two_dims_forward_and_backward() -> None:
 
 
 def test_the_gradient_by_a_wide_input_is_formed_as_its_transpose() -> None:
-    dense = Dense((64,), (16,), ("mlp", "embed"), std=1.0, bias=False)
+    dense = Dense((64,), (16,), ("mlp", "embed"), std=1.0, use_bias=False)
     x, back = jax.random.normal(jax.random.key(0), (2, 32, 64))
     back = back[:, :16]
 
@@ -100,8 +102,8 @@ def test_weights_have_the_size_they_ask_for() -> None:
 def test_no_two_weights_are_equal() -> None:
     class Pair(nnx.Module):
         def __init__(self) -> None:
-            self.a = Dense((4,), (4,), ("x", "y"), std=1.0, bias=False)
-            self.b = Dense((4,), (4,), ("x", "y"), std=1.0, bias=False)
+            self.a = Dense((4,), (4,), ("x", "y"), std=1.0, use_bias=False)
+            self.b = Dense((4,), (4,), ("x", "y"), std=1.0, use_bias=False)
 
     pair = init_weights(Pair(), nnx.Rngs(0))
     assert not np.intersect1d(pair.a.kernel[...], pair.b.kernel[...]).size

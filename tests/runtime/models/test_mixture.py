@@ -11,9 +11,13 @@ from flax import nnx
 
 from diamond.dsl.vocabulary import Expert, Mlp, Transformer
 from diamond.runtime.models import functionalize, make_module_factory
-from diamond.runtime.models.build import apply_with_metrics, apply_with_penalty
 from diamond.runtime.models.layers import init_weights
-from diamond.runtime.models.mixture import Mixture, MixtureModule
+from diamond.runtime.models.mixture import (
+    Mixture,
+    MixtureModule,
+    apply_with_metrics,
+    apply_with_penalty,
+)
 
 TERM = Transformer(layers=2, width=8, heads=2, context=6, expansion=2.0)
 # Room for every token at every expert.
@@ -32,7 +36,7 @@ def _run(mixture: Mixture, x: np.ndarray):
 
 def _written_out(mixture: Mixture, x: np.ndarray) -> np.ndarray:
     """Computes all experts for all tokens, and weighs those that were chosen."""
-    top_k = mixture.experts.top_k
+    top_k = mixture.routing.top_k
     scores = x @ np.asarray(mixture.router.kernel[...])
     probabilities = np.exp(scores) / np.exp(scores).sum(-1, keepdims=True)
     order = np.argsort(-probabilities, axis=-1)
@@ -40,13 +44,13 @@ def _written_out(mixture: Mixture, x: np.ndarray) -> np.ndarray:
     if top_k > 1:
         weights /= weights.sum(-1, keepdims=True)
     total = np.zeros_like(x)
-    for number in range(mixture.experts.experts):
+    for number in range(mixture.routing.experts):
         up = np.asarray(mixture.up[...])[number]
         parts = np.einsum("btw,wgh->btgh", x, up)
         gate = parts[..., 0, :]
         hidden = (
             gate / (1 + np.exp(-gate)) * parts[..., 1, :]
-            if mixture.gated
+            if mixture.is_gated
             else np.asarray(jax.nn.gelu(gate))
         )
         made = hidden @ np.asarray(mixture.down[...])[number]
@@ -88,7 +92,7 @@ def test_an_even_router_has_an_imbalance_of_one() -> None:
 
 
 def _model(experts: Expert | None):
-    factory = make_module_factory(TERM, (6,), 16, tokens=True, experts=experts)
+    factory = make_module_factory(TERM, (6,), 16, has_tokens=True, experts=experts)
     model = functionalize(factory)
     return model, jax.jit(model.init)(jax.random.key(0))
 

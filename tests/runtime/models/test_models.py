@@ -40,7 +40,7 @@ TOKENS = [
 def made(model: Model) -> tuple[Any, Any]:
     tokens = isinstance(model, Transformer)
     inputs = (12,) if tokens else (8, 8, 1)
-    f = functionalize(make_module_factory(model, inputs, 10, tokens=tokens))
+    f = functionalize(make_module_factory(model, inputs, 10, has_tokens=tokens))
     return f, jax.jit(f.init)(jax.random.key(0))
 
 
@@ -133,4 +133,4 @@ def test_what_does_not_fit_is_refused(
     model: Model, inputs: tuple[int, ...], tokens: bool, message: str
 ) -> None:
     with pytest.raises(ValueError, match=message):
-        make_module_factory(model, inputs, 10, tokens=tokens)
+        make_module_factory(model, inputs, 10, has_tokens=tokens)

@@ -10,11 +10,11 @@ from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.attention import (
     apply_rope,
     causal_attention,
-    rope_frequencies,
+    compute_rope_freqs,
 )
 
 SHAPE = (2, 6, 3, 4)
-RATES = rope_frequencies(Transformer(), SHAPE[3])
+RATES = compute_rope_freqs(Transformer(), SHAPE[3])
 
 
 def draw(seed: int) -> jax.Array:
@@ -59,7 +59,7 @@ def test_rotation_keeps_lengths_and_depends_on_distance_only() -> None:
 @pytest.mark.parametrize("positions", ["rope", "learned"])
 def test_no_token_sees_a_later_one(positions: str) -> None:
     term = Transformer(layers=2, width=16, heads=2, context=8, positions=positions)
-    f = functionalize(make_module_factory(term, (8,), 10, tokens=True))
+    f = functionalize(make_module_factory(term, (8,), 10, has_tokens=True))
     params, run = jax.jit(f.init)(jax.random.key(0)), jax.jit(f.apply)
     tokens = np.random.default_rng(1).integers(0, 10, (1, 8))
     changed = tokens.copy()
@@ -72,7 +72,7 @@ def test_no_token_sees_a_later_one(positions: str) -> None:
 @pytest.mark.parametrize("positions", ["rope", "learned"])
 def test_the_order_of_tokens_matters(positions: str) -> None:
     term = Transformer(layers=1, width=16, heads=2, context=8, positions=positions)
-    f = functionalize(make_module_factory(term, (8,), 10, tokens=True))
+    f = functionalize(make_module_factory(term, (8,), 10, has_tokens=True))
     params, run = jax.jit(f.init)(jax.random.key(0)), jax.jit(f.apply)
     last = [run(params, np.array([row]))[0, -1] for row in ([1, 2, 3], [2, 1, 3])]
     assert float(jnp.abs(last[0] - last[1]).max()) > 1e-4
