@@ -19,7 +19,8 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.formatter import format_tree
 from diamond.dsl.syntax.parser import parse_statement
 from diamond.dsl.syntax.printer import NO_SPAN, build_node, build_settings
-from diamond.dsl.vocabulary.arguments import ArgumentSpec, Field
+from diamond.dsl.vocabulary.arguments import Field
+from diamond.dsl.vocabulary.constraints import ArgumentSpec
 from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.scheme import Link, Replicas, Scheme
 from diamond.dsl.vocabulary.tables import term_name

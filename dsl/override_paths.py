@@ -14,8 +14,9 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import replace_spans
 from diamond.dsl.syntax.printer import build_node
 from diamond.dsl.vocabulary.arguments import Field, find_field
+from diamond.dsl.vocabulary.block_forms import find_block_form
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
-from diamond.dsl.vocabulary.tables import find_block_form, find_term
+from diamond.dsl.vocabulary.tables import find_term
 from diamond.dsl.vocabulary.training import Train
 
 NamePath: TypeAlias = tuple[tree.Name, ...]

@@ -11,7 +11,7 @@ hints. Registration is global and lasts until the process exits.
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from diamond.dsl.vocabulary.arguments import find_name_violation
+from diamond.dsl.vocabulary.constraints import find_name_violation
 from diamond.dsl.vocabulary.plugins import (
     PluginData,
     PluginLoss,

@@ -35,7 +35,7 @@ from diamond.compiler.transformation.legal import check_unscheduled, get_axis_si
 from diamond.dsl import vocabulary
 from diamond.dsl.legality import check_legality, check_tensors, raise_errors
 from diamond.dsl.vocabulary import scheme as families
-from diamond.dsl.vocabulary.arguments import find_name_violation
+from diamond.dsl.vocabulary.constraints import find_name_violation
 
 
 class ExchangeState(NamedTuple):

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from diamond.dsl.check.messages import describe_family
 from diamond.dsl.check.presets import PRESETS, load_preset
+from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.syntax.printer import (
     build_node,
     format_after_key,
@@ -15,6 +16,7 @@ from diamond.dsl.syntax.printer import (
     format_term,
 )
 from diamond.dsl.vocabulary.arguments import Field, list_fields
+from diamond.dsl.vocabulary.block_forms import BLOCKS, BlockForm
 from diamond.dsl.vocabulary.check_value import describe_expected
 from diamond.dsl.vocabulary.optax.signatures import (
     OPTIMIZERS,
@@ -23,8 +25,8 @@ from diamond.dsl.vocabulary.optax.signatures import (
     Signature,
 )
 from diamond.dsl.vocabulary.scheme import Axis, Link
-from diamond.dsl.vocabulary.tables import BLOCKS, FAMILIES, BlockForm, TermEntry
-from diamond.dsl.vocabulary.units import QUANTITIES, format_quantity, format_unit_names
+from diamond.dsl.vocabulary.tables import FAMILIES, TermEntry
+from diamond.dsl.vocabulary.units import QUANTITIES, UNITS, format_quantity
 
 # A family -> its heading, and where its members stand.
 PLACES = {
@@ -128,7 +130,7 @@ def _takes(field: Field) -> str:
         return describe_expected(field)
     heading, _ = PLACES[family]
     link = f"[{describe_family(family)}](#{heading.lower().replace(' ', '-')})"
-    if field.item is not None:
+    if field.item_field is not None:
         article = "an" if describe_family(family)[0] in "aeiou" else "a"
         return f"a list, each {article} {link}"
     return f"{link}, may be scheduled" if field.spec.allows_schedule else link
@@ -150,7 +152,7 @@ def _units() -> str:
     rows = [
         (
             measure.noun,
-            format_unit_names(unit).replace(" or ", ", "),
+            join_words(UNITS[unit]).replace(" or ", ", "),
             "no" if measure.allows_bare_number else "yes",
         )
         for unit, measure in QUANTITIES.items()
@@ -238,7 +240,7 @@ def _ranges() -> str:
         for parameter in row.parameters:
             if parameter.kind not in ("boolean", "string"):
                 word = f"`{parameter.short_name}`"
-                if parameter.range:
+                if parameter.range_override:
                     word += f" of `{row.name}`"
                 names.setdefault(describe_expected(parameter.field), []).append(word)
     rows = [(what, ", ".join(dict.fromkeys(words))) for what, words in names.items()]

@@ -18,6 +18,7 @@ from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import find_field, list_fields
+from diamond.dsl.vocabulary.block_forms import BLOCK_NAMES, BlockForm, find_block_form
 from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.scheme import (
     LINK_FIELDS,
@@ -28,7 +29,6 @@ from diamond.dsl.vocabulary.scheme import (
     Scheme,
     Shard,
 )
-from diamond.dsl.vocabulary.tables import BLOCK_NAMES, BlockForm, find_block_form
 
 # For each `BlockForm.body`: the allowed statement types, and their description in
 # errors.

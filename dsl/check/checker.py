@@ -24,7 +24,7 @@ from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.legality import Finding, iter_findings
 from diamond.dsl.legality.finding import SchemePath
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.arguments import to_identifier
+from diamond.dsl.vocabulary.constraints import to_identifier
 from diamond.dsl.vocabulary.scheme import Scheme
 
 # Suppressed after a syntax error: the missing definition or use may be in the text that

@@ -19,17 +19,13 @@ from diamond.dsl.diagnostics.wording import SYNONYMS, did_you_mean, join_words, 
 from diamond.dsl.records import record
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_argument, format_node
-from diamond.dsl.vocabulary.arguments import (
-    Field,
-    find_field,
-    find_name_violation,
-    list_fields,
-    to_identifier,
-)
+from diamond.dsl.vocabulary.arguments import Field, find_field, list_fields
+from diamond.dsl.vocabulary.block_forms import BLOCKS
 from diamond.dsl.vocabulary.check_value import describe_expected
+from diamond.dsl.vocabulary.constraints import find_name_violation, to_identifier
 from diamond.dsl.vocabulary.optax.check_call import EXPECTED_OPTIMIZER
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
-from diamond.dsl.vocabulary.tables import BLOCKS, FAMILIES, find_term
+from diamond.dsl.vocabulary.tables import FAMILIES, find_term
 
 NUMBER_PATTERN = r"-?[0-9][0-9_]*(\.[0-9]+)?([eE][-+]?[0-9]+)?"
 # Display names for the families whose key would read badly in a message.

@@ -38,13 +38,9 @@ from diamond.dsl.diagnostics.wording import find_nearest, join_words
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
 from diamond.dsl.vocabulary import units
-from diamond.dsl.vocabulary.arguments import (
-    ArgumentSpec,
-    Field,
-    find_violation,
-    list_fields,
-)
+from diamond.dsl.vocabulary.arguments import Field, list_fields
 from diamond.dsl.vocabulary.check_value import describe_expected
+from diamond.dsl.vocabulary.constraints import ArgumentSpec, find_violation
 from diamond.dsl.vocabulary.phases import Scheduled
 from diamond.dsl.vocabulary.tables import FAMILIES, find_term
 
@@ -78,13 +74,13 @@ def read_value(node: tree.Value, field: Field, target: Target, ctx: Context) -> 
         return _read_schedule(node, field, target, ctx)
     if field.spec.family == "optimizer":
         return read_optax_call(node, target, ctx)
-    if field.spec.family is not None and field.item is None:
+    if field.spec.family is not None and field.item_field is None:
         return read_term(node, field.spec.family, target, ctx)
     # Some fields take a list or a scalar, e.g. `weights = [1, 2]` or `balanced`.
     is_list = isinstance(node, tree.ListNode) or not field.scalar_types
     value: object
-    if field.item is not None and is_list:
-        value = _read_list(node, field, field.item, target, ctx)
+    if field.item_field is not None and is_list:
+        value = _read_list(node, field, field.item_field, target, ctx)
     else:
         value = read_scalar(node, field, target, ctx)
     is_customized = value is not INVALID and value != field.default

@@ -15,7 +15,11 @@ from diamond.dsl.legality.finding import (
     warn_no_effect,
 )
 from diamond.dsl.vocabulary.data import Digits, Images, Table, Text
-from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
+from diamond.dsl.vocabulary.losses import (
+    BinaryCrossEntropy,
+    CrossEntropy,
+    has_numeric_targets,
+)
 from diamond.dsl.vocabulary.models import (
     ConvNet,
     Llama3Scaling,
@@ -35,7 +39,6 @@ from diamond.dsl.vocabulary.parallelism import (
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import MODELS, term_name
-from diamond.dsl.vocabulary.traits import has_numeric_targets
 
 DIGITS_SIDE = 8  # Side length in pixels of the images in the `digits` dataset.
 

@@ -14,7 +14,6 @@ from diamond.dsl.legality.finding import (
     warn_no_effect,
 )
 from diamond.dsl.legality.timeline import iter_phases, iter_segments
-from diamond.dsl.vocabulary.arguments import format_number
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import Dgc, Gradiveq, OneBit, PowerSgd, TopK
 from diamond.dsl.vocabulary.consistency import (
@@ -24,6 +23,7 @@ from diamond.dsl.vocabulary.consistency import (
     Local,
     StaleSynchronous,
 )
+from diamond.dsl.vocabulary.constraints import format_number
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 

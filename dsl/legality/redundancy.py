@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Scaffold, Synchronous
 from diamond.dsl.vocabulary.members import needs_server
-from diamond.dsl.vocabulary.parallelism import Coded, Quorum
+from diamond.dsl.vocabulary.redundancy import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import SHARED_STATE_CODECS

@@ -1,7 +1,7 @@
 """Communication topologies: the choices for `centralization` in a `replicas` block.
 
 The topology determines which model replicas along a mesh axis communicate. It combines
-with a `consistency` rule (when to synchronize) and a `compression` codec:
+with a `consistency` rule (when to exchange) and a `compression` codec:
 
     replicas over host { centralization = gossip(topology = ring) }
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.vocabulary import units
-from diamond.dsl.vocabulary.arguments import (
+from diamond.dsl.vocabulary.arguments import Field
+from diamond.dsl.vocabulary.constraints import (
     ArgumentSpec,
-    Field,
     find_violation,
     format_number,
 )
@@ -66,19 +66,10 @@ def describe_expected(field: Field) -> str:
         'a whole number of steps, at least 1'
     """
     spec = field.spec
-    # `field.item` is set if the argument takes a list.
-    if field.item and spec.family:
-        return f"a list of {spec.family}s, such as {LIST_EXAMPLES[spec.family]}"
-    if field.item and field.scalar_types:
-        return f"{join_words(spec.choices)}, or a list of numbers, such as `[1, 2.5]`"
-    if field.item and int in field.item.scalar_types:
-        return "a list of whole numbers, such as `[32, 32]`"
-    if field.item and float in field.item.scalar_types:
-        return "a list of numbers, such as `[1, 2.5]`"
-    if field.item:
-        return 'a list of strings, such as `["*norm*", "head/*"]`'
-    if spec.numbers:
-        return join_words(str(number) for number in spec.numbers)
+    if field.item_field:
+        return _describe_list(field, field.item_field)
+    if spec.allowed_numbers:
+        return join_words(str(number) for number in spec.allowed_numbers)
     if spec.choices:
         return join_words(spec.choices)
     if spec.is_identifier:
@@ -102,6 +93,20 @@ def describe_expected(field: Field) -> str:
     return ", ".join(phrases)
 
 
+def _describe_list(field: Field, item_field: Field) -> str:
+    """Describes an argument that takes a list, with an example."""
+    spec = field.spec
+    if spec.family:
+        return f"a list of {spec.family}s, such as {LIST_EXAMPLES[spec.family]}"
+    if field.scalar_types:
+        return f"{join_words(spec.choices)}, or a list of numbers, such as `[1, 2.5]`"
+    if int in item_field.scalar_types:
+        return "a list of whole numbers, such as `[32, 32]`"
+    if float in item_field.scalar_types:
+        return "a list of numbers, such as `[1, 2.5]`"
+    return 'a list of strings, such as `["*norm*", "head/*"]`'
+
+
 def _describe_limits(spec: ArgumentSpec) -> Iterator[str]:
     """Yields a phrase for each numeric constraint, lower bounds first."""
     low, high = spec.minimum, spec.maximum
@@ -115,5 +120,5 @@ def _describe_limits(spec: ArgumentSpec) -> Iterator[str]:
         yield f"below {format_number(spec.exclusive_maximum)}"
     if high is not None and low is None:
         yield f"at most {format_number(high)}"
-    if spec.multiple is not None:
-        yield f"a multiple of {spec.multiple}"
+    if spec.multiple_of is not None:
+        yield f"a multiple of {spec.multiple_of}"

@@ -32,7 +32,7 @@ def _block_arg(default: int, values_per_byte: int = 1) -> Any:
         "number of values that share one scale",
         default=default,
         minimum=values_per_byte,
-        multiple=values_per_byte if values_per_byte > 1 else None,
+        multiple_of=values_per_byte if values_per_byte > 1 else None,
     )
 
 
@@ -115,7 +115,9 @@ class Qsgd(Compression):
     The rounding is unbiased, so no error feedback is needed.
     """
 
-    bits: int = arg("bits per value, including the sign", default=4, numbers=(2, 4, 8))
+    bits: int = arg(
+        "bits per value, including the sign", default=4, allowed_numbers=(2, 4, 8)
+    )
     bucket: int = arg("number of values that share one norm", default=512, minimum=1)
     exclude: tuple[str, ...] = _exclude_arg()
 

@@ -1,4 +1,4 @@
-"""Synchronization rules: the choices for `consistency` in a `replicas` block.
+"""Consistency rules: the choices for `consistency` in a `replicas` block.
 
 A rule determines whether the model replicas along a mesh axis exchange gradients or
 parameters, and at which steps. `Local` takes an outer optimizer and a drift correction
@@ -24,14 +24,14 @@ def _momentum_arg(doc: str, default: float | None) -> Any:
 
 
 class Consistency(Term):
-    """Base class of synchronization rules."""
+    """Base class of consistency rules."""
 
 
 class Outer(Term):
     """Base class of the outer optimizers of `Local`.
 
     An outer optimizer consumes the pseudo-gradient: the parameters after the previous
-    synchronization minus the replicas' current mean.
+    exchange minus the replicas' current mean.
     """
 
 
@@ -63,7 +63,7 @@ class SlowMo(Outer):
 class Bmuf(Outer):
     """Blockwise model-update filtering (Chen and Huo, 2016).
 
-    A block is the run of local steps between two synchronizations.
+    A block is the run of local steps between two exchanges.
     """
 
     lr: float = arg("block learning rate", default=1.0, minimum=0.0)
@@ -82,15 +82,15 @@ class Scaffold(Correction):
     """SCAFFOLD: cancels drift with control variates (Karimireddy et al., 2020).
 
     After each step, a replica subtracts its estimated drift from the mean. The estimate
-    is updated at each synchronization, without extra communication.
+    is updated at each exchange, without extra communication.
     """
 
 
 @record
 class Proximal(Correction):
-    """FedProx: penalizes distance from the last synchronization (Li et al., 2020).
+    """FedProx: penalizes distance from the last exchange (Li et al., 2020).
 
-    Adds `mu * (params - synchronized_params)` to each gradient.
+    Adds `mu * (params - params_at_last_exchange)` to each gradient.
     """
 
     mu: float = arg("weight of the penalty", default=0.01, minimum=0.0)
@@ -177,9 +177,9 @@ class Hogwild(Consistency):
 
 @record
 class Local(Consistency):
-    """Local SGD: replicas train independently and synchronize every `every` steps.
+    """Local SGD: replicas train independently and exchange every `every` steps.
 
-    At a synchronization, `outer` applies the replicas' mean change in parameters (the
+    At an exchange, `outer` applies the replicas' mean change in parameters (the
     pseudo-gradient). `fragments`, `delay` and `merge` enable Streaming DiLoCo
     (Douillard et al., 2025).
 
@@ -188,15 +188,15 @@ class Local(Consistency):
         >>> diloco = Local(every=500, outer=Nesterov(lr=0.7, momentum=0.9))
     """
 
-    every: int = arg("steps between synchronizations", unit="steps", minimum=1)
+    every: int = arg("steps between exchanges", unit="steps", minimum=1)
     outer: Outer = arg("outer optimizer", default=Average(), family="outer")
     state: str = arg(
-        "handling of the inner optimizer's state at a synchronization",
+        "handling of the inner optimizer's state at an exchange",
         default="keep",
         choices=("keep", "average", "reset"),
     )
     fragments: int = arg(
-        "number of model fragments, synchronized at staggered steps",
+        "number of model fragments, exchanged at staggered steps",
         default=1,
         minimum=1,
         cites=_CITE_STREAMING_DILOCO,

@@ -15,7 +15,7 @@ from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.plugins import PluginData
 
 
-def _held_out_arg(default: float, alternative: str = "") -> Any:
+def _held_out_arg(default: float, alternative: str | None = None) -> Any:
     """Declares `held_out`. `alternative` describes the string it may take instead."""
     doc = "fraction held out for evaluation"
     if alternative:

@@ -1,7 +1,7 @@
 """The row types of the vocabulary's registry (see `tables`).
 
 A row binds a name in the language, such as `int8`, to the dataclass that holds its
-arguments (a term). Rows for codecs and synchronization rules also declare capabilities.
+arguments (a term). Rows for codecs and consistency rules also declare capabilities.
 The compatibility checks use these flags rather than naming algorithms, so they cover a
 new algorithm as soon as it has a row.
 """
@@ -58,7 +58,7 @@ class CodecEntry(TermEntry):
 
 @record
 class RuleEntry(TermEntry):
-    """Registers a synchronization (`consistency`) rule and its capabilities.
+    """Registers a consistency rule and its capabilities.
 
     Attributes:
         exchanges: The quantity that replicas send to each other.

@@ -16,7 +16,7 @@ from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
 
 CONFIG = "config.json"
-MAX_BYTES = 2**20
+MAX_CONFIG_BYTES = 2**20
 Config = Mapping[str, Any]
 # Settings that belong to a training run, and need not survive an export.
 TRAINING_SETTINGS = frozenset({"context", "dropout"})
@@ -53,26 +53,26 @@ def read_transformer(folder: str | Path, **settings: Any) -> Transformer:
 
     Example:
         >>> import tempfile
-        >>> folder = Path(tempfile.mkdtemp())
+        >>> directory = Path(tempfile.mkdtemp())
         >>> config = build_config(Transformer(layers=2, vocabulary=256))
-        >>> _ = (folder / "config.json").write_text(json.dumps(config))
-        >>> read_transformer(folder, context=64).context
+        >>> _ = (directory / "config.json").write_text(json.dumps(config))
+        >>> read_transformer(directory, context=64).context
         64
     """
     return Transformer(**(read_settings(Path(folder)) | settings))
 
 
-def read_settings(folder: Path) -> dict[str, Any]:
+def read_settings(directory: Path) -> dict[str, Any]:
     """Reads a directory's `config.json` as keyword arguments for `Transformer`.
 
     Raises:
         ValueError: Under the same conditions as `read_transformer`.
     """
-    path = folder / CONFIG
+    path = directory / CONFIG
     try:
         with path.open("rb") as file:
             # An oversized file is truncated, and then rejected as invalid JSON.
-            config = json.loads(file.read(MAX_BYTES))
+            config = json.loads(file.read(MAX_CONFIG_BYTES))
         if not isinstance(config, dict):
             raise ValueError("expected a JSON object")
     except OSError as error:
@@ -82,12 +82,12 @@ def read_settings(folder: Path) -> dict[str, Any]:
     return parse_settings(config, str(path))
 
 
-def parse_settings(config: Config, name: str = CONFIG) -> dict[str, Any]:
+def parse_settings(config: Config, file_name: str = CONFIG) -> dict[str, Any]:
     """Converts a Hugging Face config to keyword arguments for `Transformer`.
 
     Args:
         config: The parsed contents of `config.json`.
-        name: The file name to use in error messages.
+        file_name: The name to use in error messages.
 
     Raises:
         ValueError: If the config is incomplete, malformed or unsupported.
@@ -97,20 +97,22 @@ def parse_settings(config: Config, name: str = CONFIG) -> dict[str, Any]:
         >>> parse_settings(config)["layers"]
         2
     """
-    arch = config.get("model_type")
-    if not isinstance(arch, str) or arch not in FIXED_OPTIONS:
-        raise _unsupported_error(f"`model_type = {arch}`", FIXED_OPTIONS)
-    for option, allowed in FIXED_OPTIONS[arch].items():
+    model_type = config.get("model_type")
+    if not isinstance(model_type, str) or model_type not in FIXED_OPTIONS:
+        raise _unsupported_error(f"`model_type = {model_type}`", FIXED_OPTIONS)
+    for option, allowed in FIXED_OPTIONS[model_type].items():
         if option in config and config[option] not in allowed:
             raise _unsupported_error(
-                f"`{option} = {config[option]}` of {arch}", allowed
+                f"`{option} = {config[option]}` of {model_type}", allowed
             )
     try:
-        return _parse_gpt2(config) if arch == "gpt2" else _parse_llama(arch, config)
+        return _parse_gpt2(config) if model_type == "gpt2" else _parse_llama(config)
     except KeyError as error:
-        raise ValueError(f"{name} is missing the key {error}") from error
+        raise ValueError(f"{file_name} is missing the key {error}") from error
     except (TypeError, AttributeError, ArithmeticError) as error:
-        raise ValueError(f"{name} has a setting of the wrong type: {error}") from error
+        raise ValueError(
+            f"{file_name} has a setting of the wrong type: {error}"
+        ) from error
 
 
 def _unsupported_error(subject: str, allowed: Iterable[object]) -> ValueError:
@@ -118,19 +120,23 @@ def _unsupported_error(subject: str, allowed: Iterable[object]) -> ValueError:
     return ValueError(f"{subject} is not supported: expected {expected}")
 
 
-def _parse_llama(arch: str, config: Config) -> dict[str, Any]:
-    """Converts a Llama, Mistral or Qwen config. `arch` is its `model_type`."""
+def _parse_llama(config: Config) -> dict[str, Any]:
+    """Converts a Llama, Mistral or Qwen config."""
+    model_type = config["model_type"]
     width = config["hidden_size"]
-    heads = config["num_attention_heads"]
-    bias = "qkv" if arch == "qwen2" else "none"
-    if arch == "llama":
+    num_heads = config["num_attention_heads"]
+    bias = "qkv" if model_type == "qwen2" else "none"
+    if model_type == "llama":
         has_bias = bool(config.get("attention_bias"))
         if has_bias != bool(config.get("mlp_bias")):
             raise ValueError("`attention_bias` and `mlp_bias` of llama must be equal")
         bias = "all" if has_bias else "none"
     # Qwen3 defaults to a fixed head size instead of `width / heads`.
-    head_dim = config.get("head_dim", 128 if arch == "qwen3" else None)
-    kv_heads = config.get("num_key_value_heads")
+    head_dim = config.get("head_dim", 128 if model_type == "qwen3" else None)
+    # Sizes that equal `Transformer`'s derived defaults are normalized to None.
+    if head_dim is not None and head_dim * num_heads == width:
+        head_dim = None
+    num_kv_heads = config.get("num_key_value_heads")
     # Newer versions of `transformers` merge both RoPE options into `rope_parameters`.
     rope = config.get("rope_parameters") or {
         "rope_theta": config.get("rope_theta", 1e4),
@@ -139,17 +145,16 @@ def _parse_llama(arch: str, config: Config) -> dict[str, Any]:
     return {
         "layers": config["num_hidden_layers"],
         "width": width,
-        "heads": heads,
-        # Sizes that equal `Transformer`'s derived defaults are normalized to None.
-        "kv_heads": None if kv_heads == heads else kv_heads,
-        "head_dim": None if head_dim is None or head_dim * heads == width else head_dim,
+        "heads": num_heads,
+        "kv_heads": None if num_kv_heads == num_heads else num_kv_heads,
+        "head_dim": head_dim,
         "expansion": config["intermediate_size"] / width,
         "vocabulary": config["vocab_size"],
         "tied": config.get("tie_word_embeddings", False),
         "bias": bias,
-        "qk_norm": arch == "qwen3",
+        "qk_norm": model_type == "qwen3",
         "norm_eps": config.get("rms_norm_eps", 1e-6),
-        "window": config.get("sliding_window") if arch == "mistral" else None,
+        "window": config.get("sliding_window") if model_type == "mistral" else None,
         "rope_theta": float(rope.get("rope_theta", 1e4)),
         "rope_scaling": _parse_rope_scaling(rope),
     }
@@ -207,11 +212,8 @@ def build_config(model: Transformer) -> dict[str, Any]:
         >>> build_config(Transformer(vocabulary=256, window=16))["architectures"]
         ['MistralForCausalLM']
     """
-    config = (
-        _build_gpt2_config(model)
-        if model.positions == "learned"
-        else _build_llama_config(model)
-    )
+    is_gpt2 = model.positions == "learned"
+    config = _build_gpt2_config(model) if is_gpt2 else _build_llama_config(model)
     # Read the config back to detect settings that the architecture cannot express.
     reloaded = Transformer(**parse_settings(config))
     names = [field.name for field in list_fields(Transformer)]
@@ -237,21 +239,19 @@ def find_differences(
         >>> list(find_differences(first, second, ["kv_heads", "layers"]))
         [('layers', 4, 2)]
     """
+    first_values, second_values = _resolve_sizes(first), _resolve_sizes(second)
     for name in names:
-        first_value = _effective_value(first, name)
-        second_value = _effective_value(second, name)
-        if first_value != second_value:
-            yield name, first_value, second_value
+        if first_values[name] != second_values[name]:
+            yield name, first_values[name], second_values[name]
 
 
-def _effective_value(model: Transformer, name: str) -> Any:
-    """Returns a setting's value, with unset and relative sizes made absolute."""
-    sizes = {
+def _resolve_sizes(model: Transformer) -> dict[str, Any]:
+    """Returns all settings by name, with unset and relative sizes made absolute."""
+    return vars(model) | {
         "kv_heads": model.kv_heads or model.heads,
         "head_dim": model.head_dim or model.width // model.heads,
         "expansion": round(model.width * model.expansion),
     }
-    return sizes.get(name, getattr(model, name))
 
 
 def _build_llama_config(model: Transformer) -> dict[str, Any]:
@@ -274,6 +274,7 @@ def _build_llama_config(model: Transformer) -> dict[str, Any]:
                 "high_freq_factor": high,
                 "original_max_position_embeddings": context,
             }
+    sizes = _resolve_sizes(model)
     config = {
         "architectures": [f"{variant}ForCausalLM"],
         "model_type": variant.lower(),
@@ -282,8 +283,8 @@ def _build_llama_config(model: Transformer) -> dict[str, Any]:
         "intermediate_size": max(1, round(model.width * model.expansion)),
         "num_hidden_layers": model.layers,
         "num_attention_heads": model.heads,
-        "num_key_value_heads": _effective_value(model, "kv_heads"),
-        "head_dim": _effective_value(model, "head_dim"),
+        "num_key_value_heads": sizes["kv_heads"],
+        "head_dim": sizes["head_dim"],
         "hidden_act": "silu",
         "max_position_embeddings": model.context,
         "rms_norm_eps": model.norm_eps,

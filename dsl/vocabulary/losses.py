@@ -67,3 +67,13 @@ class Huber(Term):
 
 
 Loss = CrossEntropy | BinaryCrossEntropy | MeanSquaredError | Huber | PluginLoss
+
+
+def has_numeric_targets(loss: Loss) -> bool:
+    """Whether a loss takes one target value per output, rather than a class index.
+
+    Example:
+        >>> has_numeric_targets(Huber()), has_numeric_targets(CrossEntropy())
+        (True, False)
+    """
+    return isinstance(loss, BinaryCrossEntropy | MeanSquaredError | Huber)

@@ -11,8 +11,8 @@ from typing import Any
 
 from diamond.dsl.vocabulary.centralization import ParameterServer
 from diamond.dsl.vocabulary.consistency import Asynchronous, Hogwild, StaleSynchronous
-from diamond.dsl.vocabulary.parallelism import Coded, Quorum
 from diamond.dsl.vocabulary.phases import list_phases
+from diamond.dsl.vocabulary.redundancy import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 
 # Rules under which the server applies each gradient on arrival, without averaging.
@@ -32,7 +32,7 @@ def replace_outer_replicas(scheme: Scheme, replicas: Replicas) -> Scheme:
 
 
 def needs_server(replicas: Replicas) -> bool:
-    """Whether members push gradients to a server rather than synchronize in rounds.
+    """Whether members push gradients to a server rather than exchange in rounds.
 
     A server is needed if any scheduled phase requires one.
 

@@ -1,11 +1,10 @@
-"""Parallelism strategies for the `parallelism` block, and straggler mitigation.
+"""Parallelism strategies for the `parallelism` block.
 
 A strategy determines how the devices along one mesh axis divide the work of a model:
 
     parallelism { zero(stage = 3) over host; tensor over chip }
 
-`Quorum` and `Coded` are the choices for `redundancy` in a `replicas` block. The
-strategies are implemented in `compiler/parallelism/`.
+The strategies are implemented in `compiler/parallelism/`.
 """
 
 from diamond.dsl.records import record
@@ -117,38 +116,6 @@ class Ensemble(Term):
         choices=("average", "vote"),
         cites=(("vote", "hansen1990neural"),),
     )
-
-
-class Redundancy(Term):
-    """Base class of methods that tolerate stragglers (slow replicas)."""
-
-
-@record
-class Quorum(Redundancy):
-    """Synchronizes without the stragglers, whose updates count once they arrive.
-
-    Replicas can only be late if they are separate processes, under
-    `launch --engine actors`.
-    """
-
-    members: int = arg("minimum number of replicas per synchronization", minimum=1)
-    grace: float = arg(
-        "maximum wait for the remaining replicas once the quorum is reached",
-        default=2.0,
-        unit="seconds",
-        minimum=0.0,
-    )
-
-
-@record
-class Coded(Redundancy):
-    """Gradient coding by fractional repetition (Tandon et al., 2017).
-
-    Groups of `stragglers + 1` replicas compute the same gradient, so one result per
-    group suffices. The compute cost grows by the same factor.
-    """
-
-    stragglers: int = arg("number of late replicas to tolerate", default=1, minimum=1)
 
 
 Strategy = Zero | Tensor | Sequence | Pipeline | Expert | Features | Ensemble

@@ -8,7 +8,8 @@ It is unrelated to optax's learning rate schedules. `list_phases` lets callers t
 scheduled and constant settings alike.
 """
 
-from typing import Generic, TypeVar, cast
+from itertools import accumulate
+from typing import Generic, TypeVar
 
 from diamond.dsl.records import record
 
@@ -102,11 +103,7 @@ def list_phases(value: T | Scheduled[T]) -> tuple[Phase[T], ...]:
     """
     if not isinstance(value, Scheduled):
         return (Phase(value, 0, None),)
-    phases = []
-    start = 0
-    for phase_value, length in value.phases:
-        stop = None if length is None else start + length
-        phases.append(Phase(cast(T, phase_value), start, stop))
-        if stop is not None:
-            start = stop
-    return tuple(phases)
+    values, lengths = zip(*value.phases, strict=True)
+    boundaries = list(accumulate(lengths[:-1]))
+    starts, stops = [0, *boundaries], [*boundaries, None]
+    return tuple(map(Phase, values, starts, stops))

@@ -36,8 +36,7 @@ class PluginTerm(Term):
 
     def arguments(self) -> dict[str, Any]:
         """Returns the bound keyword arguments."""
-        names = (field.name for field in dataclasses.fields(self))
-        return {name: getattr(self, name) for name in names}
+        return {f.name: getattr(self, f.name) for f in dataclasses.fields(self)}
 
 
 class PluginModel(PluginTerm):
@@ -98,15 +97,14 @@ def make_term(function: Callable[..., Any], base: type[PluginTerm]) -> type[Plug
         description = f"`{name}` of `{function.__name__}`"
         # Without an annotation, infer the type from the default.
         hint, constraints = _unwrap_literal(hints.get(name, type(parameter.default)))
-        if not _is_configurable(hint):
-            if is_required:
-                raise ValueError(
-                    f"{description} needs a default, or a type that a scheme can "
-                    "express: int, float, bool, str, or a tuple or Literal of these"
-                )
-        elif is_required:
+        if is_required and not _is_configurable(hint):
+            raise ValueError(
+                f"{description} needs a default, or a type that a scheme can "
+                "express: int, float, bool, str, or a tuple or Literal of these"
+            )
+        if is_required:
             required_fields.append((name, hint, arg(description, **constraints)))
-        else:
+        elif _is_configurable(hint):
             field = arg(description, default=parameter.default, **constraints)
             optional_fields.append((name, hint, field))
     class_name = function.__name__[:1].upper() + function.__name__[1:]
@@ -127,7 +125,7 @@ def _unwrap_literal(hint: object) -> tuple[object, dict[str, Any]]:
         return hint, {}
     values = typing.get_args(hint)
     if all(isinstance(value, int) for value in values):
-        return type(values[0]), {"numbers": values}
+        return type(values[0]), {"allowed_numbers": values}
     return str, {"choices": values}
 
 

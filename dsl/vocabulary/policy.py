@@ -18,7 +18,7 @@ from diamond.dsl.vocabulary.compression import Compression
 class Policy(Term):
     """Limits on a site's outgoing traffic.
 
-    Even with the defaults, a policy only permits synchronization between replicas. A
+    Even with the defaults, a policy only permits exchanges between replicas. A
     parallelism strategy, which sends activations or shards, must not span the sites.
 
     Example:

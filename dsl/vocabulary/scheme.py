@@ -13,26 +13,22 @@ from dataclasses import fields, replace
 from typing import Any, TypeVar
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import (
-    Term,
-    arg,
-    find_name_violation,
-    freeze_list,
-    list_fields,
-)
+from diamond.dsl.vocabulary.arguments import Term, arg, freeze_list, list_fields
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.centralization import Centralization as Centralization
 from diamond.dsl.vocabulary.compression import Compression as Compression
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Consistency as Consistency
 from diamond.dsl.vocabulary.consistency import Synchronous
+from diamond.dsl.vocabulary.constraints import find_name_violation
 from diamond.dsl.vocabulary.data import Data
 from diamond.dsl.vocabulary.hardware import Hosts
 from diamond.dsl.vocabulary.models import Model
-from diamond.dsl.vocabulary.parallelism import Redundancy, Strategy
+from diamond.dsl.vocabulary.parallelism import Strategy
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
 from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss, PluginModel
 from diamond.dsl.vocabulary.policy import Policy
+from diamond.dsl.vocabulary.redundancy import Redundancy
 from diamond.dsl.vocabulary.training import Distill, Train
 from diamond.dsl.vocabulary.type_hints import find_item_type, matches_hint
 
@@ -113,7 +109,7 @@ class Replicas(Term):
         allows_schedule=True,
     )
     consistency: Consistency | Auto | Scheduled[Consistency] = arg(
-        "synchronization rule",
+        "consistency rule",
         default=Synchronous(),
         family="consistency",
         allows_schedule=True,
@@ -227,17 +223,20 @@ def replace_epochs(scheme: Scheme, steps_per_epoch: float) -> Scheme:
         >>> replace_epochs(scheme, 2.5).train.steps
         8
     """
+    train = _convert_epochs(scheme.train, steps_per_epoch)
+    if scheme.distill is None:
+        return replace(scheme, train=train)
+    distill = _convert_epochs(scheme.distill, steps_per_epoch)
+    return replace(scheme, train=train, distill=distill)
 
-    def convert_durations(block: _Block) -> _Block:
-        in_steps: dict[str, Any] = {}
-        for field in list_fields(type(block)):
-            value = getattr(block, field.name)
-            if field.spec.allows_epochs and isinstance(value, Epochs):
-                in_steps[field.name] = math.ceil(int(value) * steps_per_epoch)
-        return replace(block, **in_steps)
 
-    distill = convert_durations(scheme.distill) if scheme.distill else None
-    return replace(scheme, train=convert_durations(scheme.train), distill=distill)
+def _convert_epochs(block: _Block, steps_per_epoch: float) -> _Block:
+    durations: dict[str, Any] = {}
+    for field in list_fields(type(block)):
+        value = getattr(block, field.name)
+        if field.spec.allows_epochs and isinstance(value, Epochs):
+            durations[field.name] = math.ceil(int(value) * steps_per_epoch)
+    return replace(block, **durations)
 
 
 def student_of(scheme: Scheme) -> Scheme:

@@ -1,17 +1,15 @@
-"""The registry of all terms and blocks that a `.diamond` file may use.
+"""The registry of all terms that a `.diamond` file may use.
 
 A term is a named construct such as `int8(block = 64)`, backed by a dataclass. A family
 is the set of terms that one setting accepts, such as all codecs for `compression`. The
 checker, the printer, the Python API and the language reference are all driven by
-`FAMILIES` and `BLOCKS`, so adding a row here is enough to make a term known.
+`FAMILIES`, so adding a row here is enough to make a term known.
 
 See `entries` for the capability flags. `cites` lists keys of `references.bib`.
 """
 
 from collections.abc import Iterable
-from typing import Literal
 
-from diamond.dsl.records import record
 from diamond.dsl.vocabulary import (
     centralization,
     consistency,
@@ -22,14 +20,12 @@ from diamond.dsl.vocabulary import (
     models,
     parallelism,
     partition,
+    redundancy,
 )
 from diamond.dsl.vocabulary import compression as codecs
 from diamond.dsl.vocabulary.entries import CodecEntry, RuleEntry
 from diamond.dsl.vocabulary.entries import TermEntry as TermEntry
-from diamond.dsl.vocabulary.hardware import Hardware, Hosts
-from diamond.dsl.vocabulary.policy import Policy
-from diamond.dsl.vocabulary.scheme import Replicas
-from diamond.dsl.vocabulary.training import Distill, Train
+from diamond.dsl.vocabulary.hardware import Hosts
 
 MODELS = (
     TermEntry("mlp", models.Mlp),
@@ -212,8 +208,8 @@ STRATEGIES = (
     TermEntry("ensemble", parallelism.Ensemble, cites=("lakshminarayanan2017simple",)),
 )
 REDUNDANCY = (
-    TermEntry("quorum", parallelism.Quorum),
-    TermEntry("coded", parallelism.Coded, cites=("tandon2017gradient",)),
+    TermEntry("quorum", redundancy.Quorum),
+    TermEntry("coded", redundancy.Coded, cites=("tandon2017gradient",)),
 )
 
 # Keyed by the `family=` of an argument's declaration. Plugins add rows to "model",
@@ -242,14 +238,14 @@ FAMILIES: dict[str, tuple[TermEntry, ...]] = {
 }
 
 
-def find_term(name: str, family: str) -> TermEntry | None:
+def find_term(name: str, family: str | None) -> TermEntry | None:
     """Returns the entry called `name` in `family`, or None if either is unknown.
 
     Example:
         >>> find_term("local", "consistency").term.__name__
         'Local'
     """
-    entries = FAMILIES.get(family, ())
+    entries = FAMILIES.get(family, ()) if family else ()
     return next((entry for entry in entries if entry.name == name), None)
 
 
@@ -289,109 +285,3 @@ def term_name(term: object) -> str:
             if entry.term is type(term):
                 return entry.name
     raise ValueError(f"{type(term).__name__} is not a term of the language")
-
-
-@record
-class BlockForm:
-    """The expected syntax of a top-level block.
-
-    Attributes:
-        word: The block's opening word.
-        head: The rest of the header: a term (`model mlp {`), an axis
-            (`replicas over site {`) or nothing (`mesh {`).
-        body: The type of statement that the block contains.
-        doc: Summary for the language reference.
-        example: A complete block, shown in diagnostics and the language reference.
-        term: The dataclass that declares the block's settings. None if the header
-            selects the class or the block has no settings.
-    """
-
-    word: str
-    head: Literal["term", "axis", "nothing"]
-    body: Literal["settings", "axes", "links", "strategies"]
-    doc: str
-    example: str
-    term: type | None = None
-
-
-BLOCKS = (
-    BlockForm(
-        "model",
-        head="term",
-        body="settings",
-        doc="the model",
-        example="model mlp { width = 256 }",
-    ),
-    BlockForm(
-        "data",
-        head="term",
-        body="settings",
-        doc="the training data",
-        example="data digits { batch = 256 }",
-    ),
-    BlockForm(
-        "train",
-        head="nothing",
-        body="settings",
-        doc="training settings, such as the optimizer",
-        example="train { optimizer = adamw(lr = 1e-3); steps = 1000 }",
-        term=Train,
-    ),
-    BlockForm(
-        "hardware",
-        head="nothing",
-        body="links",
-        doc="the network links of the axes, and how often hosts are lost",
-        example="hardware { link site = 1 Gbit/s, 30 ms }",
-        term=Hardware,
-    ),
-    BlockForm(
-        "mesh",
-        head="nothing",
-        body="axes",
-        doc="the axes of the device mesh, from the slowest links to the fastest",
-        example="mesh { site = 2; host = 4 }",
-    ),
-    BlockForm(
-        "parallelism",
-        head="nothing",
-        body="strategies",
-        doc="how one model is sharded over axes",
-        example="parallelism { zero(stage = 3) over host }",
-    ),
-    BlockForm(
-        "replicas",
-        head="axis",
-        body="settings",
-        doc="replicas of the model over an axis, and how they are synchronized",
-        example="replicas over site { consistency = local(every = 50) }",
-        term=Replicas,
-    ),
-    BlockForm(
-        "distill",
-        head="nothing",
-        body="settings",
-        doc="one model that is trained on the predictions of an ensemble",
-        example="distill { model = mlp(width = 32); steps = 500 }",
-        term=Distill,
-    ),
-    BlockForm(
-        "policy",
-        head="nothing",
-        body="settings",
-        doc="limits on the data a site sends; usually a separate file for `--policy`",
-        example="policy { every = 50; compression = [int8, int4]; bytes = 1 GB }",
-        term=Policy,
-    ),
-)
-BLOCK_NAMES = tuple(form.word for form in BLOCKS)
-
-
-def find_block_form(word: str) -> BlockForm | None:
-    """Returns the form of the block that starts with `word`, or None.
-
-    Example:
-        >>> find_block_form("mesh").body
-        'axes'
-    """
-    return next((form for form in BLOCKS if form.word == word), None)

@@ -1,7 +1,7 @@
-"""Classifies synchronization rules and codecs by capability.
+"""Classifies consistency rules and codecs by capability.
 
 The replicas along a mesh axis are configured by a centralization (the communication
-topology), a consistency rule (when to synchronize) and a codec. The legality checks,
+topology), a consistency rule (when to exchange) and a codec. The legality checks,
 the compiler and the reference engine use the tuples below with `isinstance`. Most are
 derived from the flags in `tables` (see `entries`), so they include new algorithms
 automatically. An axis is "loose" if its replicas may differ after a step.
@@ -10,12 +10,6 @@ automatically. An axis is "loose" if its replicas may differ after a step.
 from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Consistency, Local, Synchronous
-from diamond.dsl.vocabulary.losses import (
-    BinaryCrossEntropy,
-    Huber,
-    Loss,
-    MeanSquaredError,
-)
 from diamond.dsl.vocabulary.tables import COMPRESSION, CONSISTENCY, term_name
 
 Terms = tuple[type, ...]
@@ -96,14 +90,3 @@ def is_power_of_two(number: int) -> bool:
         [1, 2, 4, 8]
     """
     return number & (number - 1) == 0
-
-
-def has_numeric_targets(loss: Loss) -> bool:
-    """Whether a loss takes one target value per output, rather than a class index.
-
-    Example:
-        >>> from diamond.dsl.vocabulary import CrossEntropy
-        >>> has_numeric_targets(Huber()), has_numeric_targets(CrossEntropy())
-        (True, False)
-    """
-    return isinstance(loss, BinaryCrossEntropy | MeanSquaredError | Huber)

@@ -20,7 +20,7 @@ def list_classes(hint: object) -> tuple[type, ...]:
         >>> list_classes(int | None)
         (<class 'int'>, <class 'NoneType'>)
     """
-    return tuple(member for member in _split_union(hint) if isinstance(member, type))
+    return tuple(option for option in _split_union(hint) if isinstance(option, type))
 
 
 def find_item_type(hint: object) -> type | None:
@@ -32,15 +32,15 @@ def find_item_type(hint: object) -> type | None:
         >>> find_item_type(str | tuple[float, ...] | None)
         <class 'float'>
     """
-    for member in _split_union(hint):
-        if typing.get_origin(member) is tuple:
-            return typing.cast(type, typing.get_args(member)[0])
+    for option in _split_union(hint):
+        if typing.get_origin(option) is tuple:
+            return typing.cast(type, typing.get_args(option)[0])
     return None
 
 
 def _split_union(hint: object) -> tuple[object, ...]:
-    """Returns the members of a union, or `(hint,)` for any other hint."""
-    # `A | B` evaluates to a `typing.Union` if a member is generic, e.g. `Scheduled[T]`.
+    """Returns the options of a union, or `(hint,)` for any other hint."""
+    # `A | B` evaluates to a `typing.Union` with a generic, e.g. `Scheduled[T]`.
     is_union = typing.get_origin(hint) in (types.UnionType, typing.Union)
     return typing.get_args(hint) if is_union else (hint,)
 

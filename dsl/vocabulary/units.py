@@ -10,15 +10,15 @@ import math
 from fractions import Fraction
 from typing import NamedTuple
 
-from diamond.dsl.diagnostics.wording import did_you_mean, join_words
+from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import MAX_INT64, Quantity
+from diamond.dsl.vocabulary.constraints import MAX_INT64, Quantity
 
 _SI_PREFIXES = {"": 1, "k": 1000, "M": 1000**2, "G": 1000**3, "T": 1000**4}
 _BINARY_PREFIXES = {"Ki": 1024, "Mi": 1024**2, "Gi": 1024**3, "Ti": 1024**4}
 _BYTE_UNITS = {
-    f"{prefix}B": Fraction(size)
-    for prefix, size in (_SI_PREFIXES | _BINARY_PREFIXES).items()
+    f"{prefix}B": Fraction(factor)
+    for prefix, factor in (_SI_PREFIXES | _BINARY_PREFIXES).items()
 }
 
 # For each quantity, the accepted unit names and their size in the base unit.
@@ -39,7 +39,7 @@ UNITS: dict[Quantity, dict[str, Fraction]] = {
             f"{prefix}bit/s": Fraction(factor)
             for prefix, factor in _SI_PREFIXES.items()
         },
-        **{f"{size}/s": 8 * factor for size, factor in _BYTE_UNITS.items()},
+        **{f"{unit}/s": 8 * num_bytes for unit, num_bytes in _BYTE_UNITS.items()},
     },
     "bytes": _BYTE_UNITS,
 }
@@ -194,16 +194,6 @@ def respell_unit(unit: str) -> str:
         ['Gbit/s', 'Gbit/s', 'GB/s', 'ms']
     """
     return UNIT_SYNONYMS.get(unit) or UNIT_SYNONYMS.get(unit.lower(), unit)
-
-
-def format_unit_names(quantity: Quantity) -> str:
-    """Lists the units of a quantity, for the language reference.
-
-    Example:
-        >>> format_unit_names("steps")
-        '`steps` or `step`'
-    """
-    return join_words(UNITS[quantity])
 
 
 def format_quantity(value: int | float, quantity: Quantity) -> str:

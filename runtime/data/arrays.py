@@ -19,8 +19,12 @@ from numpy.typing import NDArray
 
 from diamond.dsl.legality.data import check_data_paths
 from diamond.dsl.vocabulary.data import Arrays
-from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
-from diamond.dsl.vocabulary.traits import has_numeric_targets
+from diamond.dsl.vocabulary.losses import (
+    BinaryCrossEntropy,
+    CrossEntropy,
+    Loss,
+    has_numeric_targets,
+)
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import Fingerprint, LogFn, no_log

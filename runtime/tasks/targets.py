@@ -15,12 +15,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.dsl.vocabulary.data import Arrays
-from diamond.dsl.vocabulary.losses import CrossEntropy
+from diamond.dsl.vocabulary.losses import CrossEntropy, has_numeric_targets
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
-from diamond.dsl.vocabulary.traits import has_numeric_targets
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot

@@ -13,7 +13,7 @@ from diamond.dsl.load import diagnose
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.vocabulary import FAMILIES
 from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.tables import BLOCKS
+from diamond.dsl.vocabulary.block_forms import BLOCKS
 from docs.generate.language import PLACES, reference
 
 DOCS = Path(__file__).parents[2] / "docs"

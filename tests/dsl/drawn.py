@@ -46,22 +46,22 @@ def values(field: Field) -> st.SearchStrategy[Any]:
         return st.just(field.default)
     if spec.family:
         one = members(spec.family)
-        return one if field.item is None else st.lists(one, max_size=3).map(tuple)
+        return one if field.item_field is None else st.lists(one, max_size=3).map(tuple)
     if spec.choices:
         return st.sampled_from(spec.choices)
-    if field.item is not None:
+    if field.item_field is not None:
         sizes = (0, 3) if spec.length is None else (spec.length, spec.length)
-        items = values(field.item)
+        items = values(field.item_field)
         return st.lists(items, min_size=sizes[0], max_size=sizes[1]).map(tuple)
     if bool in field.scalar_types:
         return st.booleans()
     if str in field.scalar_types:
         return TEXTS.map(lambda text: text.replace('"', ""))
-    if spec.numbers:
-        return st.sampled_from(spec.numbers)
+    if spec.allowed_numbers:
+        return st.sampled_from(spec.allowed_numbers)
     low, high = spec.minimum, spec.maximum
-    if spec.multiple is not None:
-        return st.integers(1, 2**20).map(lambda times: times * spec.multiple)
+    if spec.multiple_of is not None:
+        return st.integers(1, 2**20).map(lambda times: times * spec.multiple_of)
     if float in field.scalar_types:
         above = spec.exclusive_minimum is not None
         low = spec.exclusive_minimum if above else low

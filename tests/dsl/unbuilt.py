@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from diamond.dsl.vocabulary.arguments import ArgumentSpec, find_field
+from diamond.dsl.vocabulary.arguments import find_field
+from diamond.dsl.vocabulary.constraints import ArgumentSpec
 from diamond.dsl.vocabulary.tables import TermEntry, find_term
 
 

@@ -9,12 +9,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from diamond.dsl.legality.finding import Finding, SchemePath
-from diamond.dsl.vocabulary.losses import BinaryCrossEntropy
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, has_numeric_targets
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Ensemble
 from diamond.dsl.vocabulary.scheme import Scheme, student_of
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.traits import has_numeric_targets
 
 # D053 (a schedule outlasts the run) is the only warning that is repeated for the
 # student, whose step count differs. The rest were reported for the ensemble.

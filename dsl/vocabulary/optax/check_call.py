@@ -59,7 +59,7 @@ def check_call(
         return
     names = [name for name, _ in call.arguments]
     for name, diagnostic in check_argument_names(signature, names):
-        path: tuple[str, ...] = (name,) if name else ()
+        path = (name,) if name else ()
         yield path, diagnostic
     for name, count in Counter(names).items():
         if count > 1:
@@ -70,21 +70,20 @@ def check_call(
             continue
         argument_subject = f"`{parameter.short_name}` of `{call.name}`"
         if isinstance(value, Call) and parameter.kind == "schedule":
-            for path, diagnostic in check_call(value, argument_subject, SCHEDULES):
-                yield (name, *path), diagnostic
-        elif error := _check_argument(value, parameter, argument_subject):
+            errors = check_call(value, argument_subject, SCHEDULES)
+            yield from (((name, *path), error) for path, error in errors)
+        elif error := _check_scalar(value, parameter, argument_subject):
             yield (name,), error
 
 
-def _check_argument(
-    value: object, parameter: Parameter, subject: str
+def _check_scalar(
+    value: int | float | str | Call, parameter: Parameter, subject: str
 ) -> Diagnostic | None:
     """Returns the type or range error of a scalar argument, or None."""
     field = parameter.field
     if isinstance(value, float) and value.is_integer() and field.hint is int:
         value = int(value)  # Accept `1e4` as an integer, as scheme files do.
-    if matches_hint(value, field.hint):
-        assert isinstance(value, int | float | str)
+    if not isinstance(value, Call) and matches_hint(value, field.hint):
         return check_value(value, field, subject)
     is_schedule = parameter.kind == "schedule"
     expected = EXPECTED_SCHEDULE if is_schedule else describe_expected(field)
@@ -109,7 +108,9 @@ def diagnose_unknown_call(
         actual = "a schedule" if table is OPTIMIZERS else "an optimizer"
         message += f", which is {actual}"
     expected = EXPECTED_OPTIMIZER if table is OPTIMIZERS else EXPECTED_SCHEDULE
-    help_text = did_you_mean(name, [*constants, *(entry.name for entry in table)])
+    help_text = did_you_mean(
+        name, [*constants, *(signature.name for signature in table)]
+    )
     return Diagnostic("D023", message, expected=expected, help=help_text)
 
 
@@ -129,7 +130,7 @@ def check_argument_names(
         parameter = signature.find_parameter(name)
         if parameter is None:
             nearest = find_nearest(name, [*short_names, *full_names])
-            parameter = signature.find_parameter(nearest or "")
+            parameter = signature.find_parameter(nearest) if nearest else None
             message = f"`{signature.name}` has no argument `{shorten(name)}`"
             help_text = f"did you mean `{parameter.short_name}`?" if parameter else None
             expected = join_words(short_names)

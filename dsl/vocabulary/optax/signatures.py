@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import ArgumentSpec, Field
+from diamond.dsl.vocabulary.arguments import Field
+from diamond.dsl.vocabulary.constraints import ArgumentSpec
 from diamond.dsl.vocabulary.optax.ranges import RANGE_OVERRIDES, RANGES, UNBOUNDED
 
 ParameterKind = Literal["number", "integer", "boolean", "string", "schedule"]
@@ -30,14 +31,14 @@ class Parameter:
         kind: The type of value. `"schedule"` accepts a number or a schedule.
         is_required: Whether optax has no default.
         default: optax's default value. Also None if the argument is required.
-        range: Overrides the valid range that `RANGES` lists for `name`.
+        range_override: Replaces the valid range that `RANGES` lists for `name`.
     """
 
     name: str
     kind: ParameterKind
     is_required: bool = False
     default: float | int | bool | str | None = None
-    range: ArgumentSpec | None = None
+    range_override: ArgumentSpec | None = None
 
     @property
     def alias(self) -> str | None:
@@ -52,7 +53,7 @@ class Parameter:
     @property
     def field(self) -> Field:
         """This parameter as a `Field`, for validation like any built-in argument."""
-        spec = self.range or RANGES.get(self.name, UNBOUNDED)
+        spec = self.range_override or RANGES.get(self.name, UNBOUNDED)
         default = MISSING if self.is_required else self.default
         return Field(self.short_name, spec, PYTHON_TYPES.get(self.kind, float), default)
 
@@ -78,7 +79,7 @@ class Signature:
         return next((p for p in self.parameters if name in (p.name, p.alias)), None)
 
 
-def _read_signatures(functions: dict[str, dict[str, Any]]) -> tuple[Signature, ...]:
+def _parse_signatures(functions: dict[str, dict[str, Any]]) -> tuple[Signature, ...]:
     """Parses `{"module.function": {argument: [kind, default]}}`.
 
     A required argument is stored as `[kind]`, without a default.
@@ -86,26 +87,31 @@ def _read_signatures(functions: dict[str, dict[str, Any]]) -> tuple[Signature, .
     signatures = []
     for path, arguments in functions.items():
         module, _, function = path.rpartition(".")
-        parameters = []
-        for name, entry in arguments.items():
-            kind = entry[0]
-            is_required = len(entry) == 1
-            default = None if is_required else entry[1]
-            valid_range = RANGE_OVERRIDES.get((function, name))
-            parameters.append(Parameter(name, kind, is_required, default, valid_range))
+        parameters = [
+            Parameter(
+                name,
+                kind,
+                is_required=not default,
+                default=default[0] if default else None,
+                range_override=RANGE_OVERRIDES.get((function, name)),
+            )
+            for name, (kind, *default) in arguments.items()
+        ]
         signatures.append(Signature(function, tuple(parameters), module))
     return tuple(signatures)
 
 
-_OPTAX = json.loads(Path(__file__).with_name("signatures.json").read_text("utf-8"))
+_OPTAX_SIGNATURES = json.loads(
+    Path(__file__).with_name("signatures.json").read_text("utf-8")
+)
 _PEAK = Parameter("peak", "number", is_required=True)
 _WARMUP = Parameter("warmup", "integer", is_required=True)
 _END = Parameter("end", "number", default=0.0)
 
-OPTIMIZERS = _read_signatures(_OPTAX["optimizers"])
+OPTIMIZERS = _parse_signatures(_OPTAX_SIGNATURES["optimizers"])
 # Unlike optax's schedules, Diamond's take their total length from `train.steps`.
 SCHEDULES = (
-    *_read_signatures(_OPTAX["schedules"]),
+    *_parse_signatures(_OPTAX_SIGNATURES["schedules"]),
     Signature(
         "warmup_cosine",
         (_PEAK, _WARMUP, _END),

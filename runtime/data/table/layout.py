@@ -12,9 +12,8 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss, has_numeric_targets
 from diamond.dsl.vocabulary.partition import ByColumn
-from diamond.dsl.vocabulary.traits import has_numeric_targets
 from diamond.runtime.data.table.columns import (
     Floats,
     find_width,

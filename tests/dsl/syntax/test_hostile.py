@@ -13,7 +13,7 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import diagnose
 from diamond.dsl.vocabulary import FAMILIES
 from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.tables import BLOCKS
+from diamond.dsl.vocabulary.block_forms import BLOCKS
 
 BROKEN = Path(__file__).parents[2] / "broken"
 FILES = sorted(BROKEN.glob("*.diamond"))

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from diamond.dsl.vocabulary.arguments import Quantity
+from diamond.dsl.vocabulary.constraints import Quantity
 from diamond.dsl.vocabulary.units import (
     UNITS,
     UnitMismatch,
