@@ -17,7 +17,7 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.formatter import format_tree
-from diamond.dsl.syntax.parser import parse_statement
+from diamond.dsl.syntax.parser import parse_value
 from diamond.dsl.syntax.printer import NO_SPAN, build_node, build_settings
 from diamond.dsl.vocabulary.arguments import Field
 from diamond.dsl.vocabulary.constraints import ArgumentSpec
@@ -50,46 +50,54 @@ def emit(scheme: Scheme, *, with_defaults: bool = False) -> str:
         <BLANKLINE>
     """
     blocks = tuple(_build_blocks(scheme, with_defaults))
-    return format_tree(tree.File(_name(scheme.name), blocks, NO_SPAN))
+    return format_tree(tree.File(_build_name(scheme.name), blocks, NO_SPAN))
 
 
 def _build_blocks(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Block]:
     """Yields a syntax tree for each part of the scheme that is set."""
-
-    def settings_of(term: object) -> list[tree.Setting]:
-        settings = build_settings(term, with_defaults=with_defaults)
-        # These write their axis in the header: `link site`, `replicas over site`.
-        if isinstance(term, Link | Replicas):
-            return [setting for setting in settings if setting.name.text != "axis"]
-        return list(settings)
-
-    for word, term in (("model", scheme.model), ("data", scheme.data)):
+    for keyword, term in (("model", scheme.model), ("data", scheme.data)):
         if term is not None:
-            yield _block(word, settings_of(term), label=_name(term_name(term)))
+            yield _build_block(
+                keyword, _build_body(term, with_defaults), label=term_name(term)
+            )
     if with_defaults or scheme.train != Train():
-        yield _block("train", settings_of(scheme.train))
+        yield _build_block("train", _build_body(scheme.train, with_defaults))
     if scheme.hardware or scheme.interruptions:
-        links = []
-        for link in scheme.hardware:
-            # A link's values are positional: `link site = 1 Gbit/s, 30 ms`.
-            values = tuple(setting.value for setting in settings_of(link))
-            links.append(tree.LinkSetting(_name(link.axis), values, NO_SPAN))
-        failure_model = build_settings(Hardware(scheme.interruptions))
-        yield _block("hardware", [*links, *failure_model])
+        yield _build_block("hardware", _build_hardware(scheme, with_defaults))
     if scheme.mesh:
         axes = [
-            tree.Setting(_name(axis.name), build_node(axis.size), NO_SPAN)
+            tree.Setting(_build_name(axis.name), build_node(axis.size), NO_SPAN)
             for axis in scheme.mesh
         ]
-        yield _block("mesh", axes)
+        yield _build_block("mesh", axes)
     if scheme.parallelism or scheme.shards:
-        yield _block("parallelism", _build_parallelism(scheme, with_defaults))
+        yield _build_block("parallelism", _build_parallelism(scheme, with_defaults))
     for replicas in scheme.replicas:
-        yield _block("replicas", settings_of(replicas), over=_name(replicas.axis))
+        yield _build_block(
+            "replicas", _build_body(replicas, with_defaults), axis=replicas.axis
+        )
     if scheme.distill is not None:
-        yield _block("distill", settings_of(scheme.distill))
+        yield _build_block("distill", _build_body(scheme.distill, with_defaults))
     if scheme.policy is not None:
-        yield _block("policy", settings_of(scheme.policy))
+        yield _build_block("policy", _build_body(scheme.policy, with_defaults))
+
+
+def _build_body(term: object, with_defaults: bool) -> list[tree.Setting]:
+    """Returns the settings of a block or link that are not part of its header."""
+    settings = build_settings(term, with_defaults=with_defaults)
+    # These write their axis in the header: `link site`, `replicas over site`.
+    if isinstance(term, Link | Replicas):
+        return [setting for setting in settings if setting.name.text != "axis"]
+    return list(settings)
+
+
+def _build_hardware(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statement]:
+    """Yields the `link` statements, followed by the failure model."""
+    for link in scheme.hardware:
+        # A link's values are positional: `link site = 1 Gbit/s, 30 ms`.
+        values = tuple(setting.value for setting in _build_body(link, with_defaults))
+        yield tree.LinkSetting(_build_name(link.axis), values, NO_SPAN)
+    yield from build_settings(Hardware(scheme.interruptions))
 
 
 def _build_parallelism(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statement]:
@@ -97,22 +105,28 @@ def _build_parallelism(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Sta
     for parallel in scheme.parallelism:
         strategy = build_node(parallel.strategy, with_defaults=with_defaults)
         assert isinstance(strategy, tree.Name | tree.CallNode)
-        yield tree.StrategySetting(strategy, _name(parallel.axis), NO_SPAN)
+        yield tree.StrategySetting(strategy, _build_name(parallel.axis), NO_SPAN)
     for rule in scheme.shards:
-        dims = tuple(_name(dim) for dim in rule.dims)
+        dims = tuple(_build_name(dim) for dim in rule.dims)
         yield tree.ShardRule(tree.String(rule.pattern, NO_SPAN), dims, NO_SPAN)
 
 
-def _block(
-    word: str,
+def _build_block(
+    keyword: str,
     statements: Iterable[tree.Statement],
-    label: tree.Name | None = None,
-    over: tree.Name | None = None,
+    label: str | None = None,
+    axis: str | None = None,
 ) -> tree.Block:
-    return tree.Block(_name(word), label, over, tuple(statements), NO_SPAN)
+    return tree.Block(
+        _build_name(keyword),
+        _build_name(label) if label else None,
+        _build_name(axis) if axis else None,
+        tuple(statements),
+        NO_SPAN,
+    )
 
 
-def _name(text: str) -> tree.Name:
+def _build_name(text: str) -> tree.Name:
     return tree.Name(text, NO_SPAN)
 
 
@@ -134,14 +148,11 @@ def parse_term(family: str, text: str) -> Any:
         >>> parse_term("compression", "int8(block = 64)")
         Int8(block=64, feedback=True, exclude=())
     """
-    item, syntax_errors = parse_statement(text)
-    ctx = Context(diagnostics=list(syntax_errors))
-    value = None
-    if isinstance(item, tree.Let):
-        # The checker reads every value against a declared argument, so synthesize one.
-        spec = ArgumentSpec(family=family, allows_schedule=True)
-        field = Field(family, spec, hint=object, default=MISSING)
-        value = read_value(item.value, field, Target("term", family, (family,)), ctx)
-    if ctx.diagnostics or value is None:
+    # The checker reads every value against a declared argument, so synthesize one.
+    spec = ArgumentSpec(family=family, allows_schedule=True)
+    field = Field(family, spec, hint=object, default=MISSING)
+    ctx = Context()
+    value = read_value(parse_value(text), field, Target("term", family, (family,)), ctx)
+    if ctx.diagnostics:
         raise SchemeError(tuple(ctx.diagnostics), Source("<term>", text))
     return value

@@ -14,16 +14,17 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
-from diamond.dsl.check.checker import check, locate
+from diamond.dsl.check.checker import check_file, locate_finding
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.legality import Finding, LegalityError, check_legality
 from diamond.dsl.legality.finding import SchemePath
 from diamond.dsl.overrides import apply_override
-from diamond.dsl.syntax.parser import parse, shift_spans
+from diamond.dsl.syntax.parser import parse
 from diamond.dsl.syntax.source_file import read_source
+from diamond.dsl.syntax.spans import shift_spans
 from diamond.dsl.vocabulary.scheme import Scheme
 
 SchemeAndWarnings: TypeAlias = tuple[Scheme, tuple[Diagnostic, ...]]
@@ -89,7 +90,7 @@ class SourceMap:
 
     def locate(self, finding: Finding) -> Diagnostic:
         """Converts a finding to a diagnostic that points into the source text."""
-        return self.to_local_spans(locate(finding, self.spans))
+        return self.to_local_spans(locate_finding(finding, self.spans))
 
     @contextlib.contextmanager
     def locate_errors(self) -> Iterator[None]:
@@ -105,6 +106,14 @@ class SourceMap:
         except LegalityError as error:
             diagnostics = tuple(map(self.locate, error.findings))
             raise SchemeError(diagnostics, self.file) from error
+
+
+class LoadResult(NamedTuple):
+    """A valid scheme, with its warnings and the positions of its parts."""
+
+    scheme: Scheme
+    warnings: tuple[Diagnostic, ...]
+    source_map: SourceMap
 
 
 def load_scheme(
@@ -145,14 +154,29 @@ def load_text(
     return scheme, warnings
 
 
-def load_source(
-    source: Source, overrides: Sequence[str] = ()
-) -> tuple[Scheme, tuple[Diagnostic, ...], SourceMap]:
-    """Like `load_scheme`, but returns `(scheme, warnings, source_map)` for a source."""
-    scheme, diagnostics, source_map = _check_source(source, overrides)
-    if scheme is None:
+def load_source(source: Source, overrides: Sequence[str] = ()) -> LoadResult:
+    """Like `load_scheme`, but takes a source and also returns its source map."""
+    texts = [overrides] if isinstance(overrides, str) else overrides
+    source_map = SourceMap(source, tuple(Source(OVERRIDE_FLAG, text) for text in texts))
+    file, errors = parse(source)
+    if file is None:
+        raise SchemeError(errors, source)
+    # Only the file's syntax errors leave gaps in the tree. A rejected override leaves
+    # the tree unchanged, so the errors collected below are not included.
+    error_spans = tuple(diagnostic.span or Span(0, 0) for diagnostic in errors)
+    for text, start in zip(texts, source_map.start_offsets()[1:], strict=True):
+        try:
+            file = apply_override(file, text, start)
+        except SchemeError as error:
+            errors += error.diagnostics
+    scheme, diagnostics, spans = check_file(file, source, error_spans)
+    source_map = replace(source_map, spans=spans)
+    relevant = [d for d in diagnostics if not _is_due_to_shortened_run(d, source_map)]
+    ordered = sorted([*errors, *relevant], key=lambda d: d.span or Span(0, 0))
+    diagnostics = tuple(map(source_map.to_local_spans, ordered))
+    if errors or scheme is None:
         raise SchemeError(diagnostics, source)
-    return scheme, diagnostics, source_map
+    return LoadResult(scheme, diagnostics, source_map)
 
 
 def diagnose(
@@ -168,33 +192,11 @@ def diagnose(
         >>> diagnostics[0].message
         'the size of axis `host` must be at least 1, not 0'
     """
-    scheme, diagnostics, _ = _check_source(source, overrides)
-    return scheme, diagnostics
-
-
-def _check_source(
-    source: Source, overrides: Sequence[str]
-) -> tuple[Scheme | None, tuple[Diagnostic, ...], SourceMap]:
-    """Parses, applies overrides and checks. The scheme is None if there are errors."""
-    texts = [overrides] if isinstance(overrides, str) else overrides
-    source_map = SourceMap(source, tuple(Source(OVERRIDE_FLAG, text) for text in texts))
-    file, errors = parse(source)
-    if file is None:
-        return None, errors, source_map
-    # Only the file's syntax errors leave gaps in the tree. A rejected override leaves
-    # the tree unchanged, so the errors collected below are not included.
-    error_spans = tuple(diagnostic.span or Span(0, 0) for diagnostic in errors)
-    for text, start in zip(texts, source_map.start_offsets()[1:], strict=True):
-        try:
-            file = apply_override(file, text, start)
-        except SchemeError as error:
-            errors += error.diagnostics
-    scheme, diagnostics, spans = check(file, source, error_spans)
-    source_map = replace(source_map, spans=spans)
-    relevant = [d for d in diagnostics if not _is_due_to_shortened_run(d, source_map)]
-    ordered = sorted([*errors, *relevant], key=lambda d: d.span or Span(0, 0))
-    diagnostics = tuple(map(source_map.to_local_spans, ordered))
-    return (None if errors else scheme), diagnostics, source_map
+    try:
+        scheme, warnings, _ = load_source(source, overrides)
+    except SchemeError as error:
+        return None, error.diagnostics
+    return scheme, warnings
 
 
 def _is_due_to_shortened_run(warning: Diagnostic, source_map: SourceMap) -> bool:

@@ -11,12 +11,12 @@ from typing import TypeAlias
 from diamond.dsl.check.presets import load_preset
 from diamond.dsl.diagnostics.wording import SYNONYMS, join_words
 from diamond.dsl.syntax import tree
-from diamond.dsl.syntax.parser import replace_spans
 from diamond.dsl.syntax.printer import build_node
+from diamond.dsl.syntax.spans import replace_spans
 from diamond.dsl.vocabulary.arguments import Field, find_field
 from diamond.dsl.vocabulary.block_forms import find_block_form
-from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
-from diamond.dsl.vocabulary.tables import find_term
+from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
+from diamond.dsl.vocabulary.tables import find_argument
 from diamond.dsl.vocabulary.training import Train
 
 NamePath: TypeAlias = tuple[tree.Name, ...]
@@ -71,18 +71,24 @@ def resolve_constant(file: tree.File, value: tree.Value | None) -> tree.Value | 
     return value
 
 
-def find_argument_field(word: str, argument: str, family: str | None) -> Field | None:
-    """Returns the declaration of `argument` in the term called `word`, if any."""
-    entry = find_term(word, family or "")
-    return find_field(entry.term, argument) if entry else None
+def find_written_argument(
+    call: tree.Name | tree.CallNode, name: str
+) -> tree.Setting | None:
+    """Returns the argument `name` of a call, or None if the call omits it."""
+    callee, arguments = tree.split_call(call)
+    # An optax argument may be written under its alias, e.g. `lr` for `learning_rate`.
+    signature = find_signature(callee.text)
+    parameter = signature.find_parameter(name) if signature else None
+    spellings = {parameter.name, parameter.alias} if parameter else {name}
+    return next((arg for arg in arguments if arg.name.text in spellings), None)
 
 
 def find_setting_field(block: tree.Block, name: str) -> Field | None:
     """Returns the declaration of a block's setting, if the block has that setting."""
     # In `model mlp { ... }`, the settings are the arguments of `mlp`.
     if block.label is not None:
-        return find_argument_field(block.label.text, name, block.word.text)
-    form = find_block_form(block.word.text)
+        return find_argument(block.label.text, name, block.keyword.text)
+    form = find_block_form(block.keyword.text)
     return find_field(form.term, name) if form and form.term else None
 
 
@@ -119,7 +125,7 @@ def _find_paths(file: tree.File, name: str) -> list[str]:
     """Returns the dotted paths of the settings and axes called `name`."""
     paths = []
     for block in file.blocks:
-        form = find_block_form(block.word.text)
+        form = find_block_form(block.keyword.text)
         is_keyed_by_axis = form is not None and form.body != "settings"
         keys = [get_statement_key(statement) for statement in block.statements]
         if find_setting_field(block, name) or (is_keyed_by_axis and name in keys):

@@ -25,9 +25,9 @@ from diamond.dsl.override_paths import (
     NamePath,
     build_default_node,
     collect_constants,
-    find_argument_field,
     find_preset_value,
     find_setting_field,
+    find_written_argument,
     get_statement_key,
     resolve_constant,
     suggest_path,
@@ -38,8 +38,8 @@ from diamond.dsl.syntax.parser import parse_statement
 from diamond.dsl.vocabulary.arguments import find_field
 from diamond.dsl.vocabulary.block_forms import BLOCK_NAMES, BlockForm, find_block_form
 from diamond.dsl.vocabulary.hardware import Hardware
-from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS
+from diamond.dsl.vocabulary.tables import find_argument
 
 T = TypeVar("T")
 DOTTED_PATH = re.compile(r"\s*[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*\s*", re.ASCII)
@@ -90,31 +90,32 @@ def _parse_values(
     if UNQUOTED_STRING.fullmatch(stripped) and takes_string(file, path):
         offset = start + text.index(stripped)
         span = Span(offset, offset + len(stripped))
-        node_cls = tree.Name if stripped in collect_constants(file) else tree.String
-        return (node_cls(stripped, span),)
+        if stripped in collect_constants(file):
+            return (tree.Name(stripped, span),)
+        return (tree.String(stripped, span),)
     stop = start + len(text)
     # Blank out string literals, which may contain separators, keeping the offsets.
     masked = STRING_LITERAL.sub(lambda match: " " * len(match[0]), text)
     separator = SEPARATOR.search(masked)
     if separator or not stripped:
         offset = start + (separator.start() if separator else 0)
-        raise _single_value_error(Span(offset, offset + 1))
+        raise _make_single_value_error(Span(offset, offset + 1))
     # The grammar only accepts statements, so wrap the value in one. Only a `link`
     # statement takes comma-separated values.
-    in_hardware = len(path) == 2 and path[0].text == "hardware"
-    is_link = in_hardware and not find_field(Hardware, path[1].text)
+    is_in_hardware = len(path) == 2 and path[0].text == "hardware"
+    is_link = is_in_hardware and not find_field(Hardware, path[1].text)
     prefix, suffix = ("hardware { link it = ", " }") if is_link else ("let it = ", "")
-    item, errors = parse_statement(
+    statement, errors = parse_statement(
         text.rstrip() + suffix, prefix, start, source_kind="override"
     )
     if errors:
         raise SchemeError(tuple(_clamp_span(error, start, stop) for error in errors))
-    match item:
+    match statement:
         case tree.Let(value=value):
             return (value,)
         case tree.Block(statements=(tree.LinkSetting(values=values),)):
             return values
-    raise _single_value_error(Span(start, stop))
+    raise _make_single_value_error(Span(start, stop))
 
 
 def _clamp_span(error: Diagnostic, start: int, stop: int) -> Diagnostic:
@@ -125,7 +126,7 @@ def _clamp_span(error: Diagnostic, start: int, stop: int) -> Diagnostic:
     return replace(error, span=Span(clamped_start, clamped_stop))
 
 
-def _single_value_error(span: Span) -> SchemeError:
+def _make_single_value_error(span: Span) -> SchemeError:
     message = "an override must set exactly one value"
     return SchemeError((Diagnostic("D070", message, span, "one value"),))
 
@@ -149,12 +150,10 @@ def _set_constant(file: tree.File, name: tree.Name, value: tree.Value) -> tree.F
             _reject_path(message, name, help=suggestion)
         help_text = "use a dotted path for a setting, e.g. `train.steps` or `mesh.site`"
         _reject_path(message, name, constants, help_text)
-    items = tuple(
-        replace(item, value=value)
-        if isinstance(item, tree.Let) and item.name.text == name.text
-        else item
-        for item in file.items
-    )
+    items = file.items
+    for let in file.constants:
+        if let.name.text == name.text:
+            items = _replace_node(items, let, replace(let, value=value))
     return replace(file, items=items)
 
 
@@ -162,27 +161,29 @@ def _set_in_block(
     file: tree.File, path: NamePath, values: tuple[tree.Value, ...]
 ) -> tree.File:
     """Sets a setting, axis size, link or strategy in the block named by `path[0]`."""
-    word, *rest = path
-    form = find_block_form(word.text)
+    keyword, *rest = path
+    form = find_block_form(keyword.text)
     if form is None:
-        _reject_path(f"unknown block `{word.text}`", word, BLOCK_NAMES)
+        _reject_path(f"unknown block `{keyword.text}`", keyword, BLOCK_NAMES)
     # `replicas` blocks are told apart by their axis, which comes next in the path.
     # Iterate in reverse so that the first of two duplicates wins, as in the checker.
-    axis = rest.pop(0) if form.head == "axis" else None
+    axis = rest.pop(0) if form.header == "axis" else None
     blocks = {block.path: block for block in reversed(file.blocks)}
-    old_block = blocks.get((word.text, axis.text) if axis else (word.text,))
+    old_block = blocks.get((keyword.text, axis.text) if axis else (keyword.text,))
     if old_block is not None:
         block = old_block
     elif axis is not None:
-        axes = [block.over.text for block in blocks.values() if block.over]
+        axes = [block.axis.text for block in blocks.values() if block.axis]
         _reject_path(f"the scheme has no `replicas over {axis.text}`", axis, axes)
     elif form.term and (form.body == "settings" or find_field(form.term, rest[0].text)):
         # All settings have defaults, so a missing block can simply be created.
-        block = tree.Block(word, label=None, over=None, statements=(), span=word.span)
+        block = tree.Block(
+            keyword, label=None, axis=None, statements=(), span=keyword.span
+        )
     else:
-        _reject_path(f"the scheme has no `{form.word}` block", word)
+        _reject_path(f"the scheme has no `{form.keyword}` block", keyword)
     if not rest:
-        _reject_path(f"`{word.text}` is a block: set one of its settings", path[-1])
+        _reject_path(f"`{keyword.text}` is a block: set one of its settings", path[-1])
     new_block = _set_statement(file, block, form, rest, values)
     return replace(file, items=_replace_node(file.items, old_block, new_block))
 
@@ -264,38 +265,21 @@ def _set_in_value(
     """
     if not path:
         return new
-    name, *rest = path
     old = resolve_constant(file, old)
     if isinstance(old, tree.ScheduleNode):
-        # The path does not select a phase, so exactly one must have this argument.
-        values = [resolve_constant(file, value) for value, _ in old.phases]
-        candidates = [
-            index
-            for index, value in enumerate(values)
-            if isinstance(value, tree.Name | tree.CallNode)
-            and find_argument_field(tree.split_call(value)[0].text, name.text, family)
-        ]
-        if len(candidates) != 1:
-            subject = f"{len(candidates)} phases" if candidates else "no phase"
-            message = f"{subject} of the schedule can take `{name.text}`"
-            _reject_path(message, name, help="override the entire schedule instead")
-        [index] = candidates
+        index = _find_phase_index(file, old, path[0], family)
         phases = list(old.phases)
-        edited = _set_in_value(file, values[index], path, new, family)
-        _, length = phases[index]
-        phases[index] = (edited, length)
+        value, length = phases[index]
+        phases[index] = (_set_in_value(file, value, path, new, family), length)
         return replace(old, phases=tuple(phases))
+    name, *rest = path
     if not isinstance(old, tree.Name | tree.CallNode):
         description = describe_value(old) if old else "a missing value"
         _reject_path(f"{description} has no argument `{name.text}`", name)
     callee, arguments = tree.split_call(old)
-    # An optax argument may be written under its alias, e.g. `lr` for `learning_rate`.
-    signature = find_signature(callee.text)
-    parameter = signature.find_parameter(name.text) if signature else None
-    spellings = {parameter.name, parameter.alias} if parameter else {name.text}
-    field = find_argument_field(callee.text, name.text, family)
+    field = find_argument(callee.text, name.text, family)
     argument_family = field.spec.family if field else None
-    existing = next((arg for arg in arguments if arg.name.text in spellings), None)
+    existing = find_written_argument(old, name.text)
     if existing:
         value = _set_in_value(file, existing.value, rest, new, argument_family)
         argument = replace(existing, value=value)
@@ -304,3 +288,23 @@ def _set_in_value(
         value = _set_in_value(file, default, rest, new, argument_family)
         argument = tree.Setting(name, value, name.span.to(new.span))
     return tree.CallNode(callee, _replace_node(arguments, existing, argument), old.span)
+
+
+def _find_phase_index(
+    file: tree.File, schedule: tree.ScheduleNode, name: tree.Name, family: str | None
+) -> int:
+    """Returns the index of the phase whose term takes the argument `name`."""
+    indices = []
+    for index, (value, _) in enumerate(schedule.phases):
+        term = resolve_constant(file, value)
+        if not isinstance(term, tree.Name | tree.CallNode):
+            continue
+        callee, _ = tree.split_call(term)
+        if find_argument(callee.text, name.text, family):
+            indices.append(index)
+    # The path does not select a phase, so exactly one must have this argument.
+    if len(indices) != 1:
+        subject = f"{len(indices)} phases" if indices else "no phase"
+        message = f"{subject} of the schedule can take `{name.text}`"
+        _reject_path(message, name, help="override the entire schedule instead")
+    return indices[0]

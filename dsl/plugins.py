@@ -110,5 +110,5 @@ def _register_term(
     if existing is not None and not issubclass(existing.term, PluginTerm):
         raise ValueError(f"`{name}` is the name of a built-in {family}: choose another")
     # Replace an earlier plugin of the same name, so that notebook cells can be rerun.
-    other_entries = tuple(row for row in FAMILIES[family] if row.name != name)
+    other_entries = tuple(entry for entry in FAMILIES[family] if entry.name != name)
     FAMILIES[family] = (*other_entries, TermEntry(name, make_term(function, base)))

@@ -39,8 +39,8 @@ def record(cls: type[T]) -> type[T]:
         if kwargs or len(args) != len(defaults):
             values.update(kwargs)
             # The counts differ for surplus positional arguments and for duplicates.
-            all_bound = len(values) == len(args) + len(kwargs)
-            if not (all_bound and required <= values.keys() <= defaults.keys()):
+            are_all_bound = len(values) == len(args) + len(kwargs)
+            if not (are_all_bound and required <= values.keys() <= defaults.keys()):
                 _raise_binding_error(record_cls, args, kwargs)
             # Restore field order, which `__hash__` and `__repr__` rely on.
             values = defaults | values

@@ -5,8 +5,8 @@ They are the second half of `docs/language.md`; a test holds the page against th
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from diamond.dsl.check.messages import describe_family
 from diamond.dsl.check.presets import PRESETS, load_preset
+from diamond.dsl.check.suggestions import describe_family
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.syntax.printer import (
     build_node,
@@ -117,7 +117,7 @@ def _block(form: BlockForm) -> str:
     ]
     rows = [(f"`{field.name}`", *_described(field)) for field in fields]
     settings = [table(SETTINGS, rows)] if rows else []
-    return "\n\n".join([f"### `{form.word}`", doc, *settings])
+    return "\n\n".join([f"### `{form.keyword}`", doc, *settings])
 
 
 def _described(field: Field) -> Cells:

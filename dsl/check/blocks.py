@@ -9,16 +9,25 @@ recorded in `ctx.invalid_paths`, which suppresses follow-on errors about it.
 """
 
 from dataclasses import replace
+from typing import Any
 
-from diamond.dsl.check.context import INVALID, Context, Invalid, Target
+from diamond.dsl.check.context import (
+    INVALID,
+    Context,
+    Owner,
+    SchemePath,
+    Target,
+)
 from diamond.dsl.check.include import apply_preset_defaults
-from diamond.dsl.check.messages import Owner, read_name, report_duplicate, suggest_owner
+from diamond.dsl.check.messages import report_duplicate
+from diamond.dsl.check.suggestions import suggest_owner
 from diamond.dsl.check.terms import read_arguments, read_term, read_value
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import find_field, list_fields
 from diamond.dsl.vocabulary.block_forms import BLOCK_NAMES, BlockForm, find_block_form
+from diamond.dsl.vocabulary.constraints import find_name_violation, to_identifier
 from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.scheme import (
     LINK_FIELDS,
@@ -53,74 +62,72 @@ def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
     if form is None:
         return scheme
     if not _check_header(block, form, ctx):
-        ctx.invalid_paths.add((form.word,))
+        ctx.invalid_paths.add((form.keyword,))
         return scheme
     path = block.path
     first = ctx.blocks.setdefault(path, block)
     if first is not block:
         description = " over ".join(f"`{word}`" for word in path)
-        repeated = block.over or block.word
-        original = first.over or first.word
+        repeated = block.axis or block.keyword
+        original = first.axis or first.keyword
         report_duplicate(description, repeated, original, ctx)
         return scheme
     # Errors about the entire block point at the last word of its header.
-    ctx.spans[path] = (block.over or block.label or block.word).span
+    ctx.spans[path] = (block.axis or block.label or block.keyword).span
     _report_misplaced_statements(block, form, ctx)
-    match form.body:
-        case "axes":
-            return replace(scheme, mesh=_read_axes(block, ctx))
-        case "strategies":
-            strategies = _read_strategies(block, ctx)
-            shards = _read_shard_rules(block, ctx)
-            return replace(scheme, parallelism=strategies, shards=shards)
-        case "links":
-            scheme = replace(scheme, hardware=_read_links(block, ctx))
-    return _read_settings(block, form, scheme, ctx)
+    return replace(scheme, **_read_body(block, form, scheme, ctx))
 
 
-def _read_settings(
+def _read_body(
     block: tree.Block, form: BlockForm, scheme: Scheme, ctx: Context
-) -> Scheme:
-    """Returns `scheme` updated with a block's `name = value` statements."""
-    path = block.path
-    settings = block.select(tree.Setting)
+) -> dict[str, Any]:
+    """Returns the new values of the attributes of `scheme` that a block sets."""
+    if form.body == "axes":
+        return {"mesh": _read_axes(block, ctx)}
+    if form.body == "strategies":
+        strategies = _read_strategies(block, ctx)
+        return {"parallelism": strategies, "shards": _read_shard_rules(block, ctx)}
     if block.label is not None:
-        # `model mlp { width = 8 }` is read like the call `mlp(width = 8)`.
-        call = tree.CallNode(block.label, tuple(settings), block.span)
-        target = Target(form.word, form.word, path)
-        term = read_term(call, form.word, target, ctx, is_block=True)
-        if term is INVALID:
-            ctx.invalid_paths.add(path)
-            return scheme
-        return replace(scheme, **{form.word: term})
-    assert form.term is not None
+        return {form.keyword: _read_labeled_block(block, block.label, ctx)}
+    settings = block.select(tree.Setting)
+    owner = Owner(form.keyword, block.path, ctx.spans[block.path], is_block=True)
     if form.body == "links":
+        links = _read_links(block, ctx)
         settings = [setting for setting in settings if _is_hardware_setting(setting)]
-    fields = tuple(list_fields(form.term))
-    if block.over is not None:
-        fields = apply_preset_defaults(block, path, ctx)
-    owner = Owner(form.word, path, ctx.spans[path], is_block=True)
-    values = read_arguments(settings, fields, owner, ctx)
-    assert not isinstance(values, Invalid), "every setting of a block has a default"
-    if block.over is not None:
-        axis = read_name(block.over, "an axis", path[:1], ctx)
-        return replace(scheme, replicas=(*scheme.replicas, Replicas(axis, **values)))
-    if form.body == "links":
         # The settings of `hardware` are stored directly on the scheme.
-        return replace(scheme, **values)
-    return replace(scheme, **{form.word: form.term(**values)})
+        values = read_arguments(settings, list_fields(Hardware), owner, ctx)
+        return {"hardware": links, **values}
+    if block.axis is not None:
+        values = read_arguments(settings, apply_preset_defaults(block, ctx), owner, ctx)
+        axis = read_name(block.axis, "an axis", ("replicas",), ctx)
+        return {"replicas": (*scheme.replicas, Replicas(axis, **values))}
+    assert form.term is not None
+    values = read_arguments(settings, list_fields(form.term), owner, ctx)
+    return {form.keyword: form.term(**values)}
+
+
+def _read_labeled_block(block: tree.Block, label: tree.Name, ctx: Context) -> object:
+    """Reads `model mlp { width = 8 }` like `mlp(width = 8)`. None if it is invalid."""
+    family = block.keyword.text
+    call = tree.CallNode(label, tuple(block.select(tree.Setting)), block.span)
+    target = Target(family, family, block.path)
+    term = read_term(call, family, target, ctx, is_block=True)
+    if term is INVALID:
+        ctx.invalid_paths.add(block.path)
+        return None
+    return term
 
 
 def _find_form(block: tree.Block, ctx: Context) -> BlockForm | None:
     """Returns the block's expected form, or reports an unknown block name."""
-    word = block.word.text
+    word = block.keyword.text
     form = find_block_form(word)
     # An empty name comes from the parser's error recovery and is already reported.
     if form is None and word:
         ctx.report(
             "D020",
             f"unknown block `{shorten(word)}`",
-            block.word.span,
+            block.keyword.span,
             expected=join_words(BLOCK_NAMES),
             help=did_you_mean(word, BLOCK_NAMES) or suggest_owner(word),
         )
@@ -129,16 +136,13 @@ def _find_form(block: tree.Block, ctx: Context) -> BlockForm | None:
 
 def _check_header(block: tree.Block, form: BlockForm, ctx: Context) -> bool:
     """Validates the words before `{`. Reports an error and returns False if invalid."""
-    if block.label is not None:
-        actual_head = "term"
-    else:
-        actual_head = "nothing" if block.over is None else "axis"
-    if actual_head == form.head:
+    has_label, has_axis = block.label is not None, block.axis is not None
+    if has_label == (form.header == "term") and has_axis == (form.header == "axis"):
         return True
     descriptions = {"term": "a name", "axis": "`over` and an axis", "nothing": "`{`"}
-    message = f"expected {descriptions[form.head]} after `{form.word}`"
-    span = block.word.span
-    if unexpected := block.label or block.over:
+    message = f"expected {descriptions[form.header]} after `{form.keyword}`"
+    span = block.keyword.span
+    if unexpected := block.label or block.axis:
         message += f", found `{unexpected.text}`"
         span = unexpected.span
     ctx.report("D038", message, span, expected=f"a block such as `{form.example}`")
@@ -151,12 +155,12 @@ def _report_misplaced_statements(
     """Reports each statement whose type is not allowed in this block."""
     allowed_types, expected = ALLOWED_STATEMENTS[form.body]
     for statement in block.statements:
-        is_preset = isinstance(statement, tree.Include) and form.head == "axis"
+        is_preset = isinstance(statement, tree.Include) and form.header == "axis"
         is_setting = form.body == "links" and _is_hardware_setting(statement)
         if not (isinstance(statement, allowed_types) or is_preset or is_setting):
             ctx.report(
                 "D039",
-                f"this statement does not belong in `{form.word}`",
+                f"this statement does not belong in `{form.keyword}`",
                 statement.span,
                 expected=expected,
                 help=_suggest_fix(statement, form),
@@ -212,7 +216,7 @@ def _read_axes(block: tree.Block, ctx: Context) -> tuple[Axis, ...]:
             ctx.invalid_paths.add(path)
             # Keep the axis declared, so that its uses are not reported as well.
             size = 1
-        axes.append(Axis(read_name(statement.name, "an axis", path[:1], ctx), size))
+        axes.append(Axis(read_name(statement.name, "an axis", ("mesh",), ctx), size))
     return tuple(axes)
 
 
@@ -271,7 +275,7 @@ def _read_strategies(block: tree.Block, ctx: Context) -> tuple[Parallel, ...]:
         if strategy is INVALID:
             ctx.invalid_paths.add(path)
         else:
-            name = read_name(statement.axis, "an axis", path[:1], ctx)
+            name = read_name(statement.axis, "an axis", ("parallelism",), ctx)
             strategies.append(Parallel(strategy, name))
     return tuple(strategies)
 
@@ -283,8 +287,8 @@ def _read_shard_rules(block: tree.Block, ctx: Context) -> tuple[Shard, ...]:
     for index, statement in enumerate(block.select(tree.ShardRule)):
         path = ("shards", str(index))
         ctx.spans[path] = statement.pattern.span
-        for dim, name in enumerate(statement.dims):
-            ctx.spans[(*path, str(dim))] = name.span
+        for dim_index, name in enumerate(statement.dims):
+            ctx.spans[(*path, str(dim_index))] = name.span
         dims = tuple(name.text for name in statement.dims)
         target = Target("shard", "pattern", path)
         pattern = read_value(statement.pattern, pattern_field, target, ctx)
@@ -294,3 +298,17 @@ def _read_shard_rules(block: tree.Block, ctx: Context) -> tuple[Shard, ...]:
             pattern = "*"
         rules.append(Shard(pattern, dims))
     return tuple(rules)
+
+
+def read_name(node: tree.Name, subject: str, path: SchemePath, ctx: Context) -> str:
+    """Validates a user-chosen name and returns an identifier that is safe to use.
+
+    An invalid name, such as a reserved word, is reported as "the name of {subject}" and
+    marks `path` as invalid.
+    """
+    violation = find_name_violation(node.text)
+    if violation:
+        message = f"the name of {subject} {violation}"
+        ctx.report("D009", message, node.span, expected="another name")
+        ctx.invalid_paths.add(path)
+    return to_identifier(node.text)

@@ -13,11 +13,13 @@ never wrote.
 import contextlib
 import dataclasses
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from pathlib import PurePath
+from typing import NamedTuple
 
-from diamond.dsl.check.blocks import read_block
+from diamond.dsl.check.blocks import read_block, read_name
 from diamond.dsl.check.context import MAX_DIAGNOSTICS, Context, ErrorLimitError
-from diamond.dsl.check.messages import read_name, report_duplicate
+from diamond.dsl.check.messages import report_duplicate
 from diamond.dsl.check.pretrained import apply_pretrained_config
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
 from diamond.dsl.diagnostics.source import Source, Span
@@ -38,9 +40,23 @@ ALREADY_CHECKED_CODES = frozenset({"D034", "D035", "D036"})
 EMPTY_SCHEME_CODE = "D067"
 
 
-def check(
+class CheckResult(NamedTuple):
+    """The outcome of checking a file.
+
+    Attributes:
+        scheme: The scheme, or None if there are errors.
+        diagnostics: Errors and warnings, in source order.
+        spans: Source span of each scheme path.
+    """
+
+    scheme: Scheme | None
+    diagnostics: tuple[Diagnostic, ...]
+    spans: Mapping[SchemePath, Span]
+
+
+def check_file(
     file: tree.File, source: Source, error_spans: tuple[Span, ...] = ()
-) -> tuple[Scheme | None, tuple[Diagnostic, ...], Mapping[SchemePath, Span]]:
+) -> CheckResult:
     """Builds a scheme from a syntax tree and collects all diagnostics.
 
     Args:
@@ -50,14 +66,10 @@ def check(
         error_spans: Spans of syntax errors. Diagnostics that may merely be consequences
             of those errors are suppressed.
 
-    Returns:
-        A tuple `(scheme, diagnostics, spans)`: the scheme, or None if there are errors;
-        the errors and warnings in source order; and the span of each scheme path.
-
     Example:
         >>> from diamond.dsl.syntax.parser import parse
         >>> source = Source("a", "mesh { host = 2 }; replicas over host { }")
-        >>> scheme, _, spans = check(parse(source)[0], source)
+        >>> scheme, _, spans = check_file(parse(source)[0], source)
         >>> scheme.mesh, spans["mesh", "host"]
         ((Axis(name='host', size=2),), Span(start=14, stop=15))
     """
@@ -67,31 +79,22 @@ def check(
     with contextlib.suppress(ErrorLimitError):
         declared = _read_file(file, Scheme(to_identifier(name)), ctx)
         scheme = apply_pretrained_config(declared, source, ctx)
-    for span in error_spans:
-        # A syntax error inside a block may have hidden any of its settings. Outside a
-        # block it may have hidden a whole block, so invalidate the root path `()`.
-        enclosing = [block for block in file.blocks if block.span.contains(span.start)]
-        ctx.invalid_paths.update(block.path for block in enclosing)
-        if not enclosing:
-            ctx.invalid_paths.add(())
-    diagnostics = [d for d in ctx.diagnostics if not _overlaps(d, error_spans)]
     if error_spans:
-        diagnostics = [d for d in diagnostics if d.code not in MISSING_OR_UNUSED_CODES]
+        _suppress_follow_on_errors(file, error_spans, ctx)
     if scheme is not None:
-        for finding in iter_findings(scheme):
-            if _should_report(finding, file, ctx):
-                diagnostics.append(locate(finding, ctx.spans))
-    diagnostics = _sort_unique(diagnostics)
+        findings = (f for f in iter_findings(scheme) if _should_report(f, file, ctx))
+        ctx.diagnostics += [locate_finding(finding, ctx.spans) for finding in findings]
+    diagnostics = _sort_unique(ctx.diagnostics)
     # Limit the size of the report. Errors take priority over warnings.
     errors = [d for d in diagnostics if d.severity == "error"]
     if scheme is None or len(errors) > MAX_DIAGNOSTICS:
         reported = errors[:MAX_DIAGNOSTICS]
         last_span = reported[-1].span if reported else None
         too_many = Diagnostic("D017", "too many errors: fix these first", last_span)
-        return None, (*reported, too_many), ctx.spans
+        return CheckResult(None, (*reported, too_many), ctx.spans)
     warnings = [d for d in diagnostics if d.severity == "warning"]
     reported = _sort_unique(errors + warnings[: MAX_DIAGNOSTICS - len(errors)])
-    return (None if errors else scheme), tuple(reported), ctx.spans
+    return CheckResult(None if errors else scheme, tuple(reported), ctx.spans)
 
 
 def _read_file(file: tree.File, scheme: Scheme, ctx: Context) -> Scheme:
@@ -108,11 +111,16 @@ def _read_file(file: tree.File, scheme: Scheme, ctx: Context) -> Scheme:
             ctx.defined_constants.add(item.name.text)
         else:
             scheme = read_block(item, scheme, ctx)
-    used_names = set(_iter_referenced_names(file))
     # An unknown word may be a misspelling of the unused constant.
-    has_unknown_names = any(d.code in UNKNOWN_NAME_CODES for d in ctx.diagnostics)
+    if not any(d.code in UNKNOWN_NAME_CODES for d in ctx.diagnostics):
+        _report_unused_constants(file, ctx)
+    return scheme
+
+
+def _report_unused_constants(file: tree.File, ctx: Context) -> None:
+    used_names = set(_iter_referenced_names(file))
     for name, let in ctx.constants.items():
-        if name not in used_names and not has_unknown_names:
+        if name not in used_names:
             ctx.report(
                 "D060",
                 f"constant `{name}` is never used",
@@ -120,7 +128,22 @@ def _read_file(file: tree.File, scheme: Scheme, ctx: Context) -> Scheme:
                 help="use it or remove it",
                 severity="warning",
             )
-    return scheme
+
+
+def _suppress_follow_on_errors(
+    file: tree.File, error_spans: tuple[Span, ...], ctx: Context
+) -> None:
+    """Drops the diagnostics and invalidates the paths that syntax errors affect."""
+    for span in error_spans:
+        # A syntax error inside a block may have hidden any of its settings. Outside a
+        # block it may have hidden a whole block, so invalidate the root path `()`.
+        paths = [block.path for block in file.blocks if block.span.contains(span.start)]
+        ctx.invalid_paths.update(paths or [()])
+    ctx.diagnostics = [
+        d
+        for d in ctx.diagnostics
+        if d.code not in MISSING_OR_UNUSED_CODES and not _overlaps(d, error_spans)
+    ]
 
 
 def _overlaps(diagnostic: Diagnostic, error_spans: tuple[Span, ...]) -> bool:
@@ -143,7 +166,7 @@ def _iter_referenced_names(file: tree.File) -> Iterator[str]:
             case tree.LinkSetting(values=values) | tree.ListNode(items=values):
                 pending += values
             case tree.ScheduleNode(phases=phases):
-                pending += [part for phase in phases for part in phase]
+                pending += chain.from_iterable(phases)
             case tree.StrategySetting(strategy=child) | tree.NameWithUnit(name=child):
                 pending.append(child)
             case tree.Let(value=value) | tree.Setting(value=value):
@@ -161,7 +184,7 @@ def _should_report(finding: Finding, file: tree.File, ctx: Context) -> bool:
     return not any(ctx.is_affected_by_error(path) for path in paths)
 
 
-def locate(finding: Finding, spans: Mapping[SchemePath, Span]) -> Diagnostic:
+def locate_finding(finding: Finding, spans: Mapping[SchemePath, Span]) -> Diagnostic:
     """Converts a finding to a diagnostic by replacing scheme paths with spans."""
     located = [(_find_span(path, spans), message) for path, message in finding.labels]
     labels = [Label(span, message) for span, message in located if span]

@@ -63,10 +63,32 @@ class Target:
     def __str__(self) -> str:
         return self.description or f"`{self.name}` of `{self.owner}`"
 
-    def child(self, name: str, description: str | None = None) -> "Target":
+    def child(self, key: str, description: str | None = None) -> "Target":
         """Returns the target of a list item or schedule phase within this value."""
         description = description or self.description
-        return Target(self.owner, self.name, (*self.path, name), description)
+        return Target(self.owner, self.name, (*self.path, key), description)
+
+
+@record
+class Owner:
+    """The call or block that a list of `name = value` pairs belongs to.
+
+    Attributes:
+        name: Name of the term or block, e.g. `local` or `train`.
+        path: Location of the owner in the scheme.
+        span: Position at which missing arguments are reported.
+        is_block: Whether the owner is a block rather than a call.
+    """
+
+    name: str
+    path: SchemePath
+    span: Span
+    is_block: bool = False
+
+    @property
+    def noun(self) -> str:
+        """The word that messages use for one `name = value` pair."""
+        return "setting" if self.is_block else "argument"
 
 
 @dataclass(slots=True)
@@ -157,7 +179,7 @@ class Context:
         definition and get a "used here" label at `name`.
         """
         outer_constant = self.current_constant
-        first_new = len(self.diagnostics)
+        num_earlier = len(self.diagnostics)
         self.current_constant = self.constants[name.text]
         self.depth += 1
         yield self.current_constant.value
@@ -166,7 +188,7 @@ class Context:
         # In a chain of constants, only label the outermost use.
         if outer_constant is None:
             label = Label(name.span, f"used here as {target}")
-            self.diagnostics[first_new:] = [
+            self.diagnostics[num_earlier:] = [
                 dataclasses.replace(diagnostic, labels=(*diagnostic.labels, label))
-                for diagnostic in self.diagnostics[first_new:]
+                for diagnostic in self.diagnostics[num_earlier:]
             ]

@@ -10,8 +10,8 @@ the defaults of the block's settings, so explicit settings still take precedence
 from dataclasses import replace
 from typing import Any
 
-from diamond.dsl.check.context import Context, Invalid, SchemePath
-from diamond.dsl.check.messages import Owner, report_duplicate
+from diamond.dsl.check.context import Context, Owner
+from diamond.dsl.check.messages import report_duplicate
 from diamond.dsl.check.presets import PRESET_NAMES, load_preset
 from diamond.dsl.check.terms import read_arguments
 from diamond.dsl.diagnostics.source import Span
@@ -53,18 +53,15 @@ def _read_preset(name: str) -> dict[str, Any] | None:
     owner = Owner("replicas", path=(), span=Span(0, 0))
     values = read_arguments(settings, REPLICAS_FIELDS, owner, ctx)
     # Presets ship with the package, so a diagnostic here is a bug in Diamond.
-    assert not isinstance(values, Invalid) and not ctx.diagnostics, ctx.diagnostics
+    assert not ctx.diagnostics, ctx.diagnostics
     return values
 
 
-def apply_preset_defaults(
-    block: tree.Block, path: SchemePath, ctx: Context
-) -> tuple[Field, ...]:
+def apply_preset_defaults(block: tree.Block, ctx: Context) -> tuple[Field, ...]:
     """Returns the fields of a `replicas` block, with defaults from its preset, if any.
 
     Args:
         block: The block, whose first statement may be an `include`.
-        path: The block's path in the scheme, `("replicas", axis)`.
         ctx: Receives errors about an unknown, repeated or misplaced `include`.
     """
     includes = block.select(tree.Include)
@@ -90,13 +87,13 @@ def apply_preset_defaults(
             expected=join_words(PRESET_NAMES),
             help=did_you_mean(include.name.text, PRESET_NAMES),
         )
-        ctx.invalid_paths.add(path)
+        ctx.invalid_paths.add(block.path)
         return REPLICAS_FIELDS
     # Inherited settings have no text in this file, so errors point at the `include`.
     overridden = {setting.name.text for setting in block.select(tree.Setting)}
     for field in REPLICAS_FIELDS:
         if field.name not in overridden:
-            ctx.spans[(*path, field.name)] = include.name.span
+            ctx.spans[(*block.path, field.name)] = include.name.span
     return tuple(
         replace(field, default=values[field.name]) for field in REPLICAS_FIELDS
     )

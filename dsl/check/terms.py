@@ -3,8 +3,8 @@
 A term is a named construct of the language, backed by a dataclass. Each of its
 arguments is declared by a `Field`, which gives a type and range, or a family (a table
 of terms) if the argument is itself a term. `read_value`, `read_term` and
-`read_arguments` recurse through nested terms. Scalars and optax calls are handled in
-`values`.
+`read_arguments` recurse through nested terms. The leaves are handled in `scalars` and
+`optax_calls`.
 
 Errors are added to the `Context`, and `INVALID` is returned in place of the value.
 """
@@ -14,9 +14,8 @@ from collections.abc import Sequence
 from dataclasses import MISSING
 from typing import Any
 
-from diamond.dsl.check.context import INVALID, Context, Invalid, Target
+from diamond.dsl.check.context import INVALID, Context, Invalid, Owner, Target
 from diamond.dsl.check.messages import (
-    Owner,
     describe_allowed,
     list_term_names,
     report_auto,
@@ -26,14 +25,10 @@ from diamond.dsl.check.messages import (
     report_unimplemented_term,
     report_unknown_argument,
     report_unknown_term,
-    suggest_without_quotes,
 )
-from diamond.dsl.check.values import (
-    read_optax_call,
-    read_scalar,
-    report_not_a_list,
-    report_wrong_unit,
-)
+from diamond.dsl.check.optax_calls import read_optax_call
+from diamond.dsl.check.scalars import read_scalar, report_not_a_list, report_wrong_unit
+from diamond.dsl.check.suggestions import suggest_without_quotes
 from diamond.dsl.diagnostics.wording import find_nearest, join_words
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
@@ -102,7 +97,7 @@ def _is_constant(node: tree.Name, field: Field, ctx: Context) -> bool:
     Names that the field accepts take precedence, so defining a constant `mean` does not
     change the meaning of `reduce = mean`.
     """
-    if node.text in field.spec.choices or find_term(node.text, field.spec.family or ""):
+    if node.text in field.spec.choices or find_term(node.text, field.spec.family):
         return False
     return ctx.is_constant(node.text)
 
@@ -143,16 +138,15 @@ def _read_schedule(
         for index, (value, _) in enumerate(node.phases)
     ]
     lengths = [
-        _read_phase_length(length, target, ctx) for _, length in node.phases[:-1]
+        _read_phase_length(length, target, ctx) for _, length in node.phases if length
     ]
     if INVALID in values or INVALID in lengths:
         return INVALID
     return Scheduled(tuple(zip(values, [*lengths, None], strict=True)))
 
 
-def _read_phase_length(node: tree.Length | None, target: Target, ctx: Context) -> Any:
+def _read_phase_length(node: tree.Length, target: Target, ctx: Context) -> Any:
     """Evaluates the length of a phase, in steps."""
-    assert node is not None, "only the last phase of a schedule has no length"
     description = f"the length of a phase of `{target.path[-1]}`"
     # The source offset only serves to give each length a distinct path.
     target = target.child(f"for {node.span.start}", description)
@@ -188,12 +182,12 @@ def read_term(
     name, arguments = tree.split_call(node)
     entry = find_term(name.text, family)
     if entry is None:
-        return report_unknown_term(name, family, ctx, arguments)
+        return report_unknown_term(name, family, arguments, ctx)
     if not entry.is_implemented:
         report_unimplemented_term(name, family, ctx)
     owner = Owner(entry.name, target.path, name.span, is_block)
-    values = read_arguments(arguments, tuple(list_fields(entry.term)), owner, ctx)
-    return INVALID if values is INVALID else entry.term(**values)
+    values = read_arguments(arguments, list_fields(entry.term), owner, ctx)
+    return INVALID if INVALID in values.values() else entry.term(**values)
 
 
 def read_arguments(
@@ -201,11 +195,11 @@ def read_arguments(
     fields: Sequence[Field],
     owner: Owner,
     ctx: Context,
-) -> dict[str, Any] | Invalid:
+) -> dict[str, Any]:
     """Binds `name = value` pairs to fields, reporting unknown and missing names.
 
     Returns:
-        A value for every field, or `INVALID` if a required one is missing or invalid.
+        A value for every field, with `INVALID` for a missing or invalid required one.
         An invalid optional value falls back to its default, and its path is added to
         `ctx.invalid_paths`.
     """
@@ -225,13 +219,20 @@ def read_arguments(
     for field in fields:
         values[field.name] = INVALID if field.is_required else field.default
         if field.name in by_name:
-            target = Target(owner.word, field.name, (*owner.path, field.name))
-            value = read_value(by_name[field.name].value, field, target, ctx)
-            if value is not INVALID:
-                values[field.name] = value
-            elif not field.is_required:
-                ctx.invalid_paths.add(target.path)
+            values[field.name] = _read_argument(by_name[field.name], field, owner, ctx)
         # `local(evry = 5)` is one error, so do not also report `every` as missing.
         elif field.is_required and field.name not in misspelled_fields:
             report_missing(field, owner, ctx)
-    return INVALID if INVALID in values.values() else values
+    return values
+
+
+def _read_argument(
+    argument: tree.Setting, field: Field, owner: Owner, ctx: Context
+) -> Any:
+    """Evaluates one argument, falling back to its default after an error."""
+    target = Target(owner.name, field.name, (*owner.path, field.name))
+    value = read_value(argument.value, field, target, ctx)
+    if value is INVALID and not field.is_required:
+        ctx.invalid_paths.add(target.path)
+        return field.default
+    return value

@@ -69,12 +69,12 @@ class SchemeError(Exception):
     def __str__(self) -> str:
         """Returns the errors, one per line."""
         return "\n".join(
-            f"{self._location_prefix(diagnostic)}{diagnostic.code} {diagnostic.message}"
+            f"{self._format_location(diagnostic)}{diagnostic.code} {diagnostic.message}"
             for diagnostic in self.diagnostics
             if diagnostic.severity == "error"
         )
 
-    def _location_prefix(self, error: Diagnostic) -> str:
+    def _format_location(self, error: Diagnostic) -> str:
         """Returns the location that starts an error's line, or "" if it is unknown."""
         if error.source:  # An override is short enough to quote in full.
             return f"{error.source.name} {error.source.text}: "

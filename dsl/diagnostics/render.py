@@ -21,7 +21,7 @@ STYLES = {
     "gutter": "\x1b[1;34m",
     "strong": "\x1b[1m",
 }
-TAB = "    "
+TAB_SPACES = "    "
 # Longer source lines are truncated to this many characters around the underline.
 MAX_LINE_LENGTH = 120
 # Unicode bidirectional classes that reorder text and could be used to hide code.
@@ -91,7 +91,7 @@ def render_all(
         <BLANKLINE>
         1 error
     """
-    ordered = sorted(diagnostics, key=_sort_key)
+    ordered = sorted(diagnostics, key=_get_sort_key)
     if not ordered:
         return ""
     reports = [render(diagnostic, source, color=color) for diagnostic in ordered]
@@ -125,7 +125,7 @@ def to_json(diagnostic: Diagnostic, source: Source | None) -> dict[str, Any]:
     }
 
 
-def _sort_key(diagnostic: Diagnostic) -> tuple[str, Span, str]:
+def _get_sort_key(diagnostic: Diagnostic) -> tuple[str, Span, str]:
     """Orders the file's diagnostics before any override's, and then by position."""
     override_text = diagnostic.source.text if diagnostic.source else ""
     return override_text, diagnostic.span or Span(-1, -1), diagnostic.code
@@ -154,21 +154,21 @@ def _draw_snippet(
     underlines = sorted(underlines, key=lambda underline: underline.span.start)
     # The gutter must fit the largest line number.
     last_line, _ = source.locate(underlines[-1].span.start)
-    width = len(str(last_line))
-    gutter = _colorize(f" {'':>{width}} |", "gutter", color)
-    yield _colorize(f"{'':>{width}} -->", "gutter", color) + f" {location}"
+    num_digits = len(str(last_line))
+    gutter = _colorize(f" {'':>{num_digits}} |", "gutter", color)
+    yield _colorize(f"{'':>{num_digits}} -->", "gutter", color) + f" {location}"
     previous_line = None
     for span, symbol, notes, style in underlines:
         line, column = source.locate(span.start)
         length = span.stop - span.start
-        before, marked, after = _split_line(source.line(line), column - 1, length)
+        before, marked, after = _split_line(source.get_line(line), column - 1, length)
         if line != previous_line:
-            numbered_gutter = _colorize(f" {line:>{width}} |", "gutter", color)
+            numbered_gutter = _colorize(f" {line:>{num_digits}} |", "gutter", color)
             yield f"{numbered_gutter} {before}{marked}{after}".rstrip()
         previous_line = line
-        margin = f"{gutter} {' ' * _display_width(before)}"
+        margin = f"{gutter} {' ' * _count_columns(before)}"
         # An empty span, e.g. for a missing bracket, still gets one caret.
-        carets = symbol * max(1, _display_width(marked))
+        carets = symbol * max(1, _count_columns(marked))
         notes = [_sanitize(note) for note in notes]
         yield margin + _colorize(" ".join([carets, *notes[:1]]), style, color)
         for note in notes[1:]:
@@ -191,7 +191,7 @@ def _split_line(text: str, start: int, length: int) -> tuple[str, str, str]:
 def _sanitize(text: str) -> str:
     """Replaces characters that would move the cursor or change the text's direction."""
     characters = []
-    for character in text.replace("\t", TAB).replace("\ufeff", ""):
+    for character in text.replace("\t", TAB_SPACES).replace("\ufeff", ""):
         # Control characters, surrogates, and line and paragraph separators.
         is_control = unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp")
         if is_control or unicodedata.bidirectional(character) in BIDI_CONTROLS:
@@ -200,16 +200,16 @@ def _sanitize(text: str) -> str:
     return "".join(characters)
 
 
-def _display_width(text: str) -> int:
+def _count_columns(text: str) -> int:
     """Returns the number of terminal columns that `text` occupies."""
-    columns = 0
+    num_columns = 0
     for character in text:
         # Combining marks and format characters have zero width. Wide (W) and fullwidth
         # (F) East Asian characters take two columns.
         if unicodedata.category(character) not in ("Mn", "Me", "Cf"):
             is_wide = unicodedata.east_asian_width(character) in ("W", "F")
-            columns += 2 if is_wide else 1
-    return columns
+            num_columns += 2 if is_wide else 1
+    return num_columns
 
 
 def _colorize(text: str, style: str, color: bool) -> str:

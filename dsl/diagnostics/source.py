@@ -61,7 +61,7 @@ class Source:
         line, column = self.locate(offset)
         return f"{self.name}:{line}:{column}"
 
-    def line(self, number: int) -> str:
+    def get_line(self, number: int) -> str:
         """Returns the line with a 1-based number, without its line ending."""
         is_last = number == len(self._line_starts)
         stop = len(self.text) if is_last else self._line_starts[number] - 1

@@ -94,14 +94,14 @@ def join_words(words: Iterable[str], last: str = "or") -> str:
     return f"{', '.join(quoted[:-1])} {last} {quoted[-1]}"
 
 
-def format_count(number: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """Formats a count and a noun, appending "s" unless the count is 1.
 
     Example:
         >>> format_count(1, "file"), format_count(2, "file")
         ('1 file', '2 files')
     """
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def shorten(text: str, limit: int = 40) -> str:

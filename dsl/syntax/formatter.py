@@ -10,6 +10,7 @@ the source again and interleaves the comments with the formatted nodes by positi
 import bisect
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
+from operator import attrgetter
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
@@ -29,7 +30,7 @@ from diamond.dsl.syntax.tree_builder import get_span
 LINE_WIDTH = 88
 INDENT = 2
 # Longer keys are not aligned, since they would push all values far to the right.
-MAX_ALIGNED_KEY = 32
+MAX_ALIGNED_KEY_WIDTH = 32
 
 
 def format_text(source: Source) -> str:
@@ -55,13 +56,21 @@ def format_tree(file: tree.File) -> str:
     Each statement is put on a separate line, with blank lines between blocks.
     """
     formatter = _Formatter(Source("", ""))
-    parts = [[f"scheme {file.name.text}"]] if file.name else []
+    sections = [[f"scheme {file.name.text}"]] if file.name else []
     for item in file.items:
         if isinstance(item, tree.Block) and item.statements:
-            parts.append(formatter.expand_block(item))
+            sections.append(formatter.expand_block(item))
         else:
-            parts.append(formatter.format_item(item).lines)
-    return "\n".join("".join(f"{line}\n" for line in part) for part in parts)
+            sections.append(formatter.format_item(item).lines)
+    return "\n".join("\n".join(lines) + "\n" for lines in sections)
+
+
+@record
+class _Comment:
+    """A comment's offset in the source, and its text including the `#`."""
+
+    start: int
+    text: str
 
 
 @record
@@ -70,12 +79,12 @@ class _FormattedNode:
 
     Attributes:
         span: The node's position in the source.
-        covered: The parts of `span` whose comments are already included in `lines`.
+        covered_spans: The parts of `span` whose comments are already in `lines`.
         lines: Indented output lines.
     """
 
     span: Span
-    covered: tuple[Span, ...]
+    covered_spans: tuple[Span, ...]
     lines: list[str]
 
 
@@ -104,15 +113,16 @@ class _Formatter:
 
     Attributes:
         source: The text that the nodes were parsed from.
-        comment_starts: Start offset of each comment, in ascending order.
-        comments: Text of each comment.
+        comments: All comments, in source order.
     """
 
     def __init__(self, source: Source) -> None:
         self.source = source
-        comments = [token for token in lex(source) if token.type == "COMMENT"]
-        self.comment_starts = [get_span(token).start for token in comments]
-        self.comments = [token.rstrip() for token in comments]
+        self.comments = [
+            _Comment(get_span(token).start, token.rstrip())
+            for token in lex(source)
+            if token.type == "COMMENT"
+        ]
 
     def format_file(self, file: tree.File) -> list[str]:
         """Formats a whole file."""
@@ -128,7 +138,7 @@ class _Formatter:
         """Formats a constant or a block."""
         if isinstance(item, tree.Let):
             lines = self.format_value(f"let {item.name.text} = ", item.value, "", 0)
-            return _FormattedNode(item.span, _bracket_spans(item.value), lines)
+            return _FormattedNode(item.span, _find_bracket_spans(item.value), lines)
         first, last = self.line_range(item.span)
         text = format_block(item)
         is_empty = not item.statements and not self.find_comments(item.span)
@@ -149,7 +159,7 @@ class _Formatter:
         children = []
         for group in groups:
             lengths = [len(format_key(statement)) for statement in group]
-            width = max((n for n in lengths if n <= MAX_ALIGNED_KEY), default=0)
+            width = max((n for n in lengths if n <= MAX_ALIGNED_KEY_WIDTH), default=0)
             children += [self.format_statement(statement, width) for statement in group]
         chunks = self.interleave_comments(children, block.span, INDENT)
         head = [f"{format_header(block)} {{"]
@@ -162,14 +172,14 @@ class _Formatter:
         match statement:
             case tree.Setting(value=value):
                 lines = self.format_value(f"{key} = ", value, "", INDENT)
-                covered = _bracket_spans(value)
+                covered_spans = _find_bracket_spans(value)
             case tree.StrategySetting(strategy, axis):
                 over = f" over {axis.text}"
                 lines = self.format_value(margin, strategy, over, INDENT)
                 # The strategy is itself the key, and is only padded if it is one line.
                 if len(lines) == 1:
                     lines = [key + over]
-                covered = _bracket_spans(strategy)
+                covered_spans = _find_bracket_spans(strategy)
             case tree.LinkSetting(values=values):
                 lines = [f"{key} ="]
                 for value in values:
@@ -177,11 +187,11 @@ class _Formatter:
                     # Each value continues the last line of the previous one.
                     prefix = f"{lines.pop()} "
                     lines += self.format_value(prefix, value, comma, INDENT)
-                covered = _bracket_spans(*values)
+                covered_spans = _find_bracket_spans(*values)
             case _:
                 lines = [f"{key} {format_after_key(statement)}".rstrip()]
-                covered = ()
-        return _FormattedNode(statement.span, covered, lines)
+                covered_spans = ()
+        return _FormattedNode(statement.span, covered_spans, lines)
 
     def format_value(
         self, prefix: str, node: tree.Value, suffix: str, indent: int
@@ -195,7 +205,9 @@ class _Formatter:
             indent: Indentation of the enclosing statement or argument.
         """
         line = prefix + format_node(node) + suffix
-        has_comments = any(self.find_comments(span) for span in _bracket_spans(node))
+        has_comments = any(
+            self.find_comments(span) for span in _find_bracket_spans(node)
+        )
         if not has_comments and len(line) <= LINE_WIDTH:
             return [line]
         match node:
@@ -204,44 +216,48 @@ class _Formatter:
             case tree.CallNode() | tree.ListNode():
                 first, *middle, last = self.expand_brackets(node, indent)
                 return [prefix + first, *middle, last + suffix]
-            case tree.ScheduleNode(phases):
-                # Each phase after the first starts an indented `then` line.
-                lines = []
-                inner_indent = indent + INDENT
-                for value, length in phases:
-                    ending = f" for {format_node(length)}," if length else suffix
-                    lines += self.format_value(prefix, value, ending, indent)
-                    indent = inner_indent
-                    prefix = " " * indent + "then "
-                return lines
+            case tree.ScheduleNode():
+                return self.expand_schedule(prefix, node, suffix, indent)
         return [line]
+
+    def expand_schedule(
+        self, prefix: str, node: tree.ScheduleNode, suffix: str, indent: int
+    ) -> list[str]:
+        """Starts each phase after the first on an indented `then` line."""
+        lines = []
+        phase_indent = indent
+        for value, length in node.phases:
+            ending = f" for {format_node(length)}," if length else suffix
+            lines += self.format_value(prefix, value, ending, phase_indent)
+            phase_indent = indent + INDENT
+            prefix = " " * phase_indent + "then "
+        return lines
 
     def expand_brackets(
         self, node: tree.CallNode | tree.ListNode, indent: int
     ) -> list[str]:
         """Formats a call or a list with one element per line and trailing commas."""
         inner_indent = indent + INDENT
-
-        def format_element(key: str, value: tree.Value, span: Span) -> _FormattedNode:
-            lines = self.format_value(
-                " " * inner_indent + key, value, ",", inner_indent
-            )
-            return _FormattedNode(span, _bracket_spans(value), lines)
-
+        elements: Sequence[tree.Setting | tree.Value]
         if isinstance(node, tree.CallNode):
-            opener, closer = f"{node.name.text}(", ")"
-            children = [
-                format_element(
-                    f"{argument.name.text} = ", argument.value, argument.span
-                )
-                for argument in node.arguments
-            ]
+            opener, elements, closer = f"{node.name.text}(", node.arguments, ")"
         else:
-            opener, closer = "[", "]"
-            children = [format_element("", item, item.span) for item in node.items]
+            opener, elements, closer = "[", node.items, "]"
+        children = [self.format_element(element, inner_indent) for element in elements]
         chunks = self.interleave_comments(children, node.span, inner_indent)
         lines = _join_chunks([opener], self.line_at(node.span.start), chunks)
         return [*lines, " " * indent + closer]
+
+    def format_element(
+        self, element: tree.Setting | tree.Value, indent: int
+    ) -> _FormattedNode:
+        """Formats an argument of a call or an item of a list, with its comma."""
+        if isinstance(element, tree.Setting):
+            key, value = f"{element.name.text} = ", element.value
+        else:
+            key, value = "", element
+        lines = self.format_value(" " * indent + key, value, ",", indent)
+        return _FormattedNode(element.span, _find_bracket_spans(value), lines)
 
     def interleave_comments(
         self, children: Sequence[_FormattedNode], region: Span, indent: int
@@ -252,30 +268,33 @@ class _Formatter:
             yield from self.format_comments(Span(offset, child.span.start), indent)
             first, last = self.line_range(child.span)
             # Move comments that have no position in the node's lines above the node.
-            for index in self.find_comments(child.span):
-                position = self.comment_starts[index]
-                if not any(span.contains(position) for span in child.covered):
-                    yield _Chunk(first, first, [" " * indent + self.comments[index]])
+            for comment in self.find_comments(child.span):
+                if not any(
+                    span.contains(comment.start) for span in child.covered_spans
+                ):
+                    yield _Chunk(first, first, [" " * indent + comment.text])
             yield _Chunk(first, last, child.lines)
             offset = child.span.stop
         yield from self.format_comments(Span(offset, region.stop), indent)
 
     def format_comments(self, span: Span, indent: int) -> Iterator[_Chunk]:
         """Yields one chunk for each comment in `span`."""
-        for index in self.find_comments(span):
-            line = self.line_at(self.comment_starts[index])
-            text = " " * indent + self.comments[index]
-            yield _Chunk(line, line, [text], may_trail=True)
+        for comment in self.find_comments(span):
+            line = self.line_at(comment.start)
+            yield _Chunk(line, line, [" " * indent + comment.text], may_trail=True)
 
-    def find_comments(self, span: Span) -> range:
-        """Returns the indices of the comments that start in a span."""
-        first = bisect.bisect_left(self.comment_starts, span.start)
-        return range(first, bisect.bisect_left(self.comment_starts, span.stop))
+    def find_comments(self, span: Span) -> list[_Comment]:
+        """Returns the comments that start in a span."""
+        start = bisect.bisect_left(self.comments, span.start, key=attrgetter("start"))
+        stop = bisect.bisect_left(self.comments, span.stop, key=attrgetter("start"))
+        return self.comments[start:stop]
 
     def has_blank_line(self, gap: Span) -> bool:
         """Whether the gap between two statements contains a blank line."""
         first, last = self.line_range(gap)
-        inner_lines = (self.source.line(number) for number in range(first + 1, last))
+        inner_lines = (
+            self.source.get_line(number) for number in range(first + 1, last)
+        )
         # Between statements, a line without a comment has only spaces and separators.
         return any("#" not in line for line in inner_lines)
 
@@ -288,14 +307,14 @@ class _Formatter:
         return self.line_at(span.start), self.line_at(span.stop)
 
 
-def _bracket_spans(*values: tree.Value) -> tuple[Span, ...]:
+def _find_bracket_spans(*values: tree.Value) -> tuple[Span, ...]:
     """Returns the spans of the outermost calls and lists in `values`."""
     spans = []
     for value in values:
         if isinstance(value, tree.CallNode | tree.ListNode):
             spans.append(value.span)
         elif isinstance(value, tree.ScheduleNode):
-            spans += _bracket_spans(*(phase for phase, _ in value.phases))
+            spans += _find_bracket_spans(*(phase for phase, _ in value.phases))
     return tuple(spans)
 
 
@@ -308,16 +327,12 @@ def _join_chunks(
     and blank lines directly after `head` are removed.
     """
     lines = list(head)
-    may_attach = bool(head)
     for index, chunk in enumerate(chunks):
-        if may_attach and chunk.may_trail and chunk.first_line == previous_line:
+        if chunk.may_trail and chunk.first_line == previous_line:
             lines[-1] += f"  {chunk.lines[0].lstrip()}"
-            may_attach = False
+        elif index > 0 and chunk.first_line - previous_line > 1:
+            lines += ["", *chunk.lines]
         else:
-            if index > 0 and chunk.first_line - previous_line > 1:
-                lines.append("")
             lines += chunk.lines
-            # Never append a comment to a line that is itself a comment.
-            may_attach = not chunk.may_trail
         previous_line = chunk.last_line
     return lines

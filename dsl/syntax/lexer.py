@@ -52,20 +52,20 @@ class TokenStream:
     """The parser's input, with side information for error recovery.
 
     Attributes:
-        items: Valid and `UNKNOWN` tokens, terminated by `$END`.
-        closing_brackets: Maps the index of each matched opening bracket in `items` to
+        tokens: Valid and `UNKNOWN` tokens, terminated by `$END`.
+        closing_brackets: Maps the index of each matched opening bracket in `tokens` to
             the index of its closing bracket.
         unclosed_strings: Source offsets of unterminated strings, which may have
             swallowed the rest of their line.
     """
 
-    items: tuple[Token, ...]
+    tokens: tuple[Token, ...]
     closing_brackets: dict[int, int]
     unclosed_strings: frozenset[int]
 
-    def type_at(self, index: int) -> str:
-        """Returns the type of the token at `index`, or "" if it is out of range."""
-        return self.items[index].type if 0 <= index < len(self.items) else ""
+    def type_at(self, index: int) -> str | None:
+        """Returns the type of the token at `index`, or None if it is out of range."""
+        return self.tokens[index].type if 0 <= index < len(self.tokens) else None
 
 
 def lex(source: Source) -> list[Token]:
@@ -126,13 +126,13 @@ def describe_character(character: str) -> str:
 
 
 def prepare_tokens(
-    raw: Sequence[Token], end: int
+    raw_tokens: Sequence[Token], end_offset: int
 ) -> tuple[TokenStream, list[Diagnostic]]:
     """Repairs malformed tokens and removes comments and insignificant newlines.
 
     Args:
-        raw: The output of `lex`.
-        end: Source offset for the final `$END` token.
+        raw_tokens: The output of `lex`.
+        end_offset: Source offset for the final `$END` token.
 
     Returns:
         The parser's input, and one diagnostic per repaired token.
@@ -141,23 +141,23 @@ def prepare_tokens(
         SchemeError: If brackets are nested more than `MAX_DEPTH` deep.
     """
     errors: list[Diagnostic] = []
-    items: list[Token] = []
+    tokens: list[Token] = []
     unclosed_strings = set()
-    for token, next_token in zip_longest(raw, raw[1:]):
+    for token, next_token in zip_longest(raw_tokens, raw_tokens[1:]):
         if token.type == "COMMENT":
             continue
-        is_value = bool(items) and items[-1].type in ("EQUAL", "LSQB")
+        is_value = bool(tokens) and tokens[-1].type in ("EQUAL", "LSQB")
         is_call = next_token is not None and next_token.type == "LPAR"
         error = _diagnose_token(token, is_value and not is_call)
-        items.append(_replace_bad_token(token) if error else token)
+        tokens.append(_replace_bad_token(token) if error else token)
         if error:
             errors.append(error)
         if token.type == "BAD_STRING" and not _is_closed(token):
             unclosed_strings.add(get_span(token).start)
-    items = _drop_continuation_newlines(items)
-    items.append(Token("$END", "", start_pos=end, end_pos=end))
-    brackets = pair_brackets(items)
-    return TokenStream(tuple(items), brackets, frozenset(unclosed_strings)), errors
+    tokens = _drop_continuation_newlines(tokens)
+    tokens.append(Token("$END", "", start_pos=end_offset, end_pos=end_offset))
+    brackets = _pair_brackets(tokens)
+    return TokenStream(tuple(tokens), brackets, frozenset(unclosed_strings)), errors
 
 
 def _diagnose_token(token: Token, is_value: bool) -> Diagnostic | None:
@@ -248,7 +248,7 @@ def _is_closed(token: Token) -> bool:
 
 def _drop_continuation_newlines(tokens: list[Token]) -> list[Token]:
     """Drops blank lines, and newlines inside `()` or `[]` or after a comma."""
-    closing_brackets = pair_brackets(tokens)
+    closing_brackets = _pair_brackets(tokens)
     significant: list[Token] = []
     bracket_end = 0
     for index, token in enumerate(tokens):
@@ -262,7 +262,7 @@ def _drop_continuation_newlines(tokens: list[Token]) -> list[Token]:
     return significant
 
 
-def pair_brackets(tokens: list[Token]) -> dict[int, int]:
+def _pair_brackets(tokens: list[Token]) -> dict[int, int]:
     """Maps the index of each opening bracket to the index of its closing bracket.
 
     A bracket that is still open when an enclosing one closes stays unmatched.
@@ -270,22 +270,23 @@ def pair_brackets(tokens: list[Token]) -> dict[int, int]:
     Raises:
         SchemeError: If brackets are nested more than `MAX_DEPTH` deep.
     """
-    open_brackets: list[int] = []
+    open_indices: list[int] = []
     closing_brackets = {}
     for index, token in enumerate(tokens):
         if token.type in OPENER_OF.values():
-            open_brackets.append(index)
-            if len(open_brackets) > MAX_DEPTH:
-                message = f"brackets nested more than {MAX_DEPTH} deep"
-                raise SchemeError((Diagnostic("D016", message, get_span(token)),))
-        elif opener := OPENER_OF.get(token.type):
-            # Search outwards for the partner. `)` and `]` cannot match across a `{`.
-            stop_types = (opener, "LBRACE")
-            candidates = [i for i in open_brackets if tokens[i].type in stop_types]
-            if candidates and tokens[candidates[-1]].type == opener:
-                closing_brackets[candidates[-1]] = index
-                del open_brackets[open_brackets.index(candidates[-1]) :]
-            elif token.type == "RBRACE":
-                # Even a stray `}` ends the statement and abandons its open brackets.
-                open_brackets.clear()
+            open_indices.append(index)
+        if len(open_indices) > MAX_DEPTH:
+            message = f"brackets nested more than {MAX_DEPTH} deep"
+            raise SchemeError((Diagnostic("D016", message, get_span(token)),))
+        if token.type not in OPENER_OF:
+            continue
+        # Search outwards for the partner. `)` and `]` cannot match across a `{`.
+        opener = OPENER_OF[token.type]
+        candidates = [i for i in open_indices if tokens[i].type in (opener, "LBRACE")]
+        if candidates and tokens[candidates[-1]].type == opener:
+            closing_brackets[candidates[-1]] = index
+            del open_indices[open_indices.index(candidates[-1]) :]
+        elif token.type == "RBRACE":
+            # Even a stray `}` ends the statement and abandons its open brackets.
+            open_indices.clear()
     return closing_brackets

@@ -6,15 +6,11 @@ LALR parser token by token, which also allows keywords to double as ordinary nam
 `recovery` has the heuristics for repairs, and `syntax_errors` builds the messages.
 """
 
-import dataclasses
-from collections.abc import Callable
-from typing import TypeVar, cast
-
 from lark import Token
 from lark.exceptions import UnexpectedToken
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
-from diamond.dsl.diagnostics.source import Source, Span
+from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.grammar import IncrementalParser
 from diamond.dsl.syntax.lexer import (
@@ -25,10 +21,10 @@ from diamond.dsl.syntax.lexer import (
     prepare_tokens,
 )
 from diamond.dsl.syntax.recovery import ErrorState, find_token_fix, is_block_unclosed
+from diamond.dsl.syntax.spans import shift_spans
 from diamond.dsl.syntax.syntax_errors import explain_error
 from diamond.dsl.syntax.tree_builder import get_span
 
-T = TypeVar("T")
 KEYWORDS = {"SCHEME", "LET", "INCLUDE", "LINK", "OVER", "FOR", "THEN", "SHARD"}
 # Lookaheads that mark a name as a value, rather than the start of a new statement.
 AFTER_VALUE_NAME = {"LPAR", "FOR", "NEWLINE", "SEMICOLON", "RBRACE", "$END"}
@@ -54,11 +50,11 @@ def parse(
         ('unexpected `}`', 'a value')
     """
     try:
-        tokens, errors = prepare_tokens(lex(source), len(source.text.rstrip()))
+        stream, errors = prepare_tokens(lex(source), len(source.text.rstrip()))
     except SchemeError as error:
         return None, error.diagnostics
-    parser = RecoveringParser(tokens, source_kind)
-    parser.errors = find_forbidden_characters(source) + errors
+    errors = find_forbidden_characters(source) + errors
+    parser = RecoveringParser(stream, errors, source_kind)
     file = parser.parse_all()
     errors = sorted(parser.errors, key=lambda d: d.span.start if d.span else 0)
     if len(errors) > MAX_ERRORS:
@@ -75,58 +71,55 @@ class RecoveringParser:
     that is obvious. Otherwise it unwinds to the start of the statement and skips it.
 
     Attributes:
-        tokens: The input.
+        stream: The input.
         source_kind: The source's description in messages.
-        parser: The underlying LALR parser.
+        lalr: The underlying LALR parser.
         errors: Syntax errors found so far.
         index: Index of the next token.
         statement_start: Index of the current statement's first token.
-        open_braces: Indices of the `{` tokens that are currently open.
-        suppress_errors: Whether the current statement already has an error, in which
-            case further errors are probably just consequences.
+        brace_indices: Indices of the `{` tokens that are currently open.
+        statement_has_error: Whether the current statement already has an error, in
+            which case further errors are probably just consequences.
         has_statement: Whether any token other than a separator has been accepted.
     """
 
-    def __init__(self, tokens: TokenStream, source_kind: str) -> None:
-        self.tokens = tokens
+    def __init__(
+        self, stream: TokenStream, lexer_errors: list[Diagnostic], source_kind: str
+    ) -> None:
+        self.stream = stream
         self.source_kind = source_kind
-        self.parser = IncrementalParser()
-        self.errors: list[Diagnostic] = []
+        self.lalr = IncrementalParser()
+        self.errors = list(lexer_errors)
         self.index = self.statement_start = 0
-        self.open_braces: list[int] = []
-        self.suppress_errors = False
+        self.brace_indices: list[int] = []
+        self.statement_has_error = False
         self.has_statement = False
 
     def parse_all(self) -> tree.File | None:
         """Parses all tokens; returns None after too many errors."""
         while len(self.errors) <= MAX_ERRORS:
-            token = self.tokens.items[self.index]
+            token = self.stream.tokens[self.index]
             is_name = token.type in KEYWORDS and self.is_ordinary_name(token.type)
             try:
-                file = self.parser.feed(token.update("NAME") if is_name else token)
+                file = self.lalr.feed(token.update("NAME") if is_name else token)
             except UnexpectedToken:
-                # The lexer removed all other newlines within statements. It could not
-                # remove this one, because `then` might have been an ordinary name.
-                if self.is_break_after_then():
-                    self.index += 1
-                else:
-                    self.recover(token)
+                self.recover(token)
                 continue
             if file is not None:
                 return file
             self.advance(token)
         return None
 
-    def peek(self, distance: int = 0) -> str:
-        """Returns the token type at `index + distance`, or "" if out of range."""
-        return self.tokens.type_at(self.index + distance)
+    def peek(self, distance: int = 0) -> str | None:
+        """Returns the token type at `index + distance`, or None if out of range."""
+        return self.stream.type_at(self.index + distance)
 
     def is_ordinary_name(self, keyword: str) -> bool:
         """Whether a keyword token should be treated as an identifier here.
 
         Keywords are soft, so an axis or a constant can be called `over` or `then`.
         """
-        accepts = self.parser.accepts_token
+        accepts = self.lalr.accepts_token
         # `shard` is only a keyword before a string.
         if keyword == "SHARD" and self.peek(1) != "STRING":
             return accepts("NAME")
@@ -145,46 +138,49 @@ class RecoveringParser:
     def advance(self, token: Token) -> None:
         """Moves past an accepted token."""
         # An unterminated string may have swallowed the rest of its statement.
-        if token.start_pos in self.tokens.unclosed_strings:
-            self.suppress_errors = True
-        starts_statement = self.statement_start == self.index and not self.open_braces
+        if token.start_pos in self.stream.unclosed_strings:
+            self.statement_has_error = True
+        starts_statement = self.statement_start == self.index and not self.brace_indices
         if token.type == "SCHEME" and self.has_statement and starts_statement:
             message = "`scheme` is not the first statement"
             fix = "name the scheme once, at the top of the file"
             self.errors.append(Diagnostic("D014", message, get_span(token), help=fix))
         if token.type == "LBRACE":
-            self.open_braces.append(self.index)
+            self.brace_indices.append(self.index)
         elif token.type == "RBRACE":
-            self.open_braces.pop()
+            self.brace_indices.pop()
         self.index += 1
         if token.type in ("NEWLINE", "SEMICOLON", "LBRACE"):
             self.statement_start = self.index
-            self.suppress_errors = False
+            self.statement_has_error = False
         if token.type not in STATEMENT_ENDS:
             self.has_statement = True
 
     def recover(self, token: Token) -> None:
         """Reports a token that was not accepted, and recovers from it."""
-        if token.type == "UNKNOWN" and self.suppress_errors:
+        is_follow_on_error = token.type == "UNKNOWN" and self.statement_has_error
+        # The lexer removed all other newlines within statements. It could not remove
+        # the one after `then`, which might have been an ordinary name.
+        if is_follow_on_error or self.is_break_after_then():
             self.index += 1
             return
         state = ErrorState(
-            tokens=self.tokens,
+            stream=self.stream,
             index=self.index,
             statement_start=self.statement_start,
-            open_brace=self.open_braces[-1] if self.open_braces else None,
-            accepted_types=self.parser.accepted_types(),
+            brace_index=self.brace_indices[-1] if self.brace_indices else None,
+            accepted_types=self.lalr.accepted_types(),
             source_kind=self.source_kind,
         )
         fix = None
-        if not self.suppress_errors:
+        if not self.statement_has_error:
             self.errors.append(explain_error(state))
             fix = find_token_fix(state)
         if fix:  # Continue as if the intended token had been written.
-            self.parser.feed(token.update(fix.token_type))
+            self.lalr.feed(token.update(fix.token_type))
             self.advance(token.update(fix.token_type))
         elif token.type == "UNKNOWN":  # The statement may be valid without this token.
-            self.suppress_errors = True
+            self.statement_has_error = True
             self.index += 1
         else:
             self.leave_statement(state)
@@ -196,19 +192,19 @@ class RecoveringParser:
             # The tokens so far form a complete statement, so keep it.
             self.insert_token("NEWLINE", "\n")
         else:
-            self.parser.discard_statement()
-        brace = self.find_block_brace()
+            self.lalr.discard_statement()
+        brace_index = self.find_block_brace()
         if is_unclosed:
             self.close_block(state)
-        elif brace is not None:
-            self.open_block(brace)
+        elif brace_index is not None:
+            self.open_block(brace_index)
         else:
             self.skip_statement()
 
     def insert_token(self, token_type: str, text: str) -> None:
         """Feeds the parser a zero-width token that is missing from the text."""
-        offset = self.tokens.items[self.index].start_pos
-        self.parser.feed(Token(token_type, text, start_pos=offset, end_pos=offset))
+        offset = self.stream.tokens[self.index].start_pos
+        self.lalr.feed(Token(token_type, text, start_pos=offset, end_pos=offset))
 
     def close_block(self, state: ErrorState) -> None:
         """Continues as if the open block had been closed before this statement."""
@@ -217,12 +213,12 @@ class RecoveringParser:
             self.index = self.statement_start
         self.insert_token("RBRACE", "}")
         self.insert_token("NEWLINE", "\n")
-        self.open_braces.pop()
-        self.suppress_errors = False
+        self.brace_indices.pop()
+        self.statement_has_error = False
 
     def find_block_brace(self) -> int | None:
         """Returns the index of the `{` that follows the broken header of a block."""
-        if self.open_braces:
+        if self.brace_indices:
             return None
         # A header that ends here may have its brace on the next line.
         if self.peek() == "NEWLINE" and self.peek(1) == "LBRACE":
@@ -234,21 +230,21 @@ class RecoveringParser:
 
     def open_block(self, index: int) -> None:
         """Enters the block whose `{` is at `index`, despite its malformed header."""
-        header = self.tokens.items[self.statement_start : index]
-        brace = self.tokens.items[index]
+        header = self.stream.tokens[self.statement_start : index]
+        brace = self.stream.tokens[index]
         # Reduce the header to its first name, or an empty name if there is none.
         name = next((t for t in header if t.type == "NAME"), brace.update("NAME", ""))
-        self.parser.feed(name)
-        self.parser.feed(brace)
+        self.lalr.feed(name)
+        self.lalr.feed(brace)
         self.index = index
         self.advance(brace)
 
     def skip_statement(self) -> None:
         """Skips to the end of the statement, and past all brackets that it opened."""
-        closing = self.tokens.closing_brackets
+        closing = self.stream.closing_brackets
         for index in range(self.statement_start, self.index):
             self.index = max(self.index, closing.get(index, index))
-        ends = STATEMENT_ENDS | {"RBRACE"} if self.open_braces else STATEMENT_ENDS
+        ends = STATEMENT_ENDS | {"RBRACE"} if self.brace_indices else STATEMENT_ENDS
         while self.peek() not in ends or self.is_break_in_schedule():
             # Jump over a bracketed group, since it may contain statement ends.
             self.index = closing.get(self.index, self.index) + 1
@@ -261,8 +257,20 @@ class RecoveringParser:
         return is_before_then or self.is_break_after_then()
 
 
+def parse_value(text: str) -> tree.Value:
+    """Parses a single value, such as `local(every = 50)`.
+
+    Raises:
+        SchemeError: If `text` has a syntax error or anything follows the value.
+    """
+    statement, errors = parse_statement(text, prefix="let it = ")
+    if errors or not isinstance(statement, tree.Let):
+        raise SchemeError(errors, Source("<term>", text))
+    return statement.value
+
+
 def parse_statement(
-    text: str, prefix: str = "let it = ", start: int = 0, *, source_kind: str = "file"
+    text: str, prefix: str, start: int = 0, *, source_kind: str = "file"
 ) -> tuple[tree.Let | tree.Block | None, tuple[Diagnostic, ...]]:
     """Parses a fragment, such as a single value, by wrapping it in a statement.
 
@@ -273,42 +281,15 @@ def parse_statement(
         source_kind: The source's description in messages.
 
     Returns:
-        A tuple `(item, errors)`. The item is None unless exactly one was parsed.
+        A tuple `(statement, errors)`. The former is None unless exactly one parsed.
 
     Example:
-        >>> item, _ = parse_statement("50 steps", start=7)
-        >>> item.value.value, item.value.span
+        >>> statement, _ = parse_statement("50 steps", "let it = ", start=7)
+        >>> statement.value.value, statement.value.span
         (50, Span(start=7, stop=15))
     """
     file, errors = parse(Source("", prefix + text), source_kind=source_kind)
     offset = start - len(prefix)
-    items = file.items if file is not None else ()
-    item = shift_spans(items[0], offset) if len(items) == 1 else None
-    return item, tuple(shift_spans(error, offset) for error in errors)
-
-
-def replace_spans(node: T, span: Span) -> T:
-    """Returns a copy of `node` with every nested span replaced by `span`."""
-    return _map_spans(node, lambda _: span)
-
-
-def shift_spans(node: T, offset: int) -> T:
-    """Adds `offset` to every span in a node or diagnostic, clamping at zero."""
-    return _map_spans(
-        node, lambda span: Span(max(0, span.start + offset), max(0, span.stop + offset))
-    )
-
-
-def _map_spans(node: T, function: Callable[[Span], Span]) -> T:
-    """Applies `function` to each span in nested tuples and dataclasses."""
-    if isinstance(node, Span):
-        return cast(T, function(node))
-    if isinstance(node, tuple):
-        return cast(T, tuple(_map_spans(part, function) for part in node))
-    if not dataclasses.is_dataclass(node) or isinstance(node, type):
-        return node
-    parts = {
-        field.name: _map_spans(getattr(node, field.name), function)
-        for field in dataclasses.fields(node)
-    }
-    return dataclasses.replace(node, **parts)
+    statements = file.items if file is not None else ()
+    statement = shift_spans(statements[0], offset) if len(statements) == 1 else None
+    return statement, tuple(shift_spans(error, offset) for error in errors)

@@ -11,6 +11,7 @@ from functools import partial
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import Field, list_fields
+from diamond.dsl.vocabulary.constraints import Quantity
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
 from diamond.dsl.vocabulary.tables import term_name
@@ -60,21 +61,12 @@ def build_node(
         ['bf16', 'false', '[]']
     """
     build_child = partial(build_node, with_defaults=with_defaults, span=span)
-    # `bool` and `Epochs` are subclasses of `int`, so they must be matched first.
+    # `bool` is a subclass of `int`, so it must be matched first.
     match value:
         case bool():
             return tree.Boolean(value, span)
-        case Epochs():
-            unit = "epoch" if value == Epochs(1) else "epochs"
-            return tree.Number(int(value), unit, str(int(value)), span)
         case int() | float():
-            quantity = field.spec.unit if field else None
-            # Times, sizes and bandwidths only parse back if they have a unit.
-            if quantity and not QUANTITIES[quantity].allows_bare_number:
-                text, _, unit = format_quantity(value, quantity).partition(" ")
-                number = int(text) if text.isdigit() else float(text)
-                return tree.Number(number, unit, text, span)
-            return tree.Number(value, None, repr(value), span)
+            return _build_number(value, field.spec.unit if field else None, span)
         case str() if field and field.spec.is_unquoted:
             return tree.Name(value, span)
         case str():
@@ -85,15 +77,26 @@ def build_node(
             return tree.AutoWord(span)
         case Scheduled(phases):
             nodes = []
-            for term, steps in phases:
-                length = (
-                    tree.Number(steps, "steps", str(steps), span) if steps else None
-                )
+            for term, num_steps in phases:
+                length = None
+                if num_steps is not None:
+                    length = tree.Number(num_steps, "steps", str(num_steps), span)
                 nodes.append((build_child(term), length))
             return tree.ScheduleNode(tuple(nodes), span)
     name = tree.Name(value.name if isinstance(value, Call) else term_name(value), span)
     settings = build_settings(value, with_defaults=with_defaults, span=span)
     return tree.CallNode(name, settings, span) if settings else name
+
+
+def _build_number(value: float, quantity: Quantity | None, span: Span) -> tree.Number:
+    if isinstance(value, Epochs):
+        unit = "epoch" if value == Epochs(1) else "epochs"
+        return tree.Number(int(value), unit, str(int(value)), span)
+    if quantity is None or QUANTITIES[quantity].allows_bare_number:
+        return tree.Number(value, None, repr(value), span)
+    # Times, sizes and bandwidths only parse back if they have a unit.
+    text, unit = format_quantity(value, quantity).split()
+    return tree.Number(int(text) if text.isdigit() else float(text), unit, text, span)
 
 
 def build_settings(
@@ -104,57 +107,59 @@ def build_settings(
     Defaults are omitted unless `with_defaults` is set. A default of None is always
     omitted, because the language has no literal for it.
     """
-    settings = []
-
-    def add_setting(name: str, value: object, field: Field | None = None) -> None:
-        node = build_node(value, field, with_defaults=with_defaults, span=span)
-        settings.append(tree.Setting(tree.Name(name, span), node, span))
-
     if isinstance(term, Call):
-        # An optax call stores only its explicit arguments, under optax's names.
-        signature = find_signature(term.name)
-        parameters = signature.parameters if signature else ()
-        short_names = {p.name: p.short_name for p in parameters}
-        defaults = {p.name: p.default for p in parameters} if with_defaults else {}
-        for name, value in (defaults | dict(term.arguments)).items():
-            if value is not None:
-                add_setting(short_names.get(name, name), value)
+        fields, values = {}, _collect_optax_arguments(term, with_defaults)
     else:
-        for field in list_fields(type(term)):
-            value = getattr(term, field.name)
-            omitted_value = None if with_defaults else field.default
-            if value != omitted_value:
-                add_setting(field.name, value, field)
+        fields = {field.name: field for field in list_fields(type(term))}
+        values = {name: getattr(term, name) for name in fields}
+    settings = []
+    for name, value in values.items():
+        field = fields.get(name)
+        omitted_value = field.default if field and not with_defaults else None
+        if value != omitted_value:
+            node = build_node(value, field, with_defaults=with_defaults, span=span)
+            settings.append(tree.Setting(tree.Name(name, span), node, span))
     return tuple(settings)
 
 
-def format_node(value: tree.Value | tree.Length) -> str:
+def _collect_optax_arguments(call: Call, with_defaults: bool) -> dict[str, object]:
+    """Returns a call's arguments under the language's names, such as `lr`."""
+    # An optax call stores only its explicit arguments, under optax's names.
+    signature = find_signature(call.name)
+    parameters = signature.parameters if signature else ()
+    short_names = {p.name: p.short_name for p in parameters}
+    defaults = {p.name: p.default for p in parameters} if with_defaults else {}
+    arguments = defaults | dict(call.arguments)
+    return {short_names.get(name, name): value for name, value in arguments.items()}
+
+
+def format_node(node: tree.Value | tree.Length) -> str:
     """Formats a value node on one line, preserving the spelling of numbers.
 
     Example:
         >>> format_node(tree.Number(30, "ms", "30", Span(0, 5)))
         '30 ms'
     """
-    match value:
+    match node:
         case tree.Name():
-            return value.text
+            return node.text
         case tree.Number():
-            return f"{value.text} {value.unit}" if value.unit else value.text
+            return f"{node.text} {node.unit}" if node.unit else node.text
         case tree.NameWithUnit():
-            return f"{value.name.text} {value.unit.text}"
+            return f"{node.name.text} {node.unit.text}"
         case tree.String():
-            return f'"{value.value}"'
+            return f'"{node.value}"'
         case tree.Boolean():
-            return "true" if value.value else "false"
+            return "true" if node.value else "false"
         case tree.AutoWord():
             return "auto"
         case tree.CallNode():
-            arguments = map(format_argument, value.arguments)
-            return f"{value.name.text}({', '.join(arguments)})"
+            arguments = map(format_argument, node.arguments)
+            return f"{node.name.text}({', '.join(arguments)})"
         case tree.ListNode():
-            return f"[{', '.join(format_node(item) for item in value.items)}]"
+            return f"[{', '.join(format_node(item) for item in node.items)}]"
         case tree.ScheduleNode():
-            return ", then ".join(format_phase(*phase) for phase in value.phases)
+            return ", then ".join(format_phase(*phase) for phase in node.phases)
 
 
 def format_argument(argument: tree.Setting) -> str:
@@ -200,8 +205,8 @@ def format_after_key(statement: tree.Statement) -> str:
 def format_header(block: tree.Block) -> str:
     """Returns the words of a block before its `{`."""
     label = f" {block.label.text}" if block.label else ""
-    over = f" over {block.over.text}" if block.over else ""
-    return f"{block.word.text}{label}{over}"
+    over = f" over {block.axis.text}" if block.axis else ""
+    return f"{block.keyword.text}{label}{over}"
 
 
 def format_block(block: tree.Block) -> str:

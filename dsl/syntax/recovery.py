@@ -17,39 +17,39 @@ class ErrorState:
     """A snapshot of the parser at a syntax error.
 
     Attributes:
-        tokens: All tokens of the file.
+        stream: All tokens of the file.
         index: Index of the rejected token.
         statement_start: Index of the first token of the current statement.
-        open_brace: Index of the enclosing block's `{`, or None at the top level.
+        brace_index: Index of the enclosing block's `{`, or None at the top level.
         accepted_types: Token types that the grammar would have accepted.
         source_kind: The source's description in messages: "file" or "override".
     """
 
-    tokens: TokenStream
+    stream: TokenStream
     index: int
     statement_start: int
-    open_brace: int | None
+    brace_index: int | None
     accepted_types: frozenset[str]
     source_kind: str
 
     @property
     def token(self) -> Token:
         """The rejected token."""
-        return self.tokens.items[self.index]
+        return self.stream.tokens[self.index]
 
     @property
     def preceding(self) -> tuple[Token, ...]:
         """The statement's tokens before the rejected one."""
-        return self.tokens.items[self.statement_start : self.index]
+        return self.stream.tokens[self.statement_start : self.index]
 
     @property
     def first_token(self) -> Token:
         """The first token of the statement."""
-        return self.tokens.items[self.statement_start]
+        return self.stream.tokens[self.statement_start]
 
-    def peek(self, distance: int = 1) -> str:
-        """Returns the type of a token after the rejected one, or "" past `$END`."""
-        return self.tokens.type_at(self.index + distance)
+    def peek(self, distance: int) -> str | None:
+        """Returns the type of a token after the rejected one, or None past `$END`."""
+        return self.stream.type_at(self.index + distance)
 
     def accepts(self, *token_types: str) -> bool:
         """Whether the grammar would have accepted any of the token types."""
@@ -62,8 +62,7 @@ def is_block_unclosed(state: ErrorState) -> bool:
     That is assumed if the block's `{` is unmatched and the parser has reached the end
     of the file or a construct that is only valid at the top level.
     """
-    brace = state.open_brace
-    if brace is None or brace in state.tokens.closing_brackets:
+    if state.brace_index is None or state.brace_index in state.stream.closing_brackets:
         return False
     if state.token.type == "$END":
         # An unclosed `(` or `[` is the more specific error.
@@ -76,7 +75,7 @@ def is_block_unclosed(state: ErrorState) -> bool:
         return token_types in (["NAME"], ["NAME", "NAME"], ["NAME", "OVER", "NAME"])
     is_name = token_types == ["NAME"] and state.token.type == "NAME"
     is_block = is_name and find_block_form(state.first_token) is not None
-    return is_block and state.peek() == "LBRACE"
+    return is_block and state.peek(1) == "LBRACE"
 
 
 @record
@@ -122,18 +121,18 @@ def find_token_fix(state: ErrorState) -> TokenFix | None:
     ):
         return None
     for fix in TOKEN_FIXES:
-        in_context = fix.closer is None or state.accepts(fix.closer)
-        if fix.typo == state.token and state.accepts(fix.token_type) and in_context:
+        is_in_context = fix.closer is None or state.accepts(fix.closer)
+        if fix.typo == state.token and state.accepts(fix.token_type) and is_in_context:
             return fix
     return None
 
 
 def respell_grouped_number(state: ErrorState) -> str | None:
     """Returns `"20_000"` if the error is the comma in `20,000`, and None otherwise."""
-    parts = state.tokens.items[state.index - 1 : state.index + 2]
-    if [part.type for part in parts] != ["NUMBER", "COMMA", "NUMBER"]:
+    tokens = state.stream.tokens[state.index - 1 : state.index + 2]
+    if [token.type for token in tokens] != ["NUMBER", "COMMA", "NUMBER"]:
         return None
-    left, comma, right = parts
+    left, comma, right = tokens
     is_digit_group = left.end_pos == comma.start_pos and len(right) == 3
     return f"{left}_{right}" if is_digit_group else None
 
@@ -141,14 +140,14 @@ def respell_grouped_number(state: ErrorState) -> str | None:
 def lacks_phase_length(state: ErrorState) -> bool:
     """Whether a phase of a schedule has no length: `X, then Y`."""
     # `then = ...` would be a setting that happens to be called `then`.
-    is_before_then = state.peek() == "THEN" and state.peek(2) != "EQUAL"
+    is_before_then = state.peek(1) == "THEN" and state.peek(2) != "EQUAL"
     return _is_comma_after_value(state) and is_before_then
 
 
 def has_second_value(state: ErrorState) -> bool:
     """Whether a setting has two values, which is only valid for a link."""
-    is_bare_name = state.peek() == "NAME" and state.peek(2) in VALUE_ENDS
-    is_value = is_bare_name or state.peek() in ("NUMBER", "STRING")
+    is_bare_name = state.peek(1) == "NAME" and state.peek(2) in VALUE_ENDS
+    is_value = is_bare_name or state.peek(1) in ("NUMBER", "STRING")
     return _is_comma_after_value(state) and is_value
 
 

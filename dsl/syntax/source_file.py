@@ -38,16 +38,16 @@ def read_source(path: str | os.PathLike[str]) -> Source:
     """
     name = os.fspath(path)
     if name.endswith(".py"):  # Parsing a script would report an error on every line.
-        raise _read_error(name, "it is a Python script, not a scheme", SCRIPT_HELP)
+        raise _make_read_error(name, "it is a Python script, not a scheme", SCRIPT_HELP)
     try:
-        data = _read_bytes(name)
-        check_size(len(data), Source(name, ""))
-        return Source(name, data.decode("utf-8-sig"))
+        contents = _read_bytes(name)
+        check_size(len(contents), Source(name, ""))
+        return Source(name, contents.decode("utf-8-sig"))
     except UnicodeDecodeError as error:
-        raise _encoding_error(name, error) from None
+        raise _make_encoding_error(name, error) from None
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        raise _read_error(name, (reason or "unknown reason").lower()) from None
+        raise _make_read_error(name, (reason or "unknown reason").lower()) from None
 
 
 def _read_bytes(name: str) -> bytes:
@@ -66,20 +66,22 @@ def _read_bytes(name: str) -> bytes:
         os.close(descriptor)
 
 
-def _read_error(name: str, reason: str, help_text: str | None = None) -> SchemeError:
+def _make_read_error(
+    name: str, reason: str, help_text: str | None = None
+) -> SchemeError:
     diagnostic = Diagnostic("D001", f"cannot read `{name}`: {reason}", help=help_text)
     return SchemeError((diagnostic,), Source(name, ""))
 
 
-def _encoding_error(name: str, error: UnicodeDecodeError) -> SchemeError:
+def _make_encoding_error(name: str, error: UnicodeDecodeError) -> SchemeError:
     """Returns an error that points at the first invalid byte."""
-    data = error.object
+    contents = error.object
     # Spans count characters, whereas `error.start` counts bytes.
-    index = len(data[: error.start].decode("utf-8"))
+    offset = len(contents[: error.start].decode("utf-8"))
     diagnostic = Diagnostic(
         "D003",
-        f"byte 0x{data[error.start]:02X} is not UTF-8",
-        Span(index, index + 1),
+        f"byte 0x{contents[error.start]:02X} is not UTF-8",
+        Span(offset, offset + 1),
         help="save the file as UTF-8",
     )
-    return SchemeError((diagnostic,), Source(name, data.decode("utf-8", "replace")))
+    return SchemeError((diagnostic,), Source(name, contents.decode("utf-8", "replace")))

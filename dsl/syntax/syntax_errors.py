@@ -27,7 +27,7 @@ from diamond.dsl.vocabulary.tables import FAMILIES, find_term
 
 # Wording of the "expected ..." line. The first row whose token types are all accepted
 # applies, so more specific rows come first.
-EXPECTED = (
+EXPECTED_DESCRIPTIONS = (
     ({"LET"}, "a block, `let` or `scheme`"),
     ({"LINK"}, "a setting or `}`"),
     ({"NEWLINE"}, "the end of the statement"),
@@ -69,11 +69,11 @@ def explain_error(state: ErrorState) -> Diagnostic:
 
 def _explain_unclosed_block(state: ErrorState) -> Diagnostic | None:
     """Recognizes a block that lacks its `}`."""
-    if state.open_brace is None or not is_block_unclosed(state):
+    if state.brace_index is None or not is_block_unclosed(state):
         return None
-    at_end = state.token.type == "$END"
-    expected_at = get_span(state.token if at_end else state.first_token)
-    return _unclosed_error(state.tokens.items[state.open_brace], expected_at)
+    is_at_end = state.token.type == "$END"
+    expected_at = get_span(state.token if is_at_end else state.first_token)
+    return _make_unclosed_error(state.stream.tokens[state.brace_index], expected_at)
 
 
 def _explain_unclosed_bracket(state: ErrorState) -> Diagnostic | None:
@@ -85,13 +85,13 @@ def _explain_unclosed_bracket(state: ErrorState) -> Diagnostic | None:
     ]
     # Search backwards, to blame the innermost bracket.
     for index in reversed(range(state.statement_start, state.index)):
-        token = state.tokens.items[index]
-        if token.type in openers and index not in state.tokens.closing_brackets:
-            return _unclosed_error(token, get_span(state.token))
+        token = state.stream.tokens[index]
+        if token.type in openers and index not in state.stream.closing_brackets:
+            return _make_unclosed_error(token, get_span(state.token))
     return None
 
 
-def _unclosed_error(bracket: Token, expected_at: Span) -> Diagnostic:
+def _make_unclosed_error(bracket: Token, expected_at: Span) -> Diagnostic:
     """Returns the diagnostic for a bracket that should be closed by `expected_at`."""
     return Diagnostic(
         "D011",
@@ -104,7 +104,7 @@ def _unclosed_error(bracket: Token, expected_at: Span) -> Diagnostic:
 
 def _explain_unopened_bracket(state: ErrorState) -> Diagnostic | None:
     """Recognizes a closing bracket without a partner."""
-    partners = state.tokens.closing_brackets
+    partners = state.stream.closing_brackets
     if state.token.type not in OPENER_OF or state.index in partners.values():
         return None
     message = f"unmatched `{state.token}`"
@@ -123,26 +123,27 @@ def _explain_unnamed_argument(state: ErrorState) -> Diagnostic | None:
         index = state.index
     else:
         return None
-    value = state.tokens.items[index]
+    value = state.stream.tokens[index]
     name = "NAME"
     # The name can only be suggested for the first argument of a call.
-    call = state.tokens.items[max(0, index - 2) : index]
+    call = state.stream.tokens[max(0, index - 2) : index]
     if [token.type for token in call] == ["NAME", "LPAR"]:
-        name = _first_argument_name(call[0]) or name
+        name = _find_first_argument(call[0]) or name
     message = f"argument `{shorten(value)}` must be passed by name"
     help_text = f"write `{name} = {shorten(value)}`"
     return Diagnostic("D013", message, get_span(value), help=help_text)
 
 
-def _first_argument_name(word: str) -> str | None:
+def _find_first_argument(word: str) -> str | None:
     """Returns the name of the first argument of the callable named `word`, if any."""
     signature = find_signature(word)
     if signature is not None:
         return next((parameter.short_name for parameter in signature.parameters), None)
     for family in FAMILIES:
-        if entry := find_term(word, family):
-            for field in list_fields(entry.term):
-                return field.name
+        entry = find_term(word, family)
+        fields = list_fields(entry.term) if entry else ()
+        if fields:
+            return fields[0].name
     return None
 
 
@@ -161,9 +162,9 @@ def _explain_missing_length(state: ErrorState) -> Diagnostic | None:
 
 def _explain_missing_link(state: ErrorState) -> Diagnostic | None:
     """Recognizes `site = 1 Gbit/s, 30 ms` in `hardware` without the keyword `link`."""
-    brace = state.open_brace
-    in_hardware = brace is not None and state.tokens.items[brace - 1] == "hardware"
-    if not (in_hardware and has_second_value(state)):
+    if state.brace_index is None or not has_second_value(state):
+        return None
+    if state.stream.tokens[state.brace_index - 1] != "hardware":
         return None
     name = shorten(state.first_token)
     message = f"`link` is missing before `{name}`"
@@ -175,7 +176,9 @@ def _explain_missing_link(state: ErrorState) -> Diagnostic | None:
 def _explain_unexpected_token(state: ErrorState) -> Diagnostic:
     fix = find_token_fix(state)
     descriptions = (
-        text for types, text in EXPECTED if types.issubset(state.accepted_types)
+        text
+        for types, text in EXPECTED_DESCRIPTIONS
+        if types.issubset(state.accepted_types)
     )
     return Diagnostic(
         "D005" if state.token.type == "UNKNOWN" else "D010",
@@ -199,23 +202,23 @@ def _describe_token(token: Token, source_kind: str) -> str:
 
 def _suggest_fix(state: ErrorState) -> str | None:
     """Returns a help line for an unexpected token, or None if the intent is unclear."""
-    if state.token == "/" and state.tokens.items[state.index + 1] == "/":
+    if state.token == "/" and state.stream.tokens[state.index + 1] == "/":
         return "a comment starts with `#`"
-    if state.open_brace is None and state.accepts("LBRACE"):
+    if state.brace_index is None and state.accepts("LBRACE"):
         return _suggest_header(state)
     if number := respell_grouped_number(state):
         return f"write `{number}`"
     if has_second_value(state):
         return "a setting takes only one value"
-    previous = state.preceding[-1].type if state.preceding else None
-    if state.token.type == "EQUAL" and previous == "INCLUDE":
+    previous_type = state.preceding[-1].type if state.preceding else None
+    if state.token.type == "EQUAL" and previous_type == "INCLUDE":
         return "write `include NAME`, without `=`"
     # A comma is mandatory only after a phase's length, as part of `, then`.
     may_end = state.accepts("RPAR", "RSQB", "NEWLINE")
     needs_comma = state.accepts("COMMA") and not may_end
     if needs_comma or state.accepted_types == {"THEN"}:
         return LAST_PHASE_HELP
-    if state.token.type == "LBRACE" and state.open_brace is not None:
+    if state.token.type == "LBRACE" and state.brace_index is not None:
         return "blocks cannot be nested"
     if state.accepts("EQUAL") and state.token.type in VALUE_TOKENS:
         return _suggest_equal(state)
@@ -238,20 +241,20 @@ def _suggest_equal(state: ErrorState) -> str | None:
     if key == "shard" and state.token.type == "NAME":
         return f'write `shard "{token}" (...)`, with the pattern in quotes'
     # Three names in a row may be a misspelled `tensor over chip`.
-    help_text = did_you_mean(token, ["over"]) if state.peek() == "NAME" else None
+    help_text = did_you_mean(token, ["over"]) if state.peek(1) == "NAME" else None
     return help_text or f"write `{key} = {token}`"
 
 
 def _suggest_header(state: ErrorState) -> str | None:
     """Returns the help line for an invalid header of a block."""
     word = shorten(state.first_token)
-    if state.token.type == "NEWLINE" and state.peek() == "LBRACE":
+    if state.token.type == "NEWLINE" and state.peek(1) == "LBRACE":
         return "put `{` on the same line as the block's name"
     if word == "include":
         return "put `include` first in a `replicas over` block"
     if state.token.type != "EQUAL":
         return None
-    if state.peek() == "LBRACE":
+    if state.peek(1) == "LBRACE":
         return "remove the `=` before `{`"
     if len(state.preceding) == 1:
         return f"put settings in a block, or define a constant: `let {word} = ...`"

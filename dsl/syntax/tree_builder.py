@@ -14,7 +14,7 @@ from lark import Token, Transformer
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.syntax import tree
 
-SUFFIXES = {"k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
+SUFFIX_FACTORS = {"k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
 MAX_DIGITS = 400  # Converting a literal takes time quadratic in its length.
 # A Lark token, or the result of the callback for a nested rule.
 Child = Any
@@ -28,7 +28,7 @@ def get_span(child: Child) -> Span:
     return child.span  # type: ignore[no-any-return]
 
 
-def _total_span(children: Sequence[Child]) -> Span:
+def _join_spans(children: Sequence[Child]) -> Span:
     """Returns the span from the first child to the last, or an empty span."""
     if not children:
         return Span(0, 0)
@@ -51,7 +51,7 @@ class TreeBuilder(Transformer[Token, tree.File]):
         nodes = _drop_tokens(children)
         names = [node for node in nodes if isinstance(node, tree.Name)]
         items = tuple(node for node in nodes if not isinstance(node, tree.Name))
-        return tree.File(names[0] if names else None, items, _total_span(children))
+        return tree.File(names[0] if names else None, items, _join_spans(children))
 
     def scheme(self, children: list[Child]) -> tree.Name:
         """`scheme NAME`."""
@@ -60,43 +60,45 @@ class TreeBuilder(Transformer[Token, tree.File]):
     def let(self, children: list[Child]) -> tree.Let:
         """`let NAME = value`."""
         _let, name, _equals, value = children
-        return tree.Let(_to_name(name), value, _total_span(children))
+        return tree.Let(_to_name(name), value, _join_spans(children))
 
     def block(self, children: list[Child]) -> tree.Block:
         """`WORD [NAME | over NAME] { statements }`."""
-        # The brace's position distinguishes `mesh {`, `model mlp {` and
+        keyword, *header = children[: children.index("{")]  # Lark tokens are strings.
+        # The header's length distinguishes `mesh {`, `model mlp {` and
         # `replicas over site {`.
-        brace = children.index("{")  # Lark tokens are strings.
-        label = _to_name(children[1]) if brace == 2 else None
-        over = _to_name(children[2]) if brace == 3 else None
-        statements = _drop_tokens(children[brace:])
-        word = _to_name(children[0])
-        return tree.Block(word, label, over, statements, _total_span(children))
+        return tree.Block(
+            keyword=_to_name(keyword),
+            label=_to_name(header[0]) if len(header) == 1 else None,
+            axis=_to_name(header[1]) if len(header) == 2 else None,
+            statements=_drop_tokens(children),
+            span=_join_spans(children),
+        )
 
     def setting(self, children: list[Child]) -> tree.Setting:
         """`NAME = value`."""
         name, _equals, value = children
-        return tree.Setting(_to_name(name), value, _total_span(children))
+        return tree.Setting(_to_name(name), value, _join_spans(children))
 
     def include(self, children: list[Child]) -> tree.Include:
         """`include NAME`."""
-        return tree.Include(_to_name(children[1]), _total_span(children))
+        return tree.Include(_to_name(children[1]), _join_spans(children))
 
     def link(self, children: list[Child]) -> tree.LinkSetting:
         """`link NAME = value, value`."""
         axis = _to_name(children[1])
-        return tree.LinkSetting(axis, _drop_tokens(children), _total_span(children))
+        return tree.LinkSetting(axis, _drop_tokens(children), _join_spans(children))
 
     def strategy(self, children: list[Child]) -> tree.StrategySetting:
         """`strategy over NAME`."""
         strategy, _over, axis = children
-        return tree.StrategySetting(strategy, _to_name(axis), _total_span(children))
+        return tree.StrategySetting(strategy, _to_name(axis), _join_spans(children))
 
     def shard(self, children: list[Child]) -> tree.ShardRule:
         """`shard "pattern" (NAME, ...)`."""
         _shard, pattern, *tokens = children
         dims = tuple(_to_name(token) for token in tokens if token.type == "NAME")
-        return tree.ShardRule(pattern, dims, _total_span(children))
+        return tree.ShardRule(pattern, dims, _join_spans(children))
 
     def schedule(self, children: list[Child]) -> tree.ScheduleNode:
         """`X for N steps, then Y`."""
@@ -113,17 +115,17 @@ class TreeBuilder(Transformer[Token, tree.File]):
     def measured(self, children: list[Child]) -> tree.NameWithUnit:
         """`NAME unit`."""
         name, unit = children
-        return tree.NameWithUnit(_to_name(name), _to_name(unit), _total_span(children))
+        return tree.NameWithUnit(_to_name(name), _to_name(unit), _join_spans(children))
 
     def number(self, children: list[Child]) -> tree.Number:
         """`NUMBER [unit]`, where a unit such as `Gbit/s` is several tokens."""
         text = str(children[0])
         unit = "".join(children[1:]) or None
-        return tree.Number(parse_number(text), unit, text, _total_span(children))
+        return tree.Number(parse_number(text), unit, text, _join_spans(children))
 
     def string(self, children: list[Child]) -> tree.String:
         """A string, without escape sequences."""
-        return tree.String(str(children[0])[1:-1], _total_span(children))
+        return tree.String(str(children[0])[1:-1], _join_spans(children))
 
     def name(self, children: list[Child]) -> tree.Name | tree.Boolean | tree.AutoWord:
         """`NAME`, including the literals `true`, `false` and `auto`."""
@@ -135,11 +137,11 @@ class TreeBuilder(Transformer[Token, tree.File]):
     def call(self, children: list[Child]) -> tree.CallNode:
         """`NAME(arguments)`."""
         name = _to_name(children[0])
-        return tree.CallNode(name, _drop_tokens(children), _total_span(children))
+        return tree.CallNode(name, _drop_tokens(children), _join_spans(children))
 
     def items(self, children: list[Child]) -> tree.ListNode:
         """`[value, value]`."""
-        return tree.ListNode(_drop_tokens(children), _total_span(children))
+        return tree.ListNode(_drop_tokens(children), _join_spans(children))
 
     # An argument of a call has the same syntax and node type as a setting.
     argument = setting
@@ -158,7 +160,7 @@ def parse_number(text: str) -> int | float:
         >>> parse_number("20_000"), parse_number("10M"), parse_number("3e-4")
         (20000, 10000000, 0.0003)
     """
-    factor = SUFFIXES.get(text[-1], 1)
+    factor = SUFFIX_FACTORS.get(text[-1], 1)
     digits = text.rstrip("kMGT").replace("_", "")
     if len(digits) > MAX_DIGITS:
         raise ValueError(f"more than {MAX_DIGITS} digits")

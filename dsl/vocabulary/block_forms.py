@@ -18,8 +18,8 @@ class BlockForm:
     """The expected syntax of a top-level block.
 
     Attributes:
-        word: The block's opening word.
-        head: The rest of the header: a term (`model mlp {`), an axis
+        keyword: The block's opening word.
+        header: The rest of the header: a term (`model mlp {`), an axis
             (`replicas over site {`) or nothing (`mesh {`).
         body: The type of statement that the block contains.
         doc: Summary for the language reference.
@@ -28,8 +28,8 @@ class BlockForm:
             selects the class or the block has no settings.
     """
 
-    word: str
-    head: Literal["term", "axis", "nothing"]
+    keyword: str
+    header: Literal["term", "axis", "nothing"]
     body: Literal["settings", "axes", "links", "strategies"]
     doc: str
     example: str
@@ -39,21 +39,21 @@ class BlockForm:
 BLOCKS = (
     BlockForm(
         "model",
-        head="term",
+        header="term",
         body="settings",
         doc="the model",
         example="model mlp { width = 256 }",
     ),
     BlockForm(
         "data",
-        head="term",
+        header="term",
         body="settings",
         doc="the training data",
         example="data digits { batch = 256 }",
     ),
     BlockForm(
         "train",
-        head="nothing",
+        header="nothing",
         body="settings",
         doc="training settings, such as the optimizer",
         example="train { optimizer = adamw(lr = 1e-3); steps = 1000 }",
@@ -61,7 +61,7 @@ BLOCKS = (
     ),
     BlockForm(
         "hardware",
-        head="nothing",
+        header="nothing",
         body="links",
         doc="the network links of the axes, and how often hosts are lost",
         example="hardware { link site = 1 Gbit/s, 30 ms }",
@@ -69,21 +69,21 @@ BLOCKS = (
     ),
     BlockForm(
         "mesh",
-        head="nothing",
+        header="nothing",
         body="axes",
         doc="the axes of the device mesh, from the slowest links to the fastest",
         example="mesh { site = 2; host = 4 }",
     ),
     BlockForm(
         "parallelism",
-        head="nothing",
+        header="nothing",
         body="strategies",
         doc="how one model is sharded over axes",
         example="parallelism { zero(stage = 3) over host }",
     ),
     BlockForm(
         "replicas",
-        head="axis",
+        header="axis",
         body="settings",
         doc="replicas of the model over an axis, and how they are synchronized",
         example="replicas over site { consistency = local(every = 50) }",
@@ -91,7 +91,7 @@ BLOCKS = (
     ),
     BlockForm(
         "distill",
-        head="nothing",
+        header="nothing",
         body="settings",
         doc="one model that is trained on the predictions of an ensemble",
         example="distill { model = mlp(width = 32); steps = 500 }",
@@ -99,21 +99,21 @@ BLOCKS = (
     ),
     BlockForm(
         "policy",
-        head="nothing",
+        header="nothing",
         body="settings",
         doc="limits on the data a site sends; usually a separate file for `--policy`",
         example="policy { every = 50; compression = [int8, int4]; bytes = 1 GB }",
         term=Policy,
     ),
 )
-BLOCK_NAMES = tuple(form.word for form in BLOCKS)
+BLOCK_NAMES = tuple(form.keyword for form in BLOCKS)
 
 
-def find_block_form(word: str) -> BlockForm | None:
-    """Returns the form of the block that starts with `word`, or None.
+def find_block_form(keyword: str) -> BlockForm | None:
+    """Returns the form of the block that starts with `keyword`, or None.
 
     Example:
         >>> find_block_form("mesh").body
         'axes'
     """
-    return next((form for form in BLOCKS if form.word == word), None)
+    return next((form for form in BLOCKS if form.keyword == keyword), None)

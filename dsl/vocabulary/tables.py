@@ -23,6 +23,7 @@ from diamond.dsl.vocabulary import (
     redundancy,
 )
 from diamond.dsl.vocabulary import compression as codecs
+from diamond.dsl.vocabulary.arguments import Field, find_field
 from diamond.dsl.vocabulary.entries import CodecEntry, RuleEntry
 from diamond.dsl.vocabulary.entries import TermEntry as TermEntry
 from diamond.dsl.vocabulary.hardware import Hosts
@@ -247,6 +248,12 @@ def find_term(name: str, family: str | None) -> TermEntry | None:
     """
     entries = FAMILIES.get(family, ()) if family else ()
     return next((entry for entry in entries if entry.name == name), None)
+
+
+def find_argument(name: str, argument: str, family: str | None) -> Field | None:
+    """Returns the declaration of `argument` in the term called `name`, if any."""
+    entry = find_term(name, family)
+    return find_field(entry.term, argument) if entry else None
 
 
 def check_implementations(family: str, terms: Iterable[type], table_name: str) -> None:

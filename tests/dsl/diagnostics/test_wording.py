@@ -3,7 +3,10 @@
 import pytest
 
 from diamond.dsl.check.messages import list_term_names
-from diamond.dsl.check.presets import EQUIVALENT_TERMS, EQUIVALENT_TERMS_WITH_ARGUMENTS
+from diamond.dsl.check.suggestions import (
+    EQUIVALENT_TERMS,
+    EQUIVALENT_TERMS_WITH_ARGUMENTS,
+)
 from diamond.dsl.diagnostics.wording import (
     SYNONYMS,
     did_you_mean,
@@ -44,7 +47,7 @@ def test_lists() -> None:
 
 
 def test_every_other_word_leads_to_a_word_of_the_language() -> None:
-    words = {form.word for form in BLOCKS}
+    words = {form.keyword for form in BLOCKS}
     for rows in FAMILIES.values():
         words |= {row.name for row in rows}
         fields = [field for row in rows for field in list_fields(row.term)]

@@ -1,0 +1,192 @@
+"""Guesses what the user meant by a name that is not valid where it stands.
+
+A term is a named construct such as `local(every = 50)`, a family is the set of terms
+that one setting accepts, and a preset is a published algorithm composed of terms. Users
+confuse them, as in `consistency = diloco`, or write a setting in the wrong block.
+
+Each `suggest_*` function returns a diagnostic's help line, or None if it has no guess.
+"""
+
+import re
+from collections.abc import Iterable, Sequence
+from itertools import product
+
+from diamond.dsl.check.presets import PRESET_NAMES
+from diamond.dsl.diagnostics.wording import SYNONYMS, did_you_mean, find_nearest
+from diamond.dsl.syntax import tree
+from diamond.dsl.syntax.parser import parse_value
+from diamond.dsl.syntax.printer import format_argument, format_node
+from diamond.dsl.vocabulary.arguments import find_field, list_fields
+from diamond.dsl.vocabulary.block_forms import BLOCKS
+from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
+from diamond.dsl.vocabulary.scheme import Replicas
+from diamond.dsl.vocabulary.tables import FAMILIES, find_argument, find_term
+
+# Maps `(family, name in the literature or other frameworks)` to the equivalent term.
+EQUIVALENT_TERMS = {
+    ("consistency", "allreduce"): "synchronous",
+    ("consistency", "average"): "local(every = 50)",
+    ("consistency", "bsp"): "synchronous",
+    ("consistency", "ddp"): "synchronous",
+    ("consistency", "diloco"): "local(every = 500, outer = nesterov)",
+    ("consistency", "fedavg"): "local(every = 50)",
+    ("consistency", "local_sgd"): "local(every = 50)",
+    ("consistency", "nesterov"): "local(every = 500, outer = nesterov)",
+    ("compression", "bf16"): "cast(to = bf16)",
+    ("compression", "fp16"): "cast(to = fp16)",
+    ("compression", "fp8"): "cast(to = fp8_e4m3)",
+    ("outer", "sgd"): "average",
+}
+# Takes precedence if the user passed arguments: `average` could not accept an `lr`.
+EQUIVALENT_TERMS_WITH_ARGUMENTS = {
+    ("outer", "sgd"): "nesterov(lr = 1.0, momentum = 0.0)"
+}
+NUMERIC_ARGUMENT = re.compile(r"(?<== )[0-9.]+")
+NUMBER_PATTERN = r"-?[0-9][0-9_]*(\.[0-9]+)?([eE][-+]?[0-9]+)?"
+# Display names for the families whose key would read badly in a message.
+FAMILY_NOUNS = {
+    "data": "data source",
+    "keep": "checkpoint rule",
+    "stop": "early stopping rule",
+    "average": "parameter average",
+    "outer": "outer optimizer",
+    "redundancy": "redundancy method",
+    "interruptions": "failure model",
+    "delays": "delay distribution",
+    "rope_scaling": "RoPE scaling",
+}
+
+
+def describe_family(family: str) -> str:
+    """Returns a family's display name, e.g. "outer optimizer" for `outer`."""
+    return FAMILY_NOUNS.get(family, family)
+
+
+def suggest_term(
+    word: str, family: str, arguments: Sequence[tree.Setting], constants: Iterable[str]
+) -> str | None:
+    """Suggests a replacement for a word that is not a term of `family`.
+
+    Args:
+        word: The unknown name.
+        family: The key in `FAMILIES` of the valid terms.
+        arguments: The user's arguments, which are carried over if possible.
+        constants: Names of the `let` constants in scope.
+
+    Example:
+        >>> suggest_term("DiLoCo", "consistency", (), ())
+        'write `local(every = 500, outer = nesterov)`, or `include diloco` first in ...'
+        >>> suggest_term("sgp", "consistency", (), ())
+        '`sgp` is a preset: write `include sgp` first in the block'
+    """
+    # Presets only apply to the settings of `replicas`.
+    presets = PRESET_NAMES if find_field(Replicas, family) else []
+    name = word.lower()
+    # Use the first suggestion that applies, from most to least reliable.
+    if equivalent := _find_equivalent_term(name, family, arguments):
+        if name in presets and not arguments:
+            return f"write `{equivalent}`, or `include {name}` first in the block"
+        return f"write `{equivalent}`"
+    if name in presets:
+        return f"`{name}` is a preset: write `include {name}` first in the block"
+    term_names = [entry.name for entry in FAMILIES[family]]
+    help_text = (
+        _suggest_argument(word, family, arguments)
+        or did_you_mean(word, [*term_names, *constants])
+        or _suggest_other_family(word, family)
+    )
+    preset = find_nearest(word, presets)
+    if preset and not help_text:
+        return f"did you mean the preset `{preset}`, written `include {preset}`?"
+    return help_text
+
+
+def _find_equivalent_term(
+    word: str, family: str, arguments: Sequence[tree.Setting]
+) -> str | None:
+    """Returns the text of the term that `word` stands for, with the user's arguments.
+
+    If the term does not accept all of them, its numeric arguments are replaced by `...`
+    for the user to fill in.
+    """
+    text = EQUIVALENT_TERMS.get((family, word))
+    if text is None or not arguments:
+        return text
+    text = EQUIVALENT_TERMS_WITH_ARGUMENTS.get((family, word), text)
+    node = parse_value(text)
+    assert isinstance(node, tree.Name | tree.CallNode)
+    name, suggested = tree.split_call(node)
+    if not all(find_argument(name.text, arg.name.text, family) for arg in arguments):
+        return NUMERIC_ARGUMENT.sub("...", text)
+    # The user's arguments come last, so they replace suggested ones of the same name.
+    merged = {argument.name.text: argument for argument in (*suggested, *arguments)}
+    return format_node(tree.CallNode(name, tuple(merged.values()), node.span))
+
+
+def _suggest_argument(
+    word: str, family: str, arguments: Sequence[tree.Setting]
+) -> str | None:
+    """Suggests the family's only term, if the word is a value of its argument.
+
+    For `delays = geometric`, suggests `delays(distribution = geometric)`.
+    """
+    if len(FAMILIES[family]) != 1:
+        return None
+    [entry] = FAMILIES[family]
+    for field in list_fields(entry.term):
+        if word in field.spec.choices:
+            texts = [f"{field.name} = {word}", *map(format_argument, arguments)]
+            return f"write `{entry.name}({', '.join(texts)})`"
+    return None
+
+
+def _suggest_other_family(word: str, family: str) -> str | None:
+    """Names the family that `word` does belong to, or suggests writing a plugin."""
+    for actual_family in FAMILIES:
+        if find_term(word, actual_family):
+            noun = describe_family(actual_family)
+            article = "an" if noun[0] in "aeiou" else "a"
+            return f"`{word}` is {article} {noun}"
+    if family in ("model", "data", "loss"):
+        return f"to add your own {family}, use `--plugin FILE.py` or the Python API"
+    return None
+
+
+def suggest_owner(word: str) -> str | None:
+    """Points to the block or optimizer that accepts a misplaced setting."""
+    spellings = (word, SYNONYMS.get(word.lower(), word))
+    for name, form in product(spellings, BLOCKS):
+        terms = [form.term] if form.term else []
+        # The settings of `model` and `data` depend on the term in the header.
+        if form.header == "term":
+            terms = [entry.term for entry in FAMILIES[form.keyword]]
+        if any(find_field(term, name) for term in terms):
+            return f"`{name}` is a setting of `{form.keyword}`"
+    if any(signature.find_parameter(word) for signature in OPTIMIZERS):
+        return f"`{word}` is an optimizer argument: `optimizer = adamw(lr = 3e-4)`"
+    return None
+
+
+def suggest_clause(word: str) -> str | None:
+    """Returns a help line if `word` is a valid value for a setting of `replicas`."""
+    for family in FAMILIES:
+        if find_field(Replicas, family) and find_term(word, family):
+            return f"`{word}` belongs to {family}: `{family} = {word}`"
+    return None
+
+
+def suggest_without_quotes(
+    node: tree.Value, words: Sequence[str], allows_number: bool = False
+) -> str | None:
+    """Suggests removing the quotes from a string that would be valid without them.
+
+    Args:
+        node: The rejected value. Anything but a string gives None.
+        words: The bare names that are valid in this position.
+        allows_number: Whether a number is valid in this position.
+    """
+    if not isinstance(node, tree.String):
+        return None
+    is_number = allows_number and re.fullmatch(NUMBER_PATTERN, node.value)
+    is_valid = is_number or node.value in words
+    return f"write `{node.value}` without quotes" if is_valid else None
