@@ -10,7 +10,12 @@ The `report_*` functions add a diagnostic to the checker's `Context`. Most retur
 from collections.abc import Sequence
 
 from diamond.dsl.check.context import Context, Invalid, Owner, Target
-from diamond.dsl.check.suggestions import describe_family, suggest_owner, suggest_term
+from diamond.dsl.check.suggestions import (
+    describe_family,
+    suggest_owner,
+    suggest_parallelism,
+    suggest_term,
+)
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
@@ -90,12 +95,13 @@ def report_unimplemented_term(name: tree.Name, family: str, ctx: Context) -> Inv
 
 
 def report_unknown_argument(
-    name: tree.Name, valid_names: Sequence[str], owner: Owner, ctx: Context
+    argument: tree.Setting, valid_names: Sequence[str], owner: Owner, ctx: Context
 ) -> None:
     """Reports an argument or a setting that its owner does not have."""
+    name = argument.name
     help_text = did_you_mean(name.text, valid_names)
     if help_text is None and owner.is_block:
-        help_text = suggest_owner(name.text)
+        help_text = suggest_owner(name.text) or suggest_parallelism(argument)
     code = "D022" if owner.is_block else "D021"
     message = f"`{owner.name}` has no {owner.noun} `{shorten(name.text)}`"
     expected = join_words(valid_names) if valid_names else f"no {owner.noun}s"

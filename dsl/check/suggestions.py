@@ -167,6 +167,18 @@ def suggest_owner(word: str) -> str | None:
     return None
 
 
+def suggest_parallelism(setting: tree.Setting) -> str | None:
+    """Points to `parallelism` for a setting such as `sharding = zero` or `zero = 3`."""
+    for node in (setting.value, setting.name):
+        if not isinstance(node, tree.Name | tree.CallNode):
+            continue
+        name, _ = tree.split_call(node)
+        if find_term(name.text, "strategy"):
+            block = f"parallelism {{ {format_node(node)} over AXIS }}"
+            return f"`{name.text}` is a strategy: write `{block}`"
+    return None
+
+
 def suggest_clause(word: str) -> str | None:
     """Returns a help line if `word` is a valid value for a setting of `replicas`."""
     for family in FAMILIES:

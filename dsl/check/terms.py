@@ -213,7 +213,7 @@ def read_arguments(
         elif name.text in field_names:
             by_name[name.text] = argument
         else:
-            report_unknown_argument(name, field_names, owner, ctx)
+            report_unknown_argument(argument, field_names, owner, ctx)
             misspelled_fields.add(find_nearest(name.text, field_names))
     values = {}
     for field in fields:

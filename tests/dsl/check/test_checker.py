@@ -301,3 +301,19 @@ def test_an_invalid_config_may_reach_the_error_limit(tmp_path: Path) -> None:
     text += 'model transformer { }; train { pretrained = "base" }'
     _, diagnostics = diagnose(Source(str(tmp_path / "a.diamond"), text))
     assert [diagnostic.code for diagnostic in diagnostics] == ["D150", "D017"]
+
+
+@pytest.mark.parametrize(
+    ("setting", "strategy"),
+    [
+        ("parallelism = zero(stage = 2)", "zero(stage = 2)"),
+        ("strategy = tensor", "tensor"),
+        ("zero = 3", "zero"),
+    ],
+)
+@pytest.mark.parametrize("header", ["train", "replicas over host"])
+def test_a_strategy_written_as_a_setting_is_sent_to_its_block(
+    header: str, setting: str, strategy: str
+) -> None:
+    [error] = [d for d in findings(f"{header} {{ {setting} }}") if d.code == "D022"]
+    assert f"`parallelism {{ {strategy} over AXIS }}`" in str(error.help)
