@@ -55,10 +55,10 @@ def emit(scheme: Scheme, *, with_defaults: bool = False) -> str:
 
 def _build_blocks(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Block]:
     """Yields a syntax tree for each part of the scheme that is set."""
-    for keyword, term in (("model", scheme.model), ("data", scheme.data)):
+    for word, term in (("model", scheme.model), ("data", scheme.data)):
         if term is not None:
             yield _build_block(
-                keyword, _build_body(term, with_defaults), label=term_name(term)
+                word, _build_body(term, with_defaults), label=term_name(term)
             )
     if with_defaults or scheme.train != Train():
         yield _build_block("train", _build_body(scheme.train, with_defaults))
@@ -112,13 +112,13 @@ def _build_parallelism(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Sta
 
 
 def _build_block(
-    keyword: str,
+    word: str,
     statements: Iterable[tree.Statement],
     label: str | None = None,
     axis: str | None = None,
 ) -> tree.Block:
     return tree.Block(
-        _build_name(keyword),
+        _build_name(word),
         _build_name(label) if label else None,
         _build_name(axis) if axis else None,
         tuple(statements),

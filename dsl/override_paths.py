@@ -87,8 +87,8 @@ def find_setting_field(block: tree.Block, name: str) -> Field | None:
     """Returns the declaration of a block's setting, if the block has that setting."""
     # In `model mlp { ... }`, the settings are the arguments of `mlp`.
     if block.label is not None:
-        return find_argument(block.label.text, name, block.keyword.text)
-    form = find_block_form(block.keyword.text)
+        return find_argument(block.label.text, name, block.word.text)
+    form = find_block_form(block.word.text)
     return find_field(form.term, name) if form and form.term else None
 
 
@@ -125,7 +125,7 @@ def _find_paths(file: tree.File, name: str) -> list[str]:
     """Returns the dotted paths of the settings and axes called `name`."""
     paths = []
     for block in file.blocks:
-        form = find_block_form(block.keyword.text)
+        form = find_block_form(block.word.text)
         is_keyed_by_axis = form is not None and form.body != "settings"
         keys = [get_statement_key(statement) for statement in block.statements]
         if find_setting_field(block, name) or (is_keyed_by_axis and name in keys):

@@ -161,29 +161,27 @@ def _set_in_block(
     file: tree.File, path: NamePath, values: tuple[tree.Value, ...]
 ) -> tree.File:
     """Sets a setting, axis size, link or strategy in the block named by `path[0]`."""
-    keyword, *rest = path
-    form = find_block_form(keyword.text)
+    word, *rest = path
+    form = find_block_form(word.text)
     if form is None:
-        _reject_path(f"unknown block `{keyword.text}`", keyword, BLOCK_NAMES)
+        _reject_path(f"unknown block `{word.text}`", word, BLOCK_NAMES)
     # `replicas` blocks are told apart by their axis, which comes next in the path.
     # Iterate in reverse so that the first of two duplicates wins, as in the checker.
     axis = rest.pop(0) if form.header == "axis" else None
     blocks = {block.path: block for block in reversed(file.blocks)}
-    old_block = blocks.get((keyword.text, axis.text) if axis else (keyword.text,))
+    old_block = blocks.get((word.text, axis.text) if axis else (word.text,))
     if old_block is not None:
         block = old_block
     elif axis is not None:
-        axes = [block.axis.text for block in blocks.values() if block.axis]
+        axes = [block.over.text for block in blocks.values() if block.over]
         _reject_path(f"the scheme has no `replicas over {axis.text}`", axis, axes)
     elif form.term and (form.body == "settings" or find_field(form.term, rest[0].text)):
         # All settings have defaults, so a missing block can simply be created.
-        block = tree.Block(
-            keyword, label=None, axis=None, statements=(), span=keyword.span
-        )
+        block = tree.Block(word, label=None, over=None, statements=(), span=word.span)
     else:
-        _reject_path(f"the scheme has no `{form.keyword}` block", keyword)
+        _reject_path(f"the scheme has no `{form.word}` block", word)
     if not rest:
-        _reject_path(f"`{keyword.text}` is a block: set one of its settings", path[-1])
+        _reject_path(f"`{word.text}` is a block: set one of its settings", path[-1])
     new_block = _set_statement(file, block, form, rest, values)
     return replace(file, items=_replace_node(file.items, old_block, new_block))
 

@@ -117,7 +117,7 @@ def _block(form: BlockForm) -> str:
     ]
     rows = [(f"`{field.name}`", *_described(field)) for field in fields]
     settings = [table(SETTINGS, rows)] if rows else []
-    return "\n\n".join([f"### `{form.keyword}`", doc, *settings])
+    return "\n\n".join([f"### `{form.word}`", doc, *settings])
 
 
 def _described(field: Field) -> Cells:

@@ -62,18 +62,18 @@ def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
     if form is None:
         return scheme
     if not _check_header(block, form, ctx):
-        ctx.invalid_paths.add((form.keyword,))
+        ctx.invalid_paths.add((form.word,))
         return scheme
     path = block.path
     first = ctx.blocks.setdefault(path, block)
     if first is not block:
         description = " over ".join(f"`{word}`" for word in path)
-        repeated = block.axis or block.keyword
-        original = first.axis or first.keyword
+        repeated = block.over or block.word
+        original = first.over or first.word
         report_duplicate(description, repeated, original, ctx)
         return scheme
     # Errors about the entire block point at the last word of its header.
-    ctx.spans[path] = (block.axis or block.label or block.keyword).span
+    ctx.spans[path] = (block.over or block.label or block.word).span
     _report_misplaced_statements(block, form, ctx)
     return replace(scheme, **_read_body(block, form, scheme, ctx))
 
@@ -88,27 +88,27 @@ def _read_body(
         strategies = _read_strategies(block, ctx)
         return {"parallelism": strategies, "shards": _read_shard_rules(block, ctx)}
     if block.label is not None:
-        return {form.keyword: _read_labeled_block(block, block.label, ctx)}
+        return {form.word: _read_labeled_block(block, block.label, ctx)}
     settings = block.select(tree.Setting)
-    owner = Owner(form.keyword, block.path, ctx.spans[block.path], is_block=True)
+    owner = Owner(form.word, block.path, ctx.spans[block.path], is_block=True)
     if form.body == "links":
         links = _read_links(block, ctx)
         settings = [setting for setting in settings if _is_hardware_setting(setting)]
         # The settings of `hardware` are stored directly on the scheme.
         values = read_arguments(settings, list_fields(Hardware), owner, ctx)
         return {"hardware": links, **values}
-    if block.axis is not None:
+    if block.over is not None:
         values = read_arguments(settings, apply_preset_defaults(block, ctx), owner, ctx)
-        axis = read_name(block.axis, "an axis", ("replicas",), ctx)
+        axis = read_name(block.over, "an axis", ("replicas",), ctx)
         return {"replicas": (*scheme.replicas, Replicas(axis, **values))}
     assert form.term is not None
     values = read_arguments(settings, list_fields(form.term), owner, ctx)
-    return {form.keyword: form.term(**values)}
+    return {form.word: form.term(**values)}
 
 
 def _read_labeled_block(block: tree.Block, label: tree.Name, ctx: Context) -> object:
     """Reads `model mlp { width = 8 }` like `mlp(width = 8)`. None if it is invalid."""
-    family = block.keyword.text
+    family = block.word.text
     call = tree.CallNode(label, tuple(block.select(tree.Setting)), block.span)
     target = Target(family, family, block.path)
     term = read_term(call, family, target, ctx, is_block=True)
@@ -120,14 +120,14 @@ def _read_labeled_block(block: tree.Block, label: tree.Name, ctx: Context) -> ob
 
 def _find_form(block: tree.Block, ctx: Context) -> BlockForm | None:
     """Returns the block's expected form, or reports an unknown block name."""
-    word = block.keyword.text
+    word = block.word.text
     form = find_block_form(word)
     # An empty name comes from the parser's error recovery and is already reported.
     if form is None and word:
         ctx.report(
             "D020",
             f"unknown block `{shorten(word)}`",
-            block.keyword.span,
+            block.word.span,
             expected=join_words(BLOCK_NAMES),
             help=did_you_mean(word, BLOCK_NAMES) or suggest_owner(word),
         )
@@ -136,13 +136,13 @@ def _find_form(block: tree.Block, ctx: Context) -> BlockForm | None:
 
 def _check_header(block: tree.Block, form: BlockForm, ctx: Context) -> bool:
     """Validates the words before `{`. Reports an error and returns False if invalid."""
-    has_label, has_axis = block.label is not None, block.axis is not None
+    has_label, has_axis = block.label is not None, block.over is not None
     if has_label == (form.header == "term") and has_axis == (form.header == "axis"):
         return True
     descriptions = {"term": "a name", "axis": "`over` and an axis", "nothing": "`{`"}
-    message = f"expected {descriptions[form.header]} after `{form.keyword}`"
-    span = block.keyword.span
-    if unexpected := block.label or block.axis:
+    message = f"expected {descriptions[form.header]} after `{form.word}`"
+    span = block.word.span
+    if unexpected := block.label or block.over:
         message += f", found `{unexpected.text}`"
         span = unexpected.span
     ctx.report("D038", message, span, expected=f"a block such as `{form.example}`")
@@ -160,7 +160,7 @@ def _report_misplaced_statements(
         if not (isinstance(statement, allowed_types) or is_preset or is_setting):
             ctx.report(
                 "D039",
-                f"this statement does not belong in `{form.keyword}`",
+                f"this statement does not belong in `{form.word}`",
                 statement.span,
                 expected=expected,
                 help=_suggest_fix(statement, form),

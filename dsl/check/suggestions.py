@@ -159,9 +159,9 @@ def suggest_owner(word: str) -> str | None:
         terms = [form.term] if form.term else []
         # The settings of `model` and `data` depend on the term in the header.
         if form.header == "term":
-            terms = [entry.term for entry in FAMILIES[form.keyword]]
+            terms = [entry.term for entry in FAMILIES[form.word]]
         if any(find_field(term, name) for term in terms):
-            return f"`{name}` is a setting of `{form.keyword}`"
+            return f"`{name}` is a setting of `{form.word}`"
     if any(signature.find_parameter(word) for signature in OPTIMIZERS):
         return f"`{word}` is an optimizer argument: `optimizer = adamw(lr = 3e-4)`"
     return None

@@ -205,8 +205,8 @@ def format_after_key(statement: tree.Statement) -> str:
 def format_header(block: tree.Block) -> str:
     """Returns the words of a block before its `{`."""
     label = f" {block.label.text}" if block.label else ""
-    over = f" over {block.axis.text}" if block.axis else ""
-    return f"{block.keyword.text}{label}{over}"
+    over = f" over {block.over.text}" if block.over else ""
+    return f"{block.word.text}{label}{over}"
 
 
 def format_block(block: tree.Block) -> str:

@@ -11,6 +11,8 @@ for diagnostics. In outline (see `grammar/diamond.lark` for the details):
     value     = number [unit] | "string" | true | false | auto | name | call
               | [value, ...] | value for length, then value
     length    = number [unit] | name [unit]
+
+Class and field names appear in the JSON of `diamondc compile --emit ast`.
 """
 
 from typing import TypeVar
@@ -169,24 +171,22 @@ class Block:
     """A top-level block, e.g. `model mlp { ... }` or `replicas over site { ... }`.
 
     Attributes:
-        keyword: The opening word: `model` or `replicas` in the examples.
+        word: The opening word: `model` or `replicas` in the examples.
         label: The name after the opening word (`mlp`), or None.
-        axis: The mesh axis after `over` (`site`), or None.
+        over: The mesh axis after `over` (`site`), or None.
         statements: The body, in source order.
     """
 
-    keyword: Name
+    word: Name
     label: Name | None
-    axis: Name | None
+    over: Name | None
     statements: tuple[Statement, ...]
     span: Span
 
     @property
     def path(self) -> tuple[str, ...]:
         """The words that identify the block: `("mesh",)` or `("replicas", "site")`."""
-        return (
-            (self.keyword.text, self.axis.text) if self.axis else (self.keyword.text,)
-        )
+        return (self.word.text, self.over.text) if self.over else (self.word.text,)
 
     def select(self, cls: type[StatementT]) -> list[StatementT]:
         """Returns the statements of one type, in source order."""
@@ -216,9 +216,9 @@ class File:
         """The items that are `let` statements, in source order."""
         return [item for item in self.items if isinstance(item, Let)]
 
-    def find_block(self, keyword: str) -> Block | None:
-        """Returns the first block that opens with `keyword`, or None."""
-        return next((b for b in self.blocks if b.keyword.text == keyword), None)
+    def find_block(self, word: str) -> Block | None:
+        """Returns the first block that opens with `word`, or None."""
+        return next((block for block in self.blocks if block.word.text == word), None)
 
 
 def split_call(node: Name | CallNode) -> tuple[Name, tuple[Setting, ...]]:

@@ -64,13 +64,13 @@ class TreeBuilder(Transformer[Token, tree.File]):
 
     def block(self, children: list[Child]) -> tree.Block:
         """`WORD [NAME | over NAME] { statements }`."""
-        keyword, *header = children[: children.index("{")]  # Lark tokens are strings.
+        word, *header = children[: children.index("{")]  # Lark tokens are strings.
         # The header's length distinguishes `mesh {`, `model mlp {` and
         # `replicas over site {`.
         return tree.Block(
-            keyword=_to_name(keyword),
+            word=_to_name(word),
             label=_to_name(header[0]) if len(header) == 1 else None,
-            axis=_to_name(header[1]) if len(header) == 2 else None,
+            over=_to_name(header[1]) if len(header) == 2 else None,
             statements=_drop_tokens(children),
             span=_join_spans(children),
         )

@@ -18,7 +18,7 @@ class BlockForm:
     """The expected syntax of a top-level block.
 
     Attributes:
-        keyword: The block's opening word.
+        word: The block's opening word.
         header: The rest of the header: a term (`model mlp {`), an axis
             (`replicas over site {`) or nothing (`mesh {`).
         body: The type of statement that the block contains.
@@ -28,7 +28,7 @@ class BlockForm:
             selects the class or the block has no settings.
     """
 
-    keyword: str
+    word: str
     header: Literal["term", "axis", "nothing"]
     body: Literal["settings", "axes", "links", "strategies"]
     doc: str
@@ -106,14 +106,14 @@ BLOCKS = (
         term=Policy,
     ),
 )
-BLOCK_NAMES = tuple(form.keyword for form in BLOCKS)
+BLOCK_NAMES = tuple(form.word for form in BLOCKS)
 
 
-def find_block_form(keyword: str) -> BlockForm | None:
-    """Returns the form of the block that starts with `keyword`, or None.
+def find_block_form(word: str) -> BlockForm | None:
+    """Returns the form of the block that starts with `word`, or None.
 
     Example:
         >>> find_block_form("mesh").body
         'axes'
     """
-    return next((form for form in BLOCKS if form.keyword == keyword), None)
+    return next((form for form in BLOCKS if form.word == word), None)

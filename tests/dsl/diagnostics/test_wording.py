@@ -47,7 +47,7 @@ def test_lists() -> None:
 
 
 def test_every_other_word_leads_to_a_word_of_the_language() -> None:
-    words = {form.keyword for form in BLOCKS}
+    words = {form.word for form in BLOCKS}
     for rows in FAMILIES.values():
         words |= {row.name for row in rows}
         fields = [field for row in rows for field in list_fields(row.term)]

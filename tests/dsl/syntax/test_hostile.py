@@ -23,7 +23,7 @@ WORDS = sorted(
     {"let", "link", "over", "for", "then", "steps", "auto", "true", "adamw", "lr"}
     | {"3", "0", "-1", "1.5", "1e300", "30 ms", "1 Gbit/s", "5 %", '"text"', "n", "a"}
     | {"{", "}", "(", ")", "=", ",", ";", "\n", "mesh { a = 2; b = 4 }\n", "[", "é"}
-    | {form.keyword for form in BLOCKS}
+    | {form.word for form in BLOCKS}
     | {f.name for form in BLOCKS if form.term for f in list_fields(form.term)}
     | {row.name for rows in FAMILIES.values() for row in rows}
     | {f.name for rows in FAMILIES.values() for r in rows for f in list_fields(r.term)}

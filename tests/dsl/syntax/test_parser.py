@@ -227,7 +227,7 @@ def test_keywords_are_names_where_no_keyword_may_stand():
     assert isinstance(let, Let) and isinstance(block, Block)
     assert (file.name.text, let.name.text) == ("for", "over")
     assert shape(let.value) == ("Name", "then")
-    assert (block.keyword.text, shape(block.axis)) == ("over", ("Name", "over"))
+    assert (block.word.text, shape(block.over)) == ("over", ("Name", "over"))
     assert shape(block.statements[0])[1] == ("Name", "let")
 
 
@@ -319,7 +319,7 @@ replicas over {
     assert lines == [2, 4, 5, 9, 10, 13, 14, 15]
     assert file is not None
     kept = [
-        (item.keyword.text, [s.name.text for s in item.statements])
+        (item.word.text, [s.name.text for s in item.statements])
         for item in file.items
         if isinstance(item, Block)
     ]
