@@ -1,9 +1,9 @@
 """Serializes a scheme to `.diamond` text, and parses single terms back from text.
 
 A scheme is the checked training configuration, and a term is one of its values, such as
-`int8(block = 64)`. `emit` inverts `load.load_text`: it rebuilds a syntax tree and
-passes it to the formatter. `parse_term` inverts `printer.format_term`, for terms that
-were stored as strings, e.g. in checkpoint metadata.
+`int8(block = 64)`. `emit_scheme` inverts `load.load_text`: it rebuilds a syntax tree
+and passes it to the formatter. `parse_term` inverts `printer.format_term`, for terms
+that were stored as strings, e.g. in checkpoint metadata.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,7 +27,7 @@ from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
 
 
-def emit(scheme: Scheme, *, with_defaults: bool = False) -> str:
+def emit_scheme(scheme: Scheme, *, with_defaults: bool = False) -> str:
     """Formats a scheme as `.diamond` text, in the layout of `diamondc fmt`.
 
     Args:
@@ -41,7 +41,7 @@ def emit(scheme: Scheme, *, with_defaults: bool = False) -> str:
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis
-        >>> print(emit(Scheme("a", mesh=(Axis("host", 2),))))
+        >>> print(emit_scheme(Scheme("a", mesh=(Axis("host", 2),))))
         scheme a
         <BLANKLINE>
         mesh {

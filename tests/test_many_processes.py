@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from diamond.dsl.check.presets import PRESETS
-from diamond.dsl.emit import emit
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_scheme, load_text
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.progress import NoProgress
@@ -105,7 +105,7 @@ SHORTENED = {
 def with_preset(name):
     """Returns the text of a scheme that has a preset over two processes' devices."""
     text = f"{HEAD}\nmesh {{ site = 4 }}\nreplicas over site {{ include {name} }}"
-    return emit(load_text(text, overrides=SHORTENED.get(name, ()))[0])
+    return emit_scheme(load_text(text, overrides=SHORTENED.get(name, ()))[0])
 
 
 SCHEMES = {

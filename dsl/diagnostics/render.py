@@ -44,7 +44,7 @@ class _Underline(NamedTuple):
     style: str
 
 
-def render(
+def render_diagnostic(
     diagnostic: Diagnostic, source: Source | None, *, color: bool = False
 ) -> str:
     """Formats a diagnostic as a multi-line report without a trailing newline.
@@ -58,7 +58,7 @@ def render(
     Example:
         >>> source = Source("a.diamond", "train { steps: 100 }")
         >>> error = Diagnostic("D005", "unexpected `:`", Span(13, 14), "`=`")
-        >>> print(render(error, source))
+        >>> print(render_diagnostic(error, source))
         error[D005]: unexpected `:`
           --> a.diamond:1:14
          1 | train { steps: 100 }
@@ -94,7 +94,9 @@ def render_all(
     ordered = sorted(diagnostics, key=_get_sort_key)
     if not ordered:
         return ""
-    reports = [render(diagnostic, source, color=color) for diagnostic in ordered]
+    reports = [
+        render_diagnostic(diagnostic, source, color=color) for diagnostic in ordered
+    ]
     counts = Counter(diagnostic.severity for diagnostic in ordered)
     summary = ", ".join(format_count(n, name) for name, n in sorted(counts.items()))
     return "\n\n".join([*reports, summary])

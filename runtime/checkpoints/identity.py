@@ -24,7 +24,7 @@ from importlib import metadata
 from typing import Any
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.dsl.emit import emit, parse_term
+from diamond.dsl.emit import emit_scheme, parse_term
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
@@ -67,7 +67,7 @@ def describe_run(
         >>> describe_run(Scheme("tiny"), "mesh", {})["fields"]["train.seed"]
         '0'
     """
-    text = emit(scheme)
+    text = emit_scheme(scheme)
     user_parts = user_parts or {}
     fields = {**_describe_fields(scheme), "engine": engine, **digests, **user_parts}
     schedules: set[str] = set()

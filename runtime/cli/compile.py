@@ -56,9 +56,9 @@ def compile(
         return
     scheme, source_map = load_scheme(file, overrides)
     if representation == "scheme":
-        from diamond.dsl.emit import emit
+        from diamond.dsl.emit import emit_scheme
 
-        click.echo(emit(scheme, with_defaults=True), nl=False)
+        click.echo(emit_scheme(scheme, with_defaults=True), nl=False)
         return
 
     with freeze_imports():

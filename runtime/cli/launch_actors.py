@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from diamond.dsl.diagnostics.wording import format_count
-from diamond.dsl.emit import emit
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime import lock
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
@@ -96,7 +96,7 @@ def _make_transport(
     arguments += [
         *args.to_arguments("--plugin", "--patience"),
         "--scheme",
-        emit(scheme),
+        emit_scheme(scheme),
     ]
     if args.ray_address is None:
         return ProcessTransport(arguments, num_devices, args.heartbeat_timeout)

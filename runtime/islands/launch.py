@@ -10,7 +10,7 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
-from diamond.dsl.emit import emit
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import RunInterruptedError
@@ -87,7 +87,7 @@ def launch_islands(
         )
         log_event = journal.log_event
         # A replay rebuilds the session and the coordinator from this event.
-        source = {"scheme": emit(scheme), "root": str(root.resolve())}
+        source = {"scheme": emit_scheme(scheme), "root": str(root.resolve())}
         log_event("started", members=num_members, least=min_members, **source)
         coordinator = make_coordinator(job, min_members, job.find_start, log_event)
         transport = stack.enter_context(unopened_transport)

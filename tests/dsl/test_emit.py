@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.dsl.emit import emit, parse_term
+from diamond.dsl.emit import emit_scheme, parse_term
 from diamond.dsl.load import load_text
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import (
@@ -36,21 +36,21 @@ FAMILIES = ("model", "data", "loss", "centralization", "consistency", "compressi
 
 @given(schemes())
 def test_emitted_text_loads_equal(scheme: Scheme) -> None:
-    loaded, _ = load_text(emit(scheme))
+    loaded, _ = load_text(emit_scheme(scheme))
     assert loaded == scheme
 
 
 @given(schemes())
 def test_emitting_is_canonical(scheme: Scheme) -> None:
-    text = emit(scheme)
-    assert emit(load_text(text)[0]) == text
+    text = emit_scheme(scheme)
+    assert emit_scheme(load_text(text)[0]) == text
 
 
 @given(schemes())
 def test_a_scheme_in_full_loads_equal_but_for_its_optimizer(scheme: Scheme) -> None:
-    text = emit(scheme, with_defaults=True)
+    text = emit_scheme(scheme, with_defaults=True)
     loaded, _ = load_text(text)
-    assert emit(loaded, with_defaults=True) == text
+    assert emit_scheme(loaded, with_defaults=True) == text
     train = dataclasses.replace(loaded.train, optimizer=scheme.train.optimizer)
     assert dataclasses.replace(loaded, train=train) == scheme
 
@@ -63,16 +63,18 @@ def test_what_is_distilled_is_written_last_and_read_back() -> None:
         distill=Distill(Mlp(width=8), steps=20, temperature=3.0),
     )
     for in_full in (False, True):
-        text = emit(scheme, with_defaults=in_full)
+        text = emit_scheme(scheme, with_defaults=in_full)
         assert "distill {" in text.split("ensemble(consolidation = vote)")[1]
         assert load_text(text)[0].distill == scheme.distill
-    assert load_text(emit(scheme))[0] == scheme
+    assert load_text(emit_scheme(scheme))[0] == scheme
 
 
 def test_a_scheme_in_full_leaves_no_default_out() -> None:
     rule = Scheduled(((Synchronous(), 5), (Local(every=2, outer=Nesterov()), None)))
     site = Replicas("site", ParameterServer(), rule, Int8())
-    text = " ".join(emit(Scheme("a", replicas=(site,)), with_defaults=True).split())
+    text = " ".join(
+        emit_scheme(Scheme("a", replicas=(site,)), with_defaults=True).split()
+    )
     for written in (
         "train { optimizer = adam( lr = 0.001, b1 = 0.9, b2 = 0.999, eps = 1e-08,",
         "loss = cross_entropy",
@@ -88,12 +90,12 @@ def test_a_scheme_in_full_leaves_no_default_out() -> None:
 
 def test_a_strategy_in_full_has_its_defaults() -> None:
     scheme = Scheme("a", parallelism=(Parallel(Zero(), "host"),))
-    assert "zero(stage = " in emit(scheme, with_defaults=True)
+    assert "zero(stage = " in emit_scheme(scheme, with_defaults=True)
 
 
 def test_a_link_in_full_has_its_latency() -> None:
     scheme = Scheme("a", hardware=(Link("site", 1e9),))
-    assert "link site = 1 Gbit/s, 0 s" in emit(scheme, with_defaults=True)
+    assert "link site = 1 Gbit/s, 0 s" in emit_scheme(scheme, with_defaults=True)
 
 
 @given(st.data())
@@ -150,7 +152,7 @@ def test_no_term(text: str) -> None:
 
 def test_blocks_of_an_emitted_scheme() -> None:
     scheme = Scheme("a", mesh=(Axis("host", 2),), replicas=(Replicas("host"),))
-    assert emit(scheme) == (
+    assert emit_scheme(scheme) == (
         "scheme a\n\nmesh {\n  host = 2\n}\n\nreplicas over host { }\n"
     )
 
@@ -160,4 +162,4 @@ def test_times_and_sizes_are_written_with_their_units() -> None:
         "mesh { site = 2 }; policy { bytes = 3 GB }\n"
         "replicas over site { redundancy = quorum(members = 1, grace = 500 ms) }"
     )
-    assert load_text(emit(scheme))[0] == scheme
+    assert load_text(emit_scheme(scheme))[0] == scheme

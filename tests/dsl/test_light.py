@@ -9,9 +9,9 @@ PROGRAM = """
 import sys
 from diamond.dsl.vocabulary import Axis, Replicas, Scheme
 from diamond.dsl.load import load_text, verify_scheme
-from diamond.dsl.emit import emit
+from diamond.dsl.emit import emit_scheme
 scheme = Scheme("a", mesh=(Axis("host", 2),), replicas=(Replicas("host"),))
-assert load_text(emit(scheme))[0] == scheme
+assert load_text(emit_scheme(scheme))[0] == scheme
 verify_scheme(scheme)
 print(*sys.modules)
 """

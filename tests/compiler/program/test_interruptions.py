@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from diamond.compiler.program.interruptions import estimate_interruptions
-from diamond.dsl.emit import emit
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Hosts
 from diamond.runtime.cli.explain import explain
@@ -88,7 +88,7 @@ def test_an_override_is_written_and_read_back(text) -> None:
     override = "hardware.interruptions=hosts(every = 2 h, absence = 1 min)"
     scheme, _ = load_text(text, overrides=[override])
     assert scheme.interruptions == Hosts(every=7200, absence=60)
-    assert load_text(emit(scheme))[0] == scheme
+    assert load_text(emit_scheme(scheme))[0] == scheme
 
 
 def test_explain_prints_what_the_page_shows(tmp_path) -> None:

@@ -9,7 +9,7 @@ from diamond.dsl.check.include import preset
 from diamond.dsl.check.presets import PRESETS
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
-from diamond.dsl.emit import emit
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality import check_legality
 from diamond.dsl.load import diagnose, load_text
 from diamond.dsl.syntax.formatter import format_text
@@ -115,7 +115,7 @@ def test_fmt_keeps_an_include_and_emit_spells_it_out() -> None:
     assert format_text(Source("a", "replicas over a{include sgp;x=1}")) == (
         "replicas over a { include sgp; x = 1 }\n"
     )
-    written = emit(load_text(text)[0])
+    written = emit_scheme(load_text(text)[0])
     assert "include" not in written
     assert "consistency = elastic\n" in written
 

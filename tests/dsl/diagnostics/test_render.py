@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
-from diamond.dsl.diagnostics.render import render, render_all, to_json
+from diamond.dsl.diagnostics.render import render_all, render_diagnostic, to_json
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.syntax.parser import parse
 
@@ -18,7 +18,7 @@ def at(text: str, marked: str) -> Span:
 
 def report(text: str, marked: str, **more: str) -> list[str]:
     found = Diagnostic("D021", "a message", at(text, marked), **more)
-    return render(found, Source("a.diamond", text)).splitlines()
+    return render_diagnostic(found, Source("a.diamond", text)).splitlines()
 
 
 def test_the_form():
@@ -35,7 +35,9 @@ error[D021]: `local` has no argument `evry`
   --> examples/two_sites.diamond:7:23
  7 |   consistency = local(evry = 64)
    |                       ^^^^ help: did you mean `every`?"""
-    assert render(found, Source("examples/two_sites.diamond", text)) == expected
+    assert (
+        render_diagnostic(found, Source("examples/two_sites.diamond", text)) == expected
+    )
 
 
 def test_expected_stands_before_help():
@@ -55,7 +57,7 @@ def test_labels_stand_in_order_of_lines():
         expected="`}`",
         labels=(Label(at(text, "{"), "opened here"),),
     )
-    assert render(found, Source("a", text)).splitlines()[1:] == [
+    assert render_diagnostic(found, Source("a", text)).splitlines()[1:] == [
         "   --> a:11:1",
         "  1 | mesh {",
         "    |      - opened here",
@@ -67,7 +69,7 @@ def test_labels_stand_in_order_of_lines():
 def test_two_marks_on_one_line_show_it_once():
     text = "f(a = 1"
     found = Diagnostic("D1", "m", Span(7, 7), labels=(Label(Span(1, 2), "opened"),))
-    assert render(found, Source("a", text)).splitlines()[2:] == [
+    assert render_diagnostic(found, Source("a", text)).splitlines()[2:] == [
         " 1 | f(a = 1",
         "   |  - opened",
         "   |        ^",
@@ -102,9 +104,13 @@ def test_a_span_of_several_lines_is_marked_to_the_end_of_the_first():
 
 def test_a_span_at_the_end_of_the_text():
     text = "let x =\r\n"
-    lines = render(Diagnostic("D1", "m", Span(7, 7)), Source("a", text)).splitlines()
+    lines = render_diagnostic(
+        Diagnostic("D1", "m", Span(7, 7)), Source("a", text)
+    ).splitlines()
     assert lines[1:] == ["  --> a:1:8", " 1 | let x =", "   |        ^"]
-    lines = render(Diagnostic("D1", "m", Span(9, 9)), Source("a", text)).splitlines()
+    lines = render_diagnostic(
+        Diagnostic("D1", "m", Span(9, 9)), Source("a", text)
+    ).splitlines()
     assert lines[1:] == ["  --> a:2:1", " 2 |", "   | ^"]
 
 
@@ -119,23 +125,23 @@ def test_a_long_line_is_cut_around_the_span():
 def test_without_a_place():
     found = Diagnostic("D001", "cannot read", help="look")
     source = Source("a.diamond", "")
-    assert render(found, source) == (
+    assert render_diagnostic(found, source) == (
         "error[D001]: cannot read\n  --> a.diamond\n  help: look"
     )
-    assert render(found, None) == "error[D001]: cannot read\n  help: look"
+    assert render_diagnostic(found, None) == "error[D001]: cannot read\n  help: look"
 
 
 def test_a_diagnostic_may_bring_its_own_source():
     found = Diagnostic("D1", "m", Span(0, 1), source=Source("--set", "x=1"))
-    assert "--> --set:1:1\n 1 | x=1" in render(found, Source("a", "y"))
+    assert "--> --set:1:1\n 1 | x=1" in render_diagnostic(found, Source("a", "y"))
     assert to_json(found, Source("a", "y"))["file"] == "--set"
 
 
 def test_color_adds_nothing_but_escapes():
     found = Diagnostic("D1", "m", Span(0, 1), help="h", severity="warning")
     source = Source("a", "x")
-    plain = render(found, source)
-    colored = render(found, source, color=True)
+    plain = render_diagnostic(found, source)
+    colored = render_diagnostic(found, source, color=True)
     assert "\x1b" not in plain
     assert colored.startswith("\x1b[1;33mwarning[D1]\x1b[0m")
     assert re.sub(r"\x1b\[[0-9;]*m", "", colored) == plain

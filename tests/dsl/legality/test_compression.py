@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from diamond.dsl.emit import emit
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality.compression import check_zero_codec_coverage
 from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.load import load_text
@@ -79,7 +79,7 @@ def test_a_codec_that_reaches_no_tensor() -> None:
 
 def test_a_strategy_with_a_codec_is_written_and_read() -> None:
     scheme = laid(Int8(block=128, exclude=("*/bias",)))
-    text = emit(scheme)
+    text = emit_scheme(scheme)
     assert 'zero(stage = 2, compression = int8(block = 128, exclude = ["*/bias"]))' in (
         text
     )

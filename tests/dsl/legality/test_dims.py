@@ -7,7 +7,7 @@ import pytest
 
 from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
-from diamond.dsl.emit import emit
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.parallelism.dims import NamedParameter, check_parameters
 from diamond.dsl.load import diagnose, load_source
@@ -114,7 +114,7 @@ def test_rules_are_written_as_they_are_read() -> None:
     scheme = scheme_of(source.text)
     assert scheme.shards[0] == Shard("up/kernel", ("embed", "mlp"))
     assert format_text(source) == source.text
-    assert scheme_of(emit(scheme)) == scheme
+    assert scheme_of(emit_scheme(scheme)) == scheme
 
 
 def test_shard_is_a_name_elsewhere() -> None:

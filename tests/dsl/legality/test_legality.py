@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.dsl.emit import emit
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality import check_legality
 from diamond.dsl.load import load_text, verify_scheme
 from diamond.dsl.vocabulary import (
@@ -321,7 +321,7 @@ def test_average_is_the_plain_outer_step() -> None:
 
 @given(schemes())
 def test_text_and_python_are_judged_alike(scheme: Scheme) -> None:
-    _, warnings = load_text(emit(scheme))
+    _, warnings = load_text(emit_scheme(scheme))
     said = sorted(one.message for one in warnings)
     assert said == sorted(one.message for one in verify_scheme(scheme))
 
