@@ -77,8 +77,7 @@ class CheckpointReader:
 
     def all_steps(self) -> tuple[int, ...]:
         """Returns the steps that have a manifest, oldest first, without verifying."""
-        steps = (step for step, _ in self._iter_step_paths() if self._is_complete(step))
-        return tuple(sorted(steps))
+        return tuple(sorted(filter(self._is_complete, self._iter_steps())))
 
     def latest_step(self) -> int | None:
         """Returns the newest intact step, or None if nothing has been saved.
@@ -272,15 +271,15 @@ class CheckpointReader:
                 )
         return arrays
 
-    def _iter_step_paths(self) -> Iterator[tuple[int, Path]]:
-        """Yields `(step, path)` for each entry named like a step, of any file type."""
+    def _iter_steps(self) -> Iterator[int]:
+        """Yields the step of each entry that is named like one, of any file type."""
         if not self.directory.exists():
             return
         files.check_directory(self.directory)
         for path in self.directory.iterdir():
             match = _STEP_DIR_PATTERN.fullmatch(path.name)
             if match and path == self.path(int(match[1])):  # No extra leading zeros.
-                yield int(match[1]), path
+                yield int(match[1])
 
     def _is_complete(self, step: int) -> bool:
         return (self.path(step) / manifest.NAME).exists()

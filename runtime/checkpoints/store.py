@@ -76,7 +76,8 @@ class CheckpointStore(CheckpointReader):
     def _recover(self) -> int | None:
         with wrap_io_errors(f"{self.directory} cannot be used", SetupError):
             files.make_directory(self.directory)
-            for step, path in list(self._iter_step_paths()):
+            for step in list(self._iter_steps()):
+                path = self.path(step)
                 if not self._is_complete(step):
                     _delete_step(path)
                 if path.is_symlink() or (path.exists() and not path.is_dir()):

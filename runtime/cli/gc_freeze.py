@@ -6,7 +6,6 @@ shutdown, which took about a third of a run's startup time. The CLI therefore wr
 large imports in `freeze_imports`.
 """
 
-import atexit
 import contextlib
 import gc
 import sys
@@ -31,11 +30,3 @@ def freeze_imports() -> Iterator[None]:
             gc.freeze()
         if was_enabled:
             gc.enable()
-
-
-def unfreeze_at_exit() -> None:
-    """Unfreezes all objects at exit so that their finalizers run.
-
-    Call this before running user code, which may leave unflushed files open.
-    """
-    atexit.register(gc.unfreeze)

@@ -6,6 +6,8 @@ A plugin is a Python file with definitions decorated by `@diamond.model`,
 names exist before the command loads any such file.
 """
 
+import atexit
+import gc
 import importlib.util
 import sys
 import traceback
@@ -13,7 +15,6 @@ from pathlib import Path
 
 import click
 
-from diamond.runtime.cli.gc_freeze import unfreeze_at_exit
 from diamond.runtime.failures import SetupError
 
 PLUGIN_FILES_KEY = "diamond.plugins"
@@ -33,7 +34,9 @@ def _import_plugins(
         path = Path(file)
         if path.suffix != ".py" or not path.is_file():
             raise SetupError(f"--plugin {file} is not a Python file")
-        unfreeze_at_exit()
+        # User code may leave unflushed files open. Undo `freeze_imports` at exit, so
+        # that their finalizers run.
+        atexit.register(gc.unfreeze)
         # Let the plugin import its sibling modules, as `python FILE` would.
         sys.path.insert(0, str(path.resolve().parent))
         spec = importlib.util.spec_from_file_location(path.stem, path)

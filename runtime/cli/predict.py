@@ -14,6 +14,7 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.failures import wrap_os_errors
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -56,7 +57,6 @@ def predict(run: Path, inputs: Path, to: Path) -> None:
     # Deferred so that `diamondc --help` does not import NumPy or JAX.
     import numpy as np
 
-    from diamond.runtime.failures import wrap_os_errors
     from diamond.runtime.inference.predict import predict_examples
 
     arrays = predict_examples(run, inputs)

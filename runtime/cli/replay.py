@@ -76,7 +76,7 @@ def replay(run: Path, engine: str) -> None:
     job.find_start()  # Raises if the data has changed since the run.
     event_counts = Counter(e["event"] for e in events)
     progress = open_progress(sys.stderr)
-    unit = "updates" if job.has_server else "sync rounds"
+    unit = "updates" if job.has_server else "rounds"
     click.echo(
         f"{scheme.name}: {event_counts['met']:,} {unit}, "
         f"{event_counts['lost']} lost, {event_counts['joined']} joined"

@@ -24,7 +24,7 @@ from diamond.runtime.data.array_dataset import cast_to_32_bits
 from diamond.runtime.data.arrays import READ_ERRORS
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import CACHE_DIR
-from diamond.runtime.failures import DataError, format_reason
+from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.inference.trained_run import TrainedRun
 
 Array = NDArray[Any]
@@ -124,15 +124,13 @@ def _check_pixels(array: Array, data: Images, name: str) -> None:
 
 
 def _read_array(file: Path, key: str) -> Array:
-    try:
-        array = np.load(file, allow_pickle=False)
-        if isinstance(array, np.lib.npyio.NpzFile):
-            array = array[key]
-        return np.asarray(array)
-    except KeyError:
-        raise DataError(f"{file} has no array `{key}`") from None
-    except READ_ERRORS as error:
-        raise DataError(f"{file} cannot be read: {format_reason(error)}") from error
+    with as_data_error(f"{file} cannot be read", READ_ERRORS):
+        contents = np.load(file, allow_pickle=False)
+        if not isinstance(contents, np.lib.npyio.NpzFile):
+            return np.asarray(contents)
+        if key not in contents:
+            raise DataError(f"{file} has no array `{key}`")
+        return np.asarray(contents[key])
 
 
 def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewExamples:

@@ -5,7 +5,7 @@ not need the full configuration and can be driven directly by tests and benchmar
 is unrelated to learning-rate schedules.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from diamond.dsl.vocabulary import Train
@@ -29,8 +29,7 @@ class TrainingSchedule:
             `"roll_back"` omits every batch since that checkpoint.
         keep: Criterion for a best checkpoint to retain besides the latest, or None.
         stop: Early-stopping criterion, or None.
-        reserve_bytes: Called with the number of steps taken, to reserve traffic quota.
-            Returns None to continue, or a message that stops the run.
+        limits: Daily traffic quotas. The run stops when any of them is exhausted.
     """
 
     total_steps: int
@@ -40,7 +39,13 @@ class TrainingSchedule:
     non_finite: str = "stop"
     keep: Best | None = None
     stop: Patience | None = None
-    reserve_bytes: Callable[[int], str | None] = lambda step: None
+    limits: Sequence[DailyLimit] = ()
+
+    def reserve_bytes(self, step: int) -> str | None:
+        """Reserves quota to continue after `step`, or returns why the run must stop."""
+        # Do not short-circuit: each limit has to record the traffic in its own ledger.
+        errors = [limit.reserve_bytes(step) for limit in self.limits]
+        return next(filter(None, errors), None)
 
     def is_evaluation_due(self, step: int) -> bool:
         """Returns whether a periodic evaluation follows `step`."""
@@ -58,18 +63,7 @@ class TrainingSchedule:
 def make_schedule(
     options: Train, limits: Sequence[DailyLimit] = ()
 ) -> TrainingSchedule:
-    """Builds the schedule for a `train` block.
-
-    Args:
-        options: Training options, with any epoch counts already converted to steps.
-        limits: Daily traffic quotas. The run stops when any of them is exhausted.
-    """
-
-    def reserve_bytes(step: int) -> str | None:
-        # Do not short-circuit: each limit has to record the traffic in its own ledger.
-        errors = [limit.reserve_bytes(step) for limit in limits]
-        return next(filter(None, errors), None)
-
+    """Builds the schedule for a `train` block whose epochs are converted to steps."""
     return TrainingSchedule(
         total_steps=options.steps,
         evaluate_every=options.evaluate,
@@ -77,5 +71,5 @@ def make_schedule(
         non_finite=options.non_finite,
         keep=options.keep,
         stop=options.stop,
-        reserve_bytes=reserve_bytes,
+        limits=limits,
     )
