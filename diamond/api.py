@@ -29,7 +29,7 @@ from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.open import convert_epochs
-from diamond.runtime.data.open_sites import open_scheme_data
+from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.user_data import infer_batch_shapes
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.processes import ALONE, Peers

@@ -136,11 +136,11 @@ def test_parties_that_see_their_own_columns_alone(tmp_path):
 def test_one_process_opens_the_files_of_all_sites(folder):
     scheme = diamond.load(folder / "tiny.diamond")
     data = diamond.open_data(scheme, folder)
-    assert [site.train for site in data.counts] == [90, 135, 180, 225]
+    assert [site.num_train for site in data.counts] == [90, 135, 180, 225]
     for step in (0, 9):
         labels = data.batch_at(step)["y"].reshape(SITES, -1)
         assert (labels % SITES == np.arange(SITES)[:, None]).all()
-    assert data.classes == 10
+    assert data.num_classes == 10
     assert jax.tree.map(np.shape, data.held_out())["x"] == (70, 8, 8, 1)
 
 

@@ -66,7 +66,7 @@ def test_a_weighted_mean_is_that_of_the_examples():
     with jax.enable_x64(True):
         alone, _ = run_both(load("consistency = local(every = 12)"), steps=11)
         together, _ = run_both(load(f"{WEIGHTED}; consistency = local(every = 11)"), 11)
-    examples = [site.train for site in diamond.open_data(load(WEIGHTED)).counts]
+    examples = [site.num_train for site in diamond.open_data(load(WEIGHTED)).counts]
     assert len(set(examples)) == 4
     expected = np.average(alone, axis=0, weights=examples)
     np.testing.assert_allclose(together, [expected] * 4, atol=1e-12)

@@ -71,7 +71,7 @@ def explain(
 
     # Import JAX only after the scheme has loaded, so that errors appear immediately.
     with freeze_imports():
-        from diamond.runtime.data.open_sites import open_present_sites
+        from diamond.runtime.data.open_scheme import open_present_sites
         from diamond.runtime.training.session import open_session, wrap_value_errors
 
     certify = certify or num_devices is not None
@@ -115,7 +115,7 @@ def _build_json_report(
         report["interruptions"] = serialize_interruptions(session.scheme)
     if isinstance(session.data, SiteDataset):
         report["sites"] = [
-            None if index in session.data.absent else site._asdict()
+            None if index in session.data.absent_sites else site.to_json()
             for index, site in enumerate(session.data.counts)
         ]
     if certificate:

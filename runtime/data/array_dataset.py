@@ -42,21 +42,21 @@ class ArrayDataset:
         arrays: Arrays of shape `[rows, ...]`, in memory or lazily read from disk.
         train_rows: Row indices of the training set.
         held_out_rows: Row indices of the evaluation set.
-        batch: Number of examples per step.
+        batch_size: Number of examples per step.
         seed: Shuffling seed.
-        classes: Number of classes, or None if the targets are not classes.
+        num_classes: Number of classes, or None if the targets are not classes.
         fingerprint: Digests that identify the data in checkpoints.
 
     Raises:
-        DataError: If `batch` exceeds the size of the training set.
+        DataError: If `batch_size` exceeds the size of the training set.
     """
 
     arrays: Mapping[str, Array | BlockRows]
     train_rows: Integers
     held_out_rows: Integers
-    batch: int
+    batch_size: int
     seed: int
-    classes: int | None
+    num_classes: int | None
     fingerprint: Fingerprint
     # One cache per dataset, so that datasets do not evict each other's permutations.
     # Two entries suffice, because a batch spans at most two epochs.
@@ -65,11 +65,11 @@ class ArrayDataset:
     )
 
     def __post_init__(self) -> None:
-        if self.batch > len(self.train_rows):
+        if self.batch_size > len(self.train_rows):
             raise DataError(
-                f"`batch = {self.batch}` exceeds the {self.num_examples:,} training "
-                f"examples ({len(self.held_out_rows):,} are held out): reduce the "
-                "batch size"
+                f"`batch = {self.batch_size}` exceeds the {self.num_examples:,} "
+                f"training examples ({len(self.held_out_rows):,} are held out): "
+                "reduce the batch size"
             )
 
     @property
@@ -80,7 +80,11 @@ class ArrayDataset:
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the slice `rows` of the batch for a zero-based step."""
         indices = sample_indices(
-            self.seed, self.num_examples, step * self.batch, self.batch, self._permute
+            self.seed,
+            self.num_examples,
+            step * self.batch_size,
+            self.batch_size,
+            self._permute,
         )
         # Slice the indices rather than the batch, so that other rows are never read.
         return self._read(self.train_rows[indices[rows]])
@@ -91,7 +95,7 @@ class ArrayDataset:
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a batch."""
-        return with_batch_size(self._read(self.train_rows[:1]), self.batch)
+        return with_batch_size(self._read(self.train_rows[:1]), self.batch_size)
 
     def _read(self, rows: Integers) -> Batch:
         return {key: cast_to_32_bits(array[rows]) for key, array in self.arrays.items()}
@@ -123,9 +127,9 @@ class LocalDataset:
     rows: slice
 
     @property
-    def classes(self) -> int | None:
+    def num_classes(self) -> int | None:
         """Number of classes in the underlying dataset."""
-        return self.dataset.classes
+        return self.dataset.num_classes
 
     @property
     def num_examples(self) -> int | None:

@@ -10,7 +10,7 @@ import hashlib
 import math
 import zipfile
 import zlib
-from dataclasses import replace
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,9 +30,9 @@ from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import Fingerprint, LogFn, no_log
 from diamond.runtime.data.paths import (
     MAX_EAGER_BYTES,
-    digest_key,
+    compute_legacy_digest,
     find_file,
-    legacy_digest,
+    make_digest_key,
 )
 from diamond.runtime.data.sampling import split_held_out
 from diamond.runtime.failures import DataError, as_data_error
@@ -52,6 +52,22 @@ READ_ERRORS = (
     zipfile.BadZipFile,
     zlib.error,
 )
+
+
+class NamedArray(NamedTuple):
+    """An array of inputs or targets, with its provenance.
+
+    Attributes:
+        name: Label for error messages.
+        rows: Values of shape `[examples, ...]`.
+        path: File that holds the array.
+        digest: SHA-256 of the file, or the dtype and shape if it is read lazily.
+    """
+
+    name: str
+    rows: Rows
+    path: Path
+    digest: str
 
 
 def open_arrays(
@@ -74,30 +90,24 @@ def open_arrays(
             disagree, or a value is NaN or infinite. Lazily read files (above
             `MAX_EAGER_BYTES`) are not scanned for non-finite values.
     """
-    for finding in check_data_paths(term):
+    if finding := next(check_data_paths(term), None):
         raise DataError(f"{finding.message}: {finding.help}")
-    path = find_file(root, term.file)
-    if path.suffix == ".npy":
-        paths = [path, find_file(root, term.targets)]
-        inputs = _read_npy(term.file, paths[0])
-        targets = _read_npy(term.targets, paths[1])
-        array_by_path = {paths[0]: inputs, paths[1]: targets}
+    if Path(term.file).suffix == ".npy":
+        inputs, targets = _read_npy(root, term.file), _read_npy(root, term.targets)
+        array_per_file = [inputs, targets]
     else:
-        paths = [path]
-        inputs, targets = _read_npz(term, path)
-        array_by_path = {path: inputs}  # both arrays carry the archive's digest
+        inputs, targets = _read_npz(root, term.file, term)
+        array_per_file = [inputs]  # both arrays carry the archive's digest
     _check_arrays(term.file, inputs, targets)
     num_rows = len(inputs.rows)
 
     if isinstance(term.held_out, str):
         # The held-out rows come from a second archive and follow the training rows.
-        path = find_file(root, term.held_out)
-        eval_inputs, eval_targets = _read_npz(replace(term, file=term.held_out), path)
-        _check_arrays(term.held_out, eval_inputs, eval_targets)
-        paths.append(path)
-        array_by_path[path] = eval_inputs
-        inputs = _concat_rows(inputs, eval_inputs)
-        targets = _concat_rows(targets, eval_targets)
+        held_out_inputs, held_out_targets = _read_npz(root, term.held_out, term)
+        _check_arrays(term.held_out, held_out_inputs, held_out_targets)
+        array_per_file.append(held_out_inputs)
+        inputs = _concat_rows(inputs, held_out_inputs)
+        targets = _concat_rows(targets, held_out_targets)
         train_rows, held_out_rows = np.split(np.arange(len(inputs.rows)), [num_rows])
     else:
         train_rows, held_out_rows = split_held_out(num_rows, term.held_out)
@@ -110,30 +120,17 @@ def open_arrays(
         )
 
     _log_if_unnormalized(inputs, targets, log)
-    fingerprint = _make_fingerprint(array_by_path, root)
+    if isinstance(loss, BinaryCrossEntropy):
+        _check_binary_targets(targets)
     return ArrayDataset(
         {"x": inputs.rows, "y": targets.rows},
         train_rows,
         held_out_rows,
         term.batch,
         seed,
-        _count_classes(term, loss, inputs.rows, targets),
-        replace(fingerprint, legacy_digest=lambda: legacy_digest(paths, root)),
+        _count_classes(term.file, loss, inputs.rows, targets.rows),
+        _make_fingerprint(array_per_file, root),
     )
-
-
-class NamedArray(NamedTuple):
-    """An array of inputs or targets, with its provenance.
-
-    Attributes:
-        name: Label for error messages.
-        rows: Values of shape `[examples, ...]`.
-        digest: SHA-256 of the file, or the dtype and shape if it is read lazily.
-    """
-
-    name: str
-    rows: Rows
-    digest: str
 
 
 def _log_if_unnormalized(inputs: NamedArray, targets: NamedArray, log: LogFn) -> None:
@@ -141,27 +138,30 @@ def _log_if_unnormalized(inputs: NamedArray, targets: NamedArray, log: LogFn) ->
     are_tokens = rows.dtype.kind in "iu" and rows.shape == targets.rows.shape
     if are_tokens or isinstance(rows, BlockRows):
         return
-    low, high = _find_range(rows)
-    if max(-low, high) > MAX_NORMALIZED_VALUE:
+    lowest, highest = _find_range(rows)
+    if max(-lowest, highest) > MAX_NORMALIZED_VALUE:
         # Inputs are not rescaled. A user who assumes otherwise, and divides new pixels
         # by 255, would get meaningless predictions.
         log(
-            f"{inputs.name} ranges from {low:g} to {high:g}: use the same scale for "
-            "new inputs"
+            f"{inputs.name} ranges from {lowest:g} to {highest:g}: use the same "
+            "scale for new inputs"
         )
 
 
-def _make_fingerprint(array_by_path: dict[Path, NamedArray], root: Path) -> Fingerprint:
+def _make_fingerprint(array_per_file: list[NamedArray], root: Path) -> Fingerprint:
     digests, checksums, files = {}, {}, {}
-    for path, array in array_by_path.items():
-        key = digest_key(path, root)
+    for array in array_per_file:
+        key = make_digest_key(array.path, root)
         digests[key] = array.digest
         if isinstance(array.rows, BlockRows):
             # Too large to hash up front, so processes compare a few blocks instead.
             files[key] = array.rows.file
             for start, checksum in array.rows.file.probe().items():
                 checksums[f"{key} from byte {start:,} on"] = f"{checksum:08x}"
-    return Fingerprint(digests, checksums, files)
+    paths = [array.path for array in array_per_file]
+    return Fingerprint(
+        digests, checksums, files, lambda: compute_legacy_digest(paths, root)
+    )
 
 
 def _check_arrays(file: str, inputs: NamedArray, targets: NamedArray) -> None:
@@ -185,8 +185,9 @@ def _concat_rows(train: NamedArray, held_out: NamedArray) -> NamedArray:
     return train._replace(rows=rows)
 
 
-def _read_npz(term: Arrays, path: Path) -> tuple[NamedArray, NamedArray]:
+def _read_npz(root: Path, name: str, term: Arrays) -> tuple[NamedArray, NamedArray]:
     """Reads inputs and targets from a single archive into memory."""
+    path = find_file(root, name)
     with _wrap_read_errors(path), path.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256").hexdigest()
         file.seek(0)
@@ -196,26 +197,27 @@ def _read_npz(term: Arrays, path: Path) -> tuple[NamedArray, NamedArray]:
 
         def read(key: str) -> NamedArray:
             if key not in archive.files:
-                available = ", ".join(f"`{name}`" for name in archive.files)
+                available = ", ".join(f"`{stored}`" for stored in archive.files)
                 raise DataError(f"{path} has no array `{key}`; it has {available}")
-            return NamedArray(f"`{key}` of {term.file}", archive[key], digest)
+            return NamedArray(f"`{key}` of {name}", archive[key], path, digest)
 
         return read(term.inputs), read(term.targets)
 
 
-def _read_npy(name: str, path: Path) -> NamedArray:
+def _read_npy(root: Path, name: str) -> NamedArray:
     """Opens a single array, lazily if it is large."""
+    path = find_file(root, name)
     with _wrap_read_errors(path), path.open("rb") as file:
         # The memory map only serves to parse the header.
         header = np.lib.format.open_memmap(path, mode="r")
         # Block-wise reading requires each row to be contiguous on disk.
         if header.nbytes > MAX_EAGER_BYTES and header.flags.c_contiguous:
             digest = f"{header.dtype}{list(header.shape)}"
-            return NamedArray(name, BlockRows(path, header), digest)
+            return NamedArray(name, BlockRows(path, header), path, digest)
         digest = hashlib.file_digest(file, "sha256").hexdigest()
         file.seek(0)
         array = np.lib.format.read_array(file, allow_pickle=False)
-        return NamedArray(name, array, digest)
+        return NamedArray(name, array, path, digest)
 
 
 def _wrap_read_errors(path: Path) -> contextlib.AbstractContextManager[None]:
@@ -259,48 +261,53 @@ def _check_finite(name: str, array: Array) -> None:
             )
 
 
+def _check_binary_targets(targets: NamedArray) -> None:
+    lowest, highest = _find_range(targets.rows)
+    if lowest < 0 or highest > 1:
+        raise DataError(
+            f"{targets.name} has values from {lowest} to {highest}, but "
+            "`binary_cross_entropy` needs targets of 0 and 1"
+        )
+
+
+def _read_blocks(array: Rows) -> Iterable[Array]:
+    return array.read_blocks() if isinstance(array, BlockRows) else [array]
+
+
 def _find_range(array: Rows, ignore: int | None = None) -> tuple[float, float]:
     """Returns the min and max of all values but `ignore`, or (0, 0) if none remain."""
-    parts = array.blocks() if isinstance(array, BlockRows) else [array]
+    blocks = _read_blocks(array)
     if ignore is not None:
-        parts = (part[part != ignore] for part in parts)
-    ranges = [(np.min(part).item(), np.max(part).item()) for part in parts if part.size]
+        blocks = (block[block != ignore] for block in blocks)
+    ranges = [
+        (block.min().item(), block.max().item()) for block in blocks if block.size
+    ]
     if not ranges:
         return 0, 0
     lows, highs = zip(*ranges, strict=True)
     return min(lows), max(highs)
 
 
-def _count_classes(
-    term: Arrays, loss: Loss, inputs: Rows, targets: NamedArray
-) -> int | None:
+def _count_classes(file: str, loss: Loss, inputs: Rows, targets: Rows) -> int | None:
     """Validates the targets and infers the number of classes.
 
     Returns:
         The number of classes, the vocabulary size if the rows are token sequences, or
         None if the targets are not one class per example.
     """
-    rows = targets.rows
-    if isinstance(loss, BinaryCrossEntropy):
-        lowest, highest = _find_range(rows)
-        if lowest < 0 or highest > 1:
-            raise DataError(
-                f"{targets.name} has values from {lowest} to {highest}, but "
-                "`binary_cross_entropy` needs targets of 0 and 1"
-            )
-    if has_numeric_targets(loss) or not len(rows):
+    if has_numeric_targets(loss) or not len(targets):
         return None
-    are_integers = rows.dtype.kind in "iub"
+    are_integers = targets.dtype.kind in "iub"
     # Integer matrices of equal shape are token sequences, with one target per token.
-    are_matching_matrices = inputs.shape == rows.shape and len(rows.shape) == 2
+    are_matching_matrices = inputs.shape == targets.shape and len(targets.shape) == 2
     are_tokens = are_matching_matrices and are_integers and inputs.dtype.kind in "iub"
-    if not are_tokens and math.prod(rows.shape[1:]) > 1:
-        return rows.shape[1] if is_one_hot(rows) else None
-    if not are_integers and not _is_integer_valued(rows):
+    if not are_tokens and math.prod(targets.shape[1:]) > 1:
+        return targets.shape[1] if is_one_hot(targets) else None
+    if not are_integers and not _is_integer_valued(targets):
         return None
     ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
-    lowest, highest = map(int, _find_range(rows, ignore))
-    if not are_integers and not 0 <= lowest <= highest < len(rows):
+    lowest, highest = map(int, _find_range(targets, ignore))
+    if not are_integers and not 0 <= lowest <= highest < len(targets):
         # Implausible as classes, so presumably targets of a user-defined loss.
         return None
     if are_tokens:
@@ -310,15 +317,15 @@ def _count_classes(
     hint = "use `mean_squared_error` if these are not classes"
     if lowest < 0:
         raise DataError(
-            f"classes of `{term.file}` must start at 0, but range from {lowest} to "
+            f"classes of `{file}` must start at 0, but range from {lowest} to "
             f"{highest}; use `loss = cross_entropy(ignore = {lowest})` to ignore "
             f"targets of {lowest}; {hint}"
         )
-    if not are_tokens and highest >= len(rows):
+    if not are_tokens and highest >= len(targets):
         raise DataError(
-            f"classes of `{term.file}` range up to {highest:,}, implying "
-            f"{highest + 1:,} classes for {len(rows):,} examples: number them from 0 "
-            f"without gaps; {hint}"
+            f"classes of `{file}` range up to {highest:,}, implying "
+            f"{highest + 1:,} classes for {len(targets):,} examples: number them "
+            f"from 0 without gaps; {hint}"
         )
     return highest + 1
 
@@ -337,5 +344,4 @@ def is_one_hot(array: Rows) -> bool:
 
 
 def _is_integer_valued(array: Rows) -> bool:
-    parts = array.blocks() if isinstance(array, BlockRows) else [array]
-    return all(np.all(part == np.floor(part)) for part in parts)
+    return all(np.all(block == np.floor(block)) for block in _read_blocks(array))

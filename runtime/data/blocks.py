@@ -22,9 +22,9 @@ from diamond.runtime.failures import DataError, as_data_error
 
 # Shuffling costs about one block read per example, so blocks should be small. Changing
 # the size would invalidate the checksums of saved runs.
-BLOCK_SIZE = 64 * 2**10
+BLOCK_BYTES = 64 * 2**10
 # Bytes of host memory for cached blocks, per file.
-CACHE_SIZE = 512 * 2**20
+CACHE_BYTES = 512 * 2**20
 # Number of blocks read at startup to check that all processes have the same file.
 NUM_PROBES = 8
 
@@ -51,23 +51,23 @@ class BlockChecksums:
         self.path = path
         self.checksums: Checksums = np.zeros(num_blocks, np.uint32)
 
-    def check(self, block: int, *parts: bytes | memoryview) -> None:
+    def check(self, block_index: int, *buffers: bytes | memoryview) -> None:
         """Records a block's checksum on the first read and verifies it afterwards.
 
         Args:
-            block: Block index.
-            *parts: Buffers that together hold the contents of the block.
+            block_index: Position of the block in the file.
+            *buffers: Buffers that together hold the contents of the block.
 
         Raises:
             DataError: If the contents differ from the first read.
         """
         checksum = 0
-        for part in parts:
-            checksum = zlib.crc32(part, checksum)
+        for buffer in buffers:
+            checksum = zlib.crc32(buffer, checksum)
         checksum = max(checksum, 1)  # 0 is reserved for unread blocks
-        if self.checksums[block] not in (0, checksum):
-            raise self._make_change_error(block)
-        self.checksums[block] = checksum
+        if self.checksums[block_index] not in (0, checksum):
+            raise self._make_change_error(block_index)
+        self.checksums[block_index] = checksum
 
     def expect(self, checksums: Checksums) -> None:
         """Merges in the checksums that were saved before a restart.
@@ -83,20 +83,17 @@ class BlockChecksums:
         # Each pair is now equal or contains a 0, so the maximum is the known checksum.
         np.maximum(checksums, self.checksums, out=self.checksums)
 
-    def describe_block(self, block: int) -> str:
-        """Locates a block for error messages, by default as a block of table rows."""
-        return f"block {block:,} of its rows"
-
-    def _make_change_error(self, block: int) -> DataError:
+    def _make_change_error(self, block_index: int) -> DataError:
         return DataError(
-            f"{self.describe_change(block)}: restore the original file, or start a new "
-            "run in another directory with --out"
+            f"{self._describe_change(block_index)}: restore the original file, or "
+            "start a new run in another directory with --out"
         )
 
-    def describe_change(self, block: int) -> str:
-        """Returns the error text for a changed block."""
-        location = self.describe_block(block)
-        return f"{self.path} has changed since this run first read it, in {location}"
+    def _describe_change(self, block_index: int) -> str:
+        return (
+            f"{self.path} has changed since this run first read it, in block "
+            f"{block_index:,} of its rows"
+        )
 
 
 class BlockFile(BlockChecksums):
@@ -104,7 +101,7 @@ class BlockFile(BlockChecksums):
 
     Attributes:
         start: Byte offset of the first block.
-        size: Bytes per block. The last block may be shorter.
+        block_bytes: Bytes per block. The last block may be shorter.
         sources: For a derived file, such as a cache of decoded images, the first source
             file of each block. Error messages then name the source.
 
@@ -112,7 +109,7 @@ class BlockFile(BlockChecksums):
         >>> import tempfile
         >>> path = Path(tempfile.mkdtemp()) / "a"
         >>> _ = path.write_bytes(b"abcde")
-        >>> file = BlockFile(path, size=2)
+        >>> file = BlockFile(path, block_bytes=2)
         >>> file.read(2), file.checksums > 0
         (b'e', array([False, False,  True]))
     """
@@ -121,76 +118,79 @@ class BlockFile(BlockChecksums):
         self,
         path: Path,
         start: int = 0,
-        size: int = BLOCK_SIZE,
+        block_bytes: int = BLOCK_BYTES,
         sources: Sequence[Path] = (),
     ) -> None:
         self.start = start
-        self.size = size
+        self.block_bytes = block_bytes
         self.sources = sources
         # Holding the file open keeps the data readable if the path is replaced.
         self._file = path.open("rb", buffering=0)
         status = os.fstat(self._file.fileno())
-        self._file_size, self._mtime_ns = status.st_size, status.st_mtime_ns
-        super().__init__(path, math.ceil((self._file_size - start) / size))
+        self._file_bytes, self._mtime_ns = status.st_size, status.st_mtime_ns
+        super().__init__(path, math.ceil((self._file_bytes - start) / block_bytes))
 
-    def read(self, block: int) -> bytes:
-        """Returns the contents of the block with index `block`.
+    def read(self, block_index: int) -> bytes:
+        """Returns the contents of one block.
 
         Raises:
             DataError: If the block is unreadable or has changed.
         """
-        offset = self.start + block * self.size
-        num_bytes = min(self.size, self._file_size - offset)
-        descriptor = self._file.fileno()
-        data = b""
+        offset = self.start + block_index * self.block_bytes
+        num_bytes = min(self.block_bytes, self._file_bytes - offset)
         with as_data_error(f"{self.path} cannot be read at byte {offset:,}"):
-            # `pread` may return fewer bytes than requested.
-            while len(data) < num_bytes:
-                part = os.pread(descriptor, num_bytes - len(data), offset + len(data))
-                if not part:
-                    end = os.fstat(descriptor).st_size
-                    raise DataError(
-                        f"{self.path} was truncated while being read: it ends at byte "
-                        f"{end:,}, expected {self._file_size:,}"
-                    )
-                data += part
-        is_first_read = not self.checksums[block]
-        self.check(block, data)
+            data = self._read_exactly(offset, num_bytes)
+        is_first_read = not self.checksums[block_index]
+        self.check(block_index, data)
         # A first read has no checksum to compare with, so fall back on the mtime. If
         # the file was truncated, blocks before the new end are assumed to be intact.
-        status = os.fstat(descriptor)
+        status = os.fstat(self._file.fileno())
         is_modified = status.st_mtime_ns != self._mtime_ns
-        if is_first_read and is_modified and status.st_size >= self._file_size:
-            raise self._make_change_error(block)
+        if is_first_read and is_modified and status.st_size >= self._file_bytes:
+            raise self._make_change_error(block_index)
         return data
 
     def probe(self) -> dict[int, int]:
         """Reads a few evenly spaced blocks and returns their checksums by offset."""
-        last_block = len(self.checksums) - 1
+        last_index = len(self.checksums) - 1
         checksums = {}
-        for block in np.linspace(0, last_block, NUM_PROBES).astype(int).tolist():
-            self.read(block)
-            checksums[self.start + block * self.size] = int(self.checksums[block])
+        for block_index in np.linspace(0, last_index, NUM_PROBES).astype(int).tolist():
+            self.read(block_index)
+            offset = self.start + block_index * self.block_bytes
+            checksums[offset] = int(self.checksums[block_index])
         return checksums
 
-    def describe_block(self, block: int) -> str:
-        """Describes a block by its byte range."""
-        return f"the {self.size:,} bytes at offset {self.start + block * self.size:,}"
+    def _read_exactly(self, offset: int, num_bytes: int) -> bytes:
+        descriptor = self._file.fileno()
+        data = b""
+        # `pread` may return fewer bytes than requested.
+        while len(data) < num_bytes:
+            chunk = os.pread(descriptor, num_bytes - len(data), offset + len(data))
+            if not chunk:
+                raise DataError(
+                    f"{self.path} was truncated while being read: it ends at byte "
+                    f"{os.fstat(descriptor).st_size:,}, expected {self._file_bytes:,}"
+                )
+            data += chunk
+        return data
 
-    def describe_change(self, block: int) -> str:
-        """Returns the error text for a changed block, naming its source if known."""
-        if not self.sources:
-            return super().describe_change(block)
+    def _describe_change(self, block_index: int) -> str:
+        if self.sources:
+            return (
+                f"{self.sources[block_index]}, or one of the next few files, has "
+                "changed since this run first read it"
+            )
+        offset = self.start + block_index * self.block_bytes
         return (
-            f"{self.sources[block]}, or one of the next few files, has changed since "
-            "this run first read it"
+            f"{self.path} has changed since this run first read it, in the "
+            f"{self.block_bytes:,} bytes at offset {offset:,}"
         )
 
 
 class BlockRows:
     """A lazy view of a large `.npy` file that supports indexing by row.
 
-    Recently used blocks are cached, up to `CACHE_SIZE` bytes.
+    Recently used blocks are cached, up to `CACHE_BYTES`.
 
     Attributes:
         file: The underlying file. No row is split between two blocks.
@@ -217,12 +217,12 @@ class BlockRows:
             sources: Optional source file of each row, for error messages.
         """
         self.shape, self.dtype = header.shape, header.dtype
-        row_size = self.dtype.itemsize * math.prod(self.shape[1:])
-        self._rows_per_block = max(1, BLOCK_SIZE // row_size)
-        block_size = self._rows_per_block * row_size
+        row_bytes = self.dtype.itemsize * math.prod(self.shape[1:])
+        self._rows_per_block = max(1, BLOCK_BYTES // row_bytes)
+        block_bytes = self._rows_per_block * row_bytes
         block_sources = sources[:: self._rows_per_block]
-        self.file = BlockFile(path, header.offset, block_size, block_sources)
-        num_cached = max(1, CACHE_SIZE // block_size)
+        self.file = BlockFile(path, header.offset, block_bytes, block_sources)
+        num_cached = max(1, CACHE_BYTES // block_bytes)
         self._read_block = functools.lru_cache(num_cached)(self._read_uncached)
 
     def __len__(self) -> int:
@@ -232,19 +232,19 @@ class BlockRows:
         """Gathers the rows at a 1-D array of indices."""
         values = np.empty((len(rows), *self.shape[1:]), self.dtype)
         for i, row in enumerate(rows.tolist()):
-            block, index = divmod(row, self._rows_per_block)
-            values[i] = self._read_block(block)[index]
+            block_index, row_in_block = divmod(row, self._rows_per_block)
+            values[i] = self._read_block(block_index)[row_in_block]
         return values
 
-    def blocks(self) -> Iterator[Array]:
+    def read_blocks(self) -> Iterator[Array]:
         """Reads all rows, block by block."""
         num_blocks = math.ceil(len(self) / self._rows_per_block)
         return map(self._read_block, range(num_blocks))
 
-    def _read_uncached(self, block: int) -> Array:
-        start = block * self._rows_per_block
+    def _read_uncached(self, block_index: int) -> Array:
+        start = block_index * self._rows_per_block
         num_rows = min(self._rows_per_block, len(self) - start)
         # An explicit count ignores any trailing bytes after the array.
-        count = num_rows * math.prod(self.shape[1:])
-        values = np.frombuffer(self.file.read(block), self.dtype, count)
+        num_values = num_rows * math.prod(self.shape[1:])
+        values = np.frombuffer(self.file.read(block_index), self.dtype, num_values)
         return values.reshape(num_rows, *self.shape[1:])

@@ -6,10 +6,9 @@ read only the rows that its devices need. Every dataset also has a `Fingerprint`
 checkpoints record so that a run is never resumed on different data.
 """
 
-import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import jax
 import numpy as np
@@ -18,6 +17,7 @@ from numpy.typing import NDArray
 from diamond.runtime.data.blocks import BlockChecksums
 from diamond.runtime.data.sampling import Integers
 
+T = TypeVar("T")
 # Arrays by name, each with the examples along dim 0.
 Batch = dict[str, NDArray[np.generic]]
 # Shows one line to the user, e.g. to announce a slow file conversion.
@@ -28,7 +28,7 @@ GatherResults = Callable[[Callable[[], Any]], list[Any]]
 ALL_ROWS = slice(None)
 MAX_LISTED_CLASSES = 20
 # Batch key of the optional per-example weights, whose mean over the training set is 1.
-WEIGHT = "w"
+EXAMPLE_WEIGHT = "w"
 # Checkpoint key of the digest of all data, and key prefix of per-file digests.
 CONTENTS = "data contents"
 
@@ -37,9 +37,9 @@ def no_log(text: str) -> None:
     """Discards a message. This is the default `LogFn`."""
 
 
-def log_only_first(log: LogFn) -> Iterator[LogFn]:
-    """Yields `log` and then `no_log` forever, for calls that would log the same."""
-    return itertools.chain([log], itertools.repeat(no_log))
+def merge_dicts(dicts: Iterable[Mapping[str, T]]) -> dict[str, T]:
+    """Returns the union of mappings, e.g. of the files of several fingerprints."""
+    return {key: value for mapping in dicts for key, value in mapping.items()}
 
 
 def format_classes(names: Sequence[object]) -> str:
@@ -49,14 +49,16 @@ def format_classes(names: Sequence[object]) -> str:
         >>> format_classes(["cat", "dog"])
         'class 0 is `cat`, 1 is `dog`'
     """
-    entries = [f"{i} is `{name}`" for i, name in enumerate(names[:MAX_LISTED_CLASSES])]
+    labels = [f"{i} is `{name}`" for i, name in enumerate(names[:MAX_LISTED_CLASSES])]
     suffix = ", and so on" if len(names) > MAX_LISTED_CLASSES else ""
-    return "class " + ", ".join(entries) + suffix
+    return "class " + ", ".join(labels) + suffix
 
 
 def concat_batches(batches: Sequence[Batch]) -> Batch:
     """Concatenates one or more batches along the example dim."""
-    return {name: np.concatenate([b[name] for b in batches]) for name in batches[0]}
+    return {
+        name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]
+    }
 
 
 def select_rows(batch: Batch, rows: slice | Integers) -> Batch:
@@ -67,11 +69,11 @@ def select_rows(batch: Batch, rows: slice | Integers) -> Batch:
 
 
 def with_batch_size(
-    arrays: Mapping[str, NDArray[np.generic] | jax.ShapeDtypeStruct], size: int
+    arrays: Mapping[str, NDArray[np.generic] | jax.ShapeDtypeStruct], batch_size: int
 ) -> dict[str, jax.ShapeDtypeStruct]:
-    """Returns the shapes and dtypes that `arrays` would have with `size` examples."""
+    """Returns the shapes and dtypes of `arrays` if they had `batch_size` examples."""
     return {
-        name: jax.ShapeDtypeStruct((size, *array.shape[1:]), array.dtype)
+        name: jax.ShapeDtypeStruct((batch_size, *array.shape[1:]), array.dtype)
         for name, array in arrays.items()
     }
 
@@ -103,7 +105,7 @@ class Dataset(Protocol):
     """A random-access source of batches, usually `{"x": inputs, "y": targets}`."""
 
     @property
-    def classes(self) -> int | None:
+    def num_classes(self) -> int | None:
         """Number of classes or vocabulary size. None if targets are not classes."""
 
     @property

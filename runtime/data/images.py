@@ -43,7 +43,7 @@ from diamond.runtime.data.paths import (
     make_cache_key,
     stat_file,
 )
-from diamond.runtime.data.sampling import Integers, random_bits, split_held_out
+from diamond.runtime.data.sampling import Integers, draw_bits, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
 
 CHANNELS = 3
@@ -77,11 +77,11 @@ class ImageDataset(ArrayDataset):
         images = np.asarray(batch["x"], np.float32)
         # Sample bits for the global batch and then slice them, so that the result does
         # not depend on how rows are split among processes.
-        shape = (self.batch, len(self.augment), 2)
-        bits = random_bits(self.seed, AUGMENT_STREAM + step, math.prod(shape))
+        shape = (self.batch_size, len(self.augment), 2)
+        bits = draw_bits(self.seed, AUGMENT_STREAM + step, math.prod(shape))
         bits = bits.reshape(shape)[rows]
-        for i, term in enumerate(self.augment):
-            images = augment_images(images, term, bits[:, i])
+        for i, augmentation in enumerate(self.augment):
+            images = augment_images(images, augmentation, bits[:, i])
         return {**batch, "x": images}
 
     def _read(self, rows: Integers) -> Batch:
@@ -107,21 +107,26 @@ def open_images(
     Raises:
         DataError: If there are no images or one is unreadable.
     """
-    folder = root / term.files
-    paths = select_images(find_files(root, f"{term.files}/*/**/*"), folder, log)
-    class_of_image = [path.relative_to(folder).parts[0] for path in paths]
-    classes, labels = np.unique(class_of_image, return_inverse=True)
+    directory = root / term.files
+    paths = select_images(find_files(root, f"{term.files}/*/**/*"), directory, log)
     if not paths:
-        raise DataError(f"{folder} has no images: expected one subdirectory per class")
-    log(format_classes(classes.tolist()))
+        raise DataError(
+            f"{directory} has no images: expected one subdirectory per class"
+        )
+    class_of_image = [path.relative_to(directory).parts[0] for path in paths]
+    class_names, labels = np.unique(class_of_image, return_inverse=True)
+    log(format_classes(class_names.tolist()))
     height, width = term.size
     _log_if_upscaled(paths, (height, width), log)
     pixels = _decode_cached(paths, (height, width), root, log)
     train_rows, held_out_rows = split_held_out(len(paths), term.held_out)
     file_names = [path.name for path in paths]
     digest = hashlib.sha256("\0".join(class_of_image + file_names).encode())
-    # Pixels that stay on disk are checksummed block by block, as they are read.
-    if not isinstance(pixels, BlockRows):
+    lazy_files = {}
+    if isinstance(pixels, BlockRows):
+        # Pixels that stay on disk are checksummed block by block, as they are read.
+        lazy_files[CONTENTS] = pixels.file
+    else:
         digest.update(pixels.data)
     return ImageDataset(
         {"x": pixels, "y": labels.astype(np.int32)},
@@ -129,11 +134,11 @@ def open_images(
         held_out_rows,
         term.batch,
         seed,
-        len(classes),
+        len(class_names),
         Fingerprint(
             {CONTENTS: digest.hexdigest()},
-            files={CONTENTS: pixels.file} if isinstance(pixels, BlockRows) else {},
-            preprocessing={"classes": classes.tolist()},
+            files=lazy_files,
+            preprocessing={"classes": class_names.tolist()},
         ),
         augment=term.augment,
     )
@@ -141,24 +146,25 @@ def open_images(
 
 def _log_if_upscaled(paths: Sequence[Path], size: tuple[int, int], log: LogFn) -> None:
     """Logs one notice if any of a sample of the images is smaller than `size`."""
+    new_height, new_width = size
     for path in paths[:: len(paths) // MAX_SIZE_PROBES + 1]:
         try:
             with Image.open(path) as image:  # reads only the header
                 width, height = image.size
         except READ_ERRORS:
             continue  # reported when the image is decoded
-        if height < size[0] or width < size[1]:
+        if height < new_height or width < new_width:
             log(
-                f"images are upscaled to `size`, {size[0]} x {size[1]}: {path.name} "
-                f"has {height} x {width} pixels"
+                f"images are upscaled to `size`, {new_height} x {new_width}: "
+                f"{path.name} has {height} x {width} pixels"
             )
             return
 
 
 def select_images(
-    paths: Sequence[Path], folder: Path, log: LogFn = no_log
+    paths: Sequence[Path], directory: Path, log: LogFn = no_log
 ) -> list[Path]:
-    """Keeps the non-hidden paths under `folder` that have an image extension.
+    """Keeps the non-hidden paths under `directory` that have an image extension.
 
     Example:
         >>> names = "a/.b/c.png", "a/d.PNG", "a/Thumbs.db"
@@ -172,7 +178,7 @@ def select_images(
     visible = [
         path
         for path in paths
-        if not any(part.startswith(".") for part in path.relative_to(folder).parts)
+        if not any(part.startswith(".") for part in path.relative_to(directory).parts)
     ]
     if skipped := [path for path in visible if path.suffix.lower() not in suffixes]:
         log(
@@ -211,20 +217,19 @@ def _append_missing_images(
     np.lib.format.write_array_header_1_0(
         header, {"descr": "|u1", "fortran_order": False, "shape": shape}
     )
-    header_size, image_size = header.tell(), math.prod(shape[1:])
+    header_bytes, image_bytes = header.tell(), math.prod(shape[1:])
     # Round down, so that a partially written image is decoded again.
-    num_written = max(0, file.seek(0, os.SEEK_END) - header_size) // image_size
+    num_written = max(0, file.seek(0, os.SEEK_END) - header_bytes) // image_bytes
     if not num_written:
         file.seek(0)
         file.write(header.getvalue())
-    file.seek(header_size + num_written * image_size)
+    file.seek(header_bytes + num_written * image_bytes)
     if num_written < len(paths):
         log(f"decoding {len(paths) - num_written:,} images (first run only)")
     with ThreadPoolExecutor() as pool:
         for start in range(num_written, len(paths), DECODE_BATCH_SIZE):
             batch = paths[start : start + DECODE_BATCH_SIZE]
-            for image in pool.map(lambda path: decode_image(path, size), batch):
-                file.write(image)
+            file.writelines(pool.map(lambda path: decode_image(path, size), batch))
 
 
 def decode_image(path: Path, size: tuple[int, int]) -> bytes:
@@ -254,13 +259,13 @@ def normalize_pixels(pixels: NDArray[np.generic]) -> NDArray[np.float32]:
 
 
 def augment_images(
-    images: NDArray[np.float32], term: Augmentation, bits: NDArray[np.uint64]
+    images: NDArray[np.float32], augmentation: Augmentation, bits: NDArray[np.uint64]
 ) -> NDArray[np.float32]:
     """Applies a random horizontal flip, or a random crop after zero padding.
 
     Args:
         images: Array of shape `[images, height, width, channels]`.
-        term: The augmentation to apply. Both kinds preserve the shape.
+        augmentation: The augmentation to apply. Both kinds preserve the shape.
         bits: Random integers of shape `[images, 2]`.
 
     Example:
@@ -268,15 +273,15 @@ def augment_images(
         >>> augment_images(image, Flip(), np.ones((1, 2), np.uint64)).ravel().tolist()
         [1.0, 0.0]
     """
-    if isinstance(term, Flip):
+    if isinstance(augmentation, Flip):
         is_flipped = (bits[:, 0] & np.uint64(1)).astype(bool)
         return np.where(is_flipped[:, None, None, None], images[:, :, ::-1], images)
     _, height, width, _ = images.shape
-    margin = (term.pad, term.pad)
+    margin = (augmentation.pad, augmentation.pad)
     padded = np.pad(images, ((0, 0), margin, margin, (0, 0)))
-    top, left = (bits % np.uint64(2 * term.pad + 1)).astype(np.int64).T
+    top, left = (bits % np.uint64(2 * augmentation.pad + 1)).astype(np.int64).T
     rows = top[:, None] + np.arange(height)
     columns = left[:, None] + np.arange(width)
     # The three indices broadcast to [images, height, width].
-    index = np.arange(len(images))[:, None, None]
-    return np.asarray(padded[index, rows[:, :, None], columns[:, None]])
+    image_indices = np.arange(len(images))[:, None, None]
+    return np.asarray(padded[image_indices, rows[:, :, None], columns[:, None]])

@@ -31,13 +31,11 @@ if TYPE_CHECKING:
 DEFAULT_CONTEXT = 128
 
 
-def scan_data(
-    term: Table, root: Path, seed: int, loss: Loss, log: LogFn
-) -> "ScannedTable":
+def scan_data(term: Table, root: Path, loss: Loss, log: LogFn) -> "ScannedTable":
     """Imports `scan_table` and calls it to compute a table's column statistics."""
     with explain_missing_library("table", "pyarrow"):
         from diamond.runtime.data.table.open import scan_table
-    return scan_table(term, root, seed, loss, log)
+    return scan_table(term, root, loss, log)
 
 
 @contextlib.contextmanager
@@ -89,7 +87,7 @@ def open_data(
         case Arrays():
             return open_arrays(term, root, seed, loss, log)
         case Table():
-            return scan_data(term, root, seed, loss, log).open(log=log)
+            return scan_data(term, root, loss, log).open(seed, log)
         case Text():
             context = DEFAULT_CONTEXT
             if isinstance(model, Transformer):
@@ -139,8 +137,8 @@ def convert_epochs(scheme: Scheme, data: Dataset | None) -> Scheme:
             "the data has no epochs because its size is unknown: specify durations in "
             "steps"
         )
-    batch = next(iter(data.example_shapes().values())).shape[0]
-    scheme = replace_epochs(scheme, data.num_examples / batch)
+    batch_size = next(iter(data.example_shapes().values())).shape[0]
+    scheme = replace_epochs(scheme, data.num_examples / batch_size)
     # Rules that involve step counts could not be checked until now.
     verify_scheme(scheme)
     return scheme

@@ -23,9 +23,8 @@ References:
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -40,7 +39,7 @@ from diamond.dsl.vocabulary.partition import (
 )
 from diamond.dsl.vocabulary.tables import check_implementations, term_name
 from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.sampling import Integers, make_permutation, random_bits
+from diamond.runtime.data.sampling import Integers, draw_bits, make_permutation
 from diamond.runtime.data.sites import SiteDataset, count_examples, read_classes
 from diamond.runtime.failures import DataError
 
@@ -74,48 +73,56 @@ def partition_dataset(
         >>> from diamond.dsl.vocabulary import Digits
         >>> from diamond.runtime.data.digits import open_digits
         >>> data = partition_dataset(open_digits(Digits(batch=8), 0), Labels(3), 4)
-        >>> [len(site.classes) for site in data.counts]
+        >>> [len(site.by_class) for site in data.counts]
         [3, 3, 3, 3]
     """
-    site_batch, remainder = divmod(data.batch, num_sites)
+    site_batch_size, remainder = divmod(data.batch_size, num_sites)
     if remainder:
-        raise DataError(f"`batch = {data.batch}` is not divisible by {num_sites} sites")
-    classes = read_classes(data)
-    # Each group of rows is split separately. With `even`, there is only one group.
-    group_of_row = np.zeros(len(data.arrays["y"]), np.int64)
-    num_groups = 1
-    if isinstance(term, ByColumn):
-        assert site_of_row is not None
-        group_of_row, num_groups = site_of_row, num_sites
-    elif not isinstance(term, Even):
-        if classes is None:
+        raise DataError(
+            f"`batch = {data.batch_size}` is not divisible by {num_sites} sites"
+        )
+    class_of_row = read_classes(data)
+    # Each group of rows is split separately, by the first candidate that works.
+    candidates: Iterable[Fractions]
+    match term:
+        case Even():
+            group_of_row = np.zeros(len(data.arrays["y"]), np.int64)
+            candidates = [np.full((1, num_sites), 1 / num_sites)]
+        case ByColumn():
+            assert site_of_row is not None
+            group_of_row, candidates = site_of_row, [np.eye(num_sites)]
+        case Labels() | Dirichlet() if class_of_row is not None:
+            group_of_row = class_of_row
+            num_classes = data.num_classes or int(np.max(class_of_row)) + 1
+            candidates = propose_fractions(term, num_classes, num_sites)
+        case _:
             raise DataError(
                 f"`partition = {term_name(term)}` requires targets with one class per "
                 "example: use `partition = even`"
             )
-        group_of_row = classes
-        num_groups = data.classes or int(np.max(classes)) + 1
 
-    # Only `dirichlet` gives different fractions on a retry.
-    for attempt in range(MAX_ATTEMPTS if isinstance(term, Dirichlet) else 1):
-        fractions = FRACTIONS[type(term)](term, num_groups, num_sites, attempt)
+    for fractions in candidates:
         train_rows = _assign_rows(data.train_rows, group_of_row, fractions)
-        if min(map(len, train_rows)) >= site_batch:
+        if min(map(len, train_rows)) >= site_batch_size:
             break
     else:
         raise DataError(
             f"`partition = {term_name(term)}` leaves a site with fewer examples than "
-            f"its {site_batch} per batch: use a smaller batch or fewer sites"
+            f"its {site_batch_size} per batch: use a smaller batch or fewer sites"
             + (", or a larger `alpha`" if isinstance(term, Dirichlet) else "")
         )
 
     held_out_rows = _assign_rows(data.held_out_rows, group_of_row, fractions)
-    parts = tuple(
-        replace(data, train_rows=train, held_out_rows=held_out, batch=site_batch)
+    datasets = [
+        replace(
+            data, train_rows=train, held_out_rows=held_out, batch_size=site_batch_size
+        )
         for train, held_out in zip(train_rows, held_out_rows, strict=True)
+    ]
+    counts = tuple(count_examples(dataset, class_of_row) for dataset in datasets)
+    return SiteDataset(
+        dict(enumerate(datasets)), counts, data.num_classes, data.fingerprint
     )
-    counts = tuple(count_examples(part, classes) for part in parts)
-    return SiteDataset(parts, counts, data.classes, data.fingerprint)
 
 
 def _assign_rows(
@@ -130,14 +137,27 @@ def _assign_rows(
         shuffled = group_rows[make_permutation(0, group, len(group_rows))]
         bounds = np.rint(np.cumsum(site_fractions)[:-1] * len(shuffled))
         splits.append(np.split(shuffled, bounds.astype(np.int64)))
-    return [np.sort(np.concatenate(parts)) for parts in zip(*splits, strict=True)]
+    return [
+        np.sort(np.concatenate(site_rows)) for site_rows in zip(*splits, strict=True)
+    ]
 
 
-def _cycle_classes(
-    term: Labels, num_classes: int, num_sites: int, attempt: int
-) -> Fractions:
+def propose_fractions(
+    term: Labels | Dirichlet, num_classes: int, num_sites: int
+) -> Iterator[Fractions]:
+    """Yields `[classes, sites]` matrices to try. Only `dirichlet` has more than one."""
+    if isinstance(term, Labels):
+        yield _cycle_classes(term, num_classes, num_sites)
+        return
+    for attempt in range(MAX_ATTEMPTS):
+        [seed] = draw_bits(term.seed, attempt, 1) % 2**32
+        # `RandomState`, unlike `Generator`, is guaranteed stable across NumPy releases.
+        rng = np.random.RandomState(int(seed))
+        yield rng.dirichlet([term.alpha] * num_sites, num_classes)
+
+
+def _cycle_classes(term: Labels, num_classes: int, num_sites: int) -> Fractions:
     """Returns fractions that give each site exactly `term.classes` classes."""
-    del attempt
     if not term.classes <= num_classes <= term.classes * num_sites:
         min_classes = math.ceil(num_classes / num_sites)
         raise DataError(
@@ -153,22 +173,8 @@ def _cycle_classes(
     return np.asarray(fractions / fractions.sum(axis=1, keepdims=True))
 
 
-def _sample_dirichlet(
-    term: Dirichlet, num_classes: int, num_sites: int, attempt: int
-) -> Fractions:
-    # `RandomState`, unlike `Generator`, is guaranteed stable across NumPy releases.
-    [seed] = random_bits(term.seed, attempt, 1) % 2**32
-    random = np.random.RandomState(int(seed))
-    return np.asarray(random.dirichlet([term.alpha] * num_sites, num_classes))
-
-
-# Each entry maps (term, num_classes, num_sites, attempt) to the matrix of fractions.
-FRACTIONS: dict[type, Callable[[Any, int, int, int], Fractions]] = {
-    Even: lambda term, classes, sites, attempt: np.full((classes, sites), 1 / sites),
-    ByColumn: lambda term, classes, sites, attempt: np.eye(sites),
-    Labels: _cycle_classes,
-    Dirichlet: _sample_dirichlet,
-}
 check_implementations(
-    "partition", (*FRACTIONS, Files), "FRACTIONS of runtime/data/partition.py"
+    "partition",
+    (Even, ByColumn, Labels, Dirichlet, Files),
+    "partition_dataset of runtime/data/partition.py",
 )

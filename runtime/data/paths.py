@@ -28,13 +28,13 @@ def make_cache_dir(root: Path) -> Path:
     Raises:
         OSError: If the directory is not writable.
     """
-    folder = root / CACHE_DIR
-    files.make_directory(folder)
+    cache_dir = root / CACHE_DIR
+    files.make_directory(cache_dir)
     # Several processes of a run may get here at the same time.
-    with files.lock_directory(folder):
-        if not (folder / ".gitignore").exists():
-            files.write_atomic(folder, ".gitignore", b"*\n")
-    return folder
+    with files.lock_directory(cache_dir):
+        if not (cache_dir / ".gitignore").exists():
+            files.write_atomic(cache_dir, ".gitignore", b"*\n")
+    return cache_dir
 
 
 def make_cache_key(identity: bytes) -> str:
@@ -111,26 +111,26 @@ def _check_file(real_root: Path, path: Path, *, allow_symlink: bool = False) -> 
         raise DataError(f"{path} is not a regular file")
 
 
-def digest_key(path: Path, root: Path) -> str:
+def make_digest_key(path: Path, root: Path) -> str:
     """Returns the key under which checkpoints store a file's digest.
 
     Example:
-        >>> digest_key(Path("study/data/x.npy"), Path("study"))
+        >>> make_digest_key(Path("study/data/x.npy"), Path("study"))
         'data contents of data/x.npy'
     """
     return f"{CONTENTS} of {path.relative_to(root).as_posix()}"
 
 
-def legacy_digest(paths: Sequence[Path], root: Path) -> str:
+def compute_legacy_digest(paths: Sequence[Path], root: Path) -> str:
     """Computes the combined digest of all array files that older checkpoints store.
 
     Files above `MAX_EAGER_BYTES` contribute their mtime instead of their contents.
     """
     digest = hashlib.sha256()
     for path in paths:
-        size, mtime = stat_file(path)
-        header = f"{path.relative_to(root).as_posix()}\0{size}\0"
+        num_bytes, mtime_ns = stat_file(path)
+        header = f"{path.relative_to(root).as_posix()}\0{num_bytes}\0"
         digest.update(header.encode("utf-8", "surrogateescape"))
-        is_small = size <= MAX_EAGER_BYTES
-        digest.update(path.read_bytes() if is_small else str(mtime).encode())
+        is_small = num_bytes <= MAX_EAGER_BYTES
+        digest.update(path.read_bytes() if is_small else str(mtime_ns).encode())
     return digest.hexdigest()

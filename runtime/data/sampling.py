@@ -6,16 +6,17 @@ raw output of the Philox bit generator. All permutations here are therefore buil
 sorting raw Philox output.
 """
 
-import functools
 from collections.abc import Callable
 
 import numpy as np
 from numpy.typing import NDArray
 
 Integers = NDArray[np.int64]
+# (seed, epoch, size) -> permutation of `range(size)`.
+PermutationFn = Callable[[int, int, int], Integers]
 
 
-def random_bits(seed: int, stream: int, count: int) -> NDArray[np.uint64]:
+def draw_bits(seed: int, stream: int, count: int) -> NDArray[np.uint64]:
     """Returns `count` uniformly random 64-bit integers.
 
     Args:
@@ -35,19 +36,18 @@ def make_permutation(seed: int, epoch: int, size: int) -> Integers:
         >>> sorted(make_permutation(0, 3, 4).tolist())
         [0, 1, 2, 3]
     """
-    order = np.argsort(random_bits(seed, epoch, size), kind="stable")
+    order = np.argsort(draw_bits(seed, epoch, size), kind="stable")
     # Callers cache and share the result, so it must not be modified.
     order.flags.writeable = False
     return order
 
 
-PermutationFn = Callable[[int, int, int], Integers]
-# Cached, because every step of an epoch needs the same permutation.
-permutation = functools.lru_cache(maxsize=4)(make_permutation)
-
-
 def sample_indices(
-    seed: int, size: int, start: int, count: int, permute: PermutationFn = permutation
+    seed: int,
+    num_examples: int,
+    start: int,
+    num_indices: int,
+    permute: PermutationFn = make_permutation,
 ) -> Integers:
     """Returns a slice of the infinite sequence of shuffled epochs.
 
@@ -55,30 +55,31 @@ def sample_indices(
 
     Args:
         seed: Shuffling seed.
-        size: Number of examples per epoch.
+        num_examples: Number of examples per epoch.
         start: Position in the sequence, typically `step * batch_size`.
-        count: Number of indices to return.
-        permute: A cached version of `make_permutation`.
+        num_indices: Number of indices to return.
+        permute: `make_permutation`, which callers should cache, because every step of
+            an epoch needs the same permutation.
 
     Example:
         >>> sorted(sample_indices(0, 3, 0, 6).tolist())
         [0, 0, 1, 1, 2, 2]
     """
-    stop = start + count
+    stop = start + num_indices
     chunks = []
-    for epoch in range(start // size, (stop - 1) // size + 1):
-        order = permute(seed, epoch, size)
-        offset = epoch * size
+    for epoch in range(start // num_examples, (stop - 1) // num_examples + 1):
+        order = permute(seed, epoch, num_examples)
+        offset = epoch * num_examples
         chunks.append(order[max(start - offset, 0) : stop - offset])
     return np.concatenate(chunks)
 
 
-def split_held_out(size: int, held_out: float) -> tuple[Integers, Integers]:
-    """Randomly splits `range(size)` into training and held-out indices.
+def split_held_out(num_examples: int, fraction: float) -> tuple[Integers, Integers]:
+    """Randomly splits `range(num_examples)` into training and held-out indices.
 
     Args:
-        size: Number of examples.
-        held_out: Fraction to hold out. A positive fraction holds out at least one
+        num_examples: Number of examples.
+        fraction: Fraction to hold out. A positive fraction holds out at least one
             example, unless that would leave none for training.
 
     Returns:
@@ -89,26 +90,26 @@ def split_held_out(size: int, held_out: float) -> tuple[Integers, Integers]:
         [3, 1]
     """
     # The seed is fixed so that runs with different seeds share one evaluation set.
-    order = permutation(0, 0, size)
-    num_wanted = max(round(size * held_out), 1 if held_out else 0)
-    num_held_out = max(min(num_wanted, size - 1), 0)
+    order = make_permutation(0, 0, num_examples)
+    num_wanted = max(round(num_examples * fraction), 1 if fraction else 0)
+    num_held_out = max(min(num_wanted, num_examples - 1), 0)
     return np.sort(order[num_held_out:]), np.sort(order[:num_held_out])
 
 
-def fast_permutation(seed: int, stream: int, size: int) -> Integers:
+def make_fast_permutation(seed: int, stream: int, size: int) -> Integers:
     """Returns a random permutation of `range(size)` without an argsort.
 
     This is faster than `make_permutation` but gives a different order, so swapping one
     for the other would change the data order of existing runs.
 
     Example:
-        >>> sorted(fast_permutation(0, 3, 4).tolist())
+        >>> sorted(make_fast_permutation(0, 3, 4).tolist())
         [0, 1, 2, 3]
     """
     # Each key holds its index in the low bits. Keys are then unique, so the result does
     # not depend on the sorting algorithm.
     num_bits = size.bit_length()
-    keys = random_bits(seed, stream, size) << np.uint64(num_bits)
+    keys = draw_bits(seed, stream, size) << np.uint64(num_bits)
     keys |= np.arange(size, dtype=np.uint64)
     keys.sort()
     return (keys & np.uint64(2**num_bits - 1)).astype(np.int64)

@@ -27,8 +27,8 @@ from diamond.runtime.data.dataset import (
     LogFn,
     no_log,
 )
-from diamond.runtime.data.paths import digest_key, find_files
-from diamond.runtime.data.sampling import Integers, random_bits, split_held_out
+from diamond.runtime.data.paths import find_files, make_digest_key
+from diamond.runtime.data.sampling import Integers, draw_bits, split_held_out
 from diamond.runtime.failures import DataError
 
 BYTE_VOCAB_SIZE = 256
@@ -36,11 +36,11 @@ BYTE_VOCAB_SIZE = 256
 DEFAULT_CORPUS_BYTES = 8 * 2**20
 # Text is held out in chunks of this many tokens from across the corpus, because its end
 # may not be representative. Small corpora use smaller chunks, of at least one window.
-CHUNK_SIZE = 16 * 2**10
+CHUNK_TOKENS = 16 * 2**10
 MIN_CHUNKS = 64
 # Number of evaluation windows, enough to estimate the loss to about 1%.
-MAX_HELD_OUT = 512
-SKIPPED_FOLDERS = ("site-packages", "dist-packages", "test", "tests")
+MAX_HELD_OUT_WINDOWS = 512
+SKIPPED_DIRS = ("site-packages", "dist-packages", "test", "tests")
 
 Bytes = NDArray[np.uint8]
 Tokens = NDArray[np.unsignedinteger]
@@ -54,10 +54,10 @@ class TextDataset:
         train_text: 1-D array of training tokens.
         held_out_text: 1-D array of evaluation tokens.
         context: Tokens per window.
-        batch: Windows per step.
+        batch_size: Windows per step.
         seed: Seed for the window offsets.
         fingerprint: Digests that identify the corpus in checkpoints.
-        classes: Vocabulary size.
+        num_classes: Vocabulary size.
         separator: ID of the end-of-document token, across which the model masks
             attention. None for plain causal attention.
     """
@@ -65,11 +65,11 @@ class TextDataset:
     train_text: Tokens
     held_out_text: Tokens
     context: int
-    batch: int
+    batch_size: int
     seed: int
     fingerprint: Fingerprint
-    classes: int = BYTE_VOCAB_SIZE
-    separator: int | None = None
+    num_classes: int
+    separator: int | None
 
     @property
     def num_examples(self) -> int:
@@ -79,18 +79,19 @@ class TextDataset:
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the slice `rows` of a step's randomly positioned windows."""
         num_starts = len(self.train_text) - self.context
-        bits = random_bits(self.seed, step, self.batch)[rows]
+        bits = draw_bits(self.seed, step, self.batch_size)[rows]
         return self._read(self.train_text, (bits % num_starts).astype(np.int64))
 
     def held_out(self) -> Batch:
-        """Returns up to `MAX_HELD_OUT` evenly spaced, non-overlapping windows."""
-        count = max(0, (len(self.held_out_text) - 1) // self.context)
-        windows = np.linspace(0, count - 1, min(count, MAX_HELD_OUT)).astype(np.int64)
+        """Returns up to `MAX_HELD_OUT_WINDOWS` evenly spaced, disjoint windows."""
+        num_windows = max(0, (len(self.held_out_text) - 1) // self.context)
+        num_selected = min(num_windows, MAX_HELD_OUT_WINDOWS)
+        windows = np.linspace(0, num_windows - 1, num_selected).astype(np.int64)
         return self._read(self.held_out_text, windows * self.context)
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns `int32[batch, context]` for both `x` and `y`."""
-        shape = jax.ShapeDtypeStruct((self.batch, self.context), np.int32)
+        shape = jax.ShapeDtypeStruct((self.batch_size, self.context), np.int32)
         return {"x": shape, "y": shape}
 
     def _read(self, text: Tokens, starts: Integers) -> Batch:
@@ -128,29 +129,27 @@ def open_text(
         paths = find_files(root, term.files)
         documents = _read_files(paths)
         checksums = {
-            digest_key(path, root): f"{zlib.crc32(document.data):08x}"
+            make_digest_key(path, root): f"{zlib.crc32(document.data):08x}"
             for path, document in zip(paths, documents, strict=True)
         }
 
-    vocab_size, separator = BYTE_VOCAB_SIZE, None
-    preprocessing: dict[str, str | int | None] = {}
     # Hash the concatenated text, so that renaming or re-splitting files does not by
     # itself prevent a resume.
     digest = hashlib.sha256()
     for document in documents:
         digest.update(document.data)
     text: Tokens
+    preprocessing: dict[str, str | int | None] = {}
     if term.tokenizer is None:
-        text = np.concatenate(documents)
+        text, vocab_size, separator = np.concatenate(documents), BYTE_VOCAB_SIZE, None
     else:
         # Imported lazily, because `tokenizers` is an optional dependency.
         from diamond.runtime.data.tokens import encode_documents
 
-        text, vocab_size, separator, tokenizer_json = encode_documents(
-            documents, term.tokenizer, term.separator, root, log
-        )
+        corpus = encode_documents(documents, term.tokenizer, term.separator, root, log)
+        text, vocab_size, separator = corpus.tokens, corpus.vocab_size, corpus.separator
         digest.update(text.data)
-        preprocessing = {"tokenizer": tokenizer_json, "separator": separator}
+        preprocessing = {"tokenizer": corpus.tokenizer_json, "separator": separator}
     unit = "bytes" if term.tokenizer is None else "tokens"
     _check_length(len(text), context, term.held_out, unit)
 
@@ -160,19 +159,19 @@ def open_text(
         train_text,
         held_out_text,
         context,
-        batch=term.batch,
+        batch_size=term.batch,
         seed=seed,
         fingerprint=Fingerprint(digests, checksums, preprocessing=preprocessing),
-        classes=vocab_size,
+        num_classes=vocab_size,
         separator=separator,
     )
 
 
 def _split_text(text: Tokens, context: int, fraction: float) -> tuple[Tokens, Tokens]:
     """Returns the training text and a held-out `fraction` of randomly chosen chunks."""
-    chunk_size = max(context + 1, min(CHUNK_SIZE, len(text) // MIN_CHUNKS))
+    chunk_length = max(context + 1, min(CHUNK_TOKENS, len(text) // MIN_CHUNKS))
     # The last chunk absorbs the remainder.
-    chunks = np.split(text, np.arange(1, len(text) // chunk_size) * chunk_size)
+    chunks = np.split(text, np.arange(1, len(text) // chunk_length) * chunk_length)
 
     def concat_chunks(indices: Integers) -> Tokens:
         # The empty slice keeps this valid if no chunk is held out.
@@ -190,17 +189,17 @@ def read_standard_library() -> Bytes:
 @functools.lru_cache(maxsize=1)
 def _read_sources(root: Path) -> Bytes:
     paths: list[Path] = []
-    for folder, subfolders, names in os.walk(root):
+    for directory, subdirs, names in os.walk(root):
         # Assigning in place stops `os.walk` from entering the skipped directories.
-        subfolders[:] = [name for name in subfolders if name not in SKIPPED_FOLDERS]
-        paths += [Path(folder, name) for name in names if name.endswith(".py")]
+        subdirs[:] = [name for name in subdirs if name not in SKIPPED_DIRS]
+        paths += [Path(directory, name) for name in names if name.endswith(".py")]
     paths = sorted(path for path in paths if path.is_file())
     if not paths:
         raise DataError(
             f"the standard library's source is not in {root}: set `files` to a corpus"
         )
-    sizes = np.cumsum([path.stat().st_size for path in paths])
-    num_files = int(np.searchsorted(sizes, DEFAULT_CORPUS_BYTES)) + 1
+    cumulative_bytes = np.cumsum([path.stat().st_size for path in paths])
+    num_files = int(np.searchsorted(cumulative_bytes, DEFAULT_CORPUS_BYTES)) + 1
     return np.concatenate(_read_files(paths[:num_files]))[:DEFAULT_CORPUS_BYTES]
 
 
@@ -211,16 +210,16 @@ def _read_files(paths: list[Path]) -> list[Bytes]:
         raise DataError(f"the text cannot be read: {error}") from error
 
 
-def _check_length(size: int, context: int, held_out: float, unit: str) -> None:
-    window = context + 1
-    if size < window:
+def _check_length(length: int, context: int, held_out: float, unit: str) -> None:
+    window_length = context + 1
+    if length < window_length:
         raise DataError(
-            f"the text has {size:,} {unit}, but a window needs {window:,}: add more "
-            "text, or reduce `context`"
+            f"the text has {length:,} {unit}, but a window needs {window_length:,}: "
+            "add more text, or reduce `context`"
         )
-    if held_out and size < 2 * window:
+    if held_out and length < 2 * window_length:
         raise DataError(
-            f"the text has {size:,} {unit}, but one training window and one held-out "
-            f"window need {2 * window:,}: add more text, reduce `context`, or set "
-            "`held_out = 0`"
+            f"the text has {length:,} {unit}, but one training window and one held-out "
+            f"window need {2 * window_length:,}: add more text, reduce `context`, or "
+            "set `held_out = 0`"
         )

@@ -1,7 +1,7 @@
 """Tokenizes documents with a Hugging Face tokenizer and caches the result on disk.
 
 `open_text` calls this if a `tokenizer.json` is configured. Documents are processed in
-parts of about `PART_SIZE` bytes, each cached as `.diamond/<hash>.npy`. The hash covers
+parts of about `PART_BYTES`, each cached as `.diamond/<hash>.npy`. The hash covers
 the text and the tokenizer, so entries never go stale, and an interrupted run only has
 to encode the remaining parts.
 """
@@ -27,8 +27,8 @@ from diamond.runtime.data.paths import (
 )
 from diamond.runtime.failures import DataError, format_reason
 
-PART_SIZE = 32 * 2**20  # bytes of text per cache file
-PIECE_SIZE = 2**16  # bytes per string that the tokenizer is given
+PART_BYTES = 32 * 2**20  # bytes of text per cache file
+PIECE_BYTES = 2**16  # bytes per string that the tokenizer is given
 
 Bytes = NDArray[np.uint8]
 TokenIds = NDArray[np.unsignedinteger]
@@ -52,7 +52,7 @@ class EncodedCorpus(NamedTuple):
 
 def encode_documents(
     documents: Sequence[Bytes],
-    tokenizer: str,
+    tokenizer_file: str,
     separator: str | None,
     root: Path,
     log: LogFn = no_log,
@@ -61,7 +61,7 @@ def encode_documents(
 
     Args:
         documents: UTF-8 bytes of each document.
-        tokenizer: Path of a `tokenizer.json`, relative to `root`.
+        tokenizer_file: Path of a `tokenizer.json`, relative to `root`.
         separator: Token to append to each document, or None to append nothing.
         root: Base directory for the tokenizer and the cache.
         log: Receives a message for each large part that has to be encoded.
@@ -71,63 +71,75 @@ def encode_documents(
             not writable.
     """
     # Symlinks are allowed because the Hugging Face cache consists of them.
-    path = find_file(root, tokenizer, allow_symlink=True)
+    path = find_file(root, tokenizer_file, allow_symlink=True)
     try:
         tokenizer_json = path.read_bytes()
-        encoder = Tokenizer.from_buffer(tokenizer_json)
+        tokenizer = Tokenizer.from_buffer(tokenizer_json)
     except Exception as error:  # `tokenizers` raises plain `Exception`
         raise DataError(f"{path} is not a valid tokenizer: {error}") from error
     # The file may enable truncation or padding, which would corrupt the corpus.
-    encoder.no_truncation()
-    encoder.no_padding()
-    settings = encoder.to_str().encode()
-    vocab_size = encoder.get_vocab_size(with_added_tokens=True)
-    dtype = np.uint16 if vocab_size <= 2**16 else np.uint32
-
+    tokenizer.no_truncation()
+    tokenizer.no_padding()
     separator_id = None
-    suffix: TokenIds = np.empty(0, dtype)
     if separator is not None:
-        separator_id = encoder.token_to_id(separator)
+        separator_id = tokenizer.token_to_id(separator)
         if separator_id is None:
-            suggestion = did_you_mean(separator, encoder.get_vocab())
+            suggestion = did_you_mean(separator, tokenizer.get_vocab())
             raise DataError(
                 f"{path} has no token `{separator}` for `separator`"
                 + (f": {suggestion}" if suggestion else "")
             )
-        suffix = np.array([separator_id], dtype)
-
-    parts: list[TokenIds] = []
     try:
+        cache_dir = make_cache_dir(root)
         # Other processes wait, and then read what this one has encoded.
-        with files.lock_directory(make_cache_dir(root)):
-            for document in documents:
-                for text in _split_into_parts(document):
-                    key = make_cache_key(settings + b"\0" + text)
-                    cache_file = root / CACHE_DIR / f"{key}.npy"
-                    parts.append(_encode_cached(encoder, text, dtype, cache_file, log))
-                parts.append(suffix)
+        with files.lock_folder(cache_dir):
+            tokens = _encode_in_parts(
+                tokenizer, documents, separator_id, cache_dir, log
+            )
     except OSError as error:
         raise DataError(
             f"{root / CACHE_DIR} cannot be written: {format_reason(error)}; it is "
             "needed to cache tokenized text"
         ) from error
-    tokens = np.concatenate([suffix[:0], *parts])
+    vocab_size = tokenizer.get_vocab_size(with_added_tokens=True)
     return EncodedCorpus(tokens, vocab_size, separator_id, tokenizer_json.decode())
 
 
+def _encode_in_parts(
+    tokenizer: Tokenizer,
+    documents: Sequence[Bytes],
+    separator_id: int | None,
+    cache_dir: Path,
+    log: LogFn,
+) -> TokenIds:
+    """Returns the tokens of all documents, each followed by the separator if any."""
+    settings = tokenizer.to_str().encode()
+    vocab_size = tokenizer.get_vocab_size(with_added_tokens=True)
+    dtype = np.uint16 if vocab_size <= 2**16 else np.uint32
+    suffix: TokenIds = np.array([] if separator_id is None else [separator_id], dtype)
+    parts = []
+    for document in documents:
+        for text in _split_into_parts(document):
+            key = make_cache_key(settings + b"\0" + text)
+            path = cache_dir / f"{key}.npy"
+            parts.append(_encode_cached(tokenizer, text, dtype, path, log))
+        parts.append(suffix)
+    return np.concatenate(parts)
+
+
 def _encode_cached(
-    encoder: Tokenizer, text: bytes, dtype: type, path: Path, log: LogFn
+    tokenizer: Tokenizer, text: bytes, dtype: type, path: Path, log: LogFn
 ) -> TokenIds:
     """Loads tokens from `path`, or encodes `text` and stores them there."""
     with contextlib.suppress(OSError, ValueError, EOFError):  # missing or corrupt
         # The size limit allows one 4-byte token per byte of text, plus the header.
-        data = files.read_regular(path.parent, path.name, 4 * PART_SIZE + 2**10)
+        data = files.read_regular(path.parent, path.name, 4 * PART_BYTES + 2**10)
         cached_tokens: TokenIds = np.load(io.BytesIO(data))
         return cached_tokens
-    if len(text) >= PIECE_SIZE:  # avoids one log line per small file
+    if len(text) >= PIECE_BYTES:  # avoids one log line per small file
         log(f"encoding {len(text) / 1e6:.1f} MB of text (first run only)")
     pieces = list(_split_at_lines(text))
-    encodings = encoder.encode_batch(pieces, add_special_tokens=False)
+    encodings = tokenizer.encode_batch(pieces, add_special_tokens=False)
     ids = [token for encoding in encodings for token in encoding.ids]
     tokens: TokenIds = np.array(ids, dtype)
     file = io.BytesIO()
@@ -146,20 +158,20 @@ def _align_to_character(text: bytes | Bytes, offset: int) -> int:
 
 
 def _split_into_parts(document: Bytes) -> Iterator[bytes]:
-    """Yields parts of about `PART_SIZE` bytes without splitting a character."""
-    for offset in range(0, len(document), PART_SIZE):
+    """Yields parts of about `PART_BYTES` without splitting a character."""
+    for offset in range(0, len(document), PART_BYTES):
         start = _align_to_character(document, offset)
-        stop = _align_to_character(document, offset + PART_SIZE)
+        stop = _align_to_character(document, offset + PART_BYTES)
         yield document[start:stop].tobytes()
 
 
 def _split_at_lines(text: bytes) -> Iterator[str]:
-    """Yields pieces of at most `PIECE_SIZE` bytes, as long strings tokenize slowly."""
+    """Yields pieces of at most `PIECE_BYTES`, as long strings tokenize slowly."""
     start = 0
     while start < len(text):
-        end = text.rfind(b"\n", start, start + PIECE_SIZE) + 1
+        end = text.rfind(b"\n", start, start + PIECE_BYTES) + 1
         if end <= start:
             # There is no newline in range, so split between two characters.
-            end = _align_to_character(text, start + PIECE_SIZE)
+            end = _align_to_character(text, start + PIECE_BYTES)
         yield text[start:end].decode("utf-8", "replace")
         start = end

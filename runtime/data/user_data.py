@@ -73,29 +73,36 @@ def dataset(
                 "a function source determines the batch size and cannot be split: omit "
                 "`batch`, and pass `held_out` as arrays"
             )
-        first_batch = _to_arrays(source(0))
-        eval_batch = _to_held_out_batch(held_out, first_batch)
-        fingerprint = _make_fingerprint(first_batch)
+        first_batch = _to_batch(source(0))
+        held_out_batch = _to_held_out_batch(held_out, first_batch)
+        fingerprint = _make_fingerprint(first_batch, settings={})
         return FunctionDataset(
-            source, first_batch, eval_batch, fingerprint, classes=classes
+            source, first_batch, held_out_batch, fingerprint, num_classes=classes
         )
 
     if batch is None:
         raise ValueError("arrays need `batch`, the number of examples per step")
-    arrays = _to_arrays(source)
+    arrays = _to_batch(source)
     # These settings determine the batches, so they must also match on resume.
     settings = {"data.batch": batch, "data.held_out": fraction, "data.seed": seed}
     fingerprint = _make_fingerprint(arrays, settings)
-    classes = classes or _count_classes(arrays)
+    num_classes = classes or _count_classes(arrays)
     num_rows = len(next(iter(arrays.values())))
-    split = split_held_out(num_rows, fraction)
-    data = ArrayDataset(arrays, *split, batch, seed, classes, fingerprint)
+    train_rows, held_out_rows = split_held_out(num_rows, fraction)
+    data = ArrayDataset(
+        arrays, train_rows, held_out_rows, batch, seed, num_classes, fingerprint
+    )
     if fraction or not held_out:
         return data
     # An `ArrayDataset` cannot take separate held-out arrays, so it is wrapped.
-    eval_batch = _to_held_out_batch(held_out, arrays)
+    held_out_batch = _to_held_out_batch(held_out, arrays)
     return FunctionDataset(
-        data.batch_at, data.batch_at(0), eval_batch, fingerprint, num_rows, classes
+        data.batch_at,
+        data.batch_at(0),
+        held_out_batch,
+        fingerprint,
+        num_rows,
+        num_classes,
     )
 
 
@@ -107,7 +114,7 @@ def _to_held_out_batch(held_out: float | Arrays, train_batch: Batch) -> Batch:
         raise ValueError(
             f"`held_out` has keys {sorted(held_out)}, expected {sorted(train_batch)}"
         )
-    return _to_arrays(held_out)
+    return _to_batch(held_out)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -120,7 +127,7 @@ class FunctionDataset:
         held_out_batch: Evaluation arrays, which may have zero rows.
         fingerprint: Digests that identify the data in checkpoints.
         num_examples: Examples per epoch, or None if there are no epochs.
-        classes: Number of classes, or None if unknown.
+        num_classes: Number of classes, or None if unknown.
     """
 
     batch_fn: Callable[[int], Arrays]
@@ -128,7 +135,7 @@ class FunctionDataset:
     held_out_batch: Batch
     fingerprint: Fingerprint
     num_examples: int | None = None
-    classes: int | None = None
+    num_classes: int | None = None
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the slice `rows` of the batch for a zero-based step.
@@ -136,7 +143,7 @@ class FunctionDataset:
         Raises:
             DataError: If the shapes or dtypes differ from step 0.
         """
-        batch = _to_arrays(self.batch_fn(step))
+        batch = _to_batch(self.batch_fn(step))
         shapes, expected = _format_shapes(batch), _format_shapes(self.first_batch)
         if shapes != expected:
             raise DataError(
@@ -153,7 +160,7 @@ class FunctionDataset:
         return infer_batch_shapes(self.first_batch)
 
 
-def _to_arrays(arrays: Arrays) -> Batch:
+def _to_batch(arrays: Arrays) -> Batch:
     """Validates a batch and converts it to NumPy, in the dtypes that JAX would use."""
     batch = {name: np.asarray(array) for name, array in arrays.items()}
     _check_leading_dims(batch)
@@ -182,12 +189,12 @@ def _count_classes(arrays: Batch) -> int | None:
 
 
 def _format_shapes(batch: Batch) -> str:
-    return ", ".join(f"`{key}` {a.dtype}{a.shape}" for key, a in sorted(batch.items()))
+    return ", ".join(
+        f"`{name}` {array.dtype}{array.shape}" for name, array in sorted(batch.items())
+    )
 
 
-def _make_fingerprint(
-    arrays: Batch, settings: Mapping[str, object] = {}
-) -> Fingerprint:
+def _make_fingerprint(arrays: Batch, settings: Mapping[str, object]) -> Fingerprint:
     digest = hashlib.sha256(_format_shapes(arrays).encode())
     for _, array in sorted(arrays.items()):
         digest.update(np.ascontiguousarray(array).data)

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
@@ -25,7 +24,7 @@ from diamond.compiler.step.task import (
     split_aux,
 )
 from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
-from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
+from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
 from diamond.runtime.models.adapters import restrict_to_adapters
@@ -39,20 +38,19 @@ from diamond.runtime.tasks.losses import (
     map_over_examples,
     reduce_losses,
 )
-from diamond.runtime.tasks.metrics import add_metrics, perplexity
+from diamond.runtime.tasks.metrics import add_metrics, measure_accuracy, report_means
 from diamond.runtime.tasks.model_variables import ShardFactory, add_model_variables
-from diamond.runtime.tasks.optimizers import build_optimizer, check_mask
+from diamond.runtime.tasks.optimizers import (
+    build_optimizer,
+    check_mask,
+    check_user_optimizer,
+)
 from diamond.runtime.tasks.precision import (
     check_dtypes,
     compute_in_bf16,
     compute_in_fp64,
 )
-from diamond.runtime.tasks.targets import to_classes
 from diamond.runtime.tasks.tracing import trace_init
-
-# Key of the accuracy's denominator, for losses that ignore some targets.
-COUNTED = "counted"
-Metrics = dict[str, float]
 
 
 def build_task(
@@ -78,7 +76,7 @@ def build_task(
     Raises:
         ValueError: If the optimizer or precision is incompatible with the parameters.
     """
-    is_from_scheme = optimizer is None
+    is_optimizer_named = optimizer is None
     if train.adapt is not None:
         # LoRA fine-tuning freezes everything except the adapters.
         base_optimizer = optimizer or build_optimizer(train.optimizer, train.steps)
@@ -89,28 +87,21 @@ def build_task(
     else:
         # A user's optimizer is written for separate blocks, not for stacked ones.
         tx = vmap_over_blocks(optimizer, num_stacked) if num_stacked else optimizer
-        _check_optimizer_init(tx, model)
+        check_user_optimizer(tx, trace_init(model.init))
 
     check_dtypes(model, train.precision)
     if loss is None:
         task = _build_with_scheme_loss(train, model, tx)
     else:
-        task = _build_with_user_loss(model, loss, tx)
-        if train.precision == "bf16":
-            task = compute_in_bf16(task)
-    if train.precision == "fp64":
-        task = compute_in_fp64(task)
-    # A user-defined loss gets these two wrappers later, once its return type is known.
-    if loss is None:
-        if isinstance(train.loss, CrossEntropy) and train.loss.is_weighted:
-            task = divide_by_weight(task)
-        task = add_metrics(task, train)
+        task = _build_with_user_loss(train, model, loss, tx)
     task = add_model_variables(task, train, model, loss, make_shard)
-    return task._replace(user_optimizer=optimizer, is_optimizer_named=is_from_scheme)
+    return task._replace(
+        user_optimizer=optimizer, is_optimizer_named=is_optimizer_named
+    )
 
 
 def make_mean_loss(
-    model: FunctionalModule, losses: ExampleLosses
+    model: FunctionalModule, example_losses: ExampleLosses
 ) -> Callable[..., Any]:
     """Returns the training loss `(params, batch, groups=None) -> scalar or Mean`.
 
@@ -123,7 +114,8 @@ def make_mean_loss(
         params: Params, batch: Batch, groups: TokenGroups | None = None
     ) -> jax.Array | Mean:
         outputs, penalty = apply_with_penalty(model, params, batch["x"], groups)
-        mean = reduce_losses(apply_example_weights(losses(outputs, batch["y"]), batch))
+        losses = example_losses(outputs, batch["y"])
+        mean = reduce_losses(apply_example_weights(losses, batch))
         if penalty is None:
             return mean
         assert not isinstance(mean, Mean), "experts take no weighted loss"
@@ -136,25 +128,27 @@ def _build_with_scheme_loss(
     train: Train, model: FunctionalModule, optimizer: optax.GradientTransformation
 ) -> Task:
     term = train.loss
-    losses = make_example_losses(train.loss)
+    example_losses = make_example_losses(train.loss)
     model = with_precision(model, train.precision)
-    loss = make_mean_loss(model, losses)
+    loss = make_mean_loss(model, example_losses)
 
     def predict(params: Params, batch: Batch) -> jax.Array:
-        return apply_with_metrics(model, params, batch["x"])[0]
+        outputs, _ = apply_with_metrics(model, params, batch["x"])
+        return outputs
 
     def model_metrics(params: Params, batch: Batch) -> dict[str, jax.Array]:
         """Returns the statistics that the model itself reports."""
-        return apply_with_metrics(model, params, batch["x"])[1]
+        _, metrics = apply_with_metrics(model, params, batch["x"])
+        return metrics
 
     def output_metrics(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
         """Returns the loss and accuracy of each example."""
-        per_example = apply_example_weights(losses(outputs, batch["y"]), batch)
+        per_example = apply_example_weights(example_losses(outputs, batch["y"]), batch)
         if isinstance(per_example, Mean):
             metrics = {"loss": per_example.sum, WEIGHT: per_example.weight}
         else:
             metrics = {"loss": per_example}
-        accuracy = _measure_accuracy(term, outputs, batch["y"])
+        accuracy = measure_accuracy(term, outputs, batch["y"])
         dtype = metrics["loss"].dtype
         return metrics | {name: value.astype(dtype) for name, value in accuracy.items()}
 
@@ -163,11 +157,11 @@ def _build_with_scheme_loss(
         return metrics | model_metrics(params, batch)
 
     are_logits = isinstance(term, CrossEntropy)
-    return Task(
+    task = Task(
         init=model.init,
         loss=loss,
         measure=measure,
-        report=functools.partial(_report_means, term),
+        report=functools.partial(report_means, term),
         optimizer=optimizer,
         dims=model.dims,
         module=model.merge,
@@ -175,10 +169,19 @@ def _build_with_scheme_loss(
         predictions=Predictions(predict, output_metrics, model_metrics, are_logits),
         routed_loss=loss,
     )
+    if train.precision == "fp64":
+        task = compute_in_fp64(task)
+    # A user-defined loss gets these two wrappers later, once its return type is known.
+    if isinstance(term, CrossEntropy) and term.is_weighted:
+        task = divide_by_weight(task)
+    return add_metrics(task, train)
 
 
 def _build_with_user_loss(
-    model: FunctionalModule, user_loss: LossFn, optimizer: optax.GradientTransformation
+    train: Train,
+    model: FunctionalModule,
+    user_loss: LossFn,
+    optimizer: optax.GradientTransformation,
 ) -> Task:
     def loss(params: Params, batch: Batch) -> Any:
         return user_loss(model.merge(params), batch)
@@ -187,7 +190,7 @@ def _build_with_user_loss(
         per_example, aux = split_aux(map_over_examples(loss, params, batch))
         return {"loss": per_example, **aux}
 
-    return Task(
+    task = Task(
         init=model.init,
         loss=loss,
         measure=measure,
@@ -197,57 +200,6 @@ def _build_with_user_loss(
         module=model.merge,
         export=model.export,
     )
-
-
-def _check_optimizer_init(
-    optimizer: optax.GradientTransformation, model: FunctionalModule
-) -> None:
-    """Checks that `optimizer.init` accepts the model's parameter tree."""
-    if not hasattr(optimizer, "update"):
-        # A common mistake is to pass `optax.adam` instead of `optax.adam(...)`.
-        name = getattr(optimizer, "__name__", "")
-        hint = f": call it, `{name}(...)`" if name else ""
-        raise ValueError(
-            "the optimizer must be an optax transformation, not "
-            f"{name or type(optimizer).__name__}{hint}"
-        )
-    params = trace_init(model.init)
-    try:
-        jax.eval_shape(optimizer.init, params)
-    except (TypeError, ValueError) as error:
-        raise ValueError(
-            f"the optimizer does not accept the model's parameters: {error}\nAll keys "
-            "of the parameter tree are strings, even list indices: give optax a "
-            "function that builds the mask or labels, not a ready-made tree"
-        ) from error
-
-
-def _measure_accuracy(
-    term: Loss, outputs: jax.Array, targets: jax.Array
-) -> dict[str, jax.Array]:
-    """Returns per-example accuracy, or `{}` for regression and token prediction."""
-    if isinstance(term, BinaryCrossEntropy):
-        is_correct = (outputs.ravel() > 0) == (targets.ravel() > 0.5)
-        return {"accuracy": jnp.mean(is_correct.reshape(len(targets), -1), axis=1)}
-    if not isinstance(term, CrossEntropy) or outputs.ndim > 2:
-        return {}
-    classes = to_classes(targets, outputs.shape, term.ignore)
-    is_correct = jnp.argmax(outputs, axis=-1) == classes
-    if term.ignore is None:
-        return {"accuracy": is_correct}
-    is_counted = classes != term.ignore
-    return {"accuracy": is_correct & is_counted, COUNTED: is_counted}
-
-
-def _report_means(term: Loss, means: Metrics) -> Metrics:
-    """Converts the means of per-example values to the reported metrics."""
-    metrics = dict(means)
-    for prefix in ("", "member_"):  # ensembles also report per-member metrics
-        for name, divisor in (("loss", WEIGHT), ("accuracy", COUNTED)):
-            if prefix + divisor in metrics:
-                # This gives the weighted mean, or 0 if all weights are 0.
-                metrics[prefix + name] /= metrics.pop(prefix + divisor) or 1.0
-    if not isinstance(term, CrossEntropy) or "accuracy" in metrics:
-        return metrics
-    # Token prediction reports perplexity instead of accuracy.
-    return {**metrics, "perplexity": perplexity(metrics["loss"])}
+    if train.precision == "bf16":
+        return compute_in_bf16(task)
+    return compute_in_fp64(task) if train.precision == "fp64" else task

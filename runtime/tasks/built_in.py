@@ -29,7 +29,7 @@ from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.open_sites import open_scheme_data
+from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.text import TextDataset
 from diamond.runtime.models import FunctionalModule, functionalize, make_module_factory
 from diamond.runtime.models.functional import with_precision
@@ -99,7 +99,7 @@ def make_built_in_task(
         data = open_scheme_data(scheme, Path())
     shapes = data.example_shapes()
     num_outputs = count_outputs(
-        scheme, shapes, data.classes, is_user_loss=loss is not None
+        scheme, shapes, data.num_classes, is_user_loss=loss is not None
     )
     # Integer regression data can have the same shapes as tokens, so check the loss too.
     has_tokens = are_tokens(shapes) and not has_numeric_targets(train.loss)

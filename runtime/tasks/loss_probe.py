@@ -75,14 +75,14 @@ def find_model_call(loss: LossFn, batch: Batch) -> ModelCall:
     """
     trace_state = get_opaque_trace_state(convention="nnx")
 
-    def unwind(call: ModelCall) -> NoReturn:
+    def abort_loss(call: ModelCall) -> NoReturn:
         # Capturing arguments inside `jax.vmap` or `jax.grad` would leak tracers.
         if get_opaque_trace_state(convention="nnx") != trace_state:
             raise UnsupportedLossError("calls the model inside a JAX transformation")
         raise _ModelCalled(call)
 
     try:
-        loss(ModelProbe(unwind), batch)
+        loss(ModelProbe(abort_loss), batch)
     except _ModelCalled as signal:
         return signal.call
     raise UnsupportedLossError("does not call the model")

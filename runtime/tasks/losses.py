@@ -19,7 +19,7 @@ from diamond.compiler.parallelism.layers.precision import round_to_bf16, widen_t
 from diamond.compiler.step.task import Batch, Mean, Params
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Huber, Loss
 from diamond.dsl.vocabulary.training import Train
-from diamond.runtime.data.dataset import WEIGHT
+from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
 from diamond.runtime.tasks.targets import to_classes
 
 # A loss as users write it: (model, batch) -> scalar or `Mean`.
@@ -49,29 +49,38 @@ def make_example_losses(
         >>> losses(jnp.ones((2, 1)), jnp.array([1.0, 3.0])).tolist()
         [0.0, 4.0]
     """
-    if isinstance(term, Huber):
-        return functools.partial(huber, delta=term.delta)
-    if isinstance(term, BinaryCrossEntropy):
-        return binary_cross_entropy
-    if not isinstance(term, CrossEntropy):
-        return mean_squared_error
+    match term:
+        case CrossEntropy():
+            return functools.partial(_apply_cross_entropy, term, num_outputs, group)
+        case BinaryCrossEntropy():
+            return binary_cross_entropy
+        case Huber():
+            return functools.partial(huber, delta=term.delta)
+        case _:
+            return mean_squared_error
 
-    def losses(logits: jax.Array, targets: jax.Array) -> jax.Array | Mean:
+
+def _apply_cross_entropy(
+    term: CrossEntropy,
+    num_outputs: int | None,
+    group: DeviceGroup | None,
+    logits: jax.Array,
+    targets: jax.Array,
+) -> jax.Array | Mean:
+    """Computes the cross-entropy with a term's options, for targets in any encoding."""
+    if logits.shape[-1] == num_outputs:
         # Logits are replicated if the group size does not divide the number of classes.
-        is_sharded = group is not None and logits.shape[-1] != num_outputs
-        class_group = group if is_sharded else None
-        num_classes = logits.shape[-1] * (class_group.size if class_group else 1)
-        classes = to_classes(targets, (*logits.shape[:-1], num_classes), term.ignore)
-        if not term.is_weighted:
-            return cross_entropy(logits, classes, class_group, term.smoothing)
-        per_target = _class_losses(logits, classes, class_group, term.smoothing)
-        weights = _class_weights(term, classes, num_classes).astype(per_target.dtype)
-        # A zero weight is not enough, because the loss of an ignored target may be NaN.
-        weighted = jnp.where(_are_ignored(term, classes), 0, weights * per_target)
-        shape = (len(targets), -1)
-        return Mean(weighted.reshape(shape).sum(1), weights.reshape(shape).sum(1))
-
-    return losses
+        group = None
+    num_classes = logits.shape[-1] * (1 if group is None else group.size)
+    classes = to_classes(targets, (*logits.shape[:-1], num_classes), term.ignore)
+    if not term.is_weighted:
+        return cross_entropy(logits, classes, group, term.smoothing)
+    losses = _compute_target_losses(logits, classes, group, term.smoothing)
+    weights = _weigh_targets(term, classes, num_classes).astype(losses.dtype)
+    # A zero weight is not enough, because the loss of an ignored target may be NaN.
+    weighted = jnp.where(_are_ignored(term, classes), 0, weights * losses)
+    shape = (len(targets), -1)
+    return Mean(weighted.reshape(shape).sum(1), weights.reshape(shape).sum(1))
 
 
 def make_model_loss(
@@ -84,12 +93,13 @@ def make_model_loss(
         num_outputs: Output width of the unsharded model. Required with `group`.
         group: Tensor-parallel devices over which the logits may be sharded.
     """
-    losses = make_example_losses(train.loss, num_outputs, group)
+    example_losses = make_example_losses(train.loss, num_outputs, group)
     is_bf16 = train.precision == "bf16"
 
     def loss(model: Any, batch: Batch) -> Any:
         x = round_to_bf16(batch["x"]) if is_bf16 else batch["x"]
-        return reduce_losses(apply_example_weights(losses(model(x), batch["y"]), batch))
+        losses = example_losses(model(x), batch["y"])
+        return reduce_losses(apply_example_weights(losses, batch))
 
     return loss
 
@@ -110,12 +120,12 @@ def apply_example_weights(losses: jax.Array | Mean, batch: Batch) -> jax.Array |
         >>> apply_example_weights(jnp.ones(2), {"w": jnp.array([0.5, 1.5])}).tolist()
         [0.5, 1.5]
     """
-    if WEIGHT not in batch:
+    if EXAMPLE_WEIGHT not in batch:
         return losses
     if isinstance(losses, Mean):
-        weights = batch[WEIGHT].astype(losses.sum.dtype)
+        weights = batch[EXAMPLE_WEIGHT].astype(losses.sum.dtype)
         return Mean(losses.sum * weights, losses.weight * weights)
-    return losses * batch[WEIGHT].astype(losses.dtype)
+    return losses * batch[EXAMPLE_WEIGHT].astype(losses.dtype)
 
 
 def reduce_losses(losses: jax.Array | Mean) -> jax.Array | Mean:
@@ -156,21 +166,23 @@ def cross_entropy(
             f"logits have shape {logits.shape} and targets {targets.shape}: a cross "
             "entropy needs `[..., classes]` and `[...]`"
         )
-    losses = _class_losses(logits, targets, group, smoothing)
+    losses = _compute_target_losses(logits, targets, group, smoothing)
     return jnp.mean(losses.reshape(len(targets), -1), axis=1)
 
 
-def _class_losses(
+def _compute_target_losses(
     logits: jax.Array, targets: jax.Array, group: DeviceGroup | None, smoothing: float
 ) -> jax.Array:
     """Returns the loss of each target, `[examples, ...]`."""
     logits = widen_to_fp32(logits)
     if targets.dtype.itemsize < 4:
         targets = targets.astype(jnp.int32)  # class indices could overflow
-    num_local = logits.shape[-1]
-    num_classes = num_local * (1 if group is None else group.size)
-    offset = 0 if group is None else group.rank.astype(targets.dtype) * num_local
-    classes = offset + jnp.arange(num_local, dtype=targets.dtype)
+    num_local_classes = logits.shape[-1]
+    num_classes = num_local_classes * (1 if group is None else group.size)
+    offset = (
+        0 if group is None else group.rank.astype(targets.dtype) * num_local_classes
+    )
+    classes = offset + jnp.arange(num_local_classes, dtype=targets.dtype)
     # Use a masked sum, because the gradient of a gather would be a scatter.
     is_target = classes == targets[..., None]
     target_logits = jnp.sum(jnp.where(is_target, logits, 0), axis=-1)
@@ -188,7 +200,7 @@ def _class_losses(
     return jnp.where((targets >= 0) & (targets < num_classes), losses, jnp.nan)
 
 
-def _class_weights(
+def _weigh_targets(
     term: CrossEntropy, classes: jax.Array, num_classes: int
 ) -> jax.Array:
     """Returns each target's class weight, or 0 for an ignored target."""
@@ -265,13 +277,13 @@ def huber(outputs: jax.Array, targets: jax.Array, delta: float = 1.0) -> jax.Arr
 
 
 def _flatten_pair(
-    outputs: jax.Array, targets: jax.Array, name: str
+    outputs: jax.Array, targets: jax.Array, loss_name: str
 ) -> tuple[jax.Array, jax.Array]:
     """Reshapes both to `[examples, values]` and promotes outputs to at least fp32."""
     if outputs.size != targets.size:
         raise ValueError(
             f"outputs have shape {outputs.shape} and targets {targets.shape}, but a "
-            f"{name} needs one output per target"
+            f"{loss_name} needs one output per target"
         )
     num_rows = len(targets)
     return widen_to_fp32(outputs.reshape(num_rows, -1)), targets.reshape(num_rows, -1)

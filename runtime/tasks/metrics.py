@@ -1,15 +1,15 @@
-"""Optional evaluation metrics, such as F1, AUROC and R2.
+"""Evaluation metrics: accuracy, perplexity, and optional ones such as F1, AUROC and R2.
 
-Most of these are not means over examples, so they cannot be accumulated batch by batch
-on the devices. Instead, `add_metrics` makes a task's evaluation function, `measure`,
-return the raw model outputs as well. The host collects them for the full held-out set
-and calls `compute_metrics`, which uses NumPy and scikit-learn.
+Most optional metrics are not means over examples, so they cannot be accumulated batch
+by batch on the devices. Instead, `add_metrics` makes a task's evaluation function,
+`measure`, return the raw model outputs as well. The host collects them for the full
+held-out set and calls `compute_metrics`, which uses NumPy and scikit-learn.
 """
 
 import functools
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.compiler.step.task import PREDICTED, Batch, BatchShapes, Params, Task
+from diamond.compiler.step.weighted_loss import WEIGHT
 from diamond.dsl.legality.metrics import supports_loss
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.metrics import (
@@ -36,24 +37,61 @@ from diamond.runtime.tasks.targets import to_classes
 from diamond.runtime.tasks.tracing import trace_model_state
 
 Array = NDArray[Any]
+# Key of the accuracy's denominator, for losses that ignore some targets.
+COUNTED = "counted"
 
 
-def add_metrics(task: Task, train: Train, *, is_user_loss: bool = False) -> Task:
-    """Extends a task so that evaluations also report `train.metrics`.
+class _Decisions(NamedTuple):
+    """A classifier's results, each of shape `[examples, classes or labels]`."""
+
+    scores: Array
+    is_target: Array
+    is_predicted: Array
+
+
+def measure_accuracy(
+    term: Loss, outputs: jax.Array, targets: jax.Array
+) -> dict[str, jax.Array]:
+    """Returns per-example accuracy, or `{}` for regression and token prediction."""
+    if isinstance(term, BinaryCrossEntropy):
+        is_correct = (outputs.ravel() > 0) == (targets.ravel() > 0.5)
+        return {"accuracy": jnp.mean(is_correct.reshape(len(targets), -1), axis=1)}
+    if not isinstance(term, CrossEntropy) or outputs.ndim > 2:
+        return {}
+    classes = to_classes(targets, outputs.shape, term.ignore)
+    is_correct = jnp.argmax(outputs, axis=-1) == classes
+    if term.ignore is None:
+        return {"accuracy": is_correct}
+    is_counted = classes != term.ignore
+    return {"accuracy": is_correct & is_counted, COUNTED: is_counted}
+
+
+def report_means(term: Loss, means: dict[str, float]) -> dict[str, float]:
+    """Converts the means of per-example values to the reported metrics."""
+    metrics = dict(means)
+    for prefix in ("", "member_"):  # ensembles also report per-member metrics
+        for name, divisor in (("loss", WEIGHT), ("accuracy", COUNTED)):
+            if prefix + divisor in metrics:
+                # This gives the weighted mean, or 0 if all weights are 0.
+                metrics[prefix + name] /= metrics.pop(prefix + divisor) or 1.0
+    if not isinstance(term, CrossEntropy) or "accuracy" in metrics:
+        return metrics
+    # Token prediction reports perplexity instead of accuracy.
+    return {**metrics, "perplexity": _compute_perplexity(metrics["loss"])}
+
+
+def add_metrics(task: Task, train: Train) -> Task:
+    """Makes the evaluations of a task with a built-in loss report `train.metrics`.
 
     Args:
         task: Model and loss functions. Returned as is if no metrics are configured.
         train: Training settings with the metrics and the loss.
-        is_user_loss: Whether the task's loss is user-defined. The metrics then compare
-            `model(batch["x"])` with `batch["y"]`.
 
     Raises:
         ValueError: If a metric is incompatible with the loss.
     """
     if not train.metrics:
         return task
-    if is_user_loss:
-        return _add_user_loss_metrics(task, train.metrics)
     for metric in train.metrics:
         if not supports_loss(type(metric), train.loss):
             raise ValueError(
@@ -77,8 +115,13 @@ def add_metrics(task: Task, train: Train, *, is_user_loss: bool = False) -> Task
     )
 
 
-def _add_user_loss_metrics(task: Task, metrics: Sequence[Metric]) -> Task:
-    """Calls the model separately, since a user-defined loss hides its outputs."""
+def add_user_loss_metrics(task: Task, metrics: Sequence[Metric]) -> Task:
+    """Like `add_metrics`, but for a user-defined loss, which hides the model's outputs.
+
+    The metrics compare a separate call, `model(batch["x"])`, with `batch["y"]`.
+    """
+    if not metrics:
+        return task
     make_module = task.module
     assert make_module is not None
 
@@ -95,11 +138,11 @@ def _add_user_loss_metrics(task: Task, metrics: Sequence[Metric]) -> Task:
     return task._replace(measure=measure, score=score)
 
 
-def metric_name(metric: Metric) -> str:
+def format_metric_name(metric: Metric) -> str:
     """Returns the key under which a metric is reported.
 
     Example:
-        >>> metric_name(F1()), metric_name(TopKAccuracy(k=3))
+        >>> format_metric_name(F1()), format_metric_name(TopKAccuracy(k=3))
         ('f1', 'top_3_accuracy')
     """
     if isinstance(metric, TopKAccuracy):
@@ -110,9 +153,9 @@ def metric_name(metric: Metric) -> str:
 def list_metrics(task: Task, train: Train, shapes: BatchShapes) -> list[str]:
     """Lists the metric names that an evaluation will report, by tracing only."""
     outputs = jax.eval_shape(task.measure, trace_model_state(task), dict(shapes))
-    other_names = sorted(name for name in outputs if name not in ("loss", PREDICTED))
-    means = task.report(dict.fromkeys(["loss", *other_names], 0.0))
-    return [*means, *map(metric_name, train.metrics)]
+    extra_names = sorted(name for name in outputs if name not in ("loss", PREDICTED))
+    means = task.report(dict.fromkeys(["loss", *extra_names], 0.0))
+    return [*means, *map(format_metric_name, train.metrics)]
 
 
 def compute_metrics(
@@ -139,9 +182,9 @@ def compute_metrics(
     """
     scores = {}
     for metric in metrics:
-        name = metric_name(metric)
+        name = format_metric_name(metric)
         if isinstance(metric, Perplexity):
-            scores[name] = perplexity(mean_loss)
+            scores[name] = _compute_perplexity(mean_loss)
         elif isinstance(metric, MeanAbsoluteError | R2):
             scores[name] = _score_regression(metric, outputs, targets)
         else:
@@ -149,7 +192,7 @@ def compute_metrics(
     return scores
 
 
-def perplexity(mean_loss: float) -> float:
+def _compute_perplexity(mean_loss: float) -> float:
     """Returns `exp(mean_loss)`, or infinity on overflow."""
     try:
         return math.exp(mean_loss)
@@ -163,8 +206,10 @@ def _score_regression(
     from sklearn.metrics import mean_absolute_error, r2_score  # slow to import
 
     score_fn = r2_score if isinstance(metric, R2) else mean_absolute_error
-    size = len(targets)
-    return float(score_fn(targets.reshape(size, -1), outputs.reshape(size, -1)))
+    num_examples = len(targets)
+    return float(
+        score_fn(targets.reshape(num_examples, -1), outputs.reshape(num_examples, -1))
+    )
 
 
 def _score_classification(
@@ -174,39 +219,54 @@ def _score_classification(
     targets: Array,
 ) -> float:
     """Computes a classification metric. F1 and AUROC are macro-averaged."""
-    from sklearn.metrics import f1_score, roc_auc_score
-
     is_binary = isinstance(loss, BinaryCrossEntropy)
     if loss is None and not isinstance(metric, TopKAccuracy):
         # With one output per target, these are the logits of binary labels.
         is_binary = logits.size == targets.size and not is_one_hot(targets)
-    # Bring both cases to a common form: `scores`, and the boolean indicators `truth`
-    # and `predicted`, each of shape [examples, classes or labels].
     if is_binary:
         scores = logits.reshape(len(logits), -1)
-        truth = targets.reshape(scores.shape) > 0.5
-        predicted = scores > 0
+        decisions = _Decisions(scores, targets.reshape(scores.shape) > 0.5, scores > 0)
     else:
         ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
-        classes = np.asarray(to_classes(jnp.asarray(targets), logits.shape, ignore))
-        is_counted = classes >= 0
-        logits = logits[is_counted].astype(np.float64)
-        exponentials = np.exp(logits - np.max(logits, axis=-1, keepdims=True))
-        scores = exponentials / np.sum(exponentials, axis=-1, keepdims=True)
-        labels = np.arange(scores.shape[-1])
-        truth = classes[is_counted][:, None] == labels
-        predicted = np.argmax(scores, axis=-1)[:, None] == labels
+        decisions = _decide_classes(logits, targets, ignore)
+    scores, is_target, is_predicted = decisions
     if isinstance(metric, TopKAccuracy):
-        rank = np.sum(scores > scores[truth][:, None], axis=-1)
-        return float(np.mean(rank < metric.k))
+        target_ranks = np.sum(scores > scores[is_target][:, None], axis=-1)
+        return float(np.mean(target_ranks < metric.k))
     if isinstance(metric, Accuracy):
-        is_correct = (truth == predicted) if is_binary else truth[predicted]
+        is_correct = is_target == is_predicted if is_binary else is_target[is_predicted]
         return float(np.mean(is_correct))
-    values = []
-    for y_true, y_pred, y_score in zip(truth.T, predicted.T, scores.T, strict=True):
-        if isinstance(metric, F1):
-            if y_true.any() or y_pred.any():  # F1 is undefined without positives
-                values.append(f1_score(y_true, y_pred, zero_division=0))
-        elif y_true.any() and not y_true.all():  # the ROC curve needs both labels
-            values.append(roc_auc_score(y_true, y_score))
-    return float(np.mean(values)) if values else math.nan
+    per_class = _score_each_class(metric, decisions)
+    return float(np.mean(per_class)) if per_class else math.nan
+
+
+def _decide_classes(logits: Array, targets: Array, ignore: int | None) -> _Decisions:
+    """Predicts the most probable class for every target that counts."""
+    classes = np.asarray(to_classes(jnp.asarray(targets), logits.shape, ignore))
+    is_counted = classes >= 0
+    logits = logits[is_counted].astype(np.float64)
+    exponentials = np.exp(logits - np.max(logits, axis=-1, keepdims=True))
+    scores = exponentials / np.sum(exponentials, axis=-1, keepdims=True)
+    labels = np.arange(scores.shape[-1])
+    return _Decisions(
+        scores,
+        is_target=classes[is_counted][:, None] == labels,
+        is_predicted=np.argmax(scores, axis=-1)[:, None] == labels,
+    )
+
+
+def _score_each_class(metric: F1 | Auroc, decisions: _Decisions) -> list[float]:
+    from sklearn.metrics import f1_score, roc_auc_score  # slow to import
+
+    scores, is_target, is_predicted = decisions
+    if isinstance(metric, F1):
+        return [
+            f1_score(y_true, y_pred, zero_division=0)
+            for y_true, y_pred in zip(is_target.T, is_predicted.T, strict=True)
+            if y_true.any() or y_pred.any()  # F1 is undefined without positives
+        ]
+    return [
+        roc_auc_score(y_true, y_score)
+        for y_true, y_score in zip(is_target.T, scores.T, strict=True)
+        if y_true.any() and not y_true.all()  # the ROC curve needs both labels
+    ]

@@ -57,23 +57,25 @@ def add_model_variables(
         return widen_to_fp64(variables) if train.precision == "fp64" else variables
 
     def make_loss(
-        stats_axes: tuple[str, ...], axes: ModelAxes = UNSHARDED
+        statistics_axes: tuple[str, ...], axes: ModelAxes = UNSHARDED
     ) -> Callable[[Params, Params, Batch], Any]:
-        """Builds the stateful loss, reducing batch statistics over `stats_axes`."""
+        """Builds the stateful loss. It pools statistics over `statistics_axes`."""
         shard, loss = make_shard(axes) if make_shard else (model, full_loss)
-        fns = shard.variables
-        assert fns is not None
+        shard_fns = shard.variables
+        assert shard_fns is not None
 
         def training_loss(params: Params, variables: Params, batch: Batch) -> Any:
             """Returns the loss in training mode and the updated variables."""
             examples = dict(batch)
             # Dropout is keyed by each example's index in the global batch, so that
             # masks do not depend on how the batch is sharded.
-            indices = examples.pop(EXAMPLE_INDICES)
-            module = fns.merge(casts.params(params), variables, indices, stats_axes)
+            example_indices = examples.pop(EXAMPLE_INDICES)
+            module = shard_fns.merge(
+                casts.params(params), variables, example_indices, statistics_axes
+            )
             value = loss(module, casts.batch(examples))
             # The value may be a pytree: a `Mean`, or a pair (loss, aux).
-            return jax.tree.map(casts.loss, value), fns.read(module, variables)
+            return jax.tree.map(casts.loss, value), shard_fns.read(module, variables)
 
         return training_loss
 

@@ -39,7 +39,7 @@ def build_optimizer(call: Call, total_steps: int) -> optax.GradientTransformatio
         >>> int(optimizer.init({"w": 1.0})[1].count)
         0
     """
-    optimizer = _build(call, OPTIMIZERS, "optimizer", total_steps)
+    optimizer = _call_factory(call, OPTIMIZERS, "optimizer", total_steps)
     # optax validates some arguments only in `update`, so trace one to fail early.
     params = {"weight": jax.ShapeDtypeStruct((2, 2), np.float32)}
     try:
@@ -58,7 +58,7 @@ def build_schedule(call: Call, total_steps: int) -> optax.Schedule:
         >>> float(rate(0)), float(rate(10))
         (0.5, 0.0)
     """
-    return _build(call, SCHEDULES, "schedule", total_steps)
+    return _call_factory(call, SCHEDULES, "schedule", total_steps)
 
 
 def make_mask_fn(patterns: str) -> Callable[[Any], Any]:
@@ -96,11 +96,33 @@ def check_mask(call: Call, params: optax.Params) -> None:
     )
 
 
-def _build(
-    call: Call, table: tuple[Signature, ...], family: str, total_steps: int
+def check_user_optimizer(
+    optimizer: optax.GradientTransformation, params: optax.Params
+) -> None:
+    """Checks that `optimizer.init` accepts the model's parameter tree."""
+    if not hasattr(optimizer, "update"):
+        # A common mistake is to pass `optax.adam` instead of `optax.adam(...)`.
+        name = getattr(optimizer, "__name__", "")
+        hint = f": call it, `{name}(...)`" if name else ""
+        raise ValueError(
+            "the optimizer must be an optax transformation, not "
+            f"{name or type(optimizer).__name__}{hint}"
+        )
+    try:
+        jax.eval_shape(optimizer.init, params)
+    except (TypeError, ValueError) as error:
+        raise ValueError(
+            f"the optimizer does not accept the model's parameters: {error}\nAll keys "
+            "of the parameter tree are strings, even list indices: give optax a "
+            "function that builds the mask or labels, not a ready-made tree"
+        ) from error
+
+
+def _call_factory(
+    call: Call, signatures: tuple[Signature, ...], family: str, total_steps: int
 ) -> Any:
     """Looks `call` up in a table of signatures and invokes its factory."""
-    signature = next((row for row in table if row.name == call.name), None)
+    signature = next((row for row in signatures if row.name == call.name), None)
     if signature is None:
         raise ValueError(f"unknown {family} `{call.name}`")
     arguments = _resolve_arguments(call, signature, total_steps)
@@ -117,7 +139,10 @@ def _resolve_arguments(
     call: Call, signature: Signature, total_steps: int
 ) -> dict[str, Any]:
     """Resolves argument aliases and builds nested schedules and masks."""
-    optax_names = {p.alias or p.name: p.name for p in signature.parameters}
+    optax_names = {
+        parameter.alias or parameter.name: parameter.name
+        for parameter in signature.parameters
+    }
     arguments: dict[str, Any] = {}
     for alias, value in call.arguments:
         name = optax_names.get(alias, alias)  # optax's own name is accepted too
@@ -177,8 +202,8 @@ def warmup_stable_decay(
 def cosine(peak: float, end: float = 0.0, *, total_steps: int) -> optax.Schedule:
     """Cosine decay from `peak` to `end` over the full run."""
     # optax takes the final value as a fraction of the initial one.
-    floor = end / peak if peak else 0.0
-    return optax.cosine_decay_schedule(peak, total_steps, floor)
+    end_fraction = end / peak if peak else 0.0
+    return optax.cosine_decay_schedule(peak, total_steps, end_fraction)
 
 
 SHORTHAND_SCHEDULES: dict[str, Callable[..., optax.Schedule]] = {

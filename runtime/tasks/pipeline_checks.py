@@ -11,6 +11,7 @@ parts (`check_stages`). Most violations are reported as *findings*, diagnostics 
 import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
+from types import UnionType
 from typing import Any
 
 import jax
@@ -41,6 +42,7 @@ NUM_EXAMPLES = 2
 RANDOM_SCALE = 0.1
 RELATIVE_TOLERANCE = 1e-3  # the parts may sum in a different order
 
+SupportedState = nnx.RngState | nnx.BatchStat
 ApplyFn = Callable[[Params, Batch], Any]
 
 
@@ -51,32 +53,35 @@ def describe_parts(model: nnx.Module | ModuleFactory) -> ModuleParts:
         >>> describe_parts(lambda rngs: nnx.Linear(2, 2, rngs=rngs)).missing_parts[0]
         '`Linear` has no `embed`'
     """
-    return inspect_module(model, _describe)
+    return inspect_module(model, _describe_instance)
 
 
-def _describe(module: Any) -> ModuleParts:
+def _describe_instance(module: Any) -> ModuleParts:
     name = type(module).__name__
     missing_parts = tuple(_find_missing_parts(module, name))
     if missing_parts:
         return ModuleParts(name, missing_parts)
-    blocks = [_find_params(block) for block in module.blocks]
     # Parameters are tracked by identity, to detect weight sharing with a block.
-    ends = _find_params(EmbedAndHead(module))
-    path_of_param = {key: path for key, (path, _) in ends.items()}
-    shared = []
-    for index, block in enumerate(blocks):
-        for key, (path, _) in block.items():
-            path = f"{BLOCKS}/{index}/{path}"
-            if key in path_of_param:
-                shared.append((path_of_param[key], path))
-            path_of_param[key] = path
-    params = _find_params(module)
-    outside = [path for key, (path, _) in params.items() if key not in path_of_param]
+    ends = _find_variables(EmbedAndHead(module), nnx.Param)
+    path_by_id = {id(param): path for path, param in ends}
+    blocks, shared = [], []
+    for index, block in enumerate(module.blocks):
+        params = _find_variables(block, nnx.Param)
+        blocks.append(
+            tuple((path, _format_types(param.get_value())) for path, param in params)
+        )
+        for path, param in params:
+            full_path = f"{BLOCKS}/{index}/{path}"
+            if id(param) in path_by_id:
+                shared.append((path_by_id[id(param)], full_path))
+            path_by_id[id(param)] = full_path
+    outside = [
+        path
+        for path, param in _find_variables(module, nnx.Param)
+        if id(param) not in path_by_id
+    ]
     return ModuleParts(
-        name,
-        blocks=tuple(tuple(block.values()) for block in blocks),
-        shared=tuple(shared),
-        outside=tuple(outside),
+        name, blocks=tuple(blocks), shared=tuple(shared), outside=tuple(outside)
     )
 
 
@@ -94,14 +99,14 @@ def _find_missing_parts(module: Any, name: str) -> Iterator[str]:
             yield f"`{part}` of `{name}` is a `{cls}`, expected a module"
 
 
-def _find_params(node: nnx.Module) -> dict[int, tuple[str, str]]:
-    """Maps the `id` of each `nnx.Param` to its path and its formatted type."""
-    params = {}
-    for path, variable in nnx.iter_graph(node):
-        if isinstance(variable, nnx.Param):
-            types = _format_types(variable.get_value())
-            params[id(variable)] = (_join_path(path), types)
-    return params
+def _find_variables(node: Any, kind: type | UnionType) -> list[tuple[str, Any]]:
+    """Returns the path and the object of each distinct variable of a type."""
+    by_id = {
+        id(variable): ("/".join(map(str, path)), variable)
+        for path, variable in nnx.iter_graph(node)
+        if isinstance(variable, kind)
+    }
+    return list(by_id.values())
 
 
 def find_unsupported_variable(model: nnx.Module | ModuleFactory) -> str | None:
@@ -131,18 +136,15 @@ def _find_unsupported_variable(module: nnx.Module) -> str | None:
     # Parts may run on different devices, so they cannot share mutable state.
     owners: dict[int, str] = {}
     for name, part in parts.items():
-        for path, variable in nnx.iter_graph(part):
-            if isinstance(variable, nnx.RngState | nnx.BatchStat):
-                owner = owners.setdefault(id(variable), name)
-                if owner != name:
-                    return f"`{_join_path(path)}` of `{name}` is shared with `{owner}`"
-    for path, variable in nnx.iter_graph(module):
-        if isinstance(variable, nnx.Param) or not isinstance(variable, nnx.Variable):
-            continue
-        if not isinstance(variable, nnx.RngState | nnx.BatchStat):
-            return f"`{_join_path(path)}` is a `{type(variable).__name__}`"
-        if id(variable) not in owners:
-            return f"`{_join_path(path)}` is outside of `embed`, `blocks` and `head`"
+        for path, variable in _find_variables(part, SupportedState):
+            owner = owners.setdefault(id(variable), name)
+            if owner != name:
+                return f"`{path}` of `{name}` is shared with `{owner}`"
+    for path, variable in _find_variables(module, nnx.Variable):
+        if not isinstance(variable, nnx.Param | SupportedState):
+            return f"`{path}` is a `{type(variable).__name__}`"
+        if isinstance(variable, SupportedState) and id(variable) not in owners:
+            return f"`{path}` is outside of `embed`, `blocks` and `head`"
     return None
 
 
@@ -157,10 +159,6 @@ def _list_training_settings(block: nnx.Module) -> list[tuple[Any, ...]]:
         elif isinstance(layer, nnx.BatchNorm):
             settings.append((path, layer.momentum, layer.use_running_average))
     return settings
-
-
-def _join_path(path: tuple[Any, ...]) -> str:
-    return "/".join(map(str, path))
 
 
 def check_stages(
@@ -179,8 +177,8 @@ def check_stages(
         LegalityError: If the parts compute something different.
         ValueError: If the loss is weighted or returns auxiliary values.
     """
-    size = min(NUM_EXAMPLES, *(x.shape[0] for x in shapes.values()))
-    batch = with_batch_size(shapes, size)
+    batch_size = min(NUM_EXAMPLES, *(x.shape[0] for x in shapes.values()))
+    batch = with_batch_size(shapes, batch_size)
     params = trace_init(task.init)
     # Trace the unsplit loss first, so that its errors are not blamed on the pipeline.
     output = jax.eval_shape(task.loss, params, batch)
@@ -231,9 +229,9 @@ def _check_blocks(
     # Drop the leading dim, along which the blocks are stacked.
     block = jax.tree.map(lambda p: jax.ShapeDtypeStruct(p.shape[1:], p.dtype), blocks)
     y = jax.eval_shape(parts.block, block, None, x, batch)
-    before, after = _format_types(x), _format_types(y)
-    if not isinstance(x, jax.ShapeDtypeStruct) or before != after:
-        reason = f"a block of `{name}` maps {before} to {after}"
+    input_type, output_type = _format_types(x), _format_types(y)
+    if not isinstance(x, jax.ShapeDtypeStruct) or input_type != output_type:
+        reason = f"a block of `{name}` maps {input_type} to {output_type}"
         raise LegalityError((report_unequal_blocks(axis, reason),))
     with _report_errors(partial(report_unsupported_loss, axis)):
         jax.eval_shape(parts.head_loss, ends, None, x, batch)

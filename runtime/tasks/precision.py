@@ -80,7 +80,7 @@ def compute_in_fp64(task: Task) -> Task:
 
     def with_fp64_batch(function: Callable[..., Any]) -> Callable[..., Any]:
         """Wraps a function whose second argument is a batch."""
-        return lambda first, batch, *rest: function(first, widen_to_fp64(batch), *rest)
+        return lambda x, batch, *args: function(x, widen_to_fp64(batch), *args)
 
     if predictions := task.predictions:
         predictions = predictions._replace(
@@ -120,12 +120,12 @@ def compute_in_bf16(task: Task) -> Task:
         return {name: widen_to_fp32(values) for name, values in metrics.items()}
 
     def loss(params: Params, batch: Batch) -> Any:
-        rounded = task.loss(round_to_bf16(params), _round_batch(batch))
-        value, aux = split_aux(rounded)
+        output = task.loss(round_to_bf16(params), _round_batch(batch))
+        value, aux = split_aux(output)
         if isinstance(value, Mean):
             # The weight may be a large count, which bf16 cannot hold exactly.
-            exact, _ = split_aux(task.loss(params, batch))
-            value = Mean(widen_to_fp32(value.sum), exact.weight)
+            fp32_value, _ = split_aux(task.loss(params, batch))
+            value = Mean(widen_to_fp32(value.sum), fp32_value.weight)
         else:
             value = widen_to_fp32(value)
         return (value, aux) if aux else value

@@ -51,17 +51,17 @@ def to_classes(
         >>> to_classes(jnp.array([[1, 0, 0], [0, 0, 1]]), (2, 3)).tolist()
         [0, 2]
     """
-    *leading, num_classes = logits_shape
+    label_shape, num_classes = logits_shape[:-1], logits_shape[-1]
     if targets.shape == logits_shape and num_classes > 1:
         is_valid_row = jnp.all((targets == 0) | (targets == 1), axis=-1)
         is_valid_row &= jnp.sum(targets != 0, axis=-1) == 1
         return jnp.where(is_valid_row, jnp.argmax(targets, axis=-1), INVALID_CLASS)
-    if targets.shape == (*leading, 1):
+    if targets.shape == (*label_shape, 1):
         targets = targets[..., 0]
-    if targets.shape != tuple(leading):
+    if targets.shape != label_shape:
         raise ValueError(
             f"outputs have shape {logits_shape} and targets {targets.shape}, but "
-            f"`cross_entropy` needs classes of shape {tuple(leading)}, or one-hot "
+            f"`cross_entropy` needs classes of shape {label_shape}, or one-hot "
             "targets; use `binary_cross_entropy` for several labels per example, and "
             "`mean_squared_error` for regression"
         )
@@ -93,51 +93,59 @@ def count_outputs(
     Raises:
         ValueError: If the targets are incompatible with the loss or the model.
     """
-    loss = scheme.train.loss
-    target_shape = shapes["y"].shape[1:]
-    is_transformer = isinstance(scheme.model, Transformer)
+    model, loss = scheme.model, scheme.train.loss
     if has_numeric_targets(loss):
-        if is_transformer:
+        if isinstance(model, Transformer):
             raise ValueError(
                 f"`{term_name(loss)}` cannot be combined with `transformer`, which "
                 "predicts tokens: use `cross_entropy`"
             )
-        return math.prod(target_shape)
-    name = scheme.data.targets if isinstance(scheme.data, Arrays) else "y"
-    shape_text = f"`{name}` has shape [{', '.join(map(str, ('rows', *target_shape)))}]"
-    hint = "use `binary_cross_entropy` for several labels, 0 or 1, per example"
-    if num_classes is None and scheme.data is None and shapes["y"].dtype.kind in "iu":
+        return math.prod(shapes["y"].shape[1:])
+    has_unsupported_tokens = are_tokens(shapes) and not isinstance(model, Transformer)
+    if num_classes is None or has_unsupported_tokens:
         raise ValueError(
-            "cannot infer the number of classes: pass `classes` to `diamond.dataset`"
+            _explain_bad_targets(scheme, shapes["y"], num_classes, is_user_loss)
         )
-    has_unsupported_tokens = are_tokens(shapes) and not is_transformer
-    if is_user_loss and (num_classes is None or has_unsupported_tokens):
+    if not isinstance(model, Transformer) or model.vocabulary is None:
+        return num_classes
+    if num_classes > model.vocabulary:
         raise ValueError(
+            f"the data has {num_classes} tokens, but `transformer` has "
+            f"`vocabulary = {model.vocabulary}`: increase it to at least {num_classes}"
+        )
+    # An explicit vocabulary, e.g. of a pretrained model, may exceed the data's.
+    return model.vocabulary
+
+
+def _explain_bad_targets(
+    scheme: Scheme,
+    targets: jax.ShapeDtypeStruct,
+    num_classes: int | None,
+    is_user_loss: bool,
+) -> str:
+    """Returns the error message for targets that are not one class per example."""
+    if num_classes is None and scheme.data is None and targets.dtype.kind in "iu":
+        return "cannot infer the number of classes: pass `classes` to `diamond.dataset`"
+    name = scheme.data.targets if isinstance(scheme.data, Arrays) else "y"
+    dims = ", ".join(["rows", *map(str, targets.shape[1:])])
+    shape_text = f"`{name}` has shape [{dims}]"
+    if is_user_loss:
+        return (
             "cannot infer the output width of a built-in model for a user-defined "
             f"loss: {shape_text} and does not contain one class per example; use a "
             "plugin model, or pass `model` from Python"
         )
+    hint = "use `binary_cross_entropy` for several labels, 0 or 1, per example"
     if num_classes is None:
-        raise ValueError(
+        return (
             f"`cross_entropy` needs one class per example, but {shape_text} and type "
-            f"{shapes['y'].dtype}, and its values are not classes: store classes as "
+            f"{targets.dtype}, and its values are not classes: store classes as "
             f"integers, starting at 0; use `mean_squared_error` for regression; {hint}"
         )
-    if has_unsupported_tokens:
-        raise ValueError(
-            f"{shape_text}, an integer for each input, so `cross_entropy` treats them "
-            f"as tokens, which only `transformer` supports; {hint}"
-        )
-    if isinstance(scheme.model, Transformer) and scheme.model.vocabulary is not None:
-        if num_classes > scheme.model.vocabulary:
-            raise ValueError(
-                f"the data has {num_classes} tokens, but `transformer` has "
-                f"`vocabulary = {scheme.model.vocabulary}`: increase it to at least "
-                f"{num_classes}"
-            )
-        # An explicit vocabulary, e.g. of a pretrained model, may exceed the data's.
-        return scheme.model.vocabulary
-    return num_classes
+    return (
+        f"{shape_text}, an integer for each input, so `cross_entropy` treats them as "
+        f"tokens, which only `transformer` supports; {hint}"
+    )
 
 
 def are_tokens(shapes: dict[str, jax.ShapeDtypeStruct]) -> bool:
@@ -161,16 +169,14 @@ def balance_classes(train: Train, data: Dataset | None) -> Train:
         return train
     if isinstance(data, SiteDataset):
         # Federated data may be in other processes, which share only their counts.
-        totals = Counter[int]()
-        for site in data.counts:
-            totals.update(site.classes)
-        counts = np.array([totals[label] for label in range(data.classes or 0)])
+        totals = sum((Counter(site.by_class) for site in data.counts), Counter[int]())
+        counts = np.array([totals[label] for label in range(data.num_classes or 0)])
     elif isinstance(data, ArrayDataset):
         targets = np.asarray(data.arrays["y"][data.train_rows])
         if is_one_hot(targets):
             targets = np.argmax(targets, axis=-1)
         classes = targets[targets != loss.ignore].astype(np.int64).ravel()
-        counts = np.bincount(classes, minlength=data.classes or 0)
+        counts = np.bincount(classes, minlength=data.num_classes or 0)
     else:
         raise ValueError(
             "`weights = balanced` needs all training examples to count the classes, "

@@ -81,21 +81,21 @@ def make_task(
             "`expert` requires a built-in model and loss, because it replaces "
             "feed-forward layers and adds an auxiliary loss: declare both in the scheme"
         )
-    train = scheme.train
+    if model is not None:
+        _reject_built_in_settings(scheme.train)
+
     if model is None:
         task = make_built_in_task(scheme, data, loss, optimizer)
+    elif pipeline := next(iter_active_strategies(scheme, Pipeline), None):
+        if shapes is None and data is not None:
+            shapes = data.example_shapes()
+        task = _make_pipeline_task(scheme, pipeline, model, loss, optimizer, shapes)
     else:
-        _reject_built_in_settings(train)
-        if pipeline := next(iter_active_strategies(scheme, Pipeline), None):
-            if shapes is None and data is not None:
-                shapes = data.example_shapes()
-            task = _make_pipeline_task(scheme, pipeline, model, loss, optimizer, shapes)
-        else:
-            task = build_task(train, functionalize(model), loss, optimizer)
-            task = assign_dim_names(scheme, task)
+        task = build_task(scheme.train, functionalize(model), loss, optimizer)
+        task = assign_dim_names(scheme, task)
     # Federated averaging can weight each site (data owner) by its number of examples.
     sites = data.counts if isinstance(data, SiteDataset) else ()
-    return task._replace(site_examples=tuple(site.train for site in sites))
+    return task._replace(site_examples=tuple(site.num_train for site in sites))
 
 
 def _reject_built_in_settings(train: Train) -> None:
@@ -126,7 +126,7 @@ def _make_pipeline_task(
     if findings := tuple(check_module_parts(scheme, describe_parts(model))):
         raise LegalityError(findings)
     train = scheme.train
-    axis, term = pipeline
+    axis, strategy = pipeline
     module = split_module(model)
     if problem := find_unsupported_variable(model):
         raise ValueError(
@@ -137,7 +137,7 @@ def _make_pipeline_task(
 
     # Stack the blocks' parameters in stage order, so that sharding the leading dim
     # gives each stage its blocks.
-    order = order_stacked_blocks(module.num_blocks, axis.size, term.chunks)
+    order = order_stacked_blocks(module.num_blocks, axis.size, strategy.chunks)
     stacked = with_stacked_blocks(module.full, order)
     task = build_task(train, stacked, loss, optimizer, module.num_blocks)
     casts = make_precision_casts(train.precision, is_user_loss=loss is not None)

@@ -82,44 +82,59 @@ def check_user_loss(
     """
     params = trace_init(task.init)
     output = jax.eval_shape(task.loss, params, dict(shapes))
-    if type(output) is tuple and len(output) == 2 and isinstance(output[1], dict):
-        output, aux = output
-        _check_aux(aux)
-        task, exact_task = _with_aux(task), _with_aux(exact_task)
-    if isinstance(output, Mean):
-        _reject_learned_weights(task, params, shapes)
-        task, exact_task = _with_weighted_loss(task), _with_weighted_loss(exact_task)
-    elif getattr(output, "shape", None) != ():
-        name = type(output).__name__
-        if isinstance(output, jax.ShapeDtypeStruct):
-            name = f"an array of shape {output.shape}"
-        raise ValueError(
-            "a loss must return one number, the mean over the batch's examples, or a "
-            f"`diamond.Mean` of a sum and a weight, not {name}; it can also return "
-            "`(loss, aux)`, with a dict of numbers to log"
-        )
+    task = _adapt_to_output(task, output)
+    if task.weighted_loss is not None:
+        _reject_learned_weights(task.weighted_loss, params, shapes)
 
     # A loss that calls `diamond.gather_batch` couples examples by design.
     gathered, is_nested = trace_gather_usage(task.loss, params, dict(shapes))
     if gathered:
-        task = task._replace(differentiable_gathers=gathered)
         if is_nested and scheme.train.accumulate > 1:
             raise ValueError(
                 "the loss gathers an array that depends on another gathered one, which "
                 f"`accumulate = {scheme.train.accumulate}` does not support: pass only "
                 "outputs of the model to `diamond.gather_batch`, or remove `accumulate`"
             )
-    elif _is_mean_over_examples(exact_task, params, shapes, read_batch):
+        return _with_joint_loss(task._replace(differentiable_gathers=gathered))
+    exact_task = _adapt_to_output(exact_task, output)
+    if _is_mean_over_examples(exact_task, params, shapes, read_batch):
         return task
-    else:
-        _warn_if_batch_is_split(scheme)
+    _warn_if_batch_is_split(scheme)
+    return _with_joint_loss(task)
+
+
+def _adapt_to_output(task: Task, output: Any) -> Task:
+    """Makes `task.loss` return a scalar, given the shapes of what it returns now."""
+    if type(output) is tuple and len(output) == 2 and isinstance(output[1], dict):
+        output, aux = output
+        _check_aux(aux)
+        task = _with_aux(task)
+    match output:
+        case Mean():
+            return _with_weighted_loss(task)
+        case jax.ShapeDtypeStruct(shape=()):
+            return task
+        case jax.ShapeDtypeStruct():
+            actual = f"an array of shape {output.shape}"
+        case _:
+            actual = type(output).__name__
+    raise ValueError(
+        "a loss must return one number, the mean over the batch's examples, or a "
+        f"`diamond.Mean` of a sum and a weight, not {actual}; it can also return "
+        "`(loss, aux)`, with a dict of numbers to log"
+    )
+
+
+def _with_joint_loss(task: Task) -> Task:
+    """Adapts the evaluation of a task whose loss couples the examples of a batch."""
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
         # There is no per-example loss, so every example reports the loss of its batch.
         num_examples = len(next(iter(batch.values())))
         metrics = {"loss": task.loss(params, batch)}
         if task.loss_and_aux is not None:
-            metrics |= task.loss_and_aux(params, batch)[1]
+            _, aux = task.loss_and_aux(params, batch)
+            metrics |= aux
         return {name: jnp.full(num_examples, x) for name, x in metrics.items()}
 
     return task._replace(measure=measure, report=dict, is_joint=True)
@@ -129,11 +144,11 @@ def _warn_if_batch_is_split(scheme: Scheme) -> None:
     """Warns if a batch is split, for a loss that is not a mean over examples."""
     axes = make_mesh_axes(scheme)
     num_shards = math.prod(axis.size for axis in axes if axis.splits_batch)
-    num_parts = num_shards * scheme.train.accumulate * count_microbatches(axes)
-    if num_parts > 1:
+    num_slices = num_shards * scheme.train.accumulate * count_microbatches(axes)
+    if num_slices > 1:
         warnings.warn(
             "the loss of a batch is not the mean of its examples' losses, and it is "
-            f"computed separately for each of {num_parts} parts of a batch: this "
+            f"computed separately for each of {num_slices} parts of a batch: this "
             "trains differently than on one device. If the loss divides by a weight, "
             "return `diamond.Mean(sum, weight)`; if it compares examples, use "
             "`diamond.gather_batch`",
@@ -144,7 +159,7 @@ def _warn_if_batch_is_split(scheme: Scheme) -> None:
 def _check_aux(aux: Mapping[str, Any]) -> None:
     """Rejects non-scalar values and reserved names."""
     for name, value in aux.items():
-        if getattr(value, "shape", None) != ():
+        if not isinstance(value, jax.ShapeDtypeStruct) or value.shape != ():
             raise ValueError(
                 f"`{name}` in the `aux` of a loss must be one number, not {value}"
             )
@@ -160,7 +175,8 @@ def _with_aux(task: Task) -> Task:
     loss_and_aux: Callable[..., Any] = task.loss
 
     def loss(params: Params, batch: Batch) -> Any:
-        return split_aux(loss_and_aux(params, batch))[0]
+        value, _ = split_aux(loss_and_aux(params, batch))
+        return value
 
     return task._replace(loss=loss, loss_and_aux=loss_and_aux)
 
@@ -182,10 +198,11 @@ def _with_weighted_loss(task: Task) -> Task:
     return divide_by_weight(task)._replace(measure=measure, report=report)
 
 
-def _reject_learned_weights(task: Task, params: Params, shapes: BatchShapes) -> None:
+def _reject_learned_weights(
+    loss: Callable[[Params, Batch], Mean], params: Params, shapes: BatchShapes
+) -> None:
     """Rejects a `Mean` whose weight would need a gradient."""
-    loss: Callable[..., Any] = task.loss
-    traced = jax.make_jaxpr(lambda p, b: loss(p, b).weight)(params, dict(shapes))
+    traced = jax.make_jaxpr(lambda *args: loss(*args).weight)(params, dict(shapes))
     # Dead code elimination reveals which inputs the weight uses, parameters first.
     _, is_input_used = dce_jaxpr(traced.jaxpr, [True])
     if any(is_input_used[: len(jax.tree.leaves(params))]):
@@ -227,7 +244,10 @@ def _is_mean_over_examples(
         batch_loss, metrics = jax.tree.map(np.asarray, compiled(noise, batch))
         if not np.isfinite(batch_loss):
             continue  # inconclusive
-        means = {n: float(np.mean(v, dtype=np.float64)) for n, v in metrics.items()}
+        means = {
+            name: float(np.mean(values, dtype=np.float64))
+            for name, values in metrics.items()
+        }
         scale = max(abs(float(batch_loss)), float(np.max(np.abs(metrics["loss"]))))
         difference = abs(task.report(means)["loss"] - batch_loss)
         # Negating `<=` makes a NaN per-example loss count as a mismatch.
@@ -241,20 +261,25 @@ def _make_test_batches(
 ) -> Iterator[dict[str, Any]]:
     """Yields batches of `NUM_EXAMPLES` examples, real ones before random ones."""
     if read_batch is not None:
-        real = {n: np.asarray(x, shapes[n].dtype) for n, x in read_batch().items()}
-        for indices in _select_distinct_examples(rng, real):
-            yield {name: array[indices] for name, array in real.items()}
+        real_batch = {
+            name: np.asarray(x, shapes[name].dtype) for name, x in read_batch().items()
+        }
+        for indices in _select_distinct_examples(rng, real_batch):
+            yield {name: array[indices] for name, array in real_batch.items()}
     yield {name: _sample_array(rng, shape) for name, shape in shapes.items()}
-    if read_batch is None:
-        # One array at a time: special values in the inputs may make any loss infinite.
-        integer_keys = [
-            n for n, s in shapes.items() if jnp.issubdtype(s.dtype, jnp.integer)
-        ]
-        for special_key, value in itertools.product(integer_keys, SPECIAL_TARGETS):
-            yield {
-                name: _sample_array(rng, shape, value if name == special_key else 1)
-                for name, shape in shapes.items()
-            }
+    if read_batch is not None:
+        return
+    # One array at a time: special values in the inputs may make any loss infinite.
+    integer_names = [
+        name
+        for name, shape in shapes.items()
+        if jnp.issubdtype(shape.dtype, jnp.integer)
+    ]
+    for special_name, value in itertools.product(integer_names, SPECIAL_TARGETS):
+        yield {
+            name: _sample_array(rng, shape, value if name == special_name else 1)
+            for name, shape in shapes.items()
+        }
 
 
 def _select_distinct_examples(

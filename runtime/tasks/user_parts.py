@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.models import ModuleFactory
 from diamond.runtime.tasks.losses import LossFn
-from diamond.runtime.tasks.metrics import add_metrics
+from diamond.runtime.tasks.metrics import add_user_loss_metrics
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.tracing import inspect_module, trace_init
 from diamond.runtime.tasks.user_loss import ReadBatch, check_user_loss
@@ -82,7 +82,7 @@ class UserParts:
             fp32_train = replace(scheme.train, precision="fp32")
             exact_task = build(replace(scheme, train=fp32_train))
         task = check_user_loss(task, exact_task, scheme, shapes, read_batch)
-        return add_metrics(task, scheme.train, is_user_loss=True)
+        return add_user_loss_metrics(task, scheme.train.metrics)
 
     def describe(self, task: Task) -> dict[str, str]:
         """Summarizes each override, keyed by the scheme setting that it replaces.
@@ -100,7 +100,9 @@ class UserParts:
         if self.optimizer is not None:
             params = trace_init(task.init)
             state = jax.tree.structure(jax.eval_shape(task.optimizer.init, params))
-            fields["train.optimizer"] = f"an optax transformation {_digest(str(state))}"
+            fields["train.optimizer"] = (
+                f"an optax transformation {_hash_text(str(state))}"
+            )
         return fields
 
 
@@ -133,10 +135,10 @@ def describe_module(model: nnx.Module | ModuleFactory) -> str:
         >>> describe_module(make).rpartition(" ")[0]
         'Linear(in_features=2, out_features=3, use_bias=False)'
     """
-    return inspect_module(model, _describe)
+    return inspect_module(model, _describe_instance)
 
 
-def _describe(module: nnx.Module) -> str:
+def _describe_instance(module: nnx.Module) -> str:
     # Public top-level scalars are spelled out to make a mismatch readable. All scalars,
     # array types and submodule classes go into the hash.
     settings, structure = [], []
@@ -150,7 +152,7 @@ def _describe(module: nnx.Module) -> str:
             structure.append(f"{path} {getattr(array, 'shape', ())} {array.dtype}")
         elif isinstance(value, nnx.Module):
             structure.append(f"{path} {type(value).__name__}")
-    digest = _digest("\n".join(structure))
+    digest = _hash_text("\n".join(structure))
     return f"{type(module).__name__}({', '.join(settings)}) {digest}"
 
 
@@ -164,5 +166,5 @@ def _describe_function(function: LossFn) -> str:
     return f"{name}({', '.join(settings)})"
 
 
-def _digest(text: str) -> str:
+def _hash_text(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:8]

@@ -6,7 +6,7 @@ stages and must not share parameters. `embed` and `head` are replicated on every
 so their weights may be tied. The `pipeline_checks` module verifies these conditions.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -102,7 +102,11 @@ def make_stage_parts(
     block_params = trace_init(module.block.init)
 
     def run(
-        part: FunctionalModule, params: Params, variables: Params, batch: Batch, fn: Any
+        part: FunctionalModule,
+        params: Params,
+        variables: Params,
+        batch: Batch,
+        fn: Callable[[Any], Any],
     ) -> tuple[Any, Params]:
         """Returns `fn(part)` in training mode, and the updated variables."""
         params = casts.params(params)
@@ -141,4 +145,4 @@ def make_stage_parts(
 
 def drop_blocks(params: Mapping[str, Any]) -> Params:
     """Returns the parameters of `embed` and `head`."""
-    return {name: part for name, part in params.items() if name != BLOCKS}
+    return {name: tree for name, tree in params.items() if name != BLOCKS}

@@ -38,9 +38,10 @@ from diamond.runtime import devices
 from diamond.runtime.checkpoints.identity import describe_settings
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.data.explain import describe_parties, describe_sites
 from diamond.runtime.data.open import convert_epochs
-from diamond.runtime.data.open_sites import open_scheme_data, sync_site_metadata
-from diamond.runtime.data.sites import SiteDataset, describe_parties, describe_sites
+from diamond.runtime.data.open_scheme import gather_site_metadata, open_scheme_data
+from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.failures import (
     Failure,
     InvalidSchemeError,
@@ -126,7 +127,7 @@ class Session:
         axis = find_site_axis(self.scheme)
         data = self.data
         if axis is not None and isinstance(data, SiteDataset):
-            sections.append(describe_sites(data.counts, axis.name, data.absent))
+            sections.append(describe_sites(data.counts, axis.name, data.absent_sites))
         return "\n\n".join(sections)
 
     @cached_property
@@ -294,7 +295,7 @@ def _load_data(
             data = open_scheme_data(
                 scheme, root, peers.rank, peers.num_processes, note, gather
             )
-    return sync_site_metadata(data, peers.all_gather)
+    return gather_site_metadata(data, peers.all_gather)
 
 
 def _build_task(

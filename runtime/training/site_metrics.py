@@ -60,7 +60,7 @@ def make_evaluate_fn(
     if data.has_all_sites:
         return partial(_evaluate_centrally, engine, data.held_out_by_site())
     # Joint losses and dataset-level scores such as AUC are not sums over sites.
-    has_held_out = any(site.held_out for site in data.counts)
+    has_held_out = any(site.num_held_out for site in data.counts)
     if has_held_out and task.is_joint:
         raise InvalidSchemeError(
             "the loss compares examples across sites, but each site's data is private: "
@@ -119,7 +119,7 @@ def _evaluate_federated(
             return {}
         return program.task.report({name: x / count for name, x in totals.items()})
 
-    counts = [site.held_out for site in data.counts]
+    counts = [site.num_held_out for site in data.counts]
     per_site = [average(sums[site], count) for site, count in enumerate(counts)]
     return Evaluation(average(overall, sum(counts)), per_site)
 

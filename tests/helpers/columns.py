@@ -20,7 +20,7 @@ MODEL = Mlp(width=8, layers=2)
 class Images:
     """What a model of the language is told about its data."""
 
-    classes = CLASSES
+    num_classes = CLASSES
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes of a batch."""

@@ -42,7 +42,7 @@ STRATEGIES = (*ZEROS, Tensor(), *SEQUENCES)
 class Tokens:
     """What a model of the language is told about its data."""
 
-    classes = VOCAB
+    num_classes = VOCAB
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes of a batch."""

@@ -60,7 +60,7 @@ class Drift:
 class Numbers:
     """Batches that are a function of the step."""
 
-    classes = None
+    num_classes = None
     fingerprint = Fingerprint({"data contents": "numbers"})
 
     def __init__(self, held=3):

@@ -26,6 +26,7 @@ Floats = NDArray[np.float32]
 PANDAS_INDEX = "__index_level_"
 # Maximum number of column names in an error message.
 MAX_LISTED_COLUMNS = 12
+LENGTH_MISMATCH = "has vectors of varying length, expected {}"
 
 
 def classify_type(dtype: pa.DataType) -> ColumnKind:
@@ -118,10 +119,10 @@ def find_width(blocks: Sequence[RowBlock], name: str) -> int:
     # Each libsvm part records only the largest index that occurs in that part.
     if any(widths):
         return max(widths)
-    first = blocks[0].read_column(name).drop_null().slice(0, 1).to_pylist()
-    if not first:
+    vectors = blocks[0].read_column(name).drop_null()
+    if not len(vectors):
         raise DataError(f"{blocks[0].file.path}: column `{name}` contains no vectors")
-    vector = first[0]
+    vector = vectors[0].as_py()
     if isinstance(vector, dict):
         # Spark stores `size` only for sparse vectors.
         return int(vector["size"] or len(vector["values"]))
@@ -162,31 +163,35 @@ def read_vectors(column: pa.ChunkedArray, width: int) -> Floats:
     """
     if column.null_count:
         raise ValueError("has a row without a vector")
-    parts = [_densify_vectors(chunk, width) for chunk in column.chunks]
-    return np.concatenate([np.empty((0, width), np.float32), *parts])
+    densify = (
+        _densify_spark_vectors if pa.types.is_struct(column.type) else _stack_lists
+    )
+    matrices = [densify(chunk, width) for chunk in column.chunks]
+    return np.concatenate([np.empty((0, width), np.float32), *matrices])
 
 
-def _densify_vectors(column: pa.Array, width: int) -> Floats:
-    length_mismatch = f"has vectors of varying length, expected {width}"
-    if not pa.types.is_struct(column.type):
-        lengths = pc.list_value_length(column).to_numpy(zero_copy_only=False)
-        if (lengths != width).any():
-            raise ValueError(length_mismatch)
-        return read_numbers(column.flatten()).reshape(-1, width)
+def _stack_lists(column: pa.Array, width: int) -> Floats:
+    lengths = pc.list_value_length(column).to_numpy(zero_copy_only=False)
+    if (lengths != width).any():
+        raise ValueError(LENGTH_MISMATCH.format(width))
+    return read_numbers(column.flatten()).reshape(-1, width)
+
+
+def _densify_spark_vectors(column: pa.Array, width: int) -> Floats:
     # A Spark column may mix sparse (type 0) and dense vectors. Compute a (row,
     # position) pair for every stored value, and scatter all values at once.
     is_sparse = column.field("type").to_numpy(zero_copy_only=False) == 0
     values = column.field("values")
     lengths = pc.list_value_length(values).to_numpy(zero_copy_only=False)
     if (lengths[~is_sparse] != width).any():
-        raise ValueError(length_mismatch)
+        raise ValueError(LENGTH_MISMATCH.format(width))
     rows = np.repeat(np.arange(len(column)), lengths)
     # Dense vectors count 0, 1, 2, ... and sparse vectors use their stored indices.
     positions = np.arange(len(rows)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
     indices = column.field("indices").flatten().to_numpy(zero_copy_only=False)
     positions[np.repeat(is_sparse, lengths)] = indices
-    if len(positions) and positions.max() >= width:
-        raise ValueError(length_mismatch)
+    if (positions >= width).any():
+        raise ValueError(LENGTH_MISMATCH.format(width))
     dense = np.zeros((len(column), width), np.float32)
     dense[rows, positions] = read_numbers(values.flatten())
     return dense

@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.runtime.data.blocks import BlockChecksums
-from diamond.runtime.data.dataset import WEIGHT, Batch, Fingerprint
-from diamond.runtime.data.paths import digest_key
+from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, Batch, Fingerprint
+from diamond.runtime.data.paths import make_digest_key
 from diamond.runtime.data.table.columns import read_numbers, read_strings
 from diamond.runtime.data.table.inputs import InputEncoder
 from diamond.runtime.data.table.layout import ColumnLayout
@@ -113,9 +113,9 @@ class ExampleReader:
 
     Attributes:
         blocks: All row blocks of the table.
-        inputs: Encoder of the input columns.
-        classes: Encoding of the target column.
-        num_held_out: Number of held-out rows in each block.
+        input_encoder: Encoder of the input columns.
+        class_encoding: Encoding of the target column.
+        held_out_counts: Number of held-out rows in each block.
         fingerprint: File digests, block checksums and preprocessing state.
     """
 
@@ -130,66 +130,74 @@ class ExampleReader:
         root: Path,
     ) -> None:
         self.blocks = blocks
-        self.num_held_out = split.counts
-        self.inputs = InputEncoder(term, layout, stats)
+        self.held_out_counts = np.array(split.counts)
+        self.input_encoder = InputEncoder(term, layout, stats)
         self._stats = stats
         self._term = term
         self._layout = layout
         self._split = split
-        self.classes = ClassEncoding()
+        self.class_encoding = ClassEncoding()
         if layout.has_classes:
-            targets = tuple(target for target, _ in stats.targets)
-            self.classes = choose_class_encoding(
+            targets = tuple(target for target, _ in stats.target_counts)
+            self.class_encoding = choose_class_encoding(
                 term.target, targets, loss, stats.num_rows
             )
         self._ignored = loss.ignore if isinstance(loss, CrossEntropy) else None
 
         # A converted text file consists of several parts, each counting its blocks from
         # 0, so blocks are renumbered per original file.
-        counts = Counter[Path]()
+        blocks_per_file = Counter[Path]()
         self._index_in_file = []
         for block in blocks:
-            self._index_in_file.append(counts[block.file.path])
-            counts[block.file.path] += 1
-        self._checksums = {path: BlockChecksums(path, n) for path, n in counts.items()}
+            self._index_in_file.append(blocks_per_file[block.file.path])
+            blocks_per_file[block.file.path] += 1
+        self._checksums = {
+            path: BlockChecksums(path, num_blocks)
+            for path, num_blocks in blocks_per_file.items()
+        }
+        paths = {make_digest_key(path, root): path for path in blocks_per_file}
         self.fingerprint = Fingerprint(
-            {digest_key(path, root): hash_file_ends(path) for path in counts},
-            files={digest_key(p, root): c for p, c in self._checksums.items()},
+            {key: hash_file_ends(path) for key, path in paths.items()},
+            files={key: self._checksums[path] for key, path in paths.items()},
             # Saved with the run for inference, so these keys must not change.
             preprocessing={
                 "layout": layout,
-                "survey": stats._replace(targets=()),
-                "classes": self.classes.values,
+                "survey": stats._replace(target_counts=()),
+                "classes": self.class_encoding.values,
             },
         )
 
     def make_empty_batch(self) -> Batch:
         """Returns a batch of zero rows, with the shapes and dtypes of `read`."""
         batch: Batch = {
-            "x": np.empty((0, self.inputs.width), np.float32),
-            "y": np.empty(0, np.int32 if self.classes.yields_indices else np.float32),
+            "x": np.empty((0, self.input_encoder.width), np.float32),
+            "y": np.empty(
+                0, np.int32 if self.class_encoding.yields_indices else np.float32
+            ),
         }
         if self._term.weight:
-            batch[WEIGHT] = np.empty(0, np.float32)
+            batch[EXAMPLE_WEIGHT] = np.empty(0, np.float32)
         return batch
 
-    def count_classes(self, targets: Iterable[tuple[Any, int]]) -> dict[int, int]:
+    def count_classes(self, target_counts: Iterable[tuple[Any, int]]) -> dict[int, int]:
         """Converts `(target value, count)` pairs to a count per class index.
 
         Returns an empty dict if the targets are probabilities rather than classes.
         """
-        are_binary = all(target in (0, 1) for target, _ in self._stats.targets)
-        if not (self.classes.yields_indices or are_binary):
+        are_binary = all(target in (0, 1) for target, _ in self._stats.target_counts)
+        if not (self.class_encoding.yields_indices or are_binary):
             return {}
-        indices = {value: index for index, value in enumerate(self.classes.values)}
+        indices = {
+            value: index for index, value in enumerate(self.class_encoding.values)
+        }
         return {
             indices[target] if indices else int(target): count
-            for target, count in targets
+            for target, count in target_counts
             if count and target != self._ignored
         }
 
-    def read(self, index: int) -> tuple[Batch, NDArray[np.bool_]]:
-        """Reads and encodes the block `blocks[index]`.
+    def read(self, block_index: int) -> tuple[Batch, NDArray[np.bool_]]:
+        """Reads and encodes one block.
 
         Returns:
             The examples (`x` of shape `[rows, width]`, `y` and optional weights of
@@ -198,23 +206,23 @@ class ExampleReader:
         Raises:
             DataError: If the block is unreadable, has changed or has invalid values.
         """
-        block = self.blocks[index]
+        block = self.blocks[block_index]
         numbers = self._layout.read_numbers(block)
         targets = self._read_targets(block)
         # Checksum the raw values, since imputation and scaling depend on other blocks.
         checksums = self._checksums[block.file.path]
-        checksums.check(self._index_in_file[index], numbers.data, targets.data)
-        inputs = self.inputs.encode(block, numbers)
-        is_held_out = make_held_out_mask(index, block, self._term, self._split)
+        checksums.check(self._index_in_file[block_index], numbers.data, targets.data)
+        inputs = self.input_encoder.encode(block, numbers)
+        is_held_out = make_held_out_mask(block_index, block, self._term, self._split)
         batch: Batch = {"x": inputs, "y": targets}
         if self._term.weight:
             weights = read_weights(block, self._term.weight)
             # Normalize to mean 1, so that the loss remains a plain mean over examples.
-            batch[WEIGHT] = weights / np.float32(self._stats.mean_weight)
+            batch[EXAMPLE_WEIGHT] = weights / np.float32(self._stats.mean_weight)
         return batch, is_held_out
 
     def _read_targets(self, block: RowBlock) -> NDArray[Any]:
-        name, values = self._layout.target, self.classes.values
+        name, values = self._layout.target, self.class_encoding.values
         column = block.read_column(name)
         if column.null_count:
             raise DataError(f"{block.file.path}: target `{name}` has missing values")
@@ -229,4 +237,4 @@ class ExampleReader:
             classes = np.searchsorted(np.array(values, np.float32), numbers)
             # Ignored targets keep their value, so that the loss recognizes them.
             return np.where(numbers == self._ignored, numbers, classes).astype(np.int32)
-        return numbers.astype(np.int32) if self.classes.num_classes else numbers
+        return numbers.astype(np.int32) if self.class_encoding.num_classes else numbers

@@ -38,8 +38,8 @@ class BlockReader(Protocol):
     def block_sizes(self) -> tuple[int, ...]:
         """The number of rows in each block."""
 
-    def read(self, block: int, columns: Sequence[str]) -> pa.Table:
-        """Reads the named columns of the block with index `block`."""
+    def read(self, block_index: int, columns: Sequence[str]) -> pa.Table:
+        """Reads the named columns of one block."""
 
 
 class TextFormat(NamedTuple):
@@ -64,7 +64,7 @@ class InMemoryReader:
         self.schema = table.schema
         self.block_sizes = (table.num_rows,)
 
-    def read(self, block: int, columns: Sequence[str]) -> pa.Table:
+    def read(self, block_index: int, columns: Sequence[str]) -> pa.Table:
         """Selects columns without copying them."""
         return self._table.select(list(columns))
 
@@ -80,12 +80,14 @@ class ParquetReader:
         groups = range(footer.num_row_groups)
         self.block_sizes = tuple(footer.row_group(group).num_rows for group in groups)
 
-    def read(self, block: int, columns: Sequence[str]) -> pa.Table:
+    def read(self, block_index: int, columns: Sequence[str]) -> pa.Table:
         """Reads the named columns of one row group."""
         footer = _read_footer(self._path, self._path.stat().st_mtime_ns)
         with pq.ParquetFile(self._path, metadata=footer) as file:
             # Callers already read several blocks in parallel.
-            return file.read_row_group(block, columns=list(columns), use_threads=False)
+            return file.read_row_group(
+                block_index, columns=list(columns), use_threads=False
+            )
 
 
 @functools.lru_cache(FOOTER_CACHE_SIZE)
@@ -108,13 +110,13 @@ class ArrowReader:
             batches = range(reader.num_record_batches)
             self.block_sizes = tuple(reader.get_batch(i).num_rows for i in batches)
 
-    def read(self, block: int, columns: Sequence[str]) -> pa.Table:
+    def read(self, block_index: int, columns: Sequence[str]) -> pa.Table:
         """Reads the named columns of one record batch."""
         fields = [self.schema.get_field_index(name) for name in columns]
         options = pa.ipc.IpcReadOptions(included_fields=fields, use_threads=False)
         with pa.OSFile(str(self._path)) as file:
             reader = pa.ipc.open_file(file, options=options)
-            return pa.Table.from_batches([reader.get_batch(block)])
+            return pa.Table.from_batches([reader.get_batch(block_index)])
 
 
 def parse_csv(data: bytes) -> pa.Table:

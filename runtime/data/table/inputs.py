@@ -27,7 +27,7 @@ class InputEncoder(NamedTuple):
     Attributes:
         term: Table settings, of which `scale` and `missing` are used here.
         layout: Names and widths of the input columns.
-        stats: Means, deviations and category values of the training table.
+        stats: Means, variances and category values of the training table.
     """
 
     term: Table
@@ -51,9 +51,9 @@ class InputEncoder(NamedTuple):
         """
         self._fill_missing(block, numbers)
         if self.term.scale == "standard":
-            deviations = self.stats.deviations  # 0 for a constant column
+            stddevs = self.stats.stddevs  # 0 for a constant column
             numbers -= np.array(self.stats.means, np.float32)
-            numbers /= np.where(deviations > 0, deviations, 1).astype(np.float32)
+            numbers /= np.where(stddevs > 0, stddevs, 1).astype(np.float32)
         categories = self._read_categories(block)
         # Avoid copying the matrix if there is nothing to append.
         return np.concatenate([numbers, *categories], axis=1) if categories else numbers
@@ -64,15 +64,15 @@ class InputEncoder(NamedTuple):
         if is_finite.all():
             return
         if np.isinf(numbers).any():
-            _, feature = np.argwhere(np.isinf(numbers))[0]
-            name = self.layout.find_column(feature)
+            _, feature_index = np.argwhere(np.isinf(numbers))[0]
+            name = self.layout.find_column(feature_index)
             raise DataError(
                 f"{block.file.path}: column `{name}` contains a value that is not "
                 "finite in fp32"
             )
         if self.term.missing == "refuse":
-            row, feature = np.argwhere(~is_finite)[0]
-            name = self.layout.find_column(feature)
+            row, feature_index = np.argwhere(~is_finite)[0]
+            name = self.layout.find_column(feature_index)
             raise DataError(
                 f"{block.file.path}: column `{name}` has a missing value in row "
                 f"{row:,} of block {block.position:,}: set `missing = mean`, or "
@@ -116,5 +116,6 @@ def read_new_rows(encoder: InputEncoder, blocks: Sequence[RowBlock]) -> Floats:
                 f"{blocks[0].file.path} has no column `{name}`, which the model was "
                 "trained on" + (f": {suggestion}" if suggestion else "")
             )
-    read = encoder.layout.read_numbers
-    return np.concatenate([encoder.encode(block, read(block)) for block in blocks])
+    return np.concatenate(
+        [encoder.encode(block, encoder.layout.read_numbers(block)) for block in blocks]
+    )

@@ -13,11 +13,11 @@ result is an inner join, in the row order of the party that holds the target.
 
 import dataclasses
 import hashlib
+import itertools
 import json
-from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -31,13 +31,14 @@ from diamond.runtime.data.dataset import (
     Fingerprint,
     GatherResults,
     LogFn,
-    log_only_first,
+    merge_dicts,
+    no_log,
 )
 from diamond.runtime.data.paths import (
     CACHE_DIR,
-    digest_key,
     make_cache_dir,
     make_cache_key,
+    make_digest_key,
 )
 from diamond.runtime.data.table.columns import (
     classify_type,
@@ -48,20 +49,58 @@ from diamond.runtime.data.table.columns import (
 )
 from diamond.runtime.data.table.formats import InMemoryReader
 from diamond.runtime.data.table.layout import count_row_bytes
-from diamond.runtime.data.table.open import MAX_IN_MEMORY, scan_blocks
+from diamond.runtime.data.table.open import MAX_IN_MEMORY_BYTES, scan_blocks
 from diamond.runtime.data.table.source import (
     RowBlock,
     TableFile,
     count_rows,
     hash_file_ends,
+    list_paths,
     open_blocks,
 )
 from diamond.runtime.failures import DataError, format_reason
 from diamond.runtime.files import write_atomic
 
+T = TypeVar("T")
 # Bytes per key hash. A million keys collide with a probability of about 1e-17.
 KEY_HASH_BYTES = 12
 MAX_LISTED_KEYS = 5  # skipped keys listed in the log
+
+
+class Parties(NamedTuple):
+    """The parties of a join, as one process sees them.
+
+    Attributes:
+        local: Indices of the parties that this process hosts.
+        num_parties: Total number of parties.
+        gather_results: Runs a function in every process and returns all results.
+    """
+
+    local: Sequence[int]
+    num_parties: int
+    gather_results: GatherResults
+
+    def run_round(
+        self, function: Callable[[int], tuple[T, Any]], error_note: str = ""
+    ) -> tuple[dict[int, T], list[Any]]:
+        """Runs `function(party) -> (private, disclosed)` in each party's process.
+
+        Returns:
+            The private values of the local parties, and what every party disclosed.
+        """
+        private: dict[int, T] = {}
+
+        def run_locally() -> list[tuple[int, Any]]:
+            disclosed: dict[int, Any] = {}
+            for party in self.local:
+                try:
+                    private[party], disclosed[party] = function(party)
+                except (DataError, pa.ArrowException) as error:
+                    raise DataError(f"party {party}{error_note}: {error}") from error
+            return list(disclosed.items())
+
+        gathered = dict(itertools.chain.from_iterable(self.gather_results(run_locally)))
+        return private, [gathered[party] for party in range(self.num_parties)]
 
 
 class PartyFiles(NamedTuple):
@@ -86,6 +125,16 @@ class PartyFiles(NamedTuple):
         )
         return table.take([positions[key_hash] for key_hash in order])
 
+    def join(
+        self, columns: Sequence[str], order: Sequence[str], shared: Mapping[str, Any]
+    ) -> RowBlock:
+        """Like `read`, but appends the `shared` columns and returns one block."""
+        table = self.read(columns, order)
+        for name, values in shared.items():
+            table = table.append_column(name, pa.array(values))
+        file = TableFile(self.blocks[0].file.path, InMemoryReader(table), constants={})
+        return RowBlock(file, position=0, num_rows=len(order), is_held_out=False)
+
 
 class _EncodedParty(NamedTuple):
     """The description of its encoded features that a party sends in round 3."""
@@ -96,28 +145,19 @@ class _EncodedParty(NamedTuple):
 
 
 def join_tables(
-    term: Table,
-    root: Path,
-    seed: int,
-    loss: Loss,
-    parties: Sequence[int],
-    num_parties: int,
-    log: LogFn,
-    gather_results: GatherResults,
+    term: Table, root: Path, seed: int, loss: Loss, parties: Parties, log: LogFn
 ) -> ArrayDataset:
     """Joins the parties' tables into one in-memory dataset.
 
-    Every process must call this, since it communicates through `gather_results`.
+    Every process must call this, since it communicates with the others.
 
     Args:
         term: Table settings, with a `key` and a `{party}` placeholder in `files`.
         root: Base directory for the files and the cache.
         seed: Shuffling seed.
         loss: Training loss, which determines whether targets are classes.
-        parties: Indices of the parties that this process hosts.
-        num_parties: Total number of parties.
+        parties: The local parties, and the connection to the remote ones.
         log: Receives messages about skipped rows and class names.
-        gather_results: Runs a function in every process and returns all results.
 
     Returns:
         A dataset whose `x` has shape `[rows, num_parties * width]`. Each party's
@@ -130,101 +170,87 @@ def join_tables(
     key = term.key
     assert key is not None
 
-    def map_parties(function: Callable[[int], Any], context: str = "") -> list[Any]:
-        """Runs `function` for each party in its process and gathers the results."""
-
-        def map_local() -> list[Any]:
-            results = []
-            for party in parties:
-                try:
-                    results.append([party, function(party)])
-                except (DataError, pa.ArrowException) as error:
-                    raise DataError(f"party {party}{context}: {error}") from error
-            return results
-
-        results = dict(pair for pairs in gather_results(map_local) for pair in pairs)
-        return [results[party] for party in range(num_parties)]
-
     # Round 1: find the keys that all parties have.
-    files: dict[int, PartyFiles] = {}
+    def open_party(party: int) -> tuple[PartyFiles, tuple[list[str], list[str]]]:
+        files = _open_files(root, term.files.replace(PARTY, str(party)), key, log)
+        return files, (list(list_columns(files.blocks)), files.key_hashes)
 
-    def open_party(party: int) -> tuple[list[str], list[str]]:
-        """Returns the party's column names and key hashes."""
-        pattern = term.files.replace(PARTY, str(party))
-        files[party] = _open_files(root, pattern, key, log)
-        return list(list_columns(files[party].blocks)), files[party].key_hashes
-
-    column_names, key_hashes = zip(*map_parties(open_party), strict=True)
+    files, disclosed = parties.run_round(open_party)
+    column_names, key_hashes = zip(*disclosed, strict=True)
     owners = _find_owners(term, column_names)
     common = set(key_hashes[0]).intersection(*key_hashes[1:])
     target_owner = owners[term.target]
     order = [key_hash for key_hash in key_hashes[target_owner] if key_hash in common]
-    _log_skipped_rows(key, order, key_hashes, files, log)
+    if not order:
+        raise DataError(
+            f"no `{key}` is common to all parties: keys are compared as text, so `7` "
+            "and `007` differ"
+        )
+    _log_skipped_rows(key, common, key_hashes, files, log)
 
     # Round 2: the owner of each shared column sends its values for those keys.
-    def share_columns(party: int) -> dict[str, list[Any]]:
+    def share_columns(party: int) -> tuple[None, dict[str, list[Any]]]:
         columns = [name for name, owner in owners.items() if owner == party]
         table = files[party].read(columns, order) if columns else {}
-        return {name: _to_json_values(table[name]) for name in columns}
+        return None, {name: _to_json_values(table[name]) for name in columns}
 
-    shared = dict(ChainMap(*map_parties(share_columns)))
-    logs = log_only_first(log)  # all parties would log the same class names
-    parts: dict[int, ArrayDataset] = {}
+    _, disclosed = parties.run_round(share_columns)
+    shared = merge_dicts(disclosed)
 
     # Round 3: each party encodes its features as if it had an ordinary table.
-    def encode_party(party: int) -> _EncodedParty:
+    def encode_party(party: int) -> tuple[ArrayDataset, _EncodedParty]:
         party_term, columns = _select_party_columns(term, column_names, party, shared)
-        table = files[party].read(columns, order)
-        for name, values in shared.items():
-            table = table.append_column(name, pa.array(values))
-        paths = list(dict.fromkeys(block.file.path for block in files[party].blocks))
-        joined = TableFile(paths[0], InMemoryReader(table), {})
-        rows = [RowBlock(joined, 0, len(order), is_held_out=False)]
-        scan = scan_blocks(rows, party_term, root, seed, loss)
-        _check_size(len(order), scan.layout.numeric_width)
-        part = scan.open(log=next(logs))
-        assert isinstance(part, ArrayDataset)
-        parts[party] = part
-        file_digests = {digest_key(path, root): hash_file_ends(path) for path in paths}
+        block = files[party].join(columns, order, shared)
+        table = scan_blocks([block], party_term, root, loss)
+        _check_size(len(order), table.layout.numeric_width)
+        # All parties would log the same class names.
+        data = table.load(seed, log if party == parties.local[0] else no_log)
+        paths = list_paths(files[party].blocks)
+        file_digests = {
+            make_digest_key(path, root): hash_file_ends(path) for path in paths
+        }
         # Means and categories reveal data, so they must not leave this process.
-        is_private = scan.stats.means or scan.stats.categories
-        may_share = len(parties) == num_parties or not is_private
-        preprocessing = part.fingerprint.preprocessing if may_share else None
-        return _EncodedParty(part.arrays["x"].shape[1], file_digests, preprocessing)
+        is_private = table.stats.means or table.stats.categories
+        may_share = len(parties.local) == parties.num_parties or not is_private
+        preprocessing = data.fingerprint.preprocessing if may_share else None
+        width = data.arrays["x"].shape[1]
+        return data, _EncodedParty(width, file_digests, preprocessing)
 
-    results = map_parties(encode_party, " (rows numbered in target order)")
-    encoded = [_EncodedParty(*fields) for fields in results]  # JSON turns them to lists
+    datasets, disclosed = parties.run_round(
+        encode_party, " (rows numbered in target order)"
+    )
+    encoded = [_EncodedParty(*fields) for fields in disclosed]  # lists after JSON
 
     # Private preprocessing is replaced by a file name. The hash in the name prevents a
     # mix-up with a file from other data or settings.
     file_digests = tuple(party.file_digests for party in encoded)
     identity = repr((dataclasses.replace(term, batch=1), file_digests, order))
     cache_key = make_cache_key(identity.encode())
-    preprocessing: list[Any] = [party.preprocessing for party in encoded]
-    for party in range(num_parties):
-        if preprocessing[party] is None:
-            preprocessing[party] = f"party{party}-{cache_key}.json"
-            if party in parts:
-                _save_preprocessing(parts[party], root, preprocessing[party], log)
-    return _concat_features(parts, encoded, preprocessing)
+    preprocessing = []
+    for party, encoding in enumerate(encoded):
+        file_name = f"party{party}-{cache_key}.json"
+        preprocessing.append(encoding.preprocessing or file_name)
+        if encoding.preprocessing is None and party in datasets:
+            _save_preprocessing(datasets[party], root, file_name, log)
+    return _concat_features(datasets, encoded, preprocessing)
 
 
 def _concat_features(
-    parts: dict[int, ArrayDataset],
+    datasets: dict[int, ArrayDataset],
     encoded: list[_EncodedParty],
     preprocessing: list[Any],
 ) -> ArrayDataset:
     """Places the local parties' features side by side, with zeros for remote ones."""
     # Targets and the held-out split are the same for all parties.
-    first = next(iter(parts.values()))
+    first = next(iter(datasets.values()))
     width = max(party.width for party in encoded)
     inputs = np.zeros((len(first.arrays["x"]), len(encoded), width), np.float32)
-    for party, part in parts.items():
-        inputs[:, party, : encoded[party].width] = np.asarray(part.arrays["x"])
+    for party, data in datasets.items():
+        inputs[:, party, : encoded[party].width] = np.asarray(data.arrays["x"])
     classes = first.fingerprint.preprocessing["classes"]
     fingerprint = Fingerprint(
-        dict(ChainMap(*(party.file_digests for party in encoded))),
-        files={k: v for p in parts.values() for k, v in p.fingerprint.files.items()},
+        merge_dicts(party.file_digests for party in encoded),
+        files=merge_dicts(data.fingerprint.files for data in datasets.values()),
         preprocessing={"parties": preprocessing, "width": width, "classes": classes},
     )
     arrays = {**first.arrays, "x": inputs.reshape(len(inputs), -1)}
@@ -242,10 +268,10 @@ def _save_preprocessing(data: ArrayDataset, root: Path, name: str, log: LogFn) -
 
 
 def _check_size(num_rows: int, num_columns: int) -> None:
-    if num_rows * count_row_bytes(num_columns) > MAX_IN_MEMORY:
+    if num_rows * count_row_bytes(num_columns) > MAX_IN_MEMORY_BYTES:
         raise DataError(
             f"{num_rows:,} rows of {num_columns:,} values are too large to join: the "
-            f"limit is {MAX_IN_MEMORY // 2**20} MiB in fp32"
+            f"limit is {MAX_IN_MEMORY_BYTES // 2**20} MiB in fp32"
         )
 
 
@@ -278,47 +304,45 @@ def _open_files(root: Path, pattern: str, key: str, log: LogFn) -> PartyFiles:
 
 def _describe_row(blocks: Sequence[RowBlock], row: int) -> str:
     """Formats a table-wide row index as a file name and a one-based row number."""
-    block = int(np.searchsorted(np.cumsum(count_rows(blocks)), row, "right"))
-    path = blocks[block].file.path
-    file_start = sum(b.num_rows for b in blocks[:block] if b.file.path != path)
+    block_index = int(np.searchsorted(np.cumsum(count_rows(blocks)), row, "right"))
+    path = blocks[block_index].file.path
+    file_start = sum(
+        block.num_rows for block in blocks[:block_index] if block.file.path != path
+    )
     return f"row {row - file_start + 1:,} of {path}"
 
 
-def _find_owners(term: Table, names: Sequence[Sequence[str]]) -> dict[str, int]:
+def _find_owners(term: Table, column_names: Sequence[Sequence[str]]) -> dict[str, int]:
     """Maps each shared column to its only owner, given each party's column names."""
     owners = {}
     for role, name in list_shared_columns(term).items():
-        match_columns([name], _union_columns(names), role)
-        holders = [party for party, columns in enumerate(names) if name in columns]
-        if len(holders) > 1:
+        match_columns([name], _union_columns(column_names), role)
+        candidates = [
+            party for party, columns in enumerate(column_names) if name in columns
+        ]
+        if len(candidates) > 1:
             raise DataError(
-                f"parties {' and '.join(map(str, holders))} have a column `{name}`, so "
-                f"`{role}` is ambiguous: rename all but one"
+                f"parties {' and '.join(map(str, candidates))} have a column "
+                f"`{name}`, so `{role}` is ambiguous: rename all but one"
             )
-        owners[name] = holders[0]
+        owners[name] = candidates[0]
     return owners
 
 
-def _union_columns(names: Sequence[Sequence[str]]) -> list[str]:
-    return list(dict.fromkeys(name for columns in names for name in columns))
+def _union_columns(column_names: Sequence[Sequence[str]]) -> list[str]:
+    return list(dict.fromkeys(name for columns in column_names for name in columns))
 
 
 def _log_skipped_rows(
     key: str,
-    order: Sequence[str],
+    common: set[str],
     key_hashes: Sequence[Sequence[str]],
     files: Mapping[int, PartyFiles],
     log: LogFn,
 ) -> None:
-    """Logs the rows that the join drops, and raises `DataError` if none remain."""
-    if not order:
-        raise DataError(
-            f"no `{key}` is common to all parties: keys are compared as text, so `7` "
-            "and `007` differ"
-        )
-    common = set(order)
+    """Logs the rows that the join drops, because their key hash is not `common`."""
     for party, party_hashes in enumerate(key_hashes):
-        num_missing = len(party_hashes) - len(order)
+        num_missing = len(party_hashes) - len(common)
         if not num_missing:
             continue
         listing = ""
@@ -335,20 +359,24 @@ def _log_skipped_rows(
 
 
 def _select_party_columns(
-    term: Table, names: Sequence[Sequence[str]], party: int, shared: Mapping[str, Any]
+    term: Table,
+    column_names: Sequence[Sequence[str]],
+    party: int,
+    shared: Mapping[str, Any],
 ) -> tuple[Table, list[str]]:
     """Restricts the settings to one party and lists that party's input columns."""
 
-    def match_local(setting: str) -> tuple[str, ...]:
-        matches = match_columns(getattr(term, setting), _union_columns(names), setting)
-        return tuple(name for name in matches if name in names[party])
+    def match_local(patterns: Sequence[str], setting: str) -> tuple[str, ...]:
+        matches = match_columns(patterns, _union_columns(column_names), setting)
+        return tuple(name for name in matches if name in column_names[party])
 
-    inputs, categories = match_local("inputs"), match_local("categories")
+    inputs = match_local(term.inputs, "inputs")
+    categories = match_local(term.categories, "categories")
     # Test `term.inputs`, not `inputs`: if the patterns match only other parties'
     # columns, this party must not fall back to using all of its columns.
-    selection = {*inputs, *categories} if term.inputs else set(names[party])
-    reserved = {term.key, *shared}
-    columns = [n for n in names[party] if n in selection and n not in reserved]
+    selection = {*inputs, *categories} if term.inputs else set(column_names[party])
+    selection -= {term.key, *shared}
+    columns = [name for name in column_names[party] if name in selection]
     if not columns:
         raise DataError("no input columns; each party needs at least one")
     return dataclasses.replace(term, inputs=inputs, categories=categories), columns

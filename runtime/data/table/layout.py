@@ -15,6 +15,7 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss, has_numeric_targets
 from diamond.dsl.vocabulary.partition import ByColumn
 from diamond.runtime.data.table.columns import (
+    ColumnKind,
     Floats,
     find_width,
     list_columns,
@@ -95,14 +96,37 @@ def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> Colum
         DataError: If a column is missing or has an unsuitable type.
     """
     kinds = list_columns(blocks)
-    target = match_columns([term.target], kinds, "target")[0]
+    target, *_ = match_columns([term.target], kinds, "target")
+    categories = match_columns(term.categories, kinds, "categories")
+    inputs = _choose_numeric_inputs(term, kinds, target, categories)
+    has_classes = isinstance(loss, BinaryCrossEntropy) or not has_numeric_targets(loss)
+    allowed_kinds = {"numbers", "text"} if has_classes else {"numbers"}
+    if not kinds[target].issubset(allowed_kinds):
+        contents = " and ".join(sorted(kinds[target]))
+        raise DataError(f"the target `{target}` contains {contents}, expected numbers")
+    widths = [
+        find_width(blocks, name) if "vectors" in kinds[name] else 0 for name in inputs
+    ]
+    return ColumnLayout(
+        numbers=tuple(inputs),
+        widths=tuple(widths),
+        categories=tuple(categories),
+        target=target,
+        has_classes=has_classes,
+        has_text_target="text" in kinds[target],
+    )
+
+
+def _choose_numeric_inputs(
+    term: Table, kinds: dict[str, set[ColumnKind]], target: str, categories: list[str]
+) -> list[str]:
+    """Returns the names of the input columns that are not one-hot encoded."""
     roles = {"weight": term.weight, "group": term.group, "time": term.time}
     if isinstance(term.partition, ByColumn):
         roles["partition"] = term.partition.name
     for role, name in roles.items():
         if name is not None:
             match_columns([name], kinds, role)  # raises if the column is missing
-    categories = match_columns(term.categories, kinds, "categories")
     # A model would memorize a patient ID or a date, so such columns are inputs only if
     # `inputs` names them explicitly.
     reserved = {target, *roles.values(), *categories}
@@ -125,18 +149,4 @@ def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> Colum
                 f"column `{name}` contains {contents}, expected only numbers: add it "
                 "to `categories`, or list the columns to use in `inputs`"
             )
-
-    has_classes = isinstance(loss, BinaryCrossEntropy) or not has_numeric_targets(loss)
-    allowed_kinds = {"numbers", "text"} if has_classes else {"numbers"}
-    if not kinds[target].issubset(allowed_kinds):
-        contents = " and ".join(sorted(kinds[target]))
-        raise DataError(f"the target `{target}` contains {contents}, expected numbers")
-    widths = [find_width(blocks, n) if "vectors" in kinds[n] else 0 for n in inputs]
-    return ColumnLayout(
-        numbers=tuple(inputs),
-        widths=tuple(widths),
-        categories=tuple(categories),
-        target=target,
-        has_classes=has_classes,
-        has_text_target="text" in kinds[target],
-    )
+    return inputs

@@ -42,12 +42,17 @@ from diamond.runtime.data.table.layout import (
     choose_columns,
     count_row_bytes,
 )
-from diamond.runtime.data.table.source import RowBlock, count_rows, open_blocks
+from diamond.runtime.data.table.source import (
+    RowBlock,
+    count_rows,
+    list_paths,
+    map_in_threads,
+    open_blocks,
+)
 from diamond.runtime.data.table.stats import (
     HeldOutSplit,
     TableStats,
     check_stats,
-    map_blocks,
     merge_stats,
     scan_rows,
 )
@@ -58,7 +63,7 @@ from diamond.runtime.untrusted_json import parse_json
 
 # Tables above this many bytes are streamed. Streaming shuffles differently, so changing
 # the limit would change the data order of existing runs.
-MAX_IN_MEMORY = 128 * 2**20
+MAX_IN_MEMORY_BYTES = 128 * 2**20
 MAX_STATS_BYTES = 256 * 2**20  # size limit for a cached statistics file
 
 
@@ -68,7 +73,6 @@ class ScannedTable(NamedTuple):
     Attributes:
         term: Table settings: files, column roles and batch size.
         root: Directory that file names are relative to.
-        seed: Shuffling seed.
         loss: Training loss, which determines whether targets are classes.
         blocks: Row blocks of all files.
         layout: Input and target columns.
@@ -78,7 +82,6 @@ class ScannedTable(NamedTuple):
 
     term: Table
     root: Path
-    seed: int
     loss: Loss
     blocks: Sequence[RowBlock]
     layout: ColumnLayout
@@ -90,41 +93,51 @@ class ScannedTable(NamedTuple):
         """Whether the table is streamed."""
         return _is_large(self.blocks, self.layout)
 
-    def open(self, stats: TableStats | None = None, log: LogFn = no_log) -> Dataset:
+    def open(self, seed: int, log: LogFn, stats: TableStats | None = None) -> Dataset:
         """Builds the dataset, with `x` as `float32[batch, features]` and scalar `y`.
 
         Args:
+            seed: Shuffling seed.
+            log: Receives the mapping from class index to class name.
             stats: Statistics to preprocess with, e.g. from `merge_sites`. Defaults to
                 this table's statistics.
-            log: Receives the mapping from class index to class name.
 
         Raises:
             DataError: If a column's values do not suit its role.
         """
-        stats = stats or self.stats
-        term, layout = self.term, self.layout
-        check_stats(stats, term, layout)
-        examples = ExampleReader(
-            self.blocks, term, self.loss, layout, self.split, stats, self.root
-        )
-        if examples.classes.values:
-            log(format_classes(examples.classes.values))
-        if self.is_large:
-            # Class counts describe this site only, so they use the local statistics.
-            class_counts = examples.count_classes(self.stats.targets)
-            return StreamedTable(examples, term.batch, self.seed, class_counts)
-        results = map_blocks(examples.read, range(len(self.blocks)))
+        if not self.is_large:
+            return self.load(seed, log, stats)
+        reader = self._make_reader(stats or self.stats, log)
+        # Class counts describe this site only, so they use the local statistics.
+        class_counts = reader.count_classes(self.stats.target_counts)
+        return StreamedTable(reader, self.term.batch, seed, class_counts)
+
+    def load(
+        self, seed: int, log: LogFn, stats: TableStats | None = None
+    ) -> ArrayDataset:
+        """Like `open`, but reads all rows into memory, whatever the table's size."""
+        reader = self._make_reader(stats or self.stats, log)
+        results = map_in_threads(reader.read, range(len(self.blocks)))
         batches, masks = zip(*results, strict=True)
         is_held_out = np.concatenate(masks)
         return ArrayDataset(
             concat_batches(batches),
             train_rows=np.flatnonzero(~is_held_out),
             held_out_rows=np.flatnonzero(is_held_out),
-            batch=term.batch,
-            seed=self.seed,
-            classes=examples.classes.num_classes,
-            fingerprint=examples.fingerprint,
+            batch_size=self.term.batch,
+            seed=seed,
+            num_classes=reader.class_encoding.num_classes,
+            fingerprint=reader.fingerprint,
         )
+
+    def _make_reader(self, stats: TableStats, log: LogFn) -> ExampleReader:
+        check_stats(stats, self.term, self.layout)
+        reader = ExampleReader(
+            self.blocks, self.term, self.loss, self.layout, self.split, stats, self.root
+        )
+        if reader.class_encoding.values:
+            log(format_classes(reader.class_encoding.values))
+        return reader
 
     def to_json(self) -> list[Any]:
         """Returns the layout and statistics in a form to send to other sites."""
@@ -153,13 +166,15 @@ class ScannedTable(NamedTuple):
         Raises:
             DataError: If the column has missing values.
         """
-        columns = [read_strings(block.read_column(name)) for block in self.blocks]
-        for block, column in zip(self.blocks, columns, strict=True):
+        chunks = []
+        for block in self.blocks:
+            column = read_strings(block.read_column(name))
             if column.null_count:
                 raise DataError(
                     f"{block.file.path}: column `{name}` has missing values"
                 )
-        column = pa.chunked_array([chunk for c in columns for chunk in c.chunks])
+            chunks += column.chunks
+        column = pa.chunked_array(chunks)
         values = column.unique().to_pylist()
         # Sort numeric IDs by value, so that "9" precedes "10".
         are_numbers = all(value.isdecimal() for value in values)
@@ -169,14 +184,13 @@ class ScannedTable(NamedTuple):
 
 
 def scan_table(
-    term: Table, root: Path, seed: int, loss: Loss, log: LogFn = no_log
+    term: Table, root: Path, loss: Loss, log: LogFn = no_log
 ) -> ScannedTable:
     """Opens the files of a table and computes its column statistics.
 
     Args:
         term: Table settings: files, column roles and batch size.
         root: Base directory for the files and the cache.
-        seed: Shuffling seed.
         loss: Training loss, which determines whether targets are classes.
         log: Receives messages about slow conversions and scans.
 
@@ -186,18 +200,17 @@ def scan_table(
     blocks = open_blocks(root, term.files, log)
     if isinstance(term.held_out, str):
         held_out = open_blocks(root, term.held_out, log, is_held_out=True)
-        overlap = {b.file.path for b in blocks} & {b.file.path for b in held_out}
+        overlap = set(list_paths(blocks)) & set(list_paths(held_out))
         if overlap:
             raise DataError(f"{min(overlap)} is in both `files` and `held_out`")
         blocks += held_out
-    return scan_blocks(blocks, term, root, seed, loss, log)
+    return scan_blocks(blocks, term, root, loss, log)
 
 
 def scan_blocks(
     blocks: Sequence[RowBlock],
     term: Table,
     root: Path,
-    seed: int,
     loss: Loss,
     log: LogFn = no_log,
 ) -> ScannedTable:
@@ -207,17 +220,16 @@ def scan_blocks(
     layout = choose_columns(blocks, term, loss)
     if not _is_large(blocks, layout):
         split, stats = scan_rows(blocks, term, layout)
-        return ScannedTable(term, root, seed, loss, blocks, layout, split, stats)
+        return ScannedTable(term, root, loss, blocks, layout, split, stats)
 
     # Scanning a large table can take minutes, so the result is cached. The batch size
     # does not affect the result and is excluded from the key.
-    paths = dict.fromkeys(block.file.path for block in blocks)
-    files = [(str(path), *stat_file(path)) for path in paths]
+    file_stats = [(str(path), *stat_file(path)) for path in list_paths(blocks)]
     block_sizes = count_rows(blocks).tolist()
-    identity = repr((replace(term, batch=1), loss, files, block_sizes))
-    name = f"{make_cache_key(identity.encode())}.json"
+    identity = repr((replace(term, batch=1), loss, file_stats, block_sizes))
+    cache_name = f"{make_cache_key(identity.encode())}.json"
     try:
-        cached = parse_json(read_regular(root / CACHE_DIR, name, MAX_STATS_BYTES))
+        cached = parse_json(read_regular(root / CACHE_DIR, cache_name, MAX_STATS_BYTES))
         split_fields, stats_fields = lists_to_tuples(cached)
         split, stats = HeldOutSplit(*split_fields), TableStats(*stats_fields)
     except (OSError, ValueError, TypeError):  # missing or corrupt
@@ -225,13 +237,13 @@ def scan_blocks(
         split, stats = scan_rows(blocks, term, layout)
         text = json.dumps([split, stats])
         with contextlib.suppress(OSError):  # the next start simply scans again
-            write_atomic(make_cache_dir(root), name, text.encode())
-    return ScannedTable(term, root, seed, loss, blocks, layout, split, stats)
+            write_atomic(make_cache_dir(root), cache_name, text.encode())
+    return ScannedTable(term, root, loss, blocks, layout, split, stats)
 
 
 def _is_large(blocks: Sequence[RowBlock], layout: ColumnLayout) -> bool:
     row_bytes = count_row_bytes(layout.numeric_width)
-    return int(count_rows(blocks).sum()) * row_bytes > MAX_IN_MEMORY
+    return int(count_rows(blocks).sum()) * row_bytes > MAX_IN_MEMORY_BYTES
 
 
 def lists_to_tuples(value: Any) -> Any:

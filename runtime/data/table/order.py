@@ -25,21 +25,21 @@ from typing import NamedTuple
 
 import numpy as np
 
-from diamond.runtime.data.sampling import Integers, fast_permutation
+from diamond.runtime.data.sampling import Integers, make_fast_permutation
 
 # Changing any of these constants would change the data order of resumed runs.
 MAX_LANES = 8
 SHUFFLE_BYTES = 160 * 2**20  # memory budget for the interleaved blocks of all lanes
 MAX_INTERLEAVED = 16  # upper bound on W
 # Tags that give each level of shuffling separate random streams.
-EPOCH, BLOCK, TICK = 1, 2, 3
+EPOCH_LEVEL, BLOCK_LEVEL, TICK_LEVEL = 1, 2, 3
 
 
 class Piece(NamedTuple):
     """A range of a block's shuffled rows.
 
     Attributes:
-        position: Index into `LaneEpoch.blocks`.
+        position: Index into `LaneSchedule.blocks`.
         start: First row of the range.
         stop: End of the range, exclusive.
     """
@@ -49,7 +49,7 @@ class Piece(NamedTuple):
     stop: int
 
 
-class LaneEpoch(NamedTuple):
+class LaneSchedule(NamedTuple):
     """The read schedule of one lane for one epoch, with one tick per block.
 
     Attributes:
@@ -64,7 +64,7 @@ class LaneEpoch(NamedTuple):
     bounds: Integers
     tick_ends: Integers
 
-    def pieces(self, tick: int) -> list[Piece]:
+    def list_pieces(self, tick: int) -> list[Piece]:
         """Returns the W pieces of a tick, starting with the newest block."""
         num_blocks, num_bounds = self.bounds.shape
         positions = [(tick - age) % num_blocks for age in range(num_bounds - 1)]
@@ -78,37 +78,40 @@ class BlockOrder:
     """Computes the order of a table's training examples in every epoch.
 
     Args:
-        rows: Number of training examples in each block.
-        batch: Global batch size.
+        rows_per_block: Number of training examples in each block.
+        batch_size: Global batch size.
         seed: Shuffling seed.
-        row_size: Bytes per example, which determines W.
+        row_bytes: Bytes per example, which determines W.
 
     Attributes:
-        batch: Global batch size.
+        batch_size: Global batch size.
         steps_per_epoch: Number of full batches per epoch.
         lane_bounds: `[lanes + 1]`, the row boundaries of the lanes within a batch.
-        lane_epoch: Cached function `(epoch, lane) -> LaneEpoch`.
+        schedule_lane: Cached function `(epoch, lane) -> LaneSchedule`.
 
     Example:
-        >>> order = BlockOrder(np.array([40, 60]), batch=2, seed=0, row_size=4)
+        >>> order = BlockOrder(np.array([40, 60]), batch_size=2, seed=0, row_bytes=4)
         >>> order.steps_per_epoch, order.lane_bounds.tolist()
         (50, [0, 1, 2])
     """
 
-    def __init__(self, rows: Integers, batch: int, seed: int, row_size: int) -> None:
-        self.batch = batch
-        self.steps_per_epoch = int(rows.sum()) // batch
-        num_lanes = min(MAX_LANES, batch)
-        self.lane_bounds = np.arange(num_lanes + 1) * batch // num_lanes
-        self._rows, self._seed = rows, seed
-        self._nonempty_blocks = np.flatnonzero(rows)
-        block_size = int(rows.sum()) * row_size // len(self._nonempty_blocks)
-        num_interleaved = SHUFFLE_BYTES // max(block_size * num_lanes, 1)
+    def __init__(
+        self, rows_per_block: Integers, batch_size: int, seed: int, row_bytes: int
+    ) -> None:
+        num_rows = int(rows_per_block.sum())
+        self.batch_size = batch_size
+        self.steps_per_epoch = num_rows // batch_size
+        num_lanes = min(MAX_LANES, batch_size)
+        self.lane_bounds = np.arange(num_lanes + 1) * batch_size // num_lanes
+        self._rows_per_block, self._seed = rows_per_block, seed
+        self._nonempty_blocks = np.flatnonzero(rows_per_block)
+        block_bytes = num_rows * row_bytes // len(self._nonempty_blocks)
+        num_interleaved = SHUFFLE_BYTES // max(block_bytes * num_lanes, 1)
         self._num_interleaved = min(max(num_interleaved, 1), MAX_INTERLEAVED)
-        self.lane_epoch = functools.lru_cache(4 * num_lanes)(self._find_lane_epoch)
-        self._order_blocks = functools.lru_cache(4)(self._find_block_order)
+        self.schedule_lane = functools.lru_cache(4 * num_lanes)(self._compute_schedule)
+        self._order_blocks = functools.lru_cache(4)(self._compute_block_order)
 
-    def _find_block_order(self, epoch: int) -> Integers:
+    def _compute_block_order(self, epoch: int) -> Integers:
         """Returns an epoch's sequence of non-empty blocks, grouped by lane.
 
         Because files are often sorted by time or class, the shuffle is stratified: the
@@ -117,7 +120,7 @@ class BlockOrder:
         """
         num_blocks, num_lanes = len(self._nonempty_blocks), len(self.lane_bounds) - 1
         num_strata = num_lanes * self._num_interleaved
-        blocks = self._permute(num_blocks, EPOCH, epoch)
+        blocks = self._permute(num_blocks, EPOCH_LEVEL, epoch)
         strata = blocks * num_strata // num_blocks
         # The stable sort groups blocks by stratum and keeps their random order within
         # it. `ranks` then numbers the blocks of each stratum from 0.
@@ -126,44 +129,47 @@ class BlockOrder:
         ranks = np.arange(num_blocks) - np.searchsorted(strata, strata)
         # A stratum rotates through the lanes but keeps its slot among the W interleaved
         # blocks, so each of its blocks starts as the previous one ends.
-        order = self._permute(num_strata, EPOCH, epoch, index=1)
+        order = self._permute(num_strata, EPOCH_LEVEL, epoch, index=1)
         slots, lanes = np.divmod(order[strata], num_lanes)
         lanes = (lanes + ranks) % num_lanes
         return self._nonempty_blocks[blocks[np.lexsort((slots, ranks, lanes))]]
 
-    def _find_lane_epoch(self, epoch: int, lane: int) -> LaneEpoch:
+    def _compute_schedule(self, epoch: int, lane: int) -> LaneSchedule:
         """Computes the read schedule of a lane."""
         blocks = self._order_blocks(epoch)
-        block_ends = np.cumsum(self._rows[blocks])
+        block_ends = np.cumsum(self._rows_per_block[blocks])
         # The lane owns the rows [start, stop) of the concatenated blocks.
         start = int(self.lane_bounds[lane]) * self.steps_per_epoch
         stop = int(self.lane_bounds[lane + 1]) * self.steps_per_epoch
-        first = int(np.searchsorted(block_ends, start, "right"))
-        last = int(np.searchsorted(block_ends, stop, "left"))
-        span = slice(first, last + 1)
-        block_starts = block_ends[span] - self._rows[blocks[span]]
+        first_position = int(np.searchsorted(block_ends, start, "right"))
+        last_position = int(np.searchsorted(block_ends, stop, "left"))
+        span = slice(first_position, last_position + 1)
+        block_starts = block_ends[span] - self._rows_per_block[blocks[span]]
         # The first and last block may be shared with the neighboring lanes.
         first_rows = np.maximum(start - block_starts, 0)
-        counts = np.minimum(stop, block_ends[span]) - block_starts - first_rows
-        num_pieces = min(self._num_interleaved, len(counts))
-        bounds = counts[:, None] * np.arange(num_pieces + 1) // num_pieces
+        row_counts = np.minimum(stop, block_ends[span]) - block_starts - first_rows
+        num_pieces = min(self._num_interleaved, len(row_counts))
+        bounds = row_counts[:, None] * np.arange(num_pieces + 1) // num_pieces
         piece_sizes = np.diff(bounds, axis=1)
         # Piece `age` of block b belongs to tick b + age, cyclically.
         tick_sizes = sum(np.roll(piece_sizes[:, age], age) for age in range(num_pieces))
-        return LaneEpoch(
-            first, blocks[span], first_rows[:, None] + bounds, np.cumsum(tick_sizes)
+        return LaneSchedule(
+            first_position,
+            blocks[span],
+            first_rows[:, None] + bounds,
+            np.cumsum(tick_sizes),
         )
 
-    def shuffle_block(self, epoch: int, block: int, size: int) -> Integers:
+    def shuffle_block(self, epoch: int, block_index: int, size: int) -> Integers:
         """Returns the order of a block's rows in an epoch."""
-        return self._permute(size, BLOCK, epoch, block)
+        return self._permute(size, BLOCK_LEVEL, epoch, block_index)
 
     def shuffle_tick(self, epoch: int, lane: int, tick: int, size: int) -> Integers:
         """Returns the order of a tick's rows."""
-        position = self.lane_epoch(epoch, lane).offset + tick
-        return self._permute(size, TICK, epoch, position * MAX_LANES + lane)
+        position = self.schedule_lane(epoch, lane).offset + tick
+        return self._permute(size, TICK_LEVEL, epoch, position * MAX_LANES + lane)
 
     def _permute(self, size: int, level: int, epoch: int, index: int = 0) -> Integers:
         # The stream ID packs the level (2 bits), epoch (26 bits) and index (36 bits).
         stream = (level << 62) | (epoch % 2**26 << 36) | index
-        return fast_permutation(self._seed, stream, size)
+        return make_fast_permutation(self._seed, stream, size)

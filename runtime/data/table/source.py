@@ -8,13 +8,14 @@ imply, and detects files that change during a run.
 import contextlib
 import datetime
 import hashlib
+import itertools
 import os
 import re
 import urllib.parse
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path, PurePosixPath
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -23,10 +24,21 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.paths import find_files, stat_file
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.data.table.convert import MAX_UNCACHED_BYTES, open_text_blocks
-from diamond.runtime.data.table.formats import FORMATS, BlockReader, TextFormat
+from diamond.runtime.data.table.convert import (
+    MAX_UNCACHED_BYTES,
+    convert_to_arrow,
+    parse_records,
+)
+from diamond.runtime.data.table.formats import (
+    FORMATS,
+    BlockReader,
+    InMemoryReader,
+    TextFormat,
+)
 from diamond.runtime.failures import DataError, as_data_error
 
+T = TypeVar("T")
+R = TypeVar("R")
 READ_ERRORS = (OSError, ValueError, KeyError, MemoryError, pa.ArrowException)
 # Hive-style partitioning: every row in `hospital=3/part-0.parquet` has `hospital` 3.
 PARTITION_DIR = re.compile(r"([^=]+)=(.*)")
@@ -122,25 +134,26 @@ def open_blocks(
     """
     paths = find_table_files(root, pattern)
     # The limit applies to the total size, because parsed text stays in memory.
-    text_paths = [p for p in paths if isinstance(FORMATS[p.suffix], TextFormat)]
+    text_paths = [
+        path for path in paths if isinstance(FORMATS[path.suffix], TextFormat)
+    ]
     is_large = sum(path.stat().st_size for path in text_paths) > MAX_UNCACHED_BYTES
 
     def open_file(path: Path) -> list[TableFile]:
         file_format = FORMATS[path.suffix]
         constants = _parse_partition_columns(path.relative_to(root))
         with as_data_error(f"{path} cannot be read as {path.suffix[1:]}", READ_ERRORS):
-            if isinstance(file_format, TextFormat):
-                parts = open_text_blocks(
-                    path, file_format, root, log, is_large=is_large
-                )
-                opened_stat = None  # the original file is not read again
-            else:
+            if not isinstance(file_format, TextFormat):
                 opened_stat = stat_file(path)
-                parts = [file_format(path)]
-        return [TableFile(path, part, constants, opened_stat) for part in parts]
+                return [TableFile(path, file_format(path), constants, opened_stat)]
+            # A text file is not read again, so later changes to it do not matter.
+            if is_large:
+                readers = convert_to_arrow(path, file_format, root, log)
+                return [TableFile(path, reader, constants) for reader in readers]
+            table = parse_records(path, file_format, path.read_bytes())
+            return [TableFile(path, InMemoryReader(table), constants)]
 
-    with ThreadPoolExecutor() as pool:
-        files = [file for part in pool.map(open_file, paths) for file in part]
+    files = itertools.chain.from_iterable(map_in_threads(open_file, paths))
     return [
         RowBlock(file, position, num_rows, is_held_out)
         for file in files
@@ -159,14 +172,12 @@ def find_table_files(root: Path, pattern: str) -> list[Path]:
         DataError: If there are no files or one has an unsupported extension.
     """
     has_wildcard = any(character in pattern for character in "*?[")
-    is_folder = not has_wildcard and (root / pattern).is_dir()
-    paths = find_files(root, f"{pattern}/**/*" if is_folder else pattern)
-
-    explicit_names = PurePosixPath(pattern).parts
+    is_directory = not has_wildcard and (root / pattern).is_dir()
+    paths = find_files(root, f"{pattern}/**/*" if is_directory else pattern)
 
     def is_hidden(path: Path) -> bool:
-        names = path.relative_to(root).parts
-        return any(n.startswith(("_", ".")) and n not in explicit_names for n in names)
+        names = set(path.relative_to(root).parts) - set(PurePosixPath(pattern).parts)
+        return any(name.startswith(("_", ".")) for name in names)
 
     paths = [path for path in paths if not is_hidden(path)]
     if not paths:
@@ -187,16 +198,16 @@ def hash_file_ends(path: Path) -> str:
     the checksums of the blocks.
     """
     with path.open("rb") as file:
-        size = os.fstat(file.fileno()).st_size
-        digest = hashlib.sha256(f"{size}\0".encode())
+        num_bytes = os.fstat(file.fileno()).st_size
+        digest = hashlib.sha256(f"{num_bytes}\0".encode())
         digest.update(file.read(HASHED_BYTES))
-        file.seek(max(0, size - HASHED_BYTES))
+        file.seek(max(0, num_bytes - HASHED_BYTES))
         digest.update(file.read(HASHED_BYTES))
     return digest.hexdigest()
 
 
 def _parse_partition_columns(path: Path) -> dict[str, pa.Scalar]:
-    matches = (PARTITION_DIR.fullmatch(part) for part in path.parts[:-1])
+    matches = (PARTITION_DIR.fullmatch(name) for name in path.parts[:-1])
     return {match[1]: _parse_value(match[2]) for match in matches if match}
 
 
@@ -219,3 +230,14 @@ def _parse_value(text: str) -> pa.Scalar:
 def count_rows(blocks: Sequence[RowBlock]) -> Integers:
     """Returns the number of rows in each block."""
     return np.array([block.num_rows for block in blocks], np.int64)
+
+
+def list_paths(blocks: Sequence[RowBlock]) -> list[Path]:
+    """Returns the distinct files that the blocks come from, in order."""
+    return list(dict.fromkeys(block.file.path for block in blocks))
+
+
+def map_in_threads(function: Callable[[T], R], values: Iterable[T]) -> Iterator[R]:
+    """Like `map`, but in parallel. It preserves the order."""
+    with ThreadPoolExecutor() as pool:
+        yield from pool.map(function, values)

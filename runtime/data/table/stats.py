@@ -8,9 +8,8 @@ the required columns, and the partial results are combined with `merge_stats`.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -18,7 +17,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.runtime.data.sampling import fast_permutation
+from diamond.runtime.data.sampling import make_fast_permutation
 from diamond.runtime.data.table.columns import (
     ColumnKind,
     hash_values,
@@ -27,10 +26,9 @@ from diamond.runtime.data.table.columns import (
     read_times,
 )
 from diamond.runtime.data.table.layout import ColumnLayout
-from diamond.runtime.data.table.source import RowBlock, count_rows
+from diamond.runtime.data.table.source import RowBlock, count_rows, map_in_threads
 from diamond.runtime.failures import DataError
 
-T = TypeVar("T")
 Mask = NDArray[np.bool_]
 # Longer tables are subsampled when estimating the time threshold of the split.
 MAX_TIMESTAMPS = 10_000_000
@@ -64,30 +62,30 @@ class TableStats(NamedTuple):
         num_train: Number of training rows.
         counts: Number of finite training values of each numeric feature.
         means: Training mean of each numeric feature.
-        squares: Sum of squared deviations from that mean.
+        sum_squares: Sum of squared deviations from that mean.
         categories: Sorted distinct values of each categorical column.
-        targets: Sorted pairs of a target value and its number of training rows.
-        weight: Sum of the example weights of the training rows.
+        target_counts: Sorted pairs of a target value and its number of training rows.
+        total_weight: Sum of the example weights of the training rows.
     """
 
     num_rows: int
     num_train: int
     counts: tuple[float, ...] = ()
     means: tuple[float, ...] = ()
-    squares: tuple[float, ...] = ()
+    sum_squares: tuple[float, ...] = ()
     categories: tuple[tuple[str, ...], ...] = ()
-    targets: tuple[tuple[Any, int], ...] = ()
-    weight: float = 0.0
+    target_counts: tuple[tuple[Any, int], ...] = ()
+    total_weight: float = 0.0
 
     @property
-    def deviations(self) -> NDArray[np.float64]:
+    def stddevs(self) -> NDArray[np.float64]:
         """Population standard deviation of each numeric feature."""
-        return np.asarray(np.sqrt(np.array(self.squares) / np.array(self.counts)))
+        return np.asarray(np.sqrt(np.array(self.sum_squares) / np.array(self.counts)))
 
     @property
     def mean_weight(self) -> float:
         """The mean weight of the training rows."""
-        return self.weight / self.num_train
+        return self.total_weight / self.num_train
 
 
 def split_rows(blocks: Sequence[RowBlock], term: Table) -> HeldOutSplit:
@@ -97,28 +95,34 @@ def split_rows(blocks: Sequence[RowBlock], term: Table) -> HeldOutSplit:
         DataError: If the `group` or `time` column is constant or invalid.
     """
     if isinstance(term.held_out, str):
-        return HeldOutSplit(tuple(b.num_rows if b.is_held_out else 0 for b in blocks))
+        return HeldOutSplit(
+            tuple(block.num_rows if block.is_held_out else 0 for block in blocks)
+        )
     if term.held_out == 0 or not (term.group or term.time):
         # Rounding the cumulative count up holds out at least one row. Rounding to six
         # decimals first keeps floating-point error from adding another.
         ends = np.cumsum(count_rows(blocks)) * term.held_out
         ends = np.ceil(np.round(ends, 6)).astype(np.int64)
         return HeldOutSplit(tuple(np.diff(ends, prepend=0).tolist()))
-    num_rows = int(count_rows(blocks).sum())
-    stride = 1 if term.group else math.ceil(num_rows / MAX_TIMESTAMPS)
-
-    # With `group`, the fraction refers to distinct groups rather than to rows.
-    def read(block: RowBlock) -> NDArray[np.float64]:
-        keys = read_split_keys(block, term)
-        return np.unique(keys) if term.group else keys[::stride]
-
-    keys = np.concatenate(list(map_blocks(read, blocks)))
-    keys = np.unique(keys) if term.group else np.sort(keys)
+    keys = _sort_split_keys(blocks, term)
     if keys[0] == keys[-1]:
         name = term.group or term.time
         raise DataError(f"`{name}` is constant, so it cannot define a held-out split")
     num_held_out = math.ceil(round(len(keys) * term.held_out, 6))
     return HeldOutSplit(threshold=float(keys[-num_held_out]))
+
+
+def _sort_split_keys(blocks: Sequence[RowBlock], term: Table) -> NDArray[np.float64]:
+    """Returns the distinct group hashes, or a sample of the timestamps, in order."""
+    if term.group:
+        # The held-out fraction refers to distinct groups rather than to rows.
+        groups = map_in_threads(
+            lambda block: np.unique(read_split_keys(block, term)), blocks
+        )
+        return np.unique(np.concatenate(list(groups)))
+    stride = math.ceil(int(count_rows(blocks).sum()) / MAX_TIMESTAMPS)
+    times = map_in_threads(lambda block: read_split_keys(block, term)[::stride], blocks)
+    return np.sort(np.concatenate(list(times)))
 
 
 def read_split_keys(block: RowBlock, term: Table) -> NDArray[np.float64]:
@@ -131,15 +135,17 @@ def read_split_keys(block: RowBlock, term: Table) -> NDArray[np.float64]:
 
 
 def make_held_out_mask(
-    index: int, block: RowBlock, term: Table, split: HeldOutSplit
+    block_index: int, block: RowBlock, term: Table, split: HeldOutSplit
 ) -> Mask:
-    """Returns `bool[rows]`, marking the held-out rows of the `index`-th block."""
+    """Returns `bool[rows]`, marking the held-out rows of a block."""
     if split.threshold is not None:
         return read_split_keys(block, term) >= split.threshold
     mask = np.zeros(block.num_rows, bool)
-    count = split.counts[index]
-    if count:
-        mask[fast_permutation(0, index, block.num_rows)[:count]] = True
+    num_held_out = split.counts[block_index]
+    if num_held_out:
+        mask[make_fast_permutation(0, block_index, block.num_rows)[:num_held_out]] = (
+            True
+        )
     return mask
 
 
@@ -171,12 +177,12 @@ def scan_rows(
         return _scan_block(blocks[index], term, layout, is_train, needs_means)
 
     # Merge incrementally, so that per-block statistics need not all stay in memory.
-    held_out_counts: list[int] = []
-    merged: TableStats | None = None
-    for stats in map_blocks(scan, range(len(blocks))):
+    block_stats = map_in_threads(scan, range(len(blocks)))
+    merged = next(block_stats)
+    held_out_counts = [merged.num_rows - merged.num_train]
+    for stats in block_stats:
         held_out_counts.append(stats.num_rows - stats.num_train)
-        merged = stats if merged is None else merge_stats(merged, stats)
-    assert merged is not None, "a table has a block"
+        merged = merge_stats(merged, stats)
     return split._replace(counts=tuple(held_out_counts)), merged
 
 
@@ -188,12 +194,12 @@ def check_stats(stats: TableStats, term: Table, layout: ColumnLayout) -> None:
             training values, or all weights are zero.
     """
     for name, values in zip(layout.categories, stats.categories, strict=True):
-        _check_count(name, len(values), MAX_CATEGORIES)
-    _check_count(layout.target, len(stats.targets), MAX_CLASSES)
+        _check_cardinality(name, len(values), MAX_CATEGORIES)
+    _check_cardinality(layout.target, len(stats.target_counts), MAX_CLASSES)
     if 0 in stats.counts:
         name = layout.find_column(stats.counts.index(0))
         raise DataError(f"column `{name}` has no finite values in the training rows")
-    if term.weight and not stats.weight:
+    if term.weight and not stats.total_weight:
         raise DataError(f"column `{term.weight}` gives all examples weight 0")
 
 
@@ -212,28 +218,28 @@ def _scan_block(
     numbers = np.where(is_finite, numbers, 0)
     means = numbers.sum(axis=0) / np.maximum(counts, 1)
     # Center on the block's mean, since E[x^2] - E[x]^2 suffers from cancellation.
-    squares = (np.where(is_finite, numbers - means, 0) ** 2).sum(axis=0)
+    sum_squares = (np.where(is_finite, numbers - means, 0) ** 2).sum(axis=0)
     categories = [
         _count_values(block, name, "text", MAX_CATEGORIES, is_train)
         for name in layout.categories
     ]
-    targets: dict[Any, int] = {}
+    target_counts: dict[Any, int] = {}
     if layout.has_classes:
         kind: ColumnKind = "text" if layout.has_text_target else "numbers"
-        targets = _count_values(block, layout.target, kind, MAX_CLASSES, is_train)
-    weight = 0.0
+        target_counts = _count_values(block, layout.target, kind, MAX_CLASSES, is_train)
+    total_weight = 0.0
     if term.weight:
         weights = read_weights(block, term.weight)[is_train]
-        weight = float(weights.sum(dtype=np.float64))
+        total_weight = float(weights.sum(dtype=np.float64))
     return TableStats(
         num_rows=block.num_rows,
         num_train=int(is_train.sum()),
         counts=tuple(counts.tolist()),
         means=tuple(means.tolist()),
-        squares=tuple(squares.tolist()),
+        sum_squares=tuple(sum_squares.tolist()),
         categories=tuple(tuple(sorted(values)) for values in categories),
-        targets=tuple(sorted(targets.items())),
-        weight=weight,
+        target_counts=tuple(sorted(target_counts.items())),
+        total_weight=total_weight,
     )
 
 
@@ -243,8 +249,8 @@ def merge_stats(a: TableStats, b: TableStats) -> TableStats:
     Means and variances use the numerically stable pairwise update of Chan et al.
 
     Example:
-        >>> a = TableStats(2, 2, counts=(2,), means=(1.0,), squares=(2.0,))
-        >>> b = TableStats(1, 1, counts=(1,), means=(4.0,), squares=(0.0,))
+        >>> a = TableStats(2, 2, counts=(2,), means=(1.0,), sum_squares=(2.0,))
+        >>> b = TableStats(1, 1, counts=(1,), means=(4.0,), sum_squares=(0.0,))
         >>> merge_stats(a, b).means
         (2.0,)
     """
@@ -253,20 +259,22 @@ def merge_stats(a: TableStats, b: TableStats) -> TableStats:
     fraction_b = counts_b / np.maximum(counts, 1)
     delta = np.subtract(b.means, a.means)
     means = np.array(a.means) + delta * fraction_b
-    squares = np.add(a.squares, b.squares) + delta**2 * counts_a * fraction_b
+    sum_squares = (
+        np.add(a.sum_squares, b.sum_squares) + delta**2 * counts_a * fraction_b
+    )
     # Unlike `+`, `update` keeps the zero counts of classes that are only held out.
-    targets = Counter(dict(a.targets))
-    targets.update(dict(b.targets))
+    target_counts = Counter(dict(a.target_counts))
+    target_counts.update(dict(b.target_counts))
     categories = zip(a.categories, b.categories, strict=True)
     return TableStats(
         num_rows=a.num_rows + b.num_rows,
         num_train=a.num_train + b.num_train,
         counts=tuple(counts.tolist()),
         means=tuple(means.tolist()),
-        squares=tuple(squares.tolist()),
+        sum_squares=tuple(sum_squares.tolist()),
         categories=tuple(tuple(sorted({*x, *y})) for x, y in categories),
-        targets=tuple(sorted(targets.items())),
-        weight=a.weight + b.weight,
+        target_counts=tuple(sorted(target_counts.items())),
+        total_weight=a.total_weight + b.total_weight,
     )
 
 
@@ -290,25 +298,19 @@ def _count_values(
     with block.wrap_errors(name):
         column = block.read_column(name)
         column = read_strings(column) if kind == "text" else column
-        values = dict.fromkeys(pc.unique(column).drop_null().to_pylist(), 0)
-        _check_count(name, len(values), limit)
+        counts = dict.fromkeys(pc.unique(column).drop_null().to_pylist(), 0)
+        _check_cardinality(name, len(counts), limit)
         for pair in pc.value_counts(column.filter(pa.array(is_train)).drop_null()):
-            values[pair["values"].as_py()] = pair["counts"].as_py()
+            counts[pair["values"].as_py()] = pair["counts"].as_py()
     if kind == "numbers":
-        return {float(value): count for value, count in values.items()}
-    return values
+        return {float(value): count for value, count in counts.items()}
+    return counts
 
 
-def _check_count(name: str, num_values: int, limit: int) -> None:
+def _check_cardinality(name: str, num_values: int, limit: int) -> None:
     if num_values > limit:
         raise DataError(
             f"column `{name}` has more than {limit:,} distinct values, too many for "
             "categories or classes: list numeric features in `inputs`, and use "
             "`mean_squared_error` for a numeric target"
         )
-
-
-def map_blocks(read: Callable[[Any], T], blocks: Sequence[Any]) -> Iterator[T]:
-    """Maps `read` over blocks (or block indices) in threads, preserving the order."""
-    with ThreadPoolExecutor() as pool:
-        yield from pool.map(read, blocks)

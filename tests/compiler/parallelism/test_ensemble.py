@@ -136,7 +136,7 @@ def test_what_a_model_notes_of_itself_is_the_members_mean() -> None:
 class _Numbers(Images):
     """Targets that are numbers."""
 
-    classes = None
+    num_classes = None
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         shapes = super().example_shapes()

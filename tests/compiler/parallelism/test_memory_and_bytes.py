@@ -133,7 +133,7 @@ def test_gradients_are_summed_over_tokens_in_shards() -> None:
 class _Long:
     """Rows of many tokens."""
 
-    classes = 16
+    num_classes = 16
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         shape = jax.ShapeDtypeStruct((2, 256), np.int32)

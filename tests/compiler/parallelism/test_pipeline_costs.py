@@ -28,7 +28,7 @@ SMALL = Transformer(layers=2, width=WIDTH, heads=2, context=CONTEXT, expansion=2
 class _Rows:
     """Data of so many microbatches of two rows."""
 
-    classes = 16
+    num_classes = 16
 
     def __init__(self, microbatches: int) -> None:
         self.shape = (ROWS * microbatches, CONTEXT)

@@ -14,7 +14,7 @@ from diamond.runtime.failures import SetupError
 
 def opened(folder, *blocks):
     """Returns a file in blocks of a byte, some of which were read."""
-    file = BlockFile(folder / "a", size=1)
+    file = BlockFile(folder / "a", block_bytes=1)
     for block in blocks:
         file.read(block)
     return file

@@ -31,7 +31,7 @@ def test_rows_stay_together(tmp_path: Path) -> None:
         rows = batch["x"][:, 0] / 3
         np.testing.assert_array_equal(rows % 4, batch["y"])
     assert len(data.held_out()["y"]) == 2
-    assert data.classes == 4
+    assert data.num_classes == 4
 
 
 def test_large_inputs_are_told(tmp_path: Path) -> None:
@@ -69,7 +69,7 @@ def test_two_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, whole: int) 
     assert not isinstance(data.arrays["x"], np.memmap)
     batch = data.batch_at(0)
     np.testing.assert_array_equal(batch["x"][:, :2], batch["y"])
-    assert data.classes is None
+    assert data.num_classes is None
 
 
 def test_a_small_file_that_is_cut_short_is_in_memory(tmp_path: Path) -> None:
@@ -86,11 +86,11 @@ def test_classes_of_a_large_file_are_counted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0)
-    monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_SIZE", 32)
+    monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_BYTES", 32)
     np.save(tmp_path / "x.npy", X)
     np.save(tmp_path / "y.npy", Y)
     term = Arrays(file="x.npy", targets="y.npy", batch=5)
-    assert open_arrays(term, tmp_path, seed=0).classes == 4
+    assert open_arrays(term, tmp_path, seed=0).num_classes == 4
     np.save(tmp_path / "y.npy", Y - 1)
     with pytest.raises(DataError, match="range from -1 to 2"):
         open_arrays(term, tmp_path, seed=0)
@@ -110,7 +110,7 @@ def test_columns_of_a_large_file_are_rows_all_the_same(
 def test_tokens_count_inputs_too(tmp_path: Path) -> None:
     x = np.arange(60).reshape(6, 10)
     term = saved(tmp_path, x=x, y=np.zeros_like(x))
-    assert open_arrays(term, tmp_path, seed=0).classes == 60
+    assert open_arrays(term, tmp_path, seed=0).num_classes == 60
 
 
 def test_digests_are_of_the_files(tmp_path: Path) -> None:

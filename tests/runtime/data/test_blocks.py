@@ -16,8 +16,8 @@ X = np.random.default_rng(0).normal(size=(100, 3))
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Has blocks of 10 rows of `X`, of which 2 are kept."""
-    monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_SIZE", 250)
-    monkeypatch.setattr("diamond.runtime.data.blocks.CACHE_SIZE", 500)
+    monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_BYTES", 250)
+    monkeypatch.setattr("diamond.runtime.data.blocks.CACHE_BYTES", 500)
 
 
 def rows_of(path: Path, array: np.ndarray = X) -> BlockRows:  # type: ignore[type-arg]
@@ -43,7 +43,7 @@ def test_rows_are_those_of_the_file(
     assert (rows.shape, rows.dtype, len(rows)) == (shape, dtype, shape[0])
     wanted = np.random.default_rng(1).integers(0, shape[0], 50)
     np.testing.assert_array_equal(rows[wanted], array[wanted])
-    np.testing.assert_array_equal(np.concatenate(list(rows.blocks())), array)
+    np.testing.assert_array_equal(np.concatenate(list(rows.read_blocks())), array)
 
 
 def test_more_may_follow_the_array(tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ def test_more_may_follow_the_array(tmp_path: Path) -> None:
     with (tmp_path / "x.npy").open("ab") as file:
         file.write(b"abc")
     rows = BlockRows(tmp_path / "x.npy", np.load(tmp_path / "x.npy", mmap_mode="r"))
-    np.testing.assert_array_equal(np.concatenate(list(rows.blocks())), X[:15])
+    np.testing.assert_array_equal(np.concatenate(list(rows.read_blocks())), X[:15])
 
 
 def test_a_block_that_changes_is_found_by_its_place(tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ def test_a_file_that_is_replaced_is_still_read(tmp_path: Path) -> None:
 
 def test_probes_are_spread_over_the_file(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(bytes(range(200)))
-    file = BlockFile(tmp_path / "a", start=10, size=5)
+    file = BlockFile(tmp_path / "a", start=10, block_bytes=5)
     places = list(file.probe())
     assert (places[0], places[-1], len(places)) == (10, 195, 8)
     assert np.count_nonzero(file.checksums) == 8
@@ -115,6 +115,6 @@ def test_probes_are_spread_over_the_file(tmp_path: Path) -> None:
 
 def test_a_file_of_another_size_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(bytes(20))
-    file = BlockFile(tmp_path / "a", size=5)
+    file = BlockFile(tmp_path / "a", block_bytes=5)
     with pytest.raises(DataError, match="has changed size"):
         file.expect(np.zeros(5, np.uint32))

@@ -34,7 +34,7 @@ def test_shapes_are_those_of_a_batch() -> None:
     assert {k: (v.shape, v.dtype) for k, v in batch.items()} == {
         k: (v.shape, v.dtype) for k, v in shapes.items()
     }
-    assert data.classes == 10
+    assert data.num_classes == 10
 
 
 def test_an_epoch_sees_each_digit_once_and_none_held_out() -> None:

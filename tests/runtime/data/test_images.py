@@ -33,7 +33,7 @@ def test_a_folder_is_a_class(root: Path) -> None:
     assert batch["x"].dtype == data.example_shapes()["x"].dtype == np.float32
     numbers = np.round((batch["x"][:, 0, 0, 0] * 255 - 50) / 10)
     np.testing.assert_array_equal(numbers % 2, batch["y"])
-    assert data.classes == 2
+    assert data.num_classes == 2
 
 
 def test_other_files_are_left_out(root: Path) -> None:

@@ -11,7 +11,7 @@ from diamond.dsl.vocabulary import Arrays, Digits, Dirichlet, Even, Labels
 from diamond.runtime.data import DataError
 from diamond.runtime.data.arrays import open_arrays
 from diamond.runtime.data.digits import open_digits
-from diamond.runtime.data.partition import FRACTIONS, partition_dataset
+from diamond.runtime.data.partition import partition_dataset, propose_fractions
 
 PINNED = [[0.07640379, 0.51173034, 0.41186587], [0.09886287, 0.49502983, 0.4061073]]
 PARTITIONS = (Even(), Labels(classes=2), Dirichlet(alpha=0.1), Dirichlet(alpha=10.0))
@@ -26,7 +26,9 @@ def divide(partition, sites=8, batch=64):
 def test_every_example_lies_at_one_site(partition):
     whole = open_digits(Digits(), 0)
     for name in ("train_rows", "held_out_rows"):
-        rows = np.concatenate([getattr(part, name) for part in divide(partition).parts])
+        rows = np.concatenate(
+            [getattr(part, name) for part in divide(partition).datasets.values()]
+        )
         assert sorted(rows) == getattr(whole, name).tolist()
 
 
@@ -35,7 +37,7 @@ def test_a_stretch_of_each_batch_is_of_one_site(partition):
     data = divide(partition)
     for step in (0, 1, 30):
         batch = data.batch_at(step)["x"].reshape(8, 8, 64)
-        for part, stretch in zip(data.parts, batch, strict=True):
+        for part, stretch in zip(data.datasets.values(), batch, strict=True):
             own = {image.tobytes() for image in part.arrays["x"][part.train_rows]}
             assert {image.tobytes() for image in stretch} <= own
 
@@ -50,7 +52,7 @@ def test_some_rows_are_those_of_the_batch(start, stop, step):
 
 def test_a_site_sees_all_its_examples_in_an_epoch():
     data = divide(Even(), sites=2, batch=2)
-    part, steps = data.parts[0], range(data.counts[0].train)
+    part, steps = data.datasets[0], range(data.counts[0].num_train)
     drawn = [data.batch_at(step, slice(0, 1))["x"][0] for step in steps]
     own = part.arrays["x"][part.train_rows]
     assert sorted(map(bytes, drawn)) == sorted(map(bytes, own))
@@ -59,14 +61,14 @@ def test_a_site_sees_all_its_examples_in_an_epoch():
 def test_sites_have_as_many_classes_as_they_should():
     for classes in (2, 3, 10):
         data = divide(Labels(classes=classes))
-        assert [len(site.classes) for site in data.counts] == [classes] * 8
-        assert sum(site.train for site in data.counts) == 1438
+        assert [len(site.by_class) for site in data.counts] == [classes] * 8
+        assert sum(site.num_train for site in data.counts) == 1438
 
 
 def test_a_smaller_alpha_makes_sites_less_equal():
     def largest_share(alpha):
         sites = divide(Dirichlet(alpha=alpha)).counts
-        return np.mean([max(site.classes.values()) / site.train for site in sites])
+        return np.mean([max(site.by_class.values()) / site.num_train for site in sites])
 
     assert largest_share(0.05) > 0.6 > largest_share(1.0) > 0.2 > largest_share(1000.0)
 
@@ -75,13 +77,13 @@ def test_held_out_examples_are_of_the_classes_of_their_site():
     data = divide(Labels(classes=2))
     labels = data.held_out()["y"]
     for rows, site in zip(data.held_out_by_site(), data.counts, strict=True):
-        assert len(rows) == site.held_out
-        assert set(labels[rows].tolist()) == set(site.classes)
+        assert len(rows) == site.num_held_out
+        assert set(labels[rows].tolist()) == set(site.by_class)
 
 
 def test_the_shares_are_pinned():
     # A run that is resumed with another version of NumPy finds the same sites.
-    shares = FRACTIONS[Dirichlet](Dirichlet(alpha=0.5, seed=1), 2, 3, 0)
+    shares = next(propose_fractions(Dirichlet(alpha=0.5, seed=1), 2, 3))
     np.testing.assert_allclose(shares, PINNED, atol=1e-8)
 
 
@@ -91,12 +93,12 @@ def test_one_hot_classes_and_numbers(tmp_path):
     np.savez(tmp_path / "a.npz", **arrays)
     data = open_arrays(Arrays("a.npz", 8), tmp_path, 0)
     sites = partition_dataset(data, Labels(1), 4).counts
-    assert [len(site.classes) for site in sites] == [1] * 4
+    assert [len(site.by_class) for site in sites] == [1] * 4
     numbers = open_arrays(Arrays("a.npz", 8, targets="z"), tmp_path, 0)
     with pytest.raises(DataError, match="use `partition = even`"):
         partition_dataset(numbers, Labels(1), 4)
     sites = partition_dataset(numbers, Even(), 4).counts
-    assert [(site.train, site.classes) for site in sites] == [(9, {})] * 4
+    assert [(site.num_train, site.by_class) for site in sites] == [(9, {})] * 4
 
 
 @pytest.mark.parametrize(

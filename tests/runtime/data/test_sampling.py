@@ -6,17 +6,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from diamond.runtime.data.sampling import (
-    permutation,
-    random_bits,
+    draw_bits,
+    make_permutation,
     sample_indices,
     split_held_out,
 )
 
 
 def test_the_stream_is_pinned() -> None:
-    assert permutation(0, 0, 8).tolist() == [0, 2, 1, 5, 4, 3, 6, 7]
+    assert make_permutation(0, 0, 8).tolist() == [0, 2, 1, 5, 4, 3, 6, 7]
     bits = [5705853004827290377, 6584680345644299050]
-    assert random_bits(1, 2, 2).tolist() == bits
+    assert draw_bits(1, 2, 2).tolist() == bits
 
 
 @given(st.integers(1, 20), st.integers(0, 60), st.integers(1, 50))
@@ -32,7 +32,7 @@ def test_an_epoch_has_each_place_once(size: int, seed: int, epoch: int) -> None:
 
 
 def test_epochs_and_seeds_differ() -> None:
-    orders = [permutation(seed, epoch, 50) for seed in (0, 1) for epoch in (0, 1)]
+    orders = [make_permutation(seed, epoch, 50) for seed in (0, 1) for epoch in (0, 1)]
     for i, one in enumerate(orders):
         for other in orders[:i]:
             assert (one != other).any()
@@ -40,7 +40,7 @@ def test_epochs_and_seeds_differ() -> None:
 
 def test_an_order_cannot_be_changed_by_its_reader() -> None:
     with pytest.raises(ValueError, match="read-only"):
-        permutation(0, 0, 5)[0] = 1
+        make_permutation(0, 0, 5)[0] = 1
 
 
 @given(st.integers(0, 200), st.floats(0, 0.9))

@@ -9,7 +9,7 @@ import pytest
 from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data import DataError
 from diamond.runtime.data.text import (
-    CHUNK_SIZE,
+    CHUNK_TOKENS,
     DEFAULT_CORPUS_BYTES,
     MIN_CHUNKS,
     open_text,
@@ -44,9 +44,9 @@ def test_all_places_are_drawn(tmp_path: Path) -> None:
 
 
 def test_held_out_text_is_not_trained_on(tmp_path: Path) -> None:
-    corpus(tmp_path, 10 * CHUNK_SIZE)
+    corpus(tmp_path, 10 * CHUNK_TOKENS)
     data = open_text(Text(files="*.txt", held_out=0.1), tmp_path, 0, context=64)
-    chunk = 10 * CHUNK_SIZE // MIN_CHUNKS
+    chunk = 10 * CHUNK_TOKENS // MIN_CHUNKS
     assert (len(data.train_text), len(data.held_out_text)) == (58 * chunk, 6 * chunk)
     held, trained = data.held_out_text.tobytes(), data.train_text.tobytes()
     pieces = {held[i : i + 64] for i in range(0, len(held), 64)}
@@ -57,7 +57,7 @@ def test_held_out_text_is_not_trained_on(tmp_path: Path) -> None:
     assert len(starts) == len(windows)
 
 
-@pytest.mark.parametrize("size", [258, 300, 5_000, 50_000, 20 * CHUNK_SIZE + 7])
+@pytest.mark.parametrize("size", [258, 300, 5_000, 50_000, 20 * CHUNK_TOKENS + 7])
 def test_a_share_of_a_small_text_is_held_out(tmp_path: Path, size: int) -> None:
     text = np.random.default_rng(0).integers(0, 256, size, np.uint8)
     text.tofile(tmp_path / "t.txt")

@@ -36,11 +36,15 @@ def opened(root: Path, term: Text = TERM) -> Any:
 def test_documents_are_encoded_and_separated(root: Path) -> None:
     data = opened(root)
     assert data.train_text.tolist() == [2, 3, 4, 0, *[5, 5, 2, 1, 3, 4] * 3, 0]
-    assert (data.classes, data.separator, data.train_text.dtype) == (6, 0, np.uint16)
+    assert (data.num_classes, data.separator, data.train_text.dtype) == (
+        6,
+        0,
+        np.uint16,
+    )
 
 
 def test_text_is_encoded_once(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("diamond.runtime.data.tokens.PART_SIZE", 13)
+    monkeypatch.setattr("diamond.runtime.data.tokens.PART_BYTES", 13)
     first = opened(root).train_text.tolist()
     parts = {part: part.stat().st_mtime_ns for part in root.glob(".diamond/*.npy")}
     assert len(parts) == 4
@@ -84,7 +88,7 @@ def test_a_tokenizer_that_truncates_and_pads_loses_nothing(root: Path) -> None:
     assert opened(root).train_text.tolist() == whole
 
 
-@pytest.mark.parametrize("size", ["PART_SIZE", "PIECE_SIZE"])
+@pytest.mark.parametrize("size", ["PART_BYTES", "PIECE_BYTES"])
 def test_no_character_is_cut_in_two(
     root: Path, monkeypatch: pytest.MonkeyPatch, size: str
 ) -> None:

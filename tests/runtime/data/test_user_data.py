@@ -42,9 +42,9 @@ def test_a_function_keeps_to_the_shapes_of_its_first_batch() -> None:
 
 def test_models_of_the_language_learn_how_many_classes_there_are() -> None:
     labels = {"x": np.zeros((6, 2)), "y": np.arange(6) % 3}
-    assert diamond.dataset(labels, batch=2).classes == 3
-    assert diamond.dataset({**labels, "y": np.ones(6)}, batch=2).classes is None
-    assert diamond.dataset(lambda step: labels, classes=5).classes == 5
+    assert diamond.dataset(labels, batch=2).num_classes == 3
+    assert diamond.dataset({**labels, "y": np.ones(6)}, batch=2).num_classes is None
+    assert diamond.dataset(lambda step: labels, classes=5).num_classes == 5
     scheme = diamond.Scheme("own", diamond.Mlp(width=4, layers=1))
     with pytest.raises(InvalidSchemeError, match="pass `classes`"):
         diamond.run(scheme, "unused", data=diamond.dataset(lambda step: labels))

@@ -52,7 +52,7 @@ def test_classes_mean_the_same_in_every_form(targets: Any, tmp_path: Path) -> No
     measured = []
     for y in (CLASSES, targets):
         scheme, data = opened(tmp_path, x=X, y=y)
-        assert data.classes == 3
+        assert data.num_classes == 3
         task = make_task(scheme, data)
         params = task.init(jax.random.key(0))
         measured.append(task.measure(params, data.batch_at(0)))
@@ -100,7 +100,7 @@ def test_targets_that_are_left_out_are_no_classes(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"cross_entropy\(ignore = -100\)"):
         opened(tmp_path, x=X, y=y)
     scheme, data = opened(tmp_path, CrossEntropy("balanced", ignore=-100), x=X, y=y)
-    assert data.classes == 3
+    assert data.num_classes == 3
     weights = balance_classes(scheme.train, data).loss.weights
     rows = y[data.train_rows]
     sums = [weights[label] * np.sum(rows == label) for label in range(3)]
@@ -125,7 +125,7 @@ def test_balanced_weights_are_those_of_scikit_learn(tmp_path: Path) -> None:
 def test_numbers_may_be_whole(tmp_path: Path) -> None:
     np.savez(tmp_path / "data.npz", x=X, y=-np.floor(X[:, 0]) * 100)
     term = Arrays(file="data.npz", batch=8)
-    assert open_data(term, tmp_path).classes is None
+    assert open_data(term, tmp_path).num_classes is None
 
 
 @pytest.mark.parametrize(("x", "y"), [(X, X[:, 0]), (BITS, BITS)], ids=["real", "bits"])

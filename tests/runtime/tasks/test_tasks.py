@@ -205,7 +205,7 @@ def test_what_does_not_fit_is_refused(scheme: Scheme, message: str) -> None:
 
 def test_real_targets_have_no_cross_entropy() -> None:
     class Real:
-        classes = None
+        num_classes = None
 
         def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
             x = jax.ShapeDtypeStruct((4, 3), np.dtype(np.float32))

@@ -20,8 +20,8 @@ ROWS, WIDTH = 400, 4
 def small(monkeypatch):
     """Has every file count as large, in blocks of ten rows, of which one is kept."""
     monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0)
-    monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_SIZE", 10 * 4 * WIDTH)
-    monkeypatch.setattr("diamond.runtime.data.blocks.CACHE_SIZE", 0)
+    monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_BYTES", 10 * 4 * WIDTH)
+    monkeypatch.setattr("diamond.runtime.data.blocks.CACHE_BYTES", 0)
 
 
 @pytest.fixture

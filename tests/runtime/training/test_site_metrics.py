@@ -37,8 +37,8 @@ class Peers:
 
 def of_process(data, here):
     """Returns the data as a process sees it that has some of the sites."""
-    parts = [part if site in here else None for site, part in enumerate(data.parts)]
-    return dataclasses.replace(data, parts=tuple(parts))
+    datasets = {site: data.datasets[site] for site in sorted(here)}
+    return dataclasses.replace(data, datasets=datasets)
 
 
 def test_sites_evaluated_apart():

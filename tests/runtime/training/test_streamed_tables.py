@@ -70,7 +70,7 @@ def trained(root: Path, steps: int, out: str = "run") -> bytes:
 
 @pytest.fixture
 def large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY", 0)
+    monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY_BYTES", 0)
 
 
 def test_a_run_goes_on_with_the_same_examples(root: Path, large: None) -> None:
@@ -94,7 +94,7 @@ def test_a_number_that_changes_is_found_where_it_is_read(
 def run_command(root: Path, out: str) -> None:
     """Runs `line.diamond` as the command does, but every table is large."""
     os.chdir(root)
-    table.MAX_IN_MEMORY = 0
+    table.MAX_IN_MEMORY_BYTES = 0
     sys.argv = ["diamondc", "run", "line.diamond", "--out", out]
     main()
 

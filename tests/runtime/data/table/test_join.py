@@ -13,7 +13,7 @@ import diamond
 from diamond.dsl.vocabulary import Features, Mlp, Parallel, Scheme, Table, Train
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.data import DataError
-from diamond.runtime.data.open_sites import open_scheme_data
+from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.processes.peers import CoordinatedPeers, gather_results
@@ -206,7 +206,7 @@ def test_a_missing_number_is_found_among_the_joined_rows(root: Path) -> None:
 def test_a_large_table_is_not_joined(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("diamond.runtime.data.table.join.MAX_IN_MEMORY", 100)
+    monkeypatch.setattr("diamond.runtime.data.table.join.MAX_IN_MEMORY_BYTES", 100)
     with pytest.raises(DataError, match=r"party 1: 50 rows of .* too large to join"):
         diamond.open_data(scheme_of(TERM), root)
 

@@ -75,7 +75,7 @@ def test_all_formats_give_the_same_examples(tmp_path: Path, suffix: str) -> None
     x, y = all_rows(data)
     np.testing.assert_array_equal(x, np.stack([COLUMNS["x1"], COLUMNS["x2"]], 1))
     np.testing.assert_array_equal(y, COLUMNS["label"])
-    assert (x.dtype, y.dtype, data.classes) == (np.float32, np.int32, 4)
+    assert (x.dtype, y.dtype, data.num_classes) == (np.float32, np.int32, 4)
     assert len(data.held_out()["y"]) == 4
 
 
@@ -163,7 +163,7 @@ def test_targets(
     write(tmp_path / "t.parquet", {"x1": [1.0, 2.0, 3.0], "label": targets})
     data = opened(tmp_path, replace(TERM, batch=1), loss)
     assert all_rows(data)[1].tolist() == expected
-    assert data.classes == classes
+    assert data.num_classes == classes
 
 
 def test_whole_groups_are_held_out(tmp_path: Path) -> None:

@@ -13,10 +13,10 @@ ROWS = np.array([50, 0, 70, 31, 64, 58, 90, 12, 77, 49])
 
 def read(order: BlockOrder, epoch: int, lane: int) -> list[tuple[int, int]]:
     """Returns the (block, row) of all examples of a lane, in their order."""
-    part, examples = order.lane_epoch(epoch, lane), []
+    part, examples = order.schedule_lane(epoch, lane), []
     for tick in range(len(part.tick_ends)):
         rows = []
-        for piece in part.pieces(tick):
+        for piece in part.list_pieces(tick):
             block = int(part.blocks[piece.position])
             shuffled = order.shuffle_block(epoch, block, int(ROWS[block]))
             rows += [(block, int(r)) for r in shuffled[piece.start : piece.stop]]
@@ -30,7 +30,7 @@ def test_an_epoch_has_each_example_once(
     batch: int, window: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(order_module, "SHUFFLE_BYTES", window)
-    order = BlockOrder(ROWS, batch, seed=1, row_size=4)
+    order = BlockOrder(ROWS, batch, seed=1, row_bytes=4)
     for epoch in (0, 1):
         lanes = [read(order, epoch, lane) for lane in range(len(order.lane_bounds) - 1)]
         sizes = np.diff(order.lane_bounds) * order.steps_per_epoch
@@ -50,23 +50,23 @@ def test_epochs_and_seeds_differ() -> None:
 
 def test_a_lane_mixes_its_blocks() -> None:
     rows = np.full(64, 100)
-    order = BlockOrder(rows, 8, seed=0, row_size=4)
-    part = order.lane_epoch(0, 0)
-    assert [len(part.pieces(tick)) for tick in (0, 7)] == [8, 8]
+    order = BlockOrder(rows, 8, seed=0, row_bytes=4)
+    part = order.schedule_lane(0, 0)
+    assert [len(part.list_pieces(tick)) for tick in (0, 7)] == [8, 8]
     # Each block in turn is the youngest, so that a tick needs one new block.
-    places = [{piece.position for piece in part.pieces(tick)} for tick in range(8)]
+    places = [{piece.position for piece in part.list_pieces(tick)} for tick in range(8)]
     assert all(len(a | b) <= 9 for a, b in itertools.pairwise(places))
 
 
 def test_batches_of_sorted_files_are_even() -> None:
     """The second half of the blocks gives about half of each batch."""
     rows, batch = np.full(480, 400), 512
-    order = BlockOrder(rows, batch, seed=0, row_size=2**14)  # 3 blocks a lane
+    order = BlockOrder(rows, batch, seed=0, row_bytes=2**14)  # 3 blocks a lane
     lanes = []
     for lane in range(8):
-        part, blocks = order.lane_epoch(0, lane), []
+        part, blocks = order.schedule_lane(0, lane), []
         for tick in range(len(part.tick_ends)):
-            pieces = part.pieces(tick)
+            pieces = part.list_pieces(tick)
             assert len(pieces) == 3
             counts = [piece.stop - piece.start for piece in pieces]
             numbers = np.repeat(
@@ -83,9 +83,9 @@ def test_places_are_uniform() -> None:
     """Whether the first half of the rows comes in the first half of an epoch."""
     rows, counts = np.full(40, 25), np.zeros(2)
     for seed in range(40):
-        order = BlockOrder(rows, 10, seed, row_size=4)
+        order = BlockOrder(rows, 10, seed, row_bytes=4)
         for lane in range(8):
-            part = order.lane_epoch(0, lane)
+            part = order.schedule_lane(0, lane)
             is_early = part.blocks < 20
             counts += is_early.sum(), (~is_early).sum()
     assert abs(counts[0] - counts[1]) < 4 * np.sqrt(counts.sum())

@@ -27,7 +27,7 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.data import DataError
-from diamond.runtime.data.open_sites import open_scheme_data, sync_site_metadata
+from diamond.runtime.data.open_scheme import gather_site_metadata, open_scheme_data
 from diamond.runtime.processes.peers import CoordinatedPeers, gather_results
 from tests.runtime.processes.stores import Texts, in_threads
 
@@ -84,7 +84,7 @@ def root(tmp_path: Path) -> Path:
 @pytest.fixture(params=["in memory", "streamed"])
 def size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "streamed":
-        monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY", 0)
+        monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY_BYTES", 0)
 
 
 def find_examples(data: Any) -> np.ndarray[Any, Any]:
@@ -100,9 +100,9 @@ def test_sites_agree_on_scale_categories_classes_and_weights(
     data = diamond.open_data(scheme_of(replace(TERM, weight="cost")), root)
     whole = diamond.open_data(scheme_of(replace(WHOLE, weight="cost")), root)
     np.testing.assert_allclose(find_examples(data), find_examples(whole), rtol=1e-5)
-    assert data.classes == whole.classes == 3
+    assert data.num_classes == whole.num_classes == 3
     # Classes are `maybe`, `no` and `yes`.
-    assert [site.classes for site in data.counts] == [
+    assert [site.by_class for site in data.counts] == [
         {0: 20, 1: 20},
         {0: 20, 2: 20},
         {1: 20, 2: 20},
@@ -116,7 +116,7 @@ def test_missing_numbers_become_the_mean_of_all_sites(root: Path) -> None:
     term = replace(TERM, target="y", categories=(), batch=3, scale="none")
     scheme = scheme_of(replace(term, missing="mean"), loss=MeanSquaredError())
     data = diamond.open_data(scheme, root)
-    assert data.parts[1].arrays["x"].tolist() == [[4.0], [4.0]]
+    assert data.datasets[1].arrays["x"].tolist() == [[4.0], [4.0]]
 
 
 @pytest.mark.parametrize("values", [("no", "yes"), (0, 1)])
@@ -125,7 +125,7 @@ def test_yes_and_no_are_counted(root: Path, size: None, values: Any) -> None:
         columns = {"age": range(ROWS), "sick": np.repeat(values, [30, 10])}
         write(root / f"site{site}" / "a.parquet", columns)
     scheme = scheme_of(replace(TERM, categories=()), loss=BinaryCrossEntropy())
-    assert diamond.open_data(scheme, root).counts[0].classes == {0: 30, 1: 10}
+    assert diamond.open_data(scheme, root).counts[0].by_class == {0: 30, 1: 10}
 
 
 def open_apart(root: Path, scheme: Scheme) -> list[Any]:
@@ -140,7 +140,7 @@ def open_apart(root: Path, scheme: Scheme) -> list[Any]:
         data = open_scheme_data(
             scheme, root / f"alone{rank}", rank, SITES, gather_results=gather
         )
-        return sync_site_metadata(data, peers.all_gather)
+        return gather_site_metadata(data, peers.all_gather)
 
     return in_threads(SITES, open_site)
 
@@ -150,7 +150,7 @@ def test_processes_open_the_tables_of_their_own_sites(root: Path, size: None) ->
     whole = diamond.open_data(scheme, root)
     for site, data in enumerate(open_apart(root, scheme)):
         assert data.counts == whole.counts
-        assert data.classes == whole.classes
+        assert data.num_classes == whole.num_classes
         rows = slice(4 * site, 4 * site + 4)
         for step in (0, 5, 20):
             for name, array in data.batch_at(step, rows).items():
@@ -181,7 +181,7 @@ def test_a_run_evaluates_each_site(root: Path, size: None) -> None:
 def test_each_site_has_the_rows_with_one_value(root: Path) -> None:
     term = replace(WHOLE, partition=ByColumn("city"), held_out=0.1)
     data = diamond.open_data(scheme_of(term), root)
-    for site, part in enumerate(data.parts):
+    for site, part in data.datasets.items():
         rows = np.concatenate([part.train_rows, part.held_out_rows])
         assert sorted(rows) == list(range(site * ROWS, (site + 1) * ROWS))
 
@@ -193,7 +193,7 @@ def test_the_column_that_divides_the_rows_is_no_input(tmp_path: Path) -> None:
     data = diamond.open_data(scheme_of(term, loss=MeanSquaredError()), tmp_path)
     assert data.batch_at(0)["x"].shape == (3, 1)
     # Numbers are in their order: 9, 10, 100.
-    assert [part.train_rows[0] % 3 for part in data.parts] == [1, 0, 2]
+    assert [part.train_rows[0] % 3 for part in data.datasets.values()] == [1, 0, 2]
 
 
 @pytest.mark.parametrize(
@@ -218,8 +218,8 @@ def test_rows_in_memory_are_divided_and_streamed_ones_are_not(
 ) -> None:
     scheme = scheme_of(replace(WHOLE, partition=partition))
     data = diamond.open_data(scheme, root)
-    rows = np.concatenate([part.train_rows for part in data.parts])
+    rows = np.concatenate([part.train_rows for part in data.datasets.values()])
     assert sorted(rows) == list(range(SITES * ROWS))
-    monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY", 0)
+    monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY_BYTES", 0)
     with pytest.raises(DataError, match=r"to be streamed.* use `partition = files`"):
         diamond.open_data(scheme, root)

@@ -38,7 +38,7 @@ KILLED = Table(files="t.csv", target="y", batch=16, scale="standard")
 @pytest.fixture(autouse=True)
 def large(monkeypatch: pytest.MonkeyPatch) -> None:
     """Has every table count as large."""
-    monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY", 0)
+    monkeypatch.setattr("diamond.runtime.data.table.open.MAX_IN_MEMORY_BYTES", 0)
     monkeypatch.setattr("diamond.runtime.data.table.order.SHUFFLE_BYTES", 2**14)
 
 
@@ -147,7 +147,7 @@ def test_the_survey_is_kept(root: Path, monkeypatch: pytest.MonkeyPatch) -> None
 def test_large_text_is_converted_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("diamond.runtime.data.table.convert.PART_SIZE", 500)
+    monkeypatch.setattr("diamond.runtime.data.table.convert.PART_BYTES", 500)
     monkeypatch.setattr("diamond.runtime.data.table.source.MAX_UNCACHED_BYTES", 0)
     lines = [f'{i},"a\n{i % 3}",{i % 2}' for i in range(300)]
     (tmp_path / "t.csv").write_text("\n".join(["x,c,y", *lines]) + "\n")
@@ -186,8 +186,8 @@ def digest_batch(parts: Sequence[Any], step: int) -> str:
 
 def follow_batches(root: Path, log: Path, hosts: int) -> None:
     """Goes on where the log ends, as several hosts, and adds a line a step."""
-    order.SHUFFLE_BYTES, convert.PART_SIZE = 2**14, 500
-    table.MAX_IN_MEMORY = source.MAX_UNCACHED_BYTES = 0
+    order.SHUFFLE_BYTES, convert.PART_BYTES = 2**14, 500
+    table.MAX_IN_MEMORY_BYTES = source.MAX_UNCACHED_BYTES = 0
     size = TERM.batch // hosts
     parts = [
         LocalDataset(opened(root, KILLED), slice(host * size, (host + 1) * size))
@@ -229,7 +229,7 @@ def test_the_same_batches_after_100_kills(
         ends.append(log.stat().st_size)
     assert len(set(ends)) > kills / 2
     monkeypatch.setattr(source, "MAX_UNCACHED_BYTES", 0)
-    monkeypatch.setattr(convert, "PART_SIZE", 500)
+    monkeypatch.setattr(convert, "PART_BYTES", 500)
     calm = [opened(tmp_path, KILLED)]
     *found, _ = log.read_text().split("\n")
     for step, line in enumerate(found):

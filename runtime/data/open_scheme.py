@@ -8,15 +8,16 @@ If sites have separate files, a process opens only the files of the sites that i
 Processes then exchange metadata such as counts, shapes and digests, but no examples.
 """
 
+import contextlib
 import dataclasses
 import math
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from diamond.dsl.legality.parallelism.features import PARTY, find_party_axis
 from diamond.dsl.legality.sites import SITE, count_sites
-from diamond.dsl.vocabulary.data import Data, Table
+from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Table
 from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
@@ -26,20 +27,24 @@ from diamond.runtime.data.dataset import (
     Fingerprint,
     GatherResults,
     LogFn,
-    log_only_first,
+    merge_dicts,
     no_log,
 )
 from diamond.runtime.data.open import explain_missing_library, open_data, scan_data
 from diamond.runtime.data.partition import partition_dataset
-from diamond.runtime.data.sites import SiteCounts, SiteDataset, count_site_examples
+from diamond.runtime.data.sites import (
+    SiteCounts,
+    SiteDataset,
+    count_examples,
+    read_classes,
+)
 from diamond.runtime.failures import DataError
 
 if TYPE_CHECKING:
     from diamond.runtime.data.table.open import ScannedTable
+    from diamond.runtime.data.table.stream import StreamedTable
 
 MAX_LISTED_SITES = 8
-T = TypeVar("T")
-PerSite = tuple[T | None, ...]  # None for a site that another process has opened
 
 
 class _SiteSummary(TypedDict):
@@ -70,7 +75,7 @@ def open_scheme_data(
     """Opens the part of a scheme's data that this process needs.
 
     With `partition = files`, the result describes only the local sites until it is
-    passed through `sync_site_metadata`.
+    passed through `gather_site_metadata`.
 
     Args:
         scheme: A scheme that declares data.
@@ -89,30 +94,30 @@ def open_scheme_data(
         >>> open_scheme_data(scheme, Path(".")).batch_at(0)["x"].shape
         (4, 8, 8, 1)
     """
-    assert scheme.data is not None
-    partition = getattr(scheme.data, "partition", None)
+    term, seed, loss = scheme.data, scheme.train.seed, scheme.train.loss
+    assert term is not None
     num_sites = count_sites(scheme)
-    if isinstance(scheme.data, Table) and scheme.data.key is not None:
-        parties, num_parties = _find_parties(scheme, rank, num_processes)
-        seed, loss = scheme.train.seed, scheme.train.loss
+    if isinstance(term, Table) and term.key is not None:
         with explain_missing_library("table", "pyarrow"):
-            from diamond.runtime.data.table.join import join_tables
-        return join_tables(
-            scheme.data, root, seed, loss, parties, num_parties, log, gather_results
-        )
-    if partition is None:
-        return _open_term(scheme, scheme.data, root, log)
+            from diamond.runtime.data.table.join import Parties, join_tables
+        local_parties, num_parties = _find_parties(scheme, rank, num_processes)
+        parties = Parties(local_parties, num_parties, gather_results)
+        return join_tables(term, root, seed, loss, parties, log)
+    if not isinstance(term, Digits | Arrays | Table) or term.partition is None:
+        return open_data(term, root, seed, scheme.model, loss, log)
+    if isinstance(term.partition, Files):
+        # Round outwards, because one site may span several processes.
+        stop = math.ceil((rank + 1) * num_sites / num_processes)
+        local_sites = range(rank * num_sites // num_processes, stop)
+        datasets = _open_sites(scheme, local_sites, root, log, gather_results)
+        return _combine_sites(datasets, _summarize_sites(datasets, num_sites))
     # Except with `files`, every process opens the full dataset and splits it.
-    if not isinstance(partition, Files):
-        if isinstance(scheme.data, Table):
-            return _partition_table(scheme, scheme.data, partition, root, log)
-        data = _open_term(scheme, scheme.data, root, log)
-        assert isinstance(data, ArrayDataset)
-        return partition_dataset(data, partition, num_sites)
-    # Round outwards, because one site may span several processes.
-    stop = math.ceil((rank + 1) * num_sites / num_processes)
-    local_sites = range(rank * num_sites // num_processes, stop)
-    return _open_sites(scheme, local_sites, root, log, gather_results)
+    if isinstance(term, Table):
+        table = scan_data(term, root, loss, log)
+        return _partition_table(table, term.partition, num_sites, seed, log)
+    data = open_data(term, root, seed, scheme.model, loss, log)
+    assert isinstance(data, ArrayDataset)
+    return partition_dataset(data, term.partition, num_sites)
 
 
 def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
@@ -127,33 +132,37 @@ def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
     """
     term = scheme.data
     if isinstance(term, Table) and term.key is not None:
-        # Parties have different columns, so none can substitute for another.
-        parties, _ = _find_parties(scheme, rank=0, num_processes=1)
-        for party in parties:
-            pattern = term.files.replace(PARTY, str(party))
-            if _is_absent(root, pattern):
-                raise DataError(
-                    f"no file matches `{pattern}` in {root.absolute()}, and the model "
-                    f"depends on the columns of party {party}: add a table with these "
-                    "columns, your keys and dummy values"
-                )
-    if term is None or not isinstance(getattr(term, "partition", None), Files):
+        _require_all_parties(scheme, term, root)
+    if not isinstance(term, Arrays | Table) or not isinstance(term.partition, Files):
         return None
-    patterns = _find_site_patterns(term).values()
     sites = range(count_sites(scheme))
-    absent = tuple(
-        site
-        for site in sites
-        if all(_is_absent(root, text.replace(SITE, str(site))) for text in patterns)
-    )
-    if len(absent) in (0, len(sites)):
+    present = [site for site in sites if _has_files(term, site, root)]
+    absent = tuple(site for site in sites if site not in present)
+    if not present or not absent:
         return None
-    present = [site for site in sites if site not in absent]
-    local_parts = _open_sites(scheme, present, root, no_log, gather_locally).parts
-    substitute = next(part for part in local_parts if part is not None)
-    parts = tuple(substitute if part is None else part for part in local_parts)
-    data = _combine_sites(parts, [_summarize_site(part) for part in parts])
-    return dataclasses.replace(data, absent=absent)
+    datasets = _open_sites(scheme, present, root, no_log, gather_locally)
+    substitute = datasets[present[0]]
+    datasets = {site: datasets.get(site, substitute) for site in sites}
+    data = _combine_sites(datasets, _summarize_sites(datasets, len(sites)))
+    return dataclasses.replace(data, absent_sites=absent)
+
+
+def _require_all_parties(scheme: Scheme, term: Table, root: Path) -> None:
+    # Parties have different columns, so none can substitute for another.
+    parties, _ = _find_parties(scheme, rank=0, num_processes=1)
+    for party in parties:
+        pattern = term.files.replace(PARTY, str(party))
+        if _is_absent(root, pattern):
+            raise DataError(
+                f"no file matches `{pattern}` in {root.absolute()}, and the model "
+                f"depends on the columns of party {party}: add a table with these "
+                "columns, your keys and dummy values"
+            )
+
+
+def _has_files(term: Data, site: int, root: Path) -> bool:
+    patterns = _fill_site_patterns(term, site).values()
+    return not all(_is_absent(root, pattern) for pattern in patterns)
 
 
 def _is_absent(root: Path, pattern: str) -> bool:
@@ -165,51 +174,59 @@ def _is_absent(root: Path, pattern: str) -> bool:
 
 def _open_sites(
     scheme: Scheme,
-    sites: Container[int],
+    sites: Sequence[int],
     root: Path,
     log: LogFn,
     gather_results: GatherResults,
-) -> SiteDataset:
+) -> dict[int, Dataset]:
     """Opens the files of the given sites."""
-    num_sites = count_sites(scheme)
-    terms = [
-        _make_site_term(scheme.data, site, num_sites) if site in sites else None
-        for site in range(num_sites)
-    ]
     if isinstance(scheme.data, Table):
-        parts = _open_site_tables(scheme, terms, root, log, gather_results)
-    else:
-        parts = _map_sites(lambda term: _open_term(scheme, term, root, log), terms)
-    return _combine_sites(parts, [_summarize_site(part) for part in parts])
+        return _open_site_tables(scheme, sites, root, log, gather_results)
+    seed, loss = scheme.train.seed, scheme.train.loss
+    datasets = {}
+    for site in sites:
+        with _name_site_in_errors(site, count_sites(scheme)):
+            term = _make_site_term(scheme, site)
+            datasets[site] = open_data(term, root, seed, scheme.model, loss, log)
+    return datasets
 
 
 def _open_site_tables(
     scheme: Scheme,
-    terms: Sequence[Table | None],
+    sites: Sequence[int],
     root: Path,
     log: LogFn,
     gather_results: GatherResults,
-) -> PerSite[Dataset]:
+) -> dict[int, Dataset]:
     """Opens tables with merged statistics, so that all sites encode rows alike."""
-    seed, loss = scheme.train.seed, scheme.train.loss
-    tables: PerSite[ScannedTable] = ()
+    num_sites = count_sites(scheme)
+    tables: dict[int, ScannedTable] = {}
 
     def scan_sites() -> list[Any]:
         # Files are read inside the gather, so that a failure reaches every process.
-        nonlocal tables
-        tables = _map_sites(lambda term: scan_data(term, root, seed, loss, log), terms)
-        return [None if table is None else table.to_json() for table in tables]
+        for site in sites:
+            with _name_site_in_errors(site, num_sites):
+                term = _make_site_term(scheme, site)
+                tables[site] = scan_data(term, root, scheme.train.loss, log)
+        return [
+            tables[site].to_json() if site in tables else None
+            for site in range(num_sites)
+        ]
 
-    site_stats = _coalesce(gather_results(scan_sites))
-    first_table = next(table for table in tables if table is not None)
+    scans = _coalesce(gather_results(scan_sites))
+    first_table = tables[sites[0]]
     # Statistics are missing only for the absent sites of `open_present_sites`.
-    site_stats = [first_table.to_json() if s is None else s for s in site_stats]
-    merged = first_table.merge_sites(site_stats)
-    logs = log_only_first(log)  # all sites would log the same class names
-    return _map_sites(lambda table: table.open(merged, next(logs)), tables)
+    stats = first_table.merge_sites([scan or first_table.to_json() for scan in scans])
+    datasets = {}
+    for site, table in tables.items():
+        # All sites would log the same class names.
+        site_log = log if table is first_table else no_log
+        with _name_site_in_errors(site, num_sites):
+            datasets[site] = table.open(scheme.train.seed, site_log, stats)
+    return datasets
 
 
-def sync_site_metadata(
+def gather_site_metadata(
     data: Dataset, all_gather: Callable[[Any], list[Any]]
 ) -> Dataset:
     """Completes a dataset with the counts, classes and digests of remote sites.
@@ -225,8 +242,8 @@ def sync_site_metadata(
     """
     if not isinstance(data, SiteDataset) or data.has_all_sites:
         return data
-    summaries = [_summarize_site(part) for part in data.parts]
-    return _combine_sites(data.parts, _coalesce([summaries, *all_gather(summaries)]))
+    summaries = _summarize_sites(data.datasets, len(data.counts))
+    return _combine_sites(data.datasets, _coalesce([summaries, *all_gather(summaries)]))
 
 
 def _coalesce(by_process: Sequence[Sequence[Any]]) -> list[Any]:
@@ -250,23 +267,16 @@ def _find_parties(
     return sorted({device // stride % axis.size for device in devices}), axis.size
 
 
-def _open_term(scheme: Scheme, term: Data, root: Path, log: LogFn) -> Dataset:
-    train = scheme.train
-    return open_data(term, root, train.seed, scheme.model, train.loss, log)
-
-
 def _partition_table(
-    scheme: Scheme, term: Table, partition: Partition, root: Path, log: LogFn
-) -> Dataset:
+    table: "ScannedTable", partition: Partition, num_sites: int, seed: int, log: LogFn
+) -> SiteDataset:
     """Loads a table into memory and splits its rows among the sites."""
-    table = scan_data(term, root, scheme.train.seed, scheme.train.loss, log)
     if table.is_large:
         raise DataError(
             f"`partition = {term_name(partition)}` cannot split a table that is large "
             "enough to be streamed: write separate files for each site and use "
             "`partition = files`"
         )
-    num_sites = count_sites(scheme)
     site_of_row = None
     if isinstance(partition, ByColumn):
         values, site_of_row = table.factorize_column(partition.name)
@@ -277,63 +287,69 @@ def _partition_table(
                 f"mesh axis to {len(values)}, or use `partition = even`"
             )
         listed = values[:MAX_LISTED_SITES]
-        entries = [f"{site} has `{value}`" for site, value in enumerate(listed)]
-        suffix = ", and so on" if len(values) > len(entries) else ""
-        log(f"site {', '.join(entries)}{suffix}")
-    data = table.open(log=log)
-    assert isinstance(data, ArrayDataset)
-    return partition_dataset(data, partition, num_sites, site_of_row)
+        labels = [f"{site} has `{value}`" for site, value in enumerate(listed)]
+        suffix = ", and so on" if len(values) > len(labels) else ""
+        log(f"site {', '.join(labels)}{suffix}")
+    return partition_dataset(table.load(seed, log), partition, num_sites, site_of_row)
 
 
-def _find_site_patterns(term: Data) -> dict[str, str]:
-    """Returns the fields of a data term that contain the `{site}` placeholder."""
-    values = dataclasses.asdict(term)
-    return {k: v for k, v in values.items() if isinstance(v, str) and SITE in v}
+def _fill_site_patterns(term: Data, site: int) -> dict[str, str]:
+    """Returns the fields of a data term that contain `{site}`, with it replaced."""
+    return {
+        name: value.replace(SITE, str(site))
+        for name, value in dataclasses.asdict(term).items()
+        if isinstance(value, str) and SITE in value
+    }
 
 
-def _make_site_term(term: Any, site: int, num_sites: int) -> Any:
-    """Specializes a data term to one site's files and slice of the batch."""
-    patterns = _find_site_patterns(term)
-    files = {name: text.replace(SITE, str(site)) for name, text in patterns.items()}
-    batch = term.batch // num_sites
-    return dataclasses.replace(term, **files, partition=None, batch=batch)
+def _make_site_term(scheme: Scheme, site: int) -> Any:
+    """Specializes the data term to one site's files and slice of the batch."""
+    term: Any = scheme.data
+    patterns = _fill_site_patterns(term, site)
+    batch_size = term.batch // count_sites(scheme)
+    return dataclasses.replace(term, **patterns, partition=None, batch=batch_size)
 
 
-def _map_sites(function: Callable[[Any], T], values: Sequence[Any]) -> PerSite[T]:
-    """Maps over per-site values, skipping None and naming the site in errors."""
-    results: list[T | None] = []
-    for site, value in enumerate(values):
-        try:
-            results.append(None if value is None else function(value))
-        except DataError as error:
-            detail = f"which has 1/{len(values)} of each batch"
-            raise DataError(f"site {site}, {detail}: {error}") from error
-    return tuple(results)
+@contextlib.contextmanager
+def _name_site_in_errors(site: int, num_sites: int) -> Iterator[None]:
+    try:
+        yield
+    except DataError as error:
+        raise DataError(
+            f"site {site}, which has 1/{num_sites} of each batch: {error}"
+        ) from error
 
 
-def _summarize_site(part: Dataset | None) -> _SiteSummary | None:
-    if part is None:
-        return None
-    counts = count_site_examples(part)
-    shapes = part.example_shapes()
-    return _SiteSummary(
-        num_train=counts.train,
-        num_held_out=counts.held_out,
-        class_counts=list(counts.classes.items()),
-        classes=part.classes,
-        shapes={key: f"{list(x.shape[1:])} of {x.dtype}" for key, x in shapes.items()},
-        digests=dict(part.fingerprint.digests),
-        checksums=dict(part.fingerprint.checksums),
-    )
+def _summarize_sites(
+    datasets: Mapping[int, Dataset], num_sites: int
+) -> list[_SiteSummary | None]:
+    """Returns a summary of each site, or None if another process has opened it."""
+    summaries: list[_SiteSummary | None] = [None] * num_sites
+    for site, data in datasets.items():
+        if isinstance(data, ArrayDataset):
+            counts = count_examples(data, read_classes(data))
+        else:  # counted when it was opened; importing its class would require pyarrow
+            counts = cast("StreamedTable", data).counts
+        shapes = data.example_shapes().items()
+        summaries[site] = _SiteSummary(
+            num_train=counts.num_train,
+            num_held_out=counts.num_held_out,
+            class_counts=list(counts.by_class.items()),
+            classes=data.num_classes,
+            shapes={name: f"{list(x.shape[1:])} of {x.dtype}" for name, x in shapes},
+            digests=dict(data.fingerprint.digests),
+            checksums=dict(data.fingerprint.checksums),
+        )
+    return summaries
 
 
 def _combine_sites(
-    parts: PerSite[Dataset], summaries: Sequence[_SiteSummary | None]
+    datasets: Mapping[int, Dataset], summaries: Sequence[_SiteSummary | None]
 ) -> SiteDataset:
     """Builds the dataset of all sites. A site without a summary counts as empty."""
     available = [(site, summary) for site, summary in enumerate(summaries) if summary]
     first_site, expected = available[0]
-    counts = [SiteCounts(0, 0, {})] * len(parts)
+    counts = [SiteCounts(0, 0, {})] * len(summaries)
     digests: dict[str, str] = {}
     checksums: dict[str, str] = {}
     for site, summary in available:
@@ -348,11 +364,11 @@ def _combine_sites(
         digests |= summary["digests"]
         checksums |= summary["checksums"]
     # A site may lack the highest classes, so take the maximum over sites.
-    classes: list[Any] = [summary["classes"] for _, summary in available]
-    num_classes = None if None in classes else max(classes)
+    classes_per_site: list[Any] = [summary["classes"] for _, summary in available]
+    num_classes = None if None in classes_per_site else max(classes_per_site)
     # Only local files have block checksums. Preprocessing is the same at all sites.
-    local = [part.fingerprint for part in parts if part is not None]
-    files = {name: file for f in local for name, file in f.files.items()}
-    preprocessing = local[0].preprocessing
+    fingerprints = [data.fingerprint for data in datasets.values()]
+    files = merge_dicts(fingerprint.files for fingerprint in fingerprints)
+    preprocessing = fingerprints[0].preprocessing
     fingerprint = Fingerprint(digests, checksums, files, preprocessing=preprocessing)
-    return SiteDataset(parts, tuple(counts), num_classes, fingerprint)
+    return SiteDataset(datasets, tuple(counts), num_classes, fingerprint)

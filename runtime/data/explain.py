@@ -1,0 +1,73 @@
+"""Formats the summaries of federated data that `diamondc explain` prints.
+
+*Sites* hold different examples, e.g. one hospital each, and are summarized by their
+example counts. *Parties* hold different columns of the same examples, and are
+summarized by what they disclose to each other.
+"""
+
+from collections.abc import Sequence
+
+from diamond.dsl.diagnostics.wording import format_table, join_words
+from diamond.dsl.legality.parallelism.features import list_shared_columns
+from diamond.dsl.vocabulary.data import Table
+from diamond.runtime.data.sites import SiteCounts
+
+MAX_LISTED_CLASSES = 4  # per row of `describe_sites`
+ABSENT_LEGEND = (
+    "?: files not available here; estimates use the first available site instead;",
+    "   additional classes or categories would enlarge the model and its messages",
+)
+
+
+def describe_sites(
+    counts: Sequence[SiteCounts], axis: str, absent_sites: Sequence[int] = ()
+) -> str:
+    """Formats a table of each site's example counts and most common classes.
+
+    Args:
+        counts: Example counts of each site.
+        axis: Name of the mesh axis that indexes the sites.
+        absent_sites: Sites whose counts are unknown and shown as `?`.
+
+    Example:
+        >>> print(describe_sites([SiteCounts(4, 1, {7: 3, 2: 1})], "site"))
+        examples of each member of `site`
+          site  to train on  held out  classes  most common
+          0     4            1         2        7: 75 %, 2: 25 %
+    """
+    rows = [[axis, "to train on", "held out", "classes", "most common"]]
+    for rank, site in enumerate(counts):
+        if rank in absent_sites:
+            rows.append([str(rank), "?", "?", "?", "?"])
+            continue
+        most_common = [
+            f"{label}: {count / site.num_train * 100:.0f} %"
+            for label, count in list(site.by_class.items())[:MAX_LISTED_CLASSES]
+        ]
+        sizes = f"{site.num_train:,}", f"{site.num_held_out:,}"
+        num_classes = str(len(site.by_class)) if site.by_class else ""
+        rows.append([str(rank), *sizes, num_classes, ", ".join(most_common)])
+    title = f"examples of each member of `{axis}`"
+    return "\n  ".join(
+        [title, *format_table(rows), *(ABSENT_LEGEND if absent_sites else ())]
+    )
+
+
+def describe_parties(term: Table) -> str:
+    """Lists the information that parties disclose when their tables are joined.
+
+    Example:
+        >>> print(describe_parties(Table("party{party}.csv", "sick", key="patient")))
+        data that each party discloses to the others before the first step
+          its column names and a digest of each file
+          a digest of each `patient`: anyone who guesses a key can confirm it
+          all of `sick`, if it has this column
+    """
+    shared = join_words(dict.fromkeys(list_shared_columns(term).values()), "and")
+    lines = [
+        "data that each party discloses to the others before the first step",
+        "its column names and a digest of each file",
+        f"a digest of each `{term.key}`: anyone who guesses a key can confirm it",
+        f"all of {shared}, if it has this column",
+    ]
+    return "\n  ".join(lines)
