@@ -11,9 +11,8 @@ from collections.abc import Mapping
 
 import jax
 import numpy as np
-from numpy.typing import NDArray
 
-from diamond.runtime.data.blocks import BlockRows
+from diamond.runtime.data.blocks import Array, BlockRows
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
     Batch,
@@ -28,8 +27,6 @@ from diamond.runtime.data.sampling import (
     sample_indices,
 )
 from diamond.runtime.failures import DataError
-
-Array = NDArray[np.generic]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)

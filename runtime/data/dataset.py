@@ -42,6 +42,12 @@ def merge_dicts(dicts: Iterable[Mapping[str, T]]) -> dict[str, T]:
     return {key: value for mapping in dicts for key, value in mapping.items()}
 
 
+def format_numbering(names: Sequence[object], verb: str, limit: int) -> str:
+    """Lists the first `limit` names with their indices, for the log."""
+    labels = [f"{i} {verb} `{name}`" for i, name in enumerate(names[:limit])]
+    return ", ".join(labels) + (", and so on" if len(names) > limit else "")
+
+
 def format_classes(names: Sequence[object]) -> str:
     """Formats the mapping from class index to class name for the log.
 
@@ -49,9 +55,7 @@ def format_classes(names: Sequence[object]) -> str:
         >>> format_classes(["cat", "dog"])
         'class 0 is `cat`, 1 is `dog`'
     """
-    labels = [f"{i} is `{name}`" for i, name in enumerate(names[:MAX_LISTED_CLASSES])]
-    suffix = ", and so on" if len(names) > MAX_LISTED_CLASSES else ""
-    return "class " + ", ".join(labels) + suffix
+    return "class " + format_numbering(names, "is", MAX_LISTED_CLASSES)
 
 
 def concat_batches(batches: Sequence[Batch]) -> Batch:

@@ -40,17 +40,16 @@ def open_digits(term: Digits, seed: int) -> ArrayDataset:
     images = table[:, :-1].reshape(-1, 8, 8, 1) / 16
     labels = table[:, -1].astype(np.int32)
     # Stratified split: the same fraction of every class is held out.
-    train_rows, held_out_rows = [], []
+    is_held_out = np.zeros(len(labels), bool)
     for label in range(NUM_CLASSES):
         rows = np.flatnonzero(labels == label)
-        train, held_out = split_held_out(len(rows), term.held_out)
-        train_rows.append(rows[train])
-        held_out_rows.append(rows[held_out])
+        _, held_out = split_held_out(len(rows), term.held_out)
+        is_held_out[rows[held_out]] = True
     digest = hashlib.sha256(images.tobytes() + labels.tobytes()).hexdigest()
     return ArrayDataset(
         {"x": images, "y": labels},
-        np.sort(np.concatenate(train_rows)),
-        np.sort(np.concatenate(held_out_rows)),
+        np.flatnonzero(~is_held_out),
+        np.flatnonzero(is_held_out),
         term.batch,
         seed,
         NUM_CLASSES,

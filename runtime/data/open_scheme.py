@@ -27,6 +27,7 @@ from diamond.runtime.data.dataset import (
     Fingerprint,
     GatherResults,
     LogFn,
+    format_numbering,
     merge_dicts,
     no_log,
 )
@@ -286,10 +287,7 @@ def _partition_table(
                 f"{num_sites} sites, expected one value per site: set the size of the "
                 f"mesh axis to {len(values)}, or use `partition = even`"
             )
-        listed = values[:MAX_LISTED_SITES]
-        labels = [f"{site} has `{value}`" for site, value in enumerate(listed)]
-        suffix = ", and so on" if len(values) > len(labels) else ""
-        log(f"site {', '.join(labels)}{suffix}")
+        log("site " + format_numbering(values, "has", MAX_LISTED_SITES))
     return partition_dataset(table.load(seed, log), partition, num_sites, site_of_row)
 
 

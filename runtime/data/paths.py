@@ -13,7 +13,7 @@ from pathlib import Path
 from diamond.dsl.legality.data import find_path_problem
 from diamond.runtime import files
 from diamond.runtime.data.dataset import CONTENTS
-from diamond.runtime.failures import DataError
+from diamond.runtime.failures import DataError, as_data_error
 
 # Subdirectory of `root` for decoded images, tokenized text and converted tables.
 CACHE_DIR = ".diamond"
@@ -60,10 +60,10 @@ def find_files(root: Path, pattern: str) -> list[Path]:
             `find_file` would reject.
     """
     _check_pattern(root, pattern)
-    try:
+    with as_data_error(
+        f"`{pattern}` is not a valid file pattern", (ValueError, OSError)
+    ):
         paths = sorted(path for path in root.glob(pattern) if not path.is_dir())
-    except (ValueError, OSError) as error:
-        raise DataError(f"`{pattern}` is not a valid file pattern: {error}") from error
     if not paths:
         raise DataError(f"no file matches `{pattern}` in {root.absolute()}")
     real_root = root.resolve()  # once, since there may be thousands of files

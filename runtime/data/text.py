@@ -29,7 +29,7 @@ from diamond.runtime.data.dataset import (
 )
 from diamond.runtime.data.paths import find_files, make_digest_key
 from diamond.runtime.data.sampling import Integers, draw_bits, split_held_out
-from diamond.runtime.failures import DataError
+from diamond.runtime.failures import DataError, as_data_error
 
 BYTE_VOCAB_SIZE = 256
 # Bytes in the default corpus, small enough to load without noticeable delay.
@@ -127,7 +127,7 @@ def open_text(
         documents = [read_standard_library()]
     else:
         paths = find_files(root, term.files)
-        documents = _read_files(paths)
+        documents = [_read_file(path) for path in paths]
         checksums = {
             make_digest_key(path, root): f"{zlib.crc32(document.data):08x}"
             for path, document in zip(paths, documents, strict=True)
@@ -200,14 +200,13 @@ def _read_sources(root: Path) -> Bytes:
         )
     cumulative_bytes = np.cumsum([path.stat().st_size for path in paths])
     num_files = int(np.searchsorted(cumulative_bytes, DEFAULT_CORPUS_BYTES)) + 1
-    return np.concatenate(_read_files(paths[:num_files]))[:DEFAULT_CORPUS_BYTES]
+    text = np.concatenate([_read_file(path) for path in paths[:num_files]])
+    return text[:DEFAULT_CORPUS_BYTES]
 
 
-def _read_files(paths: list[Path]) -> list[Bytes]:
-    try:
-        return [np.fromfile(path, np.uint8) for path in paths]
-    except OSError as error:
-        raise DataError(f"the text cannot be read: {error}") from error
+def _read_file(path: Path) -> Bytes:
+    with as_data_error(f"{path} cannot be read"):
+        return np.fromfile(path, np.uint8)
 
 
 def _check_length(length: int, context: int, held_out: float, unit: str) -> None:

@@ -25,7 +25,7 @@ from diamond.runtime.data.paths import (
     make_cache_dir,
     make_cache_key,
 )
-from diamond.runtime.failures import DataError, format_reason
+from diamond.runtime.failures import DataError, as_data_error, format_reason
 
 PART_BYTES = 32 * 2**20  # bytes of text per cache file
 PIECE_BYTES = 2**16  # bytes per string that the tokenizer is given
@@ -72,11 +72,10 @@ def encode_documents(
     """
     # Symlinks are allowed because the Hugging Face cache consists of them.
     path = find_file(root, tokenizer_file, allow_symlink=True)
-    try:
+    # `tokenizers` raises plain `Exception`.
+    with as_data_error(f"{path} is not a valid tokenizer", (Exception,)):
         tokenizer_json = path.read_bytes()
         tokenizer = Tokenizer.from_buffer(tokenizer_json)
-    except Exception as error:  # `tokenizers` raises plain `Exception`
-        raise DataError(f"{path} is not a valid tokenizer: {error}") from error
     # The file may enable truncation or padding, which would corrupt the corpus.
     tokenizer.no_truncation()
     tokenizer.no_padding()

@@ -177,12 +177,10 @@ def _compute_target_losses(
     logits = widen_to_fp32(logits)
     if targets.dtype.itemsize < 4:
         targets = targets.astype(jnp.int32)  # class indices could overflow
-    num_local_classes = logits.shape[-1]
-    num_classes = num_local_classes * (1 if group is None else group.size)
-    offset = (
-        0 if group is None else group.rank.astype(targets.dtype) * num_local_classes
-    )
-    classes = offset + jnp.arange(num_local_classes, dtype=targets.dtype)
+    shard_width = logits.shape[-1]
+    num_classes = shard_width * (1 if group is None else group.size)
+    offset = 0 if group is None else group.rank.astype(targets.dtype) * shard_width
+    classes = offset + jnp.arange(shard_width, dtype=targets.dtype)
     # Use a masked sum, because the gradient of a gather would be a scatter.
     is_target = classes == targets[..., None]
     target_logits = jnp.sum(jnp.where(is_target, logits, 0), axis=-1)

@@ -9,7 +9,7 @@ held-out set and calls `compute_metrics`, which uses NumPy and scikit-learn.
 import functools
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -39,14 +39,6 @@ from diamond.runtime.tasks.tracing import trace_model_state
 Array = NDArray[Any]
 # Key of the accuracy's denominator, for losses that ignore some targets.
 COUNTED = "counted"
-
-
-class _Decisions(NamedTuple):
-    """A classifier's results, each of shape `[examples, classes or labels]`."""
-
-    scores: Array
-    is_target: Array
-    is_predicted: Array
 
 
 def measure_accuracy(
@@ -223,42 +215,40 @@ def _score_classification(
     if loss is None and not isinstance(metric, TopKAccuracy):
         # With one output per target, these are the logits of binary labels.
         is_binary = logits.size == targets.size and not is_one_hot(targets)
+    # Bring both cases to a common form: `scores`, `is_target` and `is_predicted`, each
+    # of shape [examples, classes or labels].
     if is_binary:
         scores = logits.reshape(len(logits), -1)
-        decisions = _Decisions(scores, targets.reshape(scores.shape) > 0.5, scores > 0)
+        is_target = targets.reshape(scores.shape) > 0.5
+        is_predicted = scores > 0
     else:
         ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
-        decisions = _decide_classes(logits, targets, ignore)
-    scores, is_target, is_predicted = decisions
+        classes = np.asarray(to_classes(jnp.asarray(targets), logits.shape, ignore))
+        is_counted = classes >= 0
+        scores = _softmax(logits[is_counted].astype(np.float64))
+        labels = np.arange(scores.shape[-1])
+        is_target = classes[is_counted][:, None] == labels
+        is_predicted = np.argmax(scores, axis=-1)[:, None] == labels
     if isinstance(metric, TopKAccuracy):
         target_ranks = np.sum(scores > scores[is_target][:, None], axis=-1)
         return float(np.mean(target_ranks < metric.k))
     if isinstance(metric, Accuracy):
         is_correct = is_target == is_predicted if is_binary else is_target[is_predicted]
         return float(np.mean(is_correct))
-    per_class = _score_each_class(metric, decisions)
+    per_class = _score_each_class(metric, scores, is_target, is_predicted)
     return float(np.mean(per_class)) if per_class else math.nan
 
 
-def _decide_classes(logits: Array, targets: Array, ignore: int | None) -> _Decisions:
-    """Predicts the most probable class for every target that counts."""
-    classes = np.asarray(to_classes(jnp.asarray(targets), logits.shape, ignore))
-    is_counted = classes >= 0
-    logits = logits[is_counted].astype(np.float64)
+def _softmax(logits: Array) -> Array:
     exponentials = np.exp(logits - np.max(logits, axis=-1, keepdims=True))
-    scores = exponentials / np.sum(exponentials, axis=-1, keepdims=True)
-    labels = np.arange(scores.shape[-1])
-    return _Decisions(
-        scores,
-        is_target=classes[is_counted][:, None] == labels,
-        is_predicted=np.argmax(scores, axis=-1)[:, None] == labels,
-    )
+    return np.asarray(exponentials / np.sum(exponentials, axis=-1, keepdims=True))
 
 
-def _score_each_class(metric: F1 | Auroc, decisions: _Decisions) -> list[float]:
+def _score_each_class(
+    metric: F1 | Auroc, scores: Array, is_target: Array, is_predicted: Array
+) -> list[float]:
     from sklearn.metrics import f1_score, roc_auc_score  # slow to import
 
-    scores, is_target, is_predicted = decisions
     if isinstance(metric, F1):
         return [
             f1_score(y_true, y_pred, zero_division=0)

@@ -31,10 +31,9 @@ from diamond.dsl.legality.parallelism.pipeline import (
 )
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.data.dataset import with_batch_size
-from diamond.runtime.models.functional import ModuleFactory
 from diamond.runtime.tasks.loss_probe import UnsupportedLossError, find_model_call
 from diamond.runtime.tasks.losses import LossFn
-from diamond.runtime.tasks.tracing import inspect_module, trace_init
+from diamond.runtime.tasks.tracing import trace_init
 from diamond.runtime.tasks.user_pipeline import EmbedAndHead, SplitModule, drop_blocks
 
 # Settings for the numerical comparison of a module with its parts.
@@ -46,17 +45,13 @@ SupportedState = nnx.RngState | nnx.BatchStat
 ApplyFn = Callable[[Params, Batch], Any]
 
 
-def describe_parts(model: nnx.Module | ModuleFactory) -> ModuleParts:
+def describe_parts(module: Any) -> ModuleParts:
     """Summarizes a module's structure for the rules in `check_module_parts`.
 
     Example:
-        >>> describe_parts(lambda rngs: nnx.Linear(2, 2, rngs=rngs)).missing_parts[0]
+        >>> describe_parts(nnx.Linear(2, 2, rngs=nnx.Rngs(0))).missing_parts[0]
         '`Linear` has no `embed`'
     """
-    return inspect_module(model, _describe_instance)
-
-
-def _describe_instance(module: Any) -> ModuleParts:
     name = type(module).__name__
     missing_parts = tuple(_find_missing_parts(module, name))
     if missing_parts:
@@ -109,7 +104,7 @@ def _find_variables(node: Any, kind: type | UnionType) -> list[tuple[str, Any]]:
     return list(by_id.values())
 
 
-def find_unsupported_variable(model: nnx.Module | ModuleFactory) -> str | None:
+def find_unsupported_variable(module: nnx.Module) -> str | None:
     """Describes the first variable that a pipeline cannot support, or returns None.
 
     Besides parameters, only RNG state and batch statistics are allowed. Stages
@@ -120,10 +115,6 @@ def find_unsupported_variable(model: nnx.Module | ModuleFactory) -> str | None:
         >>> find_unsupported_variable(nnx.Dict(count=nnx.Variable(0)))
         '`count` is a `Variable`'
     """
-    return inspect_module(model, _find_unsupported_variable)
-
-
-def _find_unsupported_variable(module: nnx.Module) -> str | None:
     parts = {name: getattr(module, name, None) for name in ("embed", "head")}
     blocks = getattr(module, BLOCKS, ())
     # Every block runs with the first block's code, so their settings must agree.
@@ -179,7 +170,7 @@ def check_stages(
     """
     batch_size = min(NUM_EXAMPLES, *(x.shape[0] for x in shapes.values()))
     batch = with_batch_size(shapes, batch_size)
-    params = trace_init(task.init)
+    params = task.abstract_params()
     # Trace the unsplit loss first, so that its errors are not blamed on the pipeline.
     output = jax.eval_shape(task.loss, params, batch)
     if type(output) is tuple:  # not `isinstance`, since `Mean` is a tuple too

@@ -53,14 +53,10 @@ def make_precision_casts(precision: str, is_user_loss: bool) -> PrecisionCasts:
     if precision == "bf16":
         # A built-in loss rounds the inputs itself and keeps the targets exact. For a
         # user-defined loss, inputs and targets cannot be told apart.
-        cast_batch = _round_batch if is_user_loss else identity
+        cast_batch = round_to_bf16 if is_user_loss else identity
         return PrecisionCasts(round_to_bf16, cast_batch, widen_to_fp32)
     widen = widen_to_fp64 if precision == "fp64" else identity
     return PrecisionCasts(widen, widen, identity)
-
-
-def _round_batch(batch: Batch) -> Batch:
-    return {name: round_to_bf16(array) for name, array in batch.items()}
 
 
 def check_dtypes(model: FunctionalModule, precision: str) -> None:
@@ -116,11 +112,11 @@ def compute_in_bf16(task: Task) -> Task:
     """Wraps a task with a user-defined loss to round parameters and batches to bf16."""
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        metrics = task.measure(round_to_bf16(params), _round_batch(batch))
+        metrics = task.measure(round_to_bf16(params), round_to_bf16(batch))
         return {name: widen_to_fp32(values) for name, values in metrics.items()}
 
     def loss(params: Params, batch: Batch) -> Any:
-        output = task.loss(round_to_bf16(params), _round_batch(batch))
+        output = task.loss(round_to_bf16(params), round_to_bf16(batch))
         value, aux = split_aux(output)
         if isinstance(value, Mean):
             # The weight may be a large count, which bf16 cannot hold exactly.

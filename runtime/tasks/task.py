@@ -38,6 +38,7 @@ from diamond.runtime.tasks.pipeline_checks import (
 )
 from diamond.runtime.tasks.precision import make_precision_casts
 from diamond.runtime.tasks.targets import balance_classes
+from diamond.runtime.tasks.tracing import inspect_module
 from diamond.runtime.tasks.user_pipeline import make_stage_parts, split_module
 
 
@@ -123,12 +124,13 @@ def _make_pipeline_task(
     """Builds the task of a user-defined model that is split into pipeline stages."""
     if shapes is None:
         raise ValueError("pipelining a user-defined model needs the batch's `shapes`")
-    if findings := tuple(check_module_parts(scheme, describe_parts(model))):
+    parts = inspect_module(model, describe_parts)
+    if findings := tuple(check_module_parts(scheme, parts)):
         raise LegalityError(findings)
     train = scheme.train
     axis, strategy = pipeline
     module = split_module(model)
-    if problem := find_unsupported_variable(model):
+    if problem := inspect_module(model, find_unsupported_variable):
         raise ValueError(
             f"`pipeline over {axis.name}` supports only parameters, dropout state and "
             f"batch statistics within the parts of a user-defined model: {problem} in "

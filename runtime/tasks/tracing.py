@@ -25,7 +25,7 @@ def trace_init(init: Callable[[jax.Array], Params]) -> Params:
 
 def trace_model_state(task: Task) -> Params:
     """Returns the shapes of a model's parameters and other variables, in one tree."""
-    params = trace_init(task.init)
+    params = task.abstract_params()
     if task.variables is None:
         return params
     return join_trees(params, trace_init(task.variables.init))

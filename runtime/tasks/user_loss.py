@@ -27,7 +27,6 @@ from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.data.dataset import with_batch_size
 from diamond.runtime.tasks.losses import map_over_examples
-from diamond.runtime.tasks.tracing import trace_init
 
 NUM_EXAMPLES = 4  # per test batch
 RELATIVE_TOLERANCE = 1e-3
@@ -80,7 +79,7 @@ def check_user_loss(
         ValueError: If the return type is unsupported, or the weight of a `Mean` depends
             on the parameters.
     """
-    params = trace_init(task.init)
+    params = task.abstract_params()
     output = jax.eval_shape(task.loss, params, dict(shapes))
     task = _adapt_to_output(task, output)
     if task.weighted_loss is not None:

@@ -23,7 +23,7 @@ from diamond.runtime.models import ModuleFactory
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.metrics import add_user_loss_metrics
 from diamond.runtime.tasks.task import make_task
-from diamond.runtime.tasks.tracing import inspect_module, trace_init
+from diamond.runtime.tasks.tracing import inspect_module
 from diamond.runtime.tasks.user_loss import ReadBatch, check_user_loss
 
 
@@ -92,13 +92,13 @@ class UserParts:
         """
         fields = {}
         if self.model is not None:
-            fields["model"] = describe_module(self.model)
+            fields["model"] = inspect_module(self.model, describe_module)
         # A plugin loss is already recorded, with its arguments, as part of the scheme.
         is_plugin = isinstance(getattr(self.loss, "__self__", None), PluginLoss)
         if self.loss is not None and not is_plugin:
             fields["train.loss"] = _describe_function(self.loss)
         if self.optimizer is not None:
-            params = trace_init(task.init)
+            params = task.abstract_params()
             state = jax.tree.structure(jax.eval_shape(task.optimizer.init, params))
             fields["train.optimizer"] = (
                 f"an optax transformation {_hash_text(str(state))}"
@@ -117,7 +117,7 @@ def _check_batch(task: Task, shapes: BatchShapes) -> None:
             f"batch has {join_words(sorted(shapes), 'and')}: use these names, or pass "
             "a custom `loss`"
         )
-    params = trace_init(task.init)
+    params = task.abstract_params()
     try:
         jax.eval_shape(task.loss, params, dict(shapes))
     except (TypeError, ValueError) as error:
@@ -127,18 +127,14 @@ def _check_batch(task: Task, shapes: BatchShapes) -> None:
         ) from error
 
 
-def describe_module(model: nnx.Module | ModuleFactory) -> str:
+def describe_module(module: nnx.Module) -> str:
     """Returns a module's class name, scalar attributes and a hash of its structure.
 
     Example:
-        >>> make = lambda rngs: nnx.Linear(2, 3, use_bias=False, rngs=rngs)
-        >>> describe_module(make).rpartition(" ")[0]
+        >>> linear = nnx.Linear(2, 3, use_bias=False, rngs=nnx.Rngs(0))
+        >>> describe_module(linear).rpartition(" ")[0]
         'Linear(in_features=2, out_features=3, use_bias=False)'
     """
-    return inspect_module(model, _describe_instance)
-
-
-def _describe_instance(module: nnx.Module) -> str:
     # Public top-level scalars are spelled out to make a mismatch readable. All scalars,
     # array types and submodule classes go into the hash.
     settings, structure = [], []

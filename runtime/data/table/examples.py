@@ -92,8 +92,7 @@ def choose_class_encoding(
         )
     if has_text:
         return ClassEncoding(len(targets), targets)
-    fractional = [target for target in targets if target % 1]
-    if fractional:
+    if fractional := [target for target in targets if target % 1]:
         raise DataError(
             f"the target `{name}` contains {fractional[0]}, which is not a class "
             "index: use `mean_squared_error` for regression"
@@ -218,7 +217,8 @@ class ExampleReader:
         if self._term.weight:
             weights = read_weights(block, self._term.weight)
             # Normalize to mean 1, so that the loss remains a plain mean over examples.
-            batch[EXAMPLE_WEIGHT] = weights / np.float32(self._stats.mean_weight)
+            mean_weight = self._stats.total_weight / self._stats.num_train
+            batch[EXAMPLE_WEIGHT] = weights / np.float32(mean_weight)
         return batch, is_held_out
 
     def _read_targets(self, block: RowBlock) -> NDArray[Any]:

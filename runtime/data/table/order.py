@@ -35,20 +35,6 @@ MAX_INTERLEAVED = 16  # upper bound on W
 EPOCH_LEVEL, BLOCK_LEVEL, TICK_LEVEL = 1, 2, 3
 
 
-class Piece(NamedTuple):
-    """A range of a block's shuffled rows.
-
-    Attributes:
-        position: Index into `LaneSchedule.blocks`.
-        start: First row of the range.
-        stop: End of the range, exclusive.
-    """
-
-    position: int
-    start: int
-    stop: int
-
-
 class LaneSchedule(NamedTuple):
     """The read schedule of one lane for one epoch, with one tick per block.
 
@@ -64,14 +50,10 @@ class LaneSchedule(NamedTuple):
     bounds: Integers
     tick_ends: Integers
 
-    def list_pieces(self, tick: int) -> list[Piece]:
-        """Returns the W pieces of a tick, starting with the newest block."""
+    def list_positions(self, tick: int) -> list[int]:
+        """Returns the indices into `blocks` of a tick's W pieces, the newest first."""
         num_blocks, num_bounds = self.bounds.shape
-        positions = [(tick - age) % num_blocks for age in range(num_bounds - 1)]
-        return [
-            Piece(position, *self.bounds[position, age : age + 2].tolist())
-            for age, position in enumerate(positions)
-        ]
+        return [(tick - age) % num_blocks for age in range(num_bounds - 1)]
 
 
 class BlockOrder:

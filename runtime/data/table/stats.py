@@ -82,11 +82,6 @@ class TableStats(NamedTuple):
         """Population standard deviation of each numeric feature."""
         return np.asarray(np.sqrt(np.array(self.sum_squares) / np.array(self.counts)))
 
-    @property
-    def mean_weight(self) -> float:
-        """The mean weight of the training rows."""
-        return self.total_weight / self.num_train
-
 
 def split_rows(blocks: Sequence[RowBlock], term: Table) -> HeldOutSplit:
     """Chooses held-out rows by file, at random, by group, or as the latest in time.
@@ -141,11 +136,9 @@ def make_held_out_mask(
     if split.threshold is not None:
         return read_split_keys(block, term) >= split.threshold
     mask = np.zeros(block.num_rows, bool)
-    num_held_out = split.counts[block_index]
-    if num_held_out:
-        mask[make_fast_permutation(0, block_index, block.num_rows)[:num_held_out]] = (
-            True
-        )
+    if split.counts[block_index]:
+        order = make_fast_permutation(0, block_index, block.num_rows)
+        mask[order[: split.counts[block_index]]] = True
     return mask
 
 

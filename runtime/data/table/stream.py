@@ -13,7 +13,6 @@ import os
 import threading
 from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -136,12 +135,6 @@ def _choose_held_out_blocks(held_out_counts: Integers) -> list[int]:
     return [int(block) for block in blocks[indices.astype(np.int64)]]
 
 
-class _PieceKey(NamedTuple):
-    epoch: int
-    position: int  # of the block in the lane's schedule
-    age: int
-
-
 class _LaneReader:
     """Reads the rows of one lane, loading one tick ahead.
 
@@ -161,8 +154,8 @@ class _LaneReader:
         self._pool = pool
         # Keyed by (epoch, tick).
         self._ticks: dict[tuple[int, int], Future[Batch]] = {}
-        # Pieces that later ticks will use.
-        self._pieces: dict[_PieceKey, Batch] = {}
+        # Pieces that later ticks will use, keyed by (epoch, block position), then age.
+        self._pieces: dict[tuple[int, int], dict[int, Batch]] = {}
         self._lock = threading.Lock()
 
     def prefetch(self, epoch: int, start: int) -> None:
@@ -198,39 +191,32 @@ class _LaneReader:
 
     def _read_tick(self, epoch: int, tick: int) -> Batch:
         schedule = self._order.schedule_lane(epoch, self._lane_index)
-        positions = [piece.position for piece in schedule.list_pieces(tick)]
+        keys = [(epoch, position) for position in schedule.list_positions(tick)]
+        pieces = []
         # Adjacent ticks share most blocks, so concurrent loads would read them twice.
         with self._lock:
             # Evict first to limit peak memory: a new epoch replaces every block.
-            self._pieces = {
-                key: piece
-                for key, piece in self._pieces.items()
-                if key.epoch == epoch and key.position in positions
-            }
-            pieces = [
-                self._take_piece(_PieceKey(epoch, position, age))
-                for age, position in enumerate(positions)
-            ]
+            self._pieces = {key: self._pieces.get(key, {}) for key in keys}
+            for age, key in enumerate(keys):
+                if age not in self._pieces[key]:
+                    self._pieces[key] |= self._read_pieces(*key, first_age=age)
+                # Each piece belongs to exactly one tick, so it can leave the cache.
+                pieces.append(self._pieces[key].pop(age))
         num_rows = sum(len(piece["y"]) for piece in pieces)
         order = self._order.shuffle_tick(epoch, self._lane_index, tick, num_rows)
         return select_rows(concat_batches(pieces), order)
 
-    def _take_piece(self, key: _PieceKey) -> Batch:
-        if key not in self._pieces:
-            self._cache_pieces(key.epoch, key.position, key.age)
-        # Each piece belongs to exactly one tick, so it can leave the cache.
-        return self._pieces.pop(key)
-
-    def _cache_pieces(self, epoch: int, position: int, first_age: int) -> None:
-        """Reads and shuffles a block, and caches its pieces from `first_age` on."""
+    def _read_pieces(
+        self, epoch: int, position: int, first_age: int
+    ) -> dict[int, Batch]:
+        """Reads and shuffles a block, and returns its pieces from `first_age` on."""
         schedule = self._order.schedule_lane(epoch, self._lane_index)
         block_index = int(schedule.blocks[position])
         bounds = schedule.bounds[position].tolist()
         examples, is_held_out = self._reader.read(block_index)
-        train_rows = np.flatnonzero(~is_held_out)
-        order = self._order.shuffle_block(epoch, block_index, len(train_rows))
-        for age in range(first_age, len(bounds) - 1):
-            piece = select_rows(
-                examples, train_rows[order[bounds[age] : bounds[age + 1]]]
-            )
-            self._pieces[_PieceKey(epoch, position, age)] = piece
+        rows = np.flatnonzero(~is_held_out)
+        rows = rows[self._order.shuffle_block(epoch, block_index, len(rows))]
+        return {
+            age: select_rows(examples, rows[bounds[age] : bounds[age + 1]])
+            for age in range(first_age, len(bounds) - 1)
+        }

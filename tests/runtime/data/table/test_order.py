@@ -16,10 +16,11 @@ def read(order: BlockOrder, epoch: int, lane: int) -> list[tuple[int, int]]:
     part, examples = order.schedule_lane(epoch, lane), []
     for tick in range(len(part.tick_ends)):
         rows = []
-        for piece in part.list_pieces(tick):
-            block = int(part.blocks[piece.position])
+        for age, position in enumerate(part.list_positions(tick)):
+            block = int(part.blocks[position])
+            start, stop = part.bounds[position, age : age + 2]
             shuffled = order.shuffle_block(epoch, block, int(ROWS[block]))
-            rows += [(block, int(r)) for r in shuffled[piece.start : piece.stop]]
+            rows += [(block, int(r)) for r in shuffled[start:stop]]
         examples += [rows[i] for i in order.shuffle_tick(epoch, lane, tick, len(rows))]
         assert len(examples) == part.tick_ends[tick]
     return examples
@@ -52,9 +53,9 @@ def test_a_lane_mixes_its_blocks() -> None:
     rows = np.full(64, 100)
     order = BlockOrder(rows, 8, seed=0, row_bytes=4)
     part = order.schedule_lane(0, 0)
-    assert [len(part.list_pieces(tick)) for tick in (0, 7)] == [8, 8]
+    assert [len(part.list_positions(tick)) for tick in (0, 7)] == [8, 8]
     # Each block in turn is the youngest, so that a tick needs one new block.
-    places = [{piece.position for piece in part.list_pieces(tick)} for tick in range(8)]
+    places = [set(part.list_positions(tick)) for tick in range(8)]
     assert all(len(a | b) <= 9 for a, b in itertools.pairwise(places))
 
 
@@ -66,12 +67,10 @@ def test_batches_of_sorted_files_are_even() -> None:
     for lane in range(8):
         part, blocks = order.schedule_lane(0, lane), []
         for tick in range(len(part.tick_ends)):
-            pieces = part.list_pieces(tick)
-            assert len(pieces) == 3
-            counts = [piece.stop - piece.start for piece in pieces]
-            numbers = np.repeat(
-                [part.blocks[piece.position] for piece in pieces], counts
-            )
+            positions = part.list_positions(tick)
+            assert len(positions) == 3
+            counts = np.diff(part.bounds)[positions, range(3)]
+            numbers = np.repeat(part.blocks[positions], counts)
             blocks.append(numbers[order.shuffle_tick(0, lane, tick, len(numbers))])
         lanes.append(np.concatenate(blocks).reshape(order.steps_per_epoch, -1))
     shares = (np.concatenate(lanes, axis=1) >= 240).mean(axis=1)
