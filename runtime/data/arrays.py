@@ -25,6 +25,7 @@ from diamond.dsl.vocabulary.losses import (
     Loss,
     has_numeric_targets,
 )
+from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import Fingerprint, LogFn, no_log
@@ -307,7 +308,8 @@ def _count_classes(file: str, loss: Loss, inputs: Rows, targets: Rows) -> int | 
         return None
     ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
     lowest, highest = map(int, _find_range(targets, ignore))
-    if not are_integers and not 0 <= lowest <= highest < len(targets):
+    may_be_numbers = not are_integers or isinstance(loss, PluginLoss)
+    if may_be_numbers and not are_tokens and not 0 <= lowest <= highest < len(targets):
         # Implausible as classes, so presumably targets of a user-defined loss.
         return None
     if are_tokens:

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
+from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.data.blocks import BlockChecksums
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, Batch, Fingerprint
 from diamond.runtime.data.paths import make_digest_key
@@ -100,6 +101,8 @@ def choose_class_encoding(
     if targets[0] < 0:
         return ClassEncoding(len(targets), targets)
     if targets[-1] >= num_rows:
+        if isinstance(loss, PluginLoss):  # presumably a regression on whole numbers
+            return ClassEncoding()
         raise DataError(
             f"the classes of `{name}` range up to {targets[-1]:,.0f}, but there are "
             f"only {num_rows:,} rows: use `mean_squared_error` for regression"

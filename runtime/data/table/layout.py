@@ -14,6 +14,7 @@ import numpy as np
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss, has_numeric_targets
 from diamond.dsl.vocabulary.partition import ByColumn
+from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.data.table.columns import (
     ColumnKind,
     Floats,
@@ -25,6 +26,9 @@ from diamond.runtime.data.table.columns import (
 )
 from diamond.runtime.data.table.source import RowBlock
 from diamond.runtime.failures import DataError
+
+# Limit on distinct target values, since each class adds one output to the model.
+MAX_CLASSES = 100_000
 
 
 class ColumnLayout(NamedTuple):
@@ -104,6 +108,9 @@ def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> Colum
     if not kinds[target].issubset(allowed_kinds):
         contents = " and ".join(sorted(kinds[target]))
         raise DataError(f"the target `{target}` contains {contents}, expected numbers")
+    if isinstance(loss, PluginLoss) and kinds[target] == {"numbers"}:
+        # A plugin does not declare whether it classifies, so the values decide.
+        has_classes = all(_has_class_indices(block, target) for block in blocks)
     widths = [
         find_width(blocks, name) if "vectors" in kinds[name] else 0 for name in inputs
     ]
@@ -115,6 +122,11 @@ def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> Colum
         has_classes=has_classes,
         has_text_target="text" in kinds[target],
     )
+
+
+def _has_class_indices(block: RowBlock, column: str) -> bool:
+    values = read_numbers(block.read_column(column))
+    return np.array_equal(values, np.clip(np.floor(values), 0, MAX_CLASSES - 1))
 
 
 def _choose_numeric_inputs(

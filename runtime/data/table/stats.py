@@ -25,16 +25,15 @@ from diamond.runtime.data.table.columns import (
     read_strings,
     read_times,
 )
-from diamond.runtime.data.table.layout import ColumnLayout
+from diamond.runtime.data.table.layout import MAX_CLASSES, ColumnLayout
 from diamond.runtime.data.table.source import RowBlock, count_rows, map_in_threads
 from diamond.runtime.failures import DataError
 
 Mask = NDArray[np.bool_]
 # Longer tables are subsampled when estimating the time threshold of the split.
 MAX_TIMESTAMPS = 10_000_000
-# Limits on distinct values. Each category adds one input, and each class one output.
+# Limit on a column's distinct values, since each category adds one input to the model.
 MAX_CATEGORIES = 1000
-MAX_CLASSES = 100_000
 
 
 class HeldOutSplit(NamedTuple):

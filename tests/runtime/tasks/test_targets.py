@@ -128,7 +128,11 @@ def test_numbers_may_be_whole(tmp_path: Path) -> None:
     assert open_data(term, tmp_path).num_classes is None
 
 
-@pytest.mark.parametrize(("x", "y"), [(X, X[:, 0]), (BITS, BITS)], ids=["real", "bits"])
+@pytest.mark.parametrize(
+    ("x", "y"),
+    [(X, X[:, 0]), (BITS, BITS), (X, np.where(X[:, 0] > 0.5, 1, -1))],
+    ids=["real", "bits", "signs"],
+)
 def test_a_plugin_loss_is_not_mistaken(x: Any, y: Any, tmp_path: Path) -> None:
     def absolute(model, batch):
         return jnp.abs(model(batch["x"]) - batch["y"]).mean()

@@ -17,6 +17,7 @@ from diamond.dsl.vocabulary import (
     Scheme,
     Table,
 )
+from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.data import DataError, open_data
 from diamond.runtime.tasks.task import make_task
 
@@ -31,6 +32,7 @@ COLUMNS = {
     "label": np.arange(ROWS) % 4,
 }
 CLASSES = CrossEntropy()
+PLUGIN = PluginLoss()
 TERM = Table(files="t.*", target="label", inputs=("x*",), batch=8)
 
 
@@ -155,6 +157,11 @@ def test_missing_numbers_are_refused_or_become_the_mean(tmp_path: Path) -> None:
         ([-1.0, 1.0, 1.0], BinaryCrossEntropy(), [0, 1, 1], None),
         (["no", "yes", "no"], BinaryCrossEntropy(), [0, 1, 0], None),
         ([0.5, 2.5, 1.0], MeanSquaredError(), [0.5, 2.5, 1.0], None),
+        ([0.5, 2.5, 1.0], PLUGIN, [0.5, 2.5, 1.0], None),
+        ([-1, 1, 1], PLUGIN, [-1, 1, 1], None),
+        ([70, 30, 50], PLUGIN, [70, 30, 50], None),
+        ([0.0, 2.0, 1.0], PLUGIN, [0, 2, 1], 3),
+        (["no", "yes", "no"], PLUGIN, [0, 1, 0], 2),
     ],
 )
 def test_targets(
