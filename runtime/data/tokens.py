@@ -91,7 +91,7 @@ def encode_documents(
     try:
         cache_dir = make_cache_dir(root)
         # Other processes wait, and then read what this one has encoded.
-        with files.lock_folder(cache_dir):
+        with files.lock_directory(cache_dir):
             tokens = _encode_in_parts(
                 tokenizer, documents, separator_id, cache_dir, log
             )

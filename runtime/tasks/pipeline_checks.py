@@ -41,7 +41,6 @@ NUM_EXAMPLES = 2
 RANDOM_SCALE = 0.1
 RELATIVE_TOLERANCE = 1e-3  # the parts may sum in a different order
 
-SupportedState = nnx.RngState | nnx.BatchStat
 ApplyFn = Callable[[Params, Batch], Any]
 
 
@@ -127,14 +126,14 @@ def find_unsupported_variable(module: nnx.Module) -> str | None:
     # Parts may run on different devices, so they cannot share mutable state.
     owners: dict[int, str] = {}
     for name, part in parts.items():
-        for path, variable in _find_variables(part, SupportedState):
+        for path, variable in _find_variables(part, nnx.RngState | nnx.BatchStat):
             owner = owners.setdefault(id(variable), name)
             if owner != name:
                 return f"`{path}` of `{name}` is shared with `{owner}`"
     for path, variable in _find_variables(module, nnx.Variable):
-        if not isinstance(variable, nnx.Param | SupportedState):
+        if not isinstance(variable, nnx.Param | nnx.RngState | nnx.BatchStat):
             return f"`{path}` is a `{type(variable).__name__}`"
-        if isinstance(variable, SupportedState) and id(variable) not in owners:
+        if not isinstance(variable, nnx.Param) and id(variable) not in owners:
             return f"`{path}` is outside of `embed`, `blocks` and `head`"
     return None
 
